@@ -1,7 +1,9 @@
-//! The contract between kernel and user space: the TCP option in a SYN, the maps, the socket storage, and the reply to
-//! the gateway's getsockopt. The numbers are wire and map formats: they are never changed, only replaced by new ones.
+//! The contract between kernel and user space: the TCP option in a SYN, the maps, the socket
+//! storage, and the reply to the gateway's getsockopt. The numbers are wire and map formats: they
+//! are never changed, only replaced by new ones.
 //!
-//! Zeroed memory always means the least trust: no identity, untagged, no key, no namespace, no flag.
+//! Zeroed memory always means the least trust: no identity, untagged, no key, no namespace, no
+//! flag.
 
 use core::fmt;
 
@@ -9,28 +11,29 @@ use crate::record::{flags, record, word};
 
 /// TCP option kind: experimental, shared by all experiments (RFC 6994).
 pub const OPTION_KIND: u8 = 254;
-/// The length of the option, including kind and length. It fits the 40 bytes of a TCP header next to the 20 bytes of
-/// the usual SYN options, or the 24 with MPTCP.
+/// The length of the option, including kind and length. It fits the 40 bytes of a TCP header next
+/// to the 20 bytes of the usual SYN options, or the 24 with MPTCP.
 pub const OPTION_LEN: usize = 16;
 
-/// `SO_PRIORITY` of a socket that connects without its process's identity. Setting it needs no capability, and no
-/// `IP_TOS` implies it.
+/// `SO_PRIORITY` of a socket that connects without its process's identity. Setting it needs no
+/// capability, and no `IP_TOS` implies it.
 pub const ANONYMOUS_PRIORITY: u32 = 3;
 /// The experiment's identifier (RFC 6994); big endian on the wire.
 pub const OPTION_EXID: u16 = 0x5FA5;
 /// Maximum length of the options of a TCP header, in bytes.
 pub const OPTIONS_LEN_MAX: usize = 40;
-/// Size of the options buffer in bytes. It fits an option at any offset, and as many words as four bits can
-/// count, so the verifier need not know that an option past the header is never copied, and that a header has at most
-/// ten words.
+/// Size of the options buffer in bytes. It fits an option at any offset, and as many words as four
+/// bits can count, so the verifier need not know that an option past the header is never copied,
+/// and that a header has at most ten words.
 pub const OPTIONS_ROOM: usize = 64;
 const _: () = assert!(OPTIONS_ROOM >= OPTIONS_LEN_MAX + OPTION_LEN);
 
-/// The private getsockopt level that the agent's program handles. The kernel has no protocol with this number, so
-/// without the agent the call fails, and the gateway knows that callers cannot be identified.
+/// The private getsockopt level that the agent's program handles. The kernel has no protocol with
+/// this number, so without the agent the call fails, and the gateway knows that callers cannot be
+/// identified.
 pub const SOCKOPT_LEVEL: i32 = 0x5F;
-/// The option that returns a [`CallerReply`]. Another layout gets another number, so that gateways and agents of
-/// different versions cannot misread each other.
+/// The option that returns a [`CallerReply`]. Another layout gets another number, so that gateways
+/// and agents of different versions cannot misread each other.
 pub const SOCKOPT_CALLER: i32 = 2;
 
 word! {
@@ -43,12 +46,14 @@ impl Identity {
     pub const NONE: Self = Self(0);
     /// A process outside of all pods, such as the kubelet.
     pub const NODE: Self = Self(1);
-    /// First of the 65,536 forms of [`Self::NODE`] in a SYN; see `tag::on_wire`. No workload has one of them.
+    /// First of the 65,536 forms of [`Self::NODE`] in a SYN; see `tag::on_wire`. No workload has
+    /// one of them.
     pub const NODE_ON_WIRE: Self = Self(0xFFFF_0000);
 }
 
 record! {
-    /// An unkeyed digest that stands for a namespace, a workload or an installation; see `identity`.
+    /// An unkeyed digest that stands for a namespace, a workload or an installation; see
+    /// `identity`.
     #[derive(Debug, PartialOrd, Ord, Hash)]
     pub struct NameDigest: 16 bytes {
         /// Bytes 0 to 3 of the digest.
@@ -64,7 +69,12 @@ record! {
 
 impl NameDigest {
     /// No name; `policy` treats it as different from every namespace, including itself.
-    pub const NONE: Self = Self { a: 0, b: 0, c: 0, d: 0 };
+    pub const NONE: Self = Self {
+        a: 0,
+        b: 0,
+        c: 0,
+        d: 0,
+    };
 }
 
 flags! {
@@ -187,7 +197,10 @@ impl Key {
     /// Reads 16 bytes as SipHash does: two little-endian words.
     pub const fn from_secret(secret: [u8; 16]) -> Self {
         let both = u128::from_le_bytes(secret);
-        Self { k0: both as u64, k1: (both >> 64) as u64 }
+        Self {
+            k0: both as u64,
+            k1: (both >> 64) as u64,
+        }
     }
 }
 
@@ -198,7 +211,8 @@ impl fmt::Debug for Key {
 }
 
 record! {
-    /// The only value of the map of tag keys. `present` marks the valid keys, since a zeroed key is publicly known.
+    /// The only value of the map of tag keys. `present` marks the valid keys, since a zeroed key is
+    /// publicly known.
     #[derive(Debug)]
     pub struct TagKeys: 56 bytes {
         /// The key that signs new tags.
@@ -230,14 +244,18 @@ impl TagKeys {
             KeySlot::Next => (Self::HAS_NEXT, self.next),
             KeySlot::Previous => (Self::HAS_PREVIOUS, self.previous),
         };
-        if self.present & bit != 0 { Some(key) } else { None }
+        if self.present & bit != 0 {
+            Some(key)
+        } else {
+            None
+        }
     }
 }
 
 record! {
-    /// The value in socket storage. On a connecting socket: the identity to put into its SYN. On an accepted one: the
-    /// result of checking the SYN's tag. The verdict is computed on request, so that changes of the policy apply to
-    /// open connections.
+    /// The value in socket storage. On a connecting socket: the identity to put into its SYN. On an
+    /// accepted one: the result of checking the SYN's tag. The verdict is computed on request, so
+    /// that changes of the policy apply to open connections.
     #[derive(Debug)]
     pub struct SocketTag: 8 bytes {
         /// Identity of the connecting process.
@@ -278,7 +296,8 @@ record! {
 }
 
 record! {
-    /// Value of the map of guards, whose key is a pod's cgroup. A pod without an entry is unclassified.
+    /// Value of the map of guards, whose key is a pod's cgroup. A pod without an entry is
+    /// unclassified.
     #[derive(Debug)]
     pub struct GuardEntry: 24 bytes {
         /// Identity of the pod's own processes.
@@ -304,12 +323,16 @@ record! {
 impl PortKey {
     /// Returns the key of a pod's port.
     pub const fn new(pod: u64, port: u16) -> Self {
-        Self { pod, port: port as u64 }
+        Self {
+            pod,
+            port: port as u64,
+        }
     }
 }
 
 record! {
-    /// Key of the map of callers with [`RuleFlags`]. A caller has the flags of all rules that match it.
+    /// Key of the map of callers with [`RuleFlags`]. A caller has the flags of all rules that match
+    /// it.
     #[derive(Debug, PartialOrd, Ord)]
     pub struct RuleKey: 24 bytes {
         /// Inode number of the pod's cgroup v2 directory.
@@ -320,7 +343,8 @@ record! {
 }
 
 record! {
-    /// Key of the map of denials. It holds nothing that an unauthenticated caller can choose freely.
+    /// Key of the map of denials. It holds nothing that an unauthenticated caller can choose
+    /// freely.
     #[derive(Debug)]
     pub struct DenialKey: 12 bytes {
         /// Workload of the guarded pod.
@@ -375,7 +399,12 @@ record! {
 impl SourceAddress {
     /// Converts the address field of an IPv4 header.
     pub const fn from_ipv4(word: u32) -> Self {
-        Self { a: 0, b: 0, c: 0xFFFF_u32.to_be(), d: word }
+        Self {
+            a: 0,
+            b: 0,
+            c: 0xFFFF_u32.to_be(),
+            d: word,
+        }
     }
 
     /// Converts the address field of an IPv6 header.
@@ -385,12 +414,14 @@ impl SourceAddress {
 }
 
 record! {
-    /// Value of the map of pods whose packets are counted, since they may be frozen. The numbers only grow.
+    /// Value of the map of pods whose packets are counted, since they may be frozen. The numbers
+    /// only grow.
     #[derive(Debug)]
     pub struct Arrivals: 24 bytes {
         /// Connections that the guard lets through, other than visits.
         0 => calls: u64,
-        /// Connections and data of scrapes and of the node's own processes, such as the kubelet's probes.
+        /// Connections and data of scrapes and of the node's own processes, such as the kubelet's
+        /// probes.
         8 => visits: u64,
         /// Other data, such as answers on connections that the pod has opened.
         16 => data: u64,
@@ -405,7 +436,8 @@ record! {
         0 => pod: u64,
         /// Source address of the connection.
         8 => source: SourceAddress,
-        /// The first word of the TCP header, which has both ports, widened so that the key has no padding.
+        /// The first word of the TCP header, which has both ports, widened so that the key has no
+        /// padding.
         24 => ports: u64,
     }
 }
@@ -418,7 +450,8 @@ word! {
 impl ConnectionKind {
     /// A caller bypasses the gateways. The connection keeps the function awake.
     pub const DIRECT: Self = Self(0);
-    /// A connection of a gateway, the node, a replica or a passive caller. It only prevents freezing.
+    /// A connection of a gateway, the node, a replica or a passive caller. It only prevents
+    /// freezing.
     pub const PASSIVE: Self = Self(1);
     /// A connection for scrapes. It prevents nothing, since collectors never close it.
     pub const SCRAPE: Self = Self(2);
@@ -434,7 +467,8 @@ record! {
         8 => passive: u64,
         /// Open connections of the kind `SCRAPE`.
         16 => scrapes: u64,
-        /// Time at which a direct connection last began or ended, in nanoseconds of `CLOCK_MONOTONIC`; zero if none has.
+        /// Time at which a direct connection last began or ended, in nanoseconds of
+        /// `CLOCK_MONOTONIC`; zero if none has.
         24 => used_at: u64,
     }
 }
@@ -453,7 +487,8 @@ record! {
 }
 
 record! {
-    /// The value in the socket storage of counted pods. Accepted sockets inherit it from their listener.
+    /// The value in the socket storage of counted pods. Accepted sockets inherit it from their
+    /// listener.
     #[derive(Debug)]
     pub struct CountedSocket: 24 bytes {
         /// The pod; for an open connection also its caller and kind.
@@ -478,11 +513,13 @@ record! {
     /// Value of the map of redirects.
     #[derive(Debug)]
     pub struct RedirectEntry: 32 bytes {
-        /// Expiry in nanoseconds of `CLOCK_MONOTONIC`, so that no redirect outlives its agent or its gateway.
+        /// Expiry in nanoseconds of `CLOCK_MONOTONIC`, so that no redirect outlives its agent or
+        /// its gateway.
         0 => until: u64,
         /// The gateway's port for the function.
         8 => to: Destination,
-        /// The function, if the key is the address of one of its pods; `NONE` for the address of a Service.
+        /// The function, if the key is the address of one of its pods; `NONE` for the address of a
+        /// Service.
         28 => function: Identity,
     }
 }
@@ -503,10 +540,16 @@ pub enum Counter {
 
 impl Counter {
     /// All counters, in map order.
-    pub const ALL: [Self; 4] = [Self::TagWritten, Self::TagRefused, Self::TagVerified, Self::TagForged];
+    pub const ALL: [Self; 4] = [
+        Self::TagWritten,
+        Self::TagRefused,
+        Self::TagVerified,
+        Self::TagForged,
+    ];
 }
 
-/// The version of the maps' layout. An agent reuses the maps of an earlier one only if they have the same version.
+/// The version of the maps' layout. An agent reuses the maps of an earlier one only if they have
+/// the same version.
 pub const MAPS_VERSION: u32 = 2;
 
 /// The names of the programs in the object file.
@@ -541,25 +584,31 @@ pub mod map_names {
     pub const SETTINGS: &str = "SETTINGS";
     /// [`super::DenialKey`] to [`super::DenialEntry`]; evicts the least recently used entry.
     pub const DENIALS: &str = "DENIALS";
-    /// The set of [`super::ConnectionKey`] whose SYN passed a guard; evicts the least recently used entry.
+    /// The set of [`super::ConnectionKey`] whose SYN passed a guard; evicts the least recently used
+    /// entry.
     pub const ADMITTED: &str = "ADMITTED";
-    /// One [`super::TagKeys`] with the key 0. A hash map replaces its elements atomically; an array does not.
+    /// One [`super::TagKeys`] with the key 0. A hash map replaces its elements atomically; an array
+    /// does not.
     pub const KEYS: &str = "KEYS";
     /// [`super::SocketTag`] of a socket.
     pub const SOCKETS: &str = "SOCKETS";
     /// Per-CPU `u64`, by `policy::GuardOutcome` and then [`super::Counter`].
     pub const COUNTERS: &str = "COUNTERS";
-    /// [`super::SourceAddress`] to its number of forged tags; evicts the least recently used address.
+    /// [`super::SourceAddress`] to its number of forged tags; evicts the least recently used
+    /// address.
     pub const FORGERS: &str = "FORGERS";
     /// Per CPU: inode number of a pod's cgroup to [`super::Arrivals`].
     pub const ARRIVALS: &str = "ARRIVALS";
-    /// Inode number of a pod's cgroup to 1 if the next arrival is to be reported in [`THAWS`]; then it becomes 0.
+    /// Inode number of a pod's cgroup to 1 if the next arrival is to be reported in [`THAWS`]; then
+    /// it becomes 0.
     pub const FROZEN: &str = "FROZEN";
     /// A ring buffer of inode numbers: cgroups of frozen pods with an arrival.
     pub const THAWS: &str = "THAWS";
-    /// Inode number of a function's pod to [`super::Connections`]. Pods without an entry are not counted.
+    /// Inode number of a function's pod to [`super::Connections`]. Pods without an entry are not
+    /// counted.
     pub const CONNECTIONS: &str = "CONNECTIONS";
-    /// [`super::ConnectionOrigin`] to its direct [`super::Connections`]; evicts the least recently used entry.
+    /// [`super::ConnectionOrigin`] to its direct [`super::Connections`]; evicts the least recently
+    /// used entry.
     pub const CALLERS: &str = "CALLERS";
     /// [`super::CountedSocket`] of a socket.
     pub const COUNTED: &str = "COUNTED";
@@ -581,7 +630,8 @@ pub const PORTS_PER_POD: u32 = 32;
 pub const RULES_PER_POD: u32 = 128;
 /// Maximum number of tracked combinations of function, caller, port and outcome.
 pub const DENIALS_MAX: u32 = 4096;
-/// Maximum number of tracked connections to guarded ports. An entry is needed only during the handshake.
+/// Maximum number of tracked connections to guarded ports. An entry is needed only during the
+/// handshake.
 pub const ADMITTED_MAX: u32 = 32_768;
 /// Maximum number of dropped connections that a node logs per second.
 pub const LOG_LINES_PER_SECOND: u64 = 10;
@@ -591,16 +641,18 @@ pub const FORGERS_MAX: u32 = 1024;
 pub const FREEZABLE_MAX: u32 = 1024;
 /// Maximum number of tracked visits to freezable pods.
 pub const VISITS_MAX: u32 = 8192;
-/// Maximum number of tracked handshakes with counted pods. A connection whose entry was evicted counts as direct.
+/// Maximum number of tracked handshakes with counted pods. A connection whose entry was evicted
+/// counts as direct.
 pub const HANDSHAKES_MAX: u32 = 16_384;
 /// Maximum number of tracked pairs of a pod and a direct caller. They only provide names.
 pub const CALLERS_MAX: u32 = 4096;
 /// Maximum number of redirected destinations.
 pub const REDIRECTS_MAX: u32 = 32_768;
-/// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the counters.
+/// Bytes of the ring buffer: a page, which has room for a hundred pods. The agent also looks at the
+/// counters.
 pub const THAWS_BYTES: u32 = 4096;
-/// Searched levels of the cgroup hierarchy. Pods are at the levels 2 to 4 below the root, and deeper if the node runs
-/// in a container.
+/// Searched levels of the cgroup hierarchy. Pods are at the levels 2 to 4 below the root, and
+/// deeper if the node runs in a container.
 pub const CGROUP_LEVELS: i32 = 16;
 
 #[cfg(test)]
@@ -613,7 +665,12 @@ mod tests {
 
     #[test]
     fn verdict_numbers_are_stable() {
-        let numbers = [(Verdict::Untagged, 0), (Verdict::Known, 1), (Verdict::Foreign, 2), (Verdict::Forged, 3)];
+        let numbers = [
+            (Verdict::Untagged, 0),
+            (Verdict::Known, 1),
+            (Verdict::Foreign, 2),
+            (Verdict::Forged, 3),
+        ];
         for (verdict, number) in numbers {
             assert_eq!(verdict.as_u32(), number);
             assert_eq!(Verdict::from_u32(number), Some(verdict));
@@ -636,19 +693,43 @@ mod tests {
     #[test]
     fn each_bit_enables_its_own_key() {
         let key = |k0| Key { k0, k1: 0 };
-        let keys = |present| TagKeys { current: key(1), next: key(2), previous: key(3), present, generation: 0 };
-        assert_eq!(keys(TagKeys::HAS_CURRENT).key(KeySlot::Current), Some(key(1)));
+        let keys = |present| TagKeys {
+            current: key(1),
+            next: key(2),
+            previous: key(3),
+            present,
+            generation: 0,
+        };
+        assert_eq!(
+            keys(TagKeys::HAS_CURRENT).key(KeySlot::Current),
+            Some(key(1))
+        );
         assert_eq!(keys(TagKeys::HAS_NEXT).key(KeySlot::Next), Some(key(2)));
-        assert_eq!(keys(TagKeys::HAS_PREVIOUS).key(KeySlot::Previous), Some(key(3)));
-        assert_eq!(keys(TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS).key(KeySlot::Current), None);
-        assert_eq!(keys(TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS).key(KeySlot::Next), None);
-        assert_eq!(keys(TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT).key(KeySlot::Previous), None);
+        assert_eq!(
+            keys(TagKeys::HAS_PREVIOUS).key(KeySlot::Previous),
+            Some(key(3))
+        );
+        assert_eq!(
+            keys(TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS).key(KeySlot::Current),
+            None
+        );
+        assert_eq!(
+            keys(TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS).key(KeySlot::Next),
+            None
+        );
+        assert_eq!(
+            keys(TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT).key(KeySlot::Previous),
+            None
+        );
     }
 
     #[test]
     #[cfg(target_endian = "little")]
     fn record_layout_is_stable() {
-        let digest = |a| NameDigest { a, ..NameDigest::NONE };
+        let digest = |a| NameDigest {
+            a,
+            ..NameDigest::NONE
+        };
         let entry = IdentityEntry {
             namespace: digest(6),
             name: digest(7),
@@ -656,7 +737,11 @@ mod tests {
             installation: digest(9),
             flags: IdentityFlags::GATEWAY.with(IdentityFlags::UNTRUSTED),
         };
-        let reply = CallerReply { identity: Identity(0xAABB_CCDD), verdict: Verdict::Known.as_u32(), entry };
+        let reply = CallerReply {
+            identity: Identity(0xAABB_CCDD),
+            verdict: Verdict::Known.as_u32(),
+            entry,
+        };
         let mut bytes = [0; 76];
         bytes[..5].copy_from_slice(&[0xDD, 0xCC, 0xBB, 0xAA, 1]);
         [bytes[8], bytes[24], bytes[40], bytes[56], bytes[72]] = [6, 7, 8, 9, 5];
@@ -666,15 +751,27 @@ mod tests {
 
     #[test]
     fn nested_records_round_trip() {
-        let key = |first| Key { k0: first, k1: first + 1 };
-        let keys = TagKeys { current: key(1), next: key(3), previous: key(5), present: 7, generation: 9 };
+        let key = |first| Key {
+            k0: first,
+            k1: first + 1,
+        };
+        let keys = TagKeys {
+            current: key(1),
+            next: key(3),
+            previous: key(5),
+            present: 7,
+            generation: 9,
+        };
         assert_eq!(TagKeys::from_bytes(&keys.to_bytes()), keys);
     }
 
     #[test]
     fn key_is_two_little_endian_words_and_not_printed() {
         let key = Key::from_secret([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
-        assert_eq!((key.k0, key.k1), (0x0706_0504_0302_0100, 0x0F0E_0D0C_0B0A_0908));
+        assert_eq!(
+            (key.k0, key.k1),
+            (0x0706_0504_0302_0100, 0x0F0E_0D0C_0B0A_0908)
+        );
         assert_eq!(format!("{key:?}"), "Key(…)");
     }
 }

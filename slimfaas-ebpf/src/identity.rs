@@ -1,18 +1,21 @@
 //! Maps names to numbers, in user space.
 //!
-//! An identity must fit a TCP option, so it has 32 bits and is keyed: finding a name with the identity of another takes
-//! the secret salt. Identities collide by chance, among 3,000 workloads with a probability of about 1 in 1,000. The
-//! builder of the policy must detect that, and never give one identity to two workloads.
+//! An identity must fit a TCP option, so it has 32 bits and is keyed: finding a name with the
+//! identity of another takes the secret salt. Identities collide by chance, among 3,000 workloads
+//! with a probability of about 1 in 1,000. The builder of the policy must detect that, and never
+//! give one identity to two workloads.
 //!
-//! A digest has 128 bits of SHA-256, so a name with the digest of another cannot be found, and no secret is needed.
+//! A digest has 128 bits of SHA-256, so a name with the digest of another cannot be found, and no
+//! secret is needed.
 
 use ring::digest::{Context, SHA256};
 
 use crate::contract::{Identity, IdentityEntry, Key, NameDigest};
 use crate::siphash::SipHasher;
 
-/// The low 32 bits of SipHash(salt, "namespace/kind/workload"), with the kind as in Kubernetes (`Deployment`). Names
-/// contain no slash, so the text is unique. The reserved numbers 0 and 1 become 2 and 3.
+/// The low 32 bits of SipHash(salt, "namespace/kind/workload"), with the kind as in Kubernetes
+/// (`Deployment`). Names contain no slash, so the text is unique. The reserved numbers 0 and 1
+/// become 2 and 3.
 pub fn identity_of(salt: Key, namespace: &str, kind: &str, workload: &str) -> Identity {
     let mut hasher = SipHasher::new(salt);
     hasher.write(namespace.as_bytes());
@@ -53,20 +56,35 @@ pub fn entry_of(namespace: &str, kind: &str, name: &str) -> IdentityEntry {
     }
 }
 
-/// Hashes each part after its length, since the kind and name in an owner reference can be any text.
+/// Hashes each part after its length, since the kind and name in an owner reference can be any
+/// text.
 fn digest(parts: &[&str]) -> NameDigest {
     let mut context = Context::new(&SHA256);
     for part in parts {
         context.update(&(part.len() as u64).to_be_bytes());
         context.update(part.as_bytes());
     }
-    NameDigest::from_bytes(context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+    NameDigest::from_bytes(
+        context
+            .finish()
+            .as_ref()
+            .first_chunk()
+            .expect("SHA-256 has 32 bytes"),
+    )
 }
 
 const fn identity_from_hash(hash: u64) -> Identity {
     let low = hash as u32;
-    let low = if low >= Identity::NODE_ON_WIRE.0 { low / 2 } else { low };
-    Identity(if low <= Identity::NODE.0 { low + 2 } else { low })
+    let low = if low >= Identity::NODE_ON_WIRE.0 {
+        low / 2
+    } else {
+        low
+    };
+    Identity(if low <= Identity::NODE.0 {
+        low + 2
+    } else {
+        low
+    })
 }
 
 #[cfg(test)]
@@ -101,7 +119,10 @@ mod tests {
     #[test]
     fn identities_are_stable() {
         let salt = Key::from_secret(core::array::from_fn(|i| i as u8));
-        assert_eq!(identity_of(salt, "default", "Deployment", "fibonacci1"), Identity(0x6D3D_DF1E));
+        assert_eq!(
+            identity_of(salt, "default", "Deployment", "fibonacci1"),
+            Identity(0x6D3D_DF1E)
+        );
     }
 
     #[test]
@@ -110,7 +131,10 @@ mod tests {
         assert_eq!(digest, 0x8C9E_166D_8CF1_EE87_1653_505E_2446_8B84);
         assert_ne!(name_digest("a", "b"), installation_digest("a", "b"));
         assert_ne!(name_digest("a", "bc"), name_digest("ab", "c"));
-        assert_ne!(workload_digest("a", "b/c", "d"), workload_digest("a", "b", "c/d"));
+        assert_ne!(
+            workload_digest("a", "b/c", "d"),
+            workload_digest("a", "b", "c/d")
+        );
     }
 
     #[test]
@@ -120,7 +144,10 @@ mod tests {
         assert_ne!(base, identity_of(salt, "b", "Deployment", "b"));
         assert_ne!(base, identity_of(salt, "a", "StatefulSet", "b"));
         assert_ne!(base, identity_of(salt, "a", "Deployment", "c"));
-        assert_ne!(base, identity_of(Key { k0: 1, k1: 3 }, "a", "Deployment", "b"));
+        assert_ne!(
+            base,
+            identity_of(Key { k0: 1, k1: 3 }, "a", "Deployment", "b")
+        );
     }
 
     proptest! {

@@ -1,12 +1,12 @@
-//! Decides which callers are trusted, and which may connect to a guarded port. Pure: the eBPF programs look up the
-//! arguments and apply the results.
+//! Decides which callers are trusted, and which may connect to a guarded port. Pure: the eBPF
+//! programs look up the arguments and apply the results.
 //!
-//! Optional entries are references: the compiler may read the uninitialized payload of a `None`, which older verifiers
-//! reject.
+//! Optional entries are references: the compiler may read the uninitialized payload of a `None`,
+//! which older verifiers reject.
 
 use crate::contract::{
-    CallerReply, ConnectionKind, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, LOG_LINES_PER_SECOND,
-    NameDigest, PortFlags, RedirectEntry, RuleFlags, Verdict,
+    CallerReply, ConnectionKind, GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags,
+    LOG_LINES_PER_SECOND, NameDigest, PortFlags, RedirectEntry, RuleFlags, Verdict,
 };
 use crate::tag::TagCheck;
 
@@ -68,7 +68,9 @@ impl SynSender<'_> {
 /// Combines a pod's rules for a workload. `rule` looks up the pod's rule for one digest.
 #[inline(always)]
 pub fn matching_rules(entry: &IdentityEntry, rule: impl Fn(NameDigest) -> RuleFlags) -> RuleFlags {
-    rule(entry.namespace).with(rule(entry.name)).with(rule(entry.installation))
+    rule(entry.namespace)
+        .with(rule(entry.name))
+        .with(rule(entry.installation))
 }
 
 /// Classifies a SYN that the guard allows.
@@ -76,14 +78,24 @@ pub fn matching_rules(entry: &IdentityEntry, rule: impl Fn(NameDigest) -> RuleFl
 pub fn arrival_of_connection(sender: &SynSender<'_>, port: PortFlags) -> Arrival {
     // A gateway makes calls even if it runs in a namespace of monitors.
     let is_scrape = sender.scrapes(port) && !sender.rules.has(RuleFlags::GATEWAY);
-    if sender.may_probe() || is_scrape || port.has(PortFlags::NO_CALLS) { Arrival::Visit } else { Arrival::Call }
+    if sender.may_probe() || is_scrape || port.has(PortFlags::NO_CALLS) {
+        Arrival::Visit
+    } else {
+        Arrival::Call
+    }
 }
 
 /// Classifies the connection that a SYN opens to a pod of `function`.
 #[inline(always)]
-pub fn kind_of_connection(sender: &SynSender<'_>, function: Identity, port: PortFlags) -> ConnectionKind {
+pub fn kind_of_connection(
+    sender: &SynSender<'_>,
+    function: Identity,
+    port: PortFlags,
+) -> ConnectionKind {
     // A monitor may also scrape the port that serves calls, without the pod saying so.
-    let passive = RuleFlags::GATEWAY.with(RuleFlags::MONITOR).with(RuleFlags::PASSIVE);
+    let passive = RuleFlags::GATEWAY
+        .with(RuleFlags::MONITOR)
+        .with(RuleFlags::PASSIVE);
     if sender.may_probe() {
         ConnectionKind::PASSIVE
     } else if arrival_of_connection(sender, port) == Arrival::Visit {
@@ -95,13 +107,20 @@ pub fn kind_of_connection(sender: &SynSender<'_>, function: Identity, port: Port
     }
 }
 
-/// Returns whether a redirect applies to a process with this identity and `entry`. Gateways would reach themselves, and
-/// so might an unidentified pod: it may be the gateway of a node that shares the kernel, as in kind. Probes and replicas
-/// mean the very pod whose address they use.
+/// Returns whether a redirect applies to a process with this identity and `entry`. Gateways would
+/// reach themselves, and so might an unidentified pod: it may be the gateway of a node that shares
+/// the kernel, as in kind. Probes and replicas mean the very pod whose address they use.
 #[inline(always)]
-pub fn is_redirected(redirect: &RedirectEntry, now: u64, caller: Identity, entry: Option<&IdentityEntry>) -> bool {
-    let means_pod = redirect.function != Identity::NONE && (caller == Identity::NODE || caller == redirect.function);
-    let may_be_gateway = caller == Identity::NONE || entry.is_some_and(|entry| entry.flags.has(IdentityFlags::GATEWAY));
+pub fn is_redirected(
+    redirect: &RedirectEntry,
+    now: u64,
+    caller: Identity,
+    entry: Option<&IdentityEntry>,
+) -> bool {
+    let means_pod = redirect.function != Identity::NONE
+        && (caller == Identity::NODE || caller == redirect.function);
+    let may_be_gateway = caller == Identity::NONE
+        || entry.is_some_and(|entry| entry.flags.has(IdentityFlags::GATEWAY));
     now < redirect.until && !means_pod && !may_be_gateway
 }
 
@@ -135,13 +154,21 @@ pub fn answer_caller(check: TagCheck, entry: Option<&IdentityEntry>) -> CallerRe
         TagCheck::Valid(identity) | TagCheck::Forged(identity) => identity,
     };
     let verdict = decide_verdict(check, entry).as_u32();
-    CallerReply { identity, verdict, entry: trusted_entry(check, entry).copied().unwrap_or_default() }
+    CallerReply {
+        identity,
+        verdict,
+        entry: trusted_entry(check, entry).copied().unwrap_or_default(),
+    }
 }
 
 /// The entry, if the tag is valid and names a workload.
 #[inline(always)]
 const fn trusted_entry(check: TagCheck, entry: Option<&IdentityEntry>) -> Option<&IdentityEntry> {
-    if identity_to_look_up(check).is_some() { entry } else { None }
+    if identity_to_look_up(check).is_some() {
+        entry
+    } else {
+        None
+    }
 }
 
 #[inline(always)]
@@ -149,7 +176,8 @@ fn same_namespace(a: NameDigest, b: NameDigest) -> bool {
     a == b && a != NameDigest::NONE
 }
 
-/// Reason for allowing or dropping a connection to a guarded port. The number is the index of its counter.
+/// Reason for allowing or dropping a connection to a guarded port. The number is the index of its
+/// counter.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GuardOutcome {
@@ -208,7 +236,15 @@ impl GuardOutcome {
     /// Returns whether the SYN passes; otherwise it is dropped.
     #[inline(always)]
     pub const fn allows(self) -> bool {
-        matches!(self, Self::Gateway | Self::Neighbour | Self::Node | Self::SamePod | Self::Allowed | Self::Monitor)
+        matches!(
+            self,
+            Self::Gateway
+                | Self::Neighbour
+                | Self::Node
+                | Self::SamePod
+                | Self::Allowed
+                | Self::Monitor
+        )
     }
 
     /// The label in metrics.
@@ -233,7 +269,8 @@ impl GuardOutcome {
     }
 }
 
-/// Returns whether [`decide_guard`] applies to a port of a classified pod; otherwise the port is open to all.
+/// Returns whether [`decide_guard`] applies to a port of a classified pod; otherwise the port is
+/// open to all.
 #[inline(always)]
 pub const fn is_guarded(guard: GuardFlags, port: PortFlags) -> bool {
     port.has(PortFlags::PEER) || !(guard.has(GuardFlags::OPEN) || port.has(PortFlags::OPEN))
@@ -241,21 +278,31 @@ pub const fn is_guarded(guard: GuardFlags, port: PortFlags) -> bool {
 
 /// Decides whether a SYN may reach a guarded port. An unclassified pod has no `guard`.
 #[inline(always)]
-pub fn decide_guard(sender: &SynSender<'_>, guard: Option<&GuardEntry>, port: PortFlags) -> GuardOutcome {
+pub fn decide_guard(
+    sender: &SynSender<'_>,
+    guard: Option<&GuardEntry>,
+    port: PortFlags,
+) -> GuardOutcome {
     if sender.is_node() && !port.has(PortFlags::PEER) {
         return GuardOutcome::Node;
     }
-    let Some(guard) = guard else { return GuardOutcome::Unclassified };
+    let Some(guard) = guard else {
+        return GuardOutcome::Unclassified;
+    };
     let identity = match sender.check {
         TagCheck::Untagged => return GuardOutcome::Untagged,
         TagCheck::Forged(_) => return GuardOutcome::Forged,
         TagCheck::Valid(identity) => identity,
     };
-    // Neither suffices alone: replicas share the identity, and pods in the host's network share the interface.
+    // Neither suffices alone: replicas share the identity, and pods in the host's network share the
+    // interface.
     if sender.is_loopback && identity == guard.function {
         return GuardOutcome::SamePod;
     }
-    match (trusted_entry(sender.check, sender.entry), port.has(PortFlags::PEER)) {
+    match (
+        trusted_entry(sender.check, sender.entry),
+        port.has(PortFlags::PEER),
+    ) {
         (Some(_), true) if sender.rules.has(RuleFlags::PEER) => GuardOutcome::Gateway,
         (_, true) => GuardOutcome::NotAPeer,
         (Some(entry), false) => decide_workload(sender, entry, guard, port),
@@ -264,7 +311,12 @@ pub fn decide_guard(sender: &SynSender<'_>, guard: Option<&GuardEntry>, port: Po
 }
 
 #[inline(always)]
-fn decide_workload(sender: &SynSender<'_>, entry: &IdentityEntry, guard: &GuardEntry, port: PortFlags) -> GuardOutcome {
+fn decide_workload(
+    sender: &SynSender<'_>,
+    entry: &IdentityEntry,
+    guard: &GuardEntry,
+    port: PortFlags,
+) -> GuardOutcome {
     if sender.rules.has(RuleFlags::GATEWAY) {
         return GuardOutcome::Gateway;
     }
@@ -288,8 +340,8 @@ fn decide_workload(sender: &SynSender<'_>, entry: &IdentityEntry, guard: &GuardE
     }
 }
 
-/// Limits the log to [`LOG_LINES_PER_SECOND`] with bursts of as many, by the generic cell rate algorithm. Returns the
-/// next value of `due` if a line may be written. Times are in nanoseconds.
+/// Limits the log to [`LOG_LINES_PER_SECOND`] with bursts of as many, by the generic cell rate
+/// algorithm. Returns the next value of `due` if a line may be written. Times are in nanoseconds.
 #[inline(always)]
 pub fn admit_log_line(due: u64, now: u64) -> Option<u64> {
     const SECOND: u64 = 1_000_000_000;

@@ -1,6 +1,7 @@
 //! A macro for structures that kernel and user space share. The compiler checks their layout.
 
-/// A fixed-size field of a record. Only user space converts records to bytes; the eBPF programs use them in place.
+/// A fixed-size field of a record. Only user space converts records to bytes; the eBPF programs use
+/// them in place.
 #[cfg(not(target_arch = "bpf"))]
 pub(crate) trait RecordField: Copy {
     fn store(self, out: &mut [u8]);
@@ -27,8 +28,8 @@ macro_rules! integer_field {
 #[cfg(not(target_arch = "bpf"))]
 integer_field!(u16, u32, u64);
 
-/// Declares a `#[repr(C)]` structure with explicit size and offsets. Wrong offsets, a wrong size and padding fail to
-/// compile: padding would expose kernel memory, and make equal map keys differ.
+/// Declares a `#[repr(C)]` structure with explicit size and offsets. Wrong offsets, a wrong size
+/// and padding fail to compile: padding would expose kernel memory, and make equal map keys differ.
 macro_rules! record {
     (
         $(#[$struct_attribute:meta])*

@@ -1,13 +1,13 @@
-//! Finds the TCP header of a packet. Packets with unknown headers in front of it are rejected, so that they cannot
-//! bypass the guard.
+//! Finds the TCP header of a packet. Packets with unknown headers in front of it are rejected, so
+//! that they cannot bypass the guard.
 
 const TCP: u8 = 6;
 const IPV4_HEADER: u32 = 20;
 /// Length of a TCP header without options, in bytes.
 const TCP_HEADER: u32 = 20;
 const IPV6_HEADER: u32 = 40;
-/// The extension headers that may precede TCP, each once: hop-by-hop options, routing, fragment, authentication, and
-/// destination options in two places (RFC 8200, section 4.1).
+/// The extension headers that may precede TCP, each once: hop-by-hop options, routing, fragment,
+/// authentication, and destination options in two places (RFC 8200, section 4.1).
 const IPV6_EXTENSIONS_MAX: usize = 6;
 
 /// The parts of a TCP header that the guard needs.
@@ -37,12 +37,15 @@ impl Segment {
     }
 }
 
-/// Reads the TCP header of an IP packet. `byte` and `word` read at an offset from the start of the packet, words in the
-/// host's order, and return `None` past its end.
+/// Reads the TCP header of an IP packet. `byte` and `word` read at an offset from the start of the
+/// packet, words in the host's order, and return `None` past its end.
 ///
 /// `None`: the packet is not TCP, or its headers are unknown.
 #[inline(always)]
-pub fn read_segment(byte: impl Fn(u32) -> Option<u8>, word: impl Fn(u32) -> Option<u32>) -> Option<Segment> {
+pub fn read_segment(
+    byte: impl Fn(u32) -> Option<u8>,
+    word: impl Fn(u32) -> Option<u32>,
+) -> Option<Segment> {
     let at = match byte(0)? >> 4 {
         4 => tcp_after_ipv4(&byte)?,
         6 => tcp_after_ipv6(&byte)?,
@@ -54,7 +57,12 @@ pub fn read_segment(byte: impl Fn(u32) -> Option<u8>, word: impl Fn(u32) -> Opti
         return None;
     }
     let options_len = header_len - TCP_HEADER;
-    Some(Segment { sequence, flags: byte(at + 13)?, options_at: at + TCP_HEADER, options_len })
+    Some(Segment {
+        sequence,
+        flags: byte(at + 13)?,
+        options_at: at + TCP_HEADER,
+        options_len,
+    })
 }
 
 #[inline(always)]
@@ -76,7 +84,8 @@ fn tcp_after_ipv6(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
         }
         let units = u32::from(byte(at + 1)?);
         let len = match kind {
-            // Hop-by-hop options, routing, destination options: units of 8 bytes, without the first.
+            // Hop-by-hop options, routing, destination options: units of 8 bytes, without the
+            // first.
             0 | 43 | 60 => (units + 1) * 8,
             // Fragment.
             44 => 8,
@@ -179,7 +188,10 @@ mod tests {
             Some((40 + 8 + 16 + 8 + 8 + 24 + 8 + 20, 16)),
         );
         // One more than allowed.
-        let many: Vec<u8> = [60, 60, 60, 60, 60, 60, 6].iter().flat_map(|next| hop(*next)).collect();
+        let many: Vec<u8> = [60, 60, 60, 60, 60, 60, 6]
+            .iter()
+            .flat_map(|next| hop(*next))
+            .collect();
         check(&[&ipv6(60), &many, &tcp(16, 2)], None);
     }
 

@@ -1,5 +1,5 @@
-//! SipHash-2-4 with a 64-bit result (Aumasson and Bernstein). It does not allocate or index, so the kernel's verifier
-//! has no bounds to check.
+//! SipHash-2-4 with a 64-bit result (Aumasson and Bernstein). It does not allocate or index, so the
+//! kernel's verifier has no bounds to check.
 
 use crate::contract::Key;
 
@@ -45,7 +45,8 @@ impl SipHasher {
     /// Returns the hash of all input.
     #[inline(always)]
     pub fn finish(mut self) -> u64 {
-        // The highest byte of the last word is the low byte of the length; the tail has at most seven bytes.
+        // The highest byte of the last word is the low byte of the length; the tail has at most
+        // seven bytes.
         self.compress(self.tail | (self.length << 56));
         self.v2 ^= 0xff;
         self.round();
@@ -95,8 +96,8 @@ mod tests {
 
     use super::*;
 
-    /// `vectors_sip64` of the reference implementation, read as big-endian words: hashes of the first n of the bytes
-    /// 0, 1, 2, … with the key 0, 1, …, 15.
+    /// `vectors_sip64` of the reference implementation, read as big-endian words: hashes of the
+    /// first n of the bytes 0, 1, 2, … with the key 0, 1, …, 15.
     const VECTORS: [u64; 64] = [
         0x310e_0edd_47db_6f72,
         0xfd67_dc93_c539_f874,
@@ -178,7 +179,11 @@ mod tests {
     fn matches_the_published_vectors() {
         let input: [u8; 64] = core::array::from_fn(|i| i as u8);
         for (length, expected) in VECTORS.into_iter().enumerate() {
-            assert_eq!(siphash(reference_key(), &input[..length]), expected.swap_bytes(), "length {length}");
+            assert_eq!(
+                siphash(reference_key(), &input[..length]),
+                expected.swap_bytes(),
+                "length {length}"
+            );
         }
     }
 

@@ -1,10 +1,13 @@
-//! The tag in a SYN: an identity, and a MAC that shows that a node of this cluster put it into this SYN.
+//! The tag in a SYN: an identity, and a MAC that shows that a node of this cluster put it into this
+//! SYN.
 //!
-//! The MAC covers the identity and the initial sequence number, but not the addresses, which NAT changes. An
-//! attacker who can read a tag in transit can replay it with the same sequence number until its key is rotated.
+//! The MAC covers the identity and the initial sequence number, but not the addresses, which NAT
+//! changes. An attacker who can read a tag in transit can replay it with the same sequence number
+//! until its key is rotated.
 
 use crate::contract::{
-    Identity, Key, KeySlot, OPTION_EXID, OPTION_KIND, OPTION_LEN, OPTIONS_LEN_MAX, OPTIONS_ROOM, SocketTag, TagKeys,
+    Identity, Key, KeySlot, OPTION_EXID, OPTION_KIND, OPTION_LEN, OPTIONS_LEN_MAX, OPTIONS_ROOM,
+    SocketTag, TagKeys,
 };
 use crate::siphash::siphash_word;
 
@@ -25,7 +28,10 @@ impl Tag {
     /// Creates the tag for a SYN with the initial sequence number `isn`.
     #[inline(always)]
     pub fn sign(identity: Identity, isn: u32, key: Key) -> Self {
-        Self { identity, mac: mac(identity, isn, key) }
+        Self {
+            identity,
+            mac: mac(identity, isn, key),
+        }
     }
 
     /// Encodes the tag as a TCP option, in network byte order.
@@ -33,13 +39,47 @@ impl Tag {
     pub const fn encode(self) -> [u8; OPTION_LEN] {
         let [i0, i1, i2, i3] = self.identity.0.to_be_bytes();
         let [m0, m1, m2, m3, m4, m5, m6, m7] = self.mac.to_be_bytes();
-        [OPTION_KIND, OPTION_LEN as u8, EXID[0], EXID[1], i0, i1, i2, i3, m0, m1, m2, m3, m4, m5, m6, m7]
+        [
+            OPTION_KIND,
+            OPTION_LEN as u8,
+            EXID[0],
+            EXID[1],
+            i0,
+            i1,
+            i2,
+            i3,
+            m0,
+            m1,
+            m2,
+            m3,
+            m4,
+            m5,
+            m6,
+            m7,
+        ]
     }
 
     /// Decodes a TCP option. Returns `None` for another option or a wrong length.
     #[inline(always)]
     pub const fn decode(option: &[u8; OPTION_LEN]) -> Option<Self> {
-        let [kind, length, e0, e1, i0, i1, i2, i3, m0, m1, m2, m3, m4, m5, m6, m7] = *option;
+        let [
+            kind,
+            length,
+            e0,
+            e1,
+            i0,
+            i1,
+            i2,
+            i3,
+            m0,
+            m1,
+            m2,
+            m3,
+            m4,
+            m5,
+            m6,
+            m7,
+        ] = *option;
         if kind != OPTION_KIND || length as usize != OPTION_LEN || e0 != EXID[0] || e1 != EXID[1] {
             return None;
         }
@@ -58,24 +98,34 @@ pub fn mac(identity: Identity, isn: u32, key: Key) -> u64 {
     siphash_word(key, signed.swap_bytes())
 }
 
-/// Returns the identity to sign for a SYN to an address that ends with `destination`, a word in network byte order.
+/// Returns the identity to sign for a SYN to an address that ends with `destination`, a word in
+/// network byte order.
 ///
-/// A node's process includes a hash of that word. Its receiver can then tell a kubelet's probe, which is addressed to the
-/// pod, from a call whose address a Service has translated.
+/// A node's process includes a hash of that word. Its receiver can then tell a kubelet's probe,
+/// which is addressed to the pod, from a call whose address a Service has translated.
 #[inline(always)]
 pub const fn on_wire(identity: Identity, destination: u32) -> Identity {
     let address = u32::from_be(destination);
     let node = Identity(Identity::NODE_ON_WIRE.0 | (address ^ address >> 16) & 0xFFFF);
-    if identity.0 == Identity::NODE.0 { node } else { identity }
+    if identity.0 == Identity::NODE.0 {
+        node
+    } else {
+        identity
+    }
 }
 
 /// Reverses [`on_wire`].
 #[inline(always)]
 pub const fn from_wire(identity: Identity) -> Identity {
-    if identity.0 >= Identity::NODE_ON_WIRE.0 { Identity::NODE } else { identity }
+    if identity.0 >= Identity::NODE_ON_WIRE.0 {
+        Identity::NODE
+    } else {
+        identity
+    }
 }
 
-/// Returns whether a node's process has sent a SYN with this identity to another address than it has arrived at.
+/// Returns whether a node's process has sent a SYN with this identity to another address than it
+/// has arrived at.
 #[inline(always)]
 pub const fn is_translated(identity: Identity, destination: u32) -> bool {
     identity.0 >= Identity::NODE_ON_WIRE.0 && identity.0 != on_wire(Identity::NODE, destination).0
@@ -92,14 +142,19 @@ pub enum TagOption {
     Option([u8; OPTION_LEN]),
 }
 
-/// Searches the first `length` bytes of the options, 40 at most. The first match counts, and malformed options end the
-/// search, as in the kernel's own lookup.
+/// Searches the first `length` bytes of the options, 40 at most. The first match counts, and
+/// malformed options end the search, as in the kernel's own lookup.
 ///
-/// The loop checks every offset instead of jumping from option to option, so the verifier sees the same offsets on all
-/// paths. `forget` returns its argument but hides its value from the verifier. Otherwise the next offset would differ
-/// on each path, and some versions would process more than a million instructions.
+/// The loop checks every offset instead of jumping from option to option, so the verifier sees the
+/// same offsets on all paths. `forget` returns its argument but hides its value from the verifier.
+/// Otherwise the next offset would differ on each path, and some versions would process more than a
+/// million instructions.
 #[inline(always)]
-pub fn find(options: &[u8; OPTIONS_ROOM], length: usize, forget: impl Fn(usize) -> usize) -> TagOption {
+pub fn find(
+    options: &[u8; OPTIONS_ROOM],
+    length: usize,
+    forget: impl Fn(usize) -> usize,
+) -> TagOption {
     let end = length.min(OPTIONS_LEN_MAX);
     let mut next = forget(0);
     for at in 0..OPTIONS_LEN_MAX {
@@ -159,9 +214,18 @@ impl TagCheck {
     #[inline(always)]
     pub const fn store(self) -> SocketTag {
         match self {
-            Self::Untagged => SocketTag { identity: Identity::NONE, check: Self::UNTAGGED },
-            Self::Valid(identity) => SocketTag { identity, check: Self::VALID },
-            Self::Forged(identity) => SocketTag { identity, check: Self::FORGED },
+            Self::Untagged => SocketTag {
+                identity: Identity::NONE,
+                check: Self::UNTAGGED,
+            },
+            Self::Valid(identity) => SocketTag {
+                identity,
+                check: Self::VALID,
+            },
+            Self::Forged(identity) => SocketTag {
+                identity,
+                check: Self::FORGED,
+            },
         }
     }
 
@@ -184,7 +248,9 @@ pub fn verify(found: TagOption, isn: u32, keys: &TagKeys) -> TagCheck {
         TagOption::Malformed => return TagCheck::Forged(Identity::NONE),
         TagOption::Option(option) => option,
     };
-    let Some(tag) = Tag::decode(&option) else { return TagCheck::Forged(Identity::NONE) };
+    let Some(tag) = Tag::decode(&option) else {
+        return TagCheck::Forged(Identity::NONE);
+    };
     // No node signs `NONE`.
     if tag.identity == Identity::NONE || matching_key(tag, isn, keys).is_none() {
         return TagCheck::Forged(tag.identity);
@@ -192,11 +258,14 @@ pub fn verify(found: TagOption, isn: u32, keys: &TagKeys) -> TagCheck {
     TagCheck::Valid(tag.identity)
 }
 
-/// The key that signed this tag. Comparing single machine words takes constant time, and which of the keys matches is
-/// no secret.
+/// The key that signed this tag. Comparing single machine words takes constant time, and which of
+/// the keys matches is no secret.
 #[inline(always)]
 pub fn matching_key(tag: Tag, isn: u32, keys: &TagKeys) -> Option<KeySlot> {
-    let matches = |slot| keys.key(slot).is_some_and(|key| mac(tag.identity, isn, key) == tag.mac);
+    let matches = |slot| {
+        keys.key(slot)
+            .is_some_and(|key| mac(tag.identity, isn, key) == tag.mac)
+    };
     if matches(KeySlot::Current) {
         Some(KeySlot::Current)
     } else if matches(KeySlot::Next) {
@@ -214,7 +283,8 @@ pub fn option_for(identity: Identity, isn: u32, keys: &TagKeys) -> Option<[u8; O
     if identity == Identity::NONE {
         return None;
     }
-    keys.key(KeySlot::Current).map(|key| Tag::sign(identity, isn, key).encode())
+    keys.key(KeySlot::Current)
+        .map(|key| Tag::sign(identity, isn, key).encode())
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Compares the guard's decision with a simple model, for a million malicious and ordinary packets. The functions
-//! under test are those that the eBPF programs call.
+//! Compares the guard's decision with a simple model, for a million malicious and ordinary packets.
+//! The functions under test are those that the eBPF programs call.
 
 use std::collections::BTreeMap;
 
 use slimfaas_ebpf::contract::{
-    GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NameDigest, OPTIONS_ROOM, PortFlags,
-    RuleFlags, TagKeys,
+    GuardEntry, GuardFlags, Identity, IdentityEntry, IdentityFlags, Key, NameDigest, OPTIONS_ROOM,
+    PortFlags, RuleFlags, TagKeys,
 };
 use slimfaas_ebpf::policy::{
     SynSender, decide_guard, identity_to_look_up, is_guarded, matching_rules, opens_connection,
@@ -54,24 +54,44 @@ struct Maps {
 
 fn maps(rng: &mut Rng) -> Maps {
     let identity = |rng: &mut Rng| Identity(rng.below(6) as u32);
-    let digest = |rng: &mut Rng, a| NameDigest { a, d: rng.below(3) as u32, ..NameDigest::NONE };
+    let digest = |rng: &mut Rng, a| NameDigest {
+        a,
+        d: rng.below(3) as u32,
+        ..NameDigest::NONE
+    };
     let entry = |rng: &mut Rng| IdentityEntry {
         namespace: digest(rng, 0),
         name: digest(rng, 1),
         workload: digest(rng, 2),
         installation: digest(rng, 3),
-        flags: IdentityFlags(if rng.one_in(2) { 0 } else { rng.below(16) as u32 }),
+        flags: IdentityFlags(if rng.one_in(2) {
+            0
+        } else {
+            rng.below(16) as u32
+        }),
     };
     let function = identity(rng);
     Maps {
-        known: (0..rng.below(6)).map(|_| (identity(rng), entry(rng))).collect(),
-        rules: (0..4).map(|kind| (digest(rng, kind), RuleFlags(1 << rng.below(5)))).collect(),
-        port: PortFlags(if rng.one_in(3) { rng.below(16) as u32 } else { 0 }),
+        known: (0..rng.below(6))
+            .map(|_| (identity(rng), entry(rng)))
+            .collect(),
+        rules: (0..4)
+            .map(|kind| (digest(rng, kind), RuleFlags(1 << rng.below(5))))
+            .collect(),
+        port: PortFlags(if rng.one_in(3) {
+            rng.below(16) as u32
+        } else {
+            0
+        }),
         is_loopback: rng.one_in(4),
         guard: GuardEntry {
             function,
             namespace: digest(rng, 0),
-            flags: GuardFlags(if rng.one_in(5) { rng.below(4) as u32 } else { 0 }),
+            flags: GuardFlags(if rng.one_in(5) {
+                rng.below(4) as u32
+            } else {
+                0
+            }),
         },
         keys: TagKeys {
             current: key(0),
@@ -84,7 +104,10 @@ fn maps(rng: &mut Rng) -> Maps {
 }
 
 fn key(number: u64) -> Key {
-    Key { k0: number, k1: !number }
+    Key {
+        k0: number,
+        k1: !number,
+    }
 }
 
 /// Generates TCP options: ordinary ones, valid and forged tags, and random bytes.
@@ -96,7 +119,11 @@ fn options(rng: &mut Rng, sequence: u32) -> Vec<u8> {
             1 => options.extend([2, 4, 5, 180]),
             2 => options.extend([4, 2]),
             3..=5 => {
-                let isn = if rng.one_in(8) { sequence ^ 1 } else { sequence };
+                let isn = if rng.one_in(8) {
+                    sequence ^ 1
+                } else {
+                    sequence
+                };
                 let tag = Tag::sign(Identity(rng.below(6) as u32), isn, key(rng.below(4)));
                 let mut option = tag.encode();
                 if rng.one_in(6) {
@@ -160,8 +187,8 @@ fn packet(rng: &mut Rng) -> Vec<u8> {
     packet
 }
 
-/// Returns whether the packet passes, using the same steps as the eBPF guard program. Segments other than SYNs
-/// are taken to belong to an admitted connection.
+/// Returns whether the packet passes, using the same steps as the eBPF guard program. Segments
+/// other than SYNs are taken to belong to an admitted connection.
 fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
     if !is_guarded(maps.guard.flags, maps.port) {
         return true;
@@ -171,7 +198,9 @@ fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
         let bytes = packet.get(at as usize..at as usize + 4)?;
         Some(u32::from_be_bytes(bytes.try_into().expect("four bytes")))
     };
-    let Some(segment) = read_segment(byte, word) else { return false };
+    let Some(segment) = read_segment(byte, word) else {
+        return false;
+    };
     if !opens_connection(segment.flags) {
         return true;
     }
@@ -189,7 +218,13 @@ fn programs_pass(packet: &[u8], maps: &Maps) -> bool {
     let rule = |caller| maps.rules.get(&caller).copied().unwrap_or_default();
     let rules = entry.map_or(RuleFlags(0), |entry| matching_rules(entry, rule));
     decide_guard(
-        &SynSender { check, entry, rules, is_loopback: maps.is_loopback, is_translated: false },
+        &SynSender {
+            check,
+            entry,
+            rules,
+            is_loopback: maps.is_loopback,
+            is_translated: false,
+        },
         Some(&maps.guard),
         maps.port,
     )
@@ -202,22 +237,35 @@ fn model_passes(packet: &[u8], maps: &Maps) -> bool {
     if port & 8 == 0 && (flags | port) & 1 != 0 {
         return true;
     }
-    let Some(tcp) = model_tcp(packet) else { return false };
+    let Some(tcp) = model_tcp(packet) else {
+        return false;
+    };
     if tcp[13] & 0b1_0110 != 0b10 {
         return true;
     }
-    let header = tcp.get(20..usize::from(tcp[12] >> 4) * 4).unwrap_or_default();
+    let header = tcp
+        .get(20..usize::from(tcp[12] >> 4) * 4)
+        .unwrap_or_default();
     let sequence: [u8; 4] = tcp[4..8].try_into().expect("four bytes");
-    let Some(identity) = model_identity(header, sequence, &maps.keys) else { return false };
+    let Some(identity) = model_identity(header, sequence, &maps.keys) else {
+        return false;
+    };
     let workload = maps.known.get(&identity).filter(|_| identity.0 > 1);
-    let names =
-        |caller| workload.is_some_and(|entry| [entry.namespace, entry.name, entry.installation].contains(caller));
-    let has = |bit: u32| maps.rules.iter().any(|(caller, rule)| names(caller) && rule.0 & bit != 0);
+    let names = |caller| {
+        workload
+            .is_some_and(|entry| [entry.namespace, entry.name, entry.installation].contains(caller))
+    };
+    let has = |bit: u32| {
+        maps.rules
+            .iter()
+            .any(|(caller, rule)| names(caller) && rule.0 & bit != 0)
+    };
     let is_own = maps.is_loopback && identity == maps.guard.function;
     if port & 8 != 0 {
         return is_own || has(2);
     }
-    let same = workload.is_some_and(|entry| entry.namespace.d != 0 && entry.namespace == maps.guard.namespace);
+    let same = workload
+        .is_some_and(|entry| entry.namespace.d != 0 && entry.namespace == maps.guard.namespace);
     let is_granted = has(4) || (has(8) && port & 2 != 0) || (flags & 2 == 0 && same);
     let is_trusted = workload.is_some_and(|entry| entry.flags.0 & 4 == 0);
     is_own || identity.0 == 1 || has(1) || (is_granted && is_trusted && !has(16))
@@ -226,7 +274,10 @@ fn model_passes(packet: &[u8], maps: &Maps) -> bool {
 /// Returns the TCP header and payload.
 fn model_tcp(packet: &[u8]) -> Option<&[u8]> {
     let (mut kind, mut rest) = match packet.first()? >> 4 {
-        4 => (*packet.get(9)?, packet.get(usize::from(packet[0] & 15).max(5) * 4..)?),
+        4 => (
+            *packet.get(9)?,
+            packet.get(usize::from(packet[0] & 15).max(5) * 4..)?,
+        ),
         6 => (*packet.get(6)?, packet.get(40..)?),
         _ => return None,
     };
@@ -267,8 +318,12 @@ fn model_identity(mut options: &[u8], sequence: [u8; 4], keys: &TagKeys) -> Opti
                     hasher.finish().to_be_bytes() == option[8..]
                 };
                 let all = [(1, keys.current), (2, keys.next), (4, keys.previous)];
-                let is_valid = all.into_iter().any(|(bit, key)| keys.present & bit != 0 && signed(key));
-                let identity = Identity(u32::from_be_bytes(option[4..8].try_into().expect("four bytes")));
+                let is_valid = all
+                    .into_iter()
+                    .any(|(bit, key)| keys.present & bit != 0 && signed(key));
+                let identity = Identity(u32::from_be_bytes(
+                    option[4..8].try_into().expect("four bytes"),
+                ));
                 return (is_valid && identity.0 != 0).then_some(identity);
             }
             [_, len, ..] if len >= 2 => options = options.get(usize::from(len)..)?,
@@ -288,13 +343,25 @@ fn decides_like_the_model() {
         }
         let packet = packet(&mut rng);
         let expected = model_passes(&packet, &state);
-        assert_eq!(programs_pass(&packet, &state), expected, "seed {SEED:#x} case {case}: {packet:02x?}");
+        assert_eq!(
+            programs_pass(&packet, &state),
+            expected,
+            "seed {SEED:#x} case {case}: {packet:02x?}"
+        );
         passed += u32::from(expected);
         let is_admitted = expected && is_guarded(state.guard.flags, state.port);
-        opened += u32::from(model_tcp(&packet).is_some_and(|tcp| tcp[13] & 0b1_0110 == 0b10) && is_admitted);
+        opened += u32::from(
+            model_tcp(&packet).is_some_and(|tcp| tcp[13] & 0b1_0110 == 0b10) && is_admitted,
+        );
     }
     // Both results must occur often enough.
-    assert!(opened > CASES / 50 && passed < CASES / 2, "{opened} SYNs and {passed} of all passed");
+    assert!(
+        opened > CASES / 50 && passed < CASES / 2,
+        "{opened} SYNs and {passed} of all passed"
+    );
     // `mac` is shared with the model; it is tested against published vectors.
-    assert_eq!(verify(TagOption::Nothing, 0, &TagKeys::default()), TagCheck::Untagged);
+    assert_eq!(
+        verify(TagOption::Nothing, 0, &TagKeys::default()),
+        TagCheck::Untagged
+    );
 }

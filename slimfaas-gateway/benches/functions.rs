@@ -1,10 +1,14 @@
-//! Cost of many functions: CPU time of the control thread per changed workload, time to decide a cold start, and the
-//! size of `/metrics`.
+//! Cost of many functions: CPU time of the control thread per changed workload, time to decide a
+//! cold start, and the size of `/metrics`.
 //!
-//! `cargo bench --bench functions`, or `-- 1000 20000` for other numbers of functions. The cluster is scripted: nothing
-//! runs, so what remains is the gateway's own work. Linux only: CPU times come from `/proc`.
+//! `cargo bench --bench functions`, or `-- 1000 20000` for other numbers of functions. The cluster
+//! is scripted: nothing runs, so what remains is the gateway's own work. Linux only: CPU times come
+//! from `/proc`.
 
-#![expect(clippy::disallowed_methods, reason = "the spawned tasks end with the runtime of each measurement")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the spawned tasks end with the runtime of each measurement"
+)]
 
 use std::path::Path;
 use std::sync::Arc;
@@ -50,10 +54,14 @@ struct FakeCluster {
 }
 
 impl Cluster for FakeCluster {
-    fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, std::result::Result<(), ScaleError>> {
+    fn scale<'a>(
+        &'a self,
+        scaling: &'a Scaling,
+    ) -> ClusterFuture<'a, std::result::Result<(), ScaleError>> {
         let closed = self.scaled.send(()).is_err();
         assert!(!closed, "the benchmark waits for scalings");
-        self.table.put(report(&scaling.function.name, scaling.to, &Arc::default()));
+        self.table
+            .put(report(&scaling.function.name, scaling.to, &Arc::default()));
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -95,11 +103,18 @@ fn name(number: usize) -> String {
 async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
     let peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
-    let (store, running, effects) = Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
+    let (store, running, effects) =
+        Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
     tokio::spawn(running.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
-    let options =
-        bodies::BodiesOptions { name, dir: dir.join("bodies"), quota: 0, store: store.clone(), client: None, peers };
+    let options = bodies::BodiesOptions {
+        name,
+        dir: dir.join("bodies"),
+        quota: 0,
+        store: store.clone(),
+        client: None,
+        peers,
+    };
     let bodies = Bodies::new(options).0;
     let stats = Arc::new(AsyncStats::new(&Instruments::default()));
     let worker = QueueWorker::new(
@@ -122,7 +137,9 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
 /// Returns the CPU time used by this thread.
 fn cpu_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(Duration::from_nanos(stat.split(' ').next().ok_or("no schedstat")?.parse()?))
+    Ok(Duration::from_nanos(
+        stat.split(' ').next().ok_or("no schedstat")?.parse()?,
+    ))
 }
 
 /// Returns this thread's mean CPU time per call of `change`.
@@ -137,11 +154,26 @@ async fn cpu_per(mut change: impl FnMut(u32)) -> Result<Duration> {
 
 async fn measure(functions: usize) -> Result<()> {
     let table = Table::new(NAMESPACE);
-    table.update((0..functions).map(|number| report(&name(number), 0, &Arc::default())).collect(), &[]);
+    table.update(
+        (0..functions)
+            .map(|number| report(&name(number), 0, &Arc::default()))
+            .collect(),
+        &[],
+    );
     let (scaled, mut scalings) = mpsc::unbounded_channel();
-    let cluster = Arc::new(FakeCluster { table: Arc::clone(&table), scaled });
+    let cluster = Arc::new(FakeCluster {
+        table: Arc::clone(&table),
+        scaled,
+    });
     let wake = WakeHandle::default();
-    let scaler = Scaler::new(Arc::clone(&table), cluster, Arc::new(Noop), Authority::sole(), wake.clone(), false);
+    let scaler = Scaler::new(
+        Arc::clone(&table),
+        cluster,
+        Arc::new(Noop),
+        Authority::sole(),
+        wake.clone(),
+        false,
+    );
     tokio::spawn(scaler.run(std::future::pending()));
     let dir = tempfile::tempdir()?;
     spawn_queue_worker(dir.path(), &table).await?;
@@ -149,14 +181,26 @@ async fn measure(functions: usize) -> Result<()> {
 
     let idle = cpu_per(|_| {}).await?;
     let change = cpu_per(|number| {
-        let spec = FunctionSpec { idle_timeout: Duration::from_secs(u64::from(number) + 1), ..FunctionSpec::default() };
-        table.put(report(&name(number as usize * 7 % functions), 0, &Arc::new(spec)));
+        let spec = FunctionSpec {
+            idle_timeout: Duration::from_secs(u64::from(number) + 1),
+            ..FunctionSpec::default()
+        };
+        table.put(report(
+            &name(number as usize * 7 % functions),
+            0,
+            &Arc::new(spec),
+        ));
     });
     let change = change.await?.saturating_sub(idle);
 
     let mut decisions = Vec::new();
     for number in 0..COLD_STARTS {
-        let function = Arc::clone(table.view().route(&name(number)).ok_or("the function is in the table")?);
+        let function = Arc::clone(
+            table
+                .view()
+                .route(&name(number))
+                .ok_or("the function is in the table")?,
+        );
         let began = clock::now();
         wake.wake(&function, Tick::of(began));
         scalings.recv().await.ok_or("the scaler has ended")?;
@@ -170,8 +214,16 @@ async fn measure(functions: usize) -> Result<()> {
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_table::metrics::register(&metrics.instruments(), &table);
     for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
-        stats.ended(Some(function), &http::Method::GET, 200, Duration::from_millis(3));
-        stats.started_cold(function, &function.live.start.receipt(clock::now(), clock::now()));
+        stats.ended(
+            Some(function),
+            &http::Method::GET,
+            200,
+            Duration::from_millis(3),
+        );
+        stats.started_cold(
+            function,
+            &function.live.start.receipt(clock::now(), clock::now()),
+        );
     }
     let began = clock::now();
     let text = metrics.render();
@@ -189,14 +241,24 @@ async fn measure(functions: usize) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let numbers: Vec<usize> = std::env::args().skip(1).filter_map(|argument| argument.parse().ok()).collect();
-    let numbers = if numbers.is_empty() { vec![100, 1_000, 10_000] } else { numbers };
+    let numbers: Vec<usize> = std::env::args()
+        .skip(1)
+        .filter_map(|argument| argument.parse().ok())
+        .collect();
+    let numbers = if numbers.is_empty() {
+        vec![100, 1_000, 10_000]
+    } else {
+        numbers
+    };
     #[expect(clippy::print_stdout, reason = "a benchmark's result")]
     {
         println!("functions   CPU/change   cold start      slowest      /metrics    rendered");
     }
     for functions in numbers {
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measure(functions))?;
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(measure(functions))?;
     }
     Ok(())
 }

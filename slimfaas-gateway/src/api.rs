@@ -1,7 +1,8 @@
 //! The routes that the gateway answers itself.
 //!
-//! Start with `router`, which maps each path to a handler in the module of its feature. A new route changes only that
-//! module and `router`. `token` authenticates operators, and `dashboard` guards the dashboard's port.
+//! Start with `router`, which maps each path to a handler in the module of its feature. A new route
+//! changes only that module and `router`. `token` authenticates operators, and `dashboard` guards
+//! the dashboard's port.
 
 mod access;
 mod agents;
@@ -90,7 +91,8 @@ pub(crate) struct Api {
     pub bodies: Option<Bodies>,
 }
 
-/// Runs expensive reads on separate threads, a limited number at once, so that they do not delay traffic.
+/// Runs expensive reads on separate threads, a limited number at once, so that they do not delay
+/// traffic.
 #[derive(Clone)]
 pub(crate) struct BlockingWork {
     runtime: Handle,
@@ -100,12 +102,21 @@ pub(crate) struct BlockingWork {
 impl BlockingWork {
     /// Uses at most `threads` blocking threads of `runtime`.
     pub(crate) fn new(runtime: Handle, threads: usize) -> Self {
-        Self { runtime, permits: Arc::new(Semaphore::new(threads)) }
+        Self {
+            runtime,
+            permits: Arc::new(Semaphore::new(threads)),
+        }
     }
 
     /// Waits for a free thread and starts `work` on it.
-    async fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
+    async fn start<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        let permit = Arc::clone(&self.permits)
+            .acquire_owned()
+            .await
+            .expect("it is never closed");
         self.runtime.spawn_blocking(move || {
             // Held until the work ends, even if the client has disconnected.
             let _permit = permit;
@@ -137,16 +148,23 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn within_timeout<T>(work: impl Future<Output = T>) -> Result<T, Rejection> {
-    tokio::time::timeout(BLOCKING_TIMEOUT, work).await.map_err(|_elapsed| Rejection::QueueUnavailable)
+    tokio::time::timeout(BLOCKING_TIMEOUT, work)
+        .await
+        .map_err(|_elapsed| Rejection::QueueUnavailable)
 }
 
-/// Waits until this node has applied all acknowledged requests, so that callers can read their own writes on any node.
-/// Without a leader, reads return this node's state.
+/// Waits until this node has applied all acknowledged requests, so that callers can read their own
+/// writes on any node. Without a leader, reads return this node's state.
 async fn catch_up(store: &Store) -> Result<(), Rejection> {
-    within_timeout(store.opened()).await?.and_then(|()| store.check_responsive()).map_err(store_rejection)?;
+    within_timeout(store.opened())
+        .await?
+        .and_then(|()| store.check_responsive())
+        .map_err(store_rejection)?;
     match store.catch_up(CATCH_UP_TIMEOUT).await {
         Ok(()) => Ok(()),
-        Err(_no_leader) => within_timeout(store.make_readable()).await?.map_err(store_rejection),
+        Err(_no_leader) => within_timeout(store.make_readable())
+            .await?
+            .map_err(store_rejection),
     }
 }
 
@@ -163,12 +181,15 @@ async fn open_body(api: &Api, id: RequestId, file: BodyFile) -> Result<Option<Bo
 fn text(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
     let mut response = Response::new(Body::full(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 fn json(value: &impl serde::Serialize) -> Response<Body> {
-    let body = serde_json::to_string(value).expect("our own types have string keys and finite numbers");
+    let body =
+        serde_json::to_string(value).expect("our own types have string keys and finite numbers");
     text(StatusCode::OK, "application/json; charset=utf-8", body)
 }
 

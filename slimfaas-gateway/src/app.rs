@@ -1,4 +1,5 @@
-//! The composition root: `build` creates all parts and binds ports, `run` starts the parts and stops them in order.
+//! The composition root: `build` creates all parts and binds ports, `run` starts the parts and
+//! stops them in order.
 
 mod asynchronous;
 mod backlog;
@@ -113,17 +114,25 @@ impl App {
     ///
     /// # Errors
     ///
-    /// Fails if a port, a directory or a telemetry endpoint is unusable. The store's files are opened later.
-    #[expect(clippy::too_many_lines, reason = "it lists all parts in the order in which they need each other")]
+    /// Fails if a port, a directory or a telemetry endpoint is unusable. The store's files are
+    /// opened later.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it lists all parts in the order in which they need each other"
+    )]
     pub async fn build(mut config: Config, source: FunctionSource) -> Result<Self, BuildError> {
         let (mut listeners, addresses) = bind(&config)?;
         config.listen.ports = addresses.iter().map(SocketAddr::port).collect();
         let dashboard = dashboard::bind(&config)?;
-        let dashboard_address = dashboard.as_ref().and_then(|listener| listener.local_addr().ok());
+        let dashboard_address = dashboard
+            .as_ref()
+            .and_then(|listener| listener.local_addr().ok());
         // One core is enough for the dashboard's few users.
         listeners[0].extend(dashboard);
         let table = Arc::clone(&source.table);
-        let Budgets { memory, process, .. } = Budgets::new(&config, None);
+        let Budgets {
+            memory, process, ..
+        } = Budgets::new(&config, None);
         let functions = Arc::clone(&table);
         let exists = move |id: &_| functions.view().function(id).is_some();
         let telemetry = Telemetry::start(&config, memory, process.telemetry, exists)?;
@@ -138,7 +147,9 @@ impl App {
             slimfaas_table::metrics::register_identity(instruments, &table);
         }
         let asynchronous = open_store(&config, &table, channel.as_ref(), instruments).await?;
-        let budgets = asynchronous.as_ref().map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
+        let budgets = asynchronous
+            .as_ref()
+            .map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
         budgets.log();
         fit_allocator(budgets.memory);
         let (admission, limits) = admission(&config, budgets.process.connections, instruments);
@@ -148,27 +159,46 @@ impl App {
             "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
             |history| history.bytes(),
         );
-        let authority = channel.as_ref().map_or_else(Authority::sole, Channel::authority);
+        let authority = channel
+            .as_ref()
+            .map_or_else(Authority::sole, Channel::authority);
         let scraping = ScraperOptions {
             namespace: config.namespace.as_str().into(),
             interval: config.scrape_interval,
             sample_bytes: budgets.process.samples,
             allows_loopback: config.cluster != ClusterSource::Kubernetes,
         };
-        let scraper = Scraper::new(Arc::clone(&table), authority.clone(), wake.clone(), scraping);
+        let scraper = Scraper::new(
+            Arc::clone(&table),
+            authority.clone(),
+            wake.clone(),
+            scraping,
+        );
         let scaler = Scaler::new(
             Arc::clone(&table),
             Arc::clone(&source.cluster),
-            Arc::new(history::ScaleLog { table: Arc::clone(&table), history: Arc::clone(&history) }),
+            Arc::new(history::ScaleLog {
+                table: Arc::clone(&table),
+                history: Arc::clone(&history),
+            }),
             authority,
             wake.clone(),
             config.awake_when_never_called,
         );
         let wake: Arc<dyn Wake> = Arc::new(wake);
-        let BodyBuffers { memory: body_memory, events, intake } =
-            BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), instruments)?;
+        let BodyBuffers {
+            memory: body_memory,
+            events,
+            intake,
+        } = BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), instruments)?;
         let tracer = telemetry.tracer.clone();
-        let jobs = jobs::open(&config, &source, asynchronous.as_ref(), instruments, tracer.as_ref());
+        let jobs = jobs::open(
+            &config,
+            &source,
+            asynchronous.as_ref(),
+            instruments,
+            tracer.as_ref(),
+        );
         let (logs, log_streamer) = logs::channel();
         let (stream, status) = dashboard::status(
             &config,
@@ -193,15 +223,23 @@ impl App {
             scrapes: BlockingWork::new(Handle::current(), 1),
             reads: BlockingWork::new(Handle::current(), READS_MAX),
             scaler: scaler.wake_handle(),
-            store: asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone()),
-            store_admin: asynchronous.as_ref().map(|asynchronous| asynchronous.admin.clone()),
+            store: asynchronous
+                .as_ref()
+                .map(|asynchronous| asynchronous.store.clone()),
+            store_admin: asynchronous
+                .as_ref()
+                .map(|asynchronous| asynchronous.admin.clone()),
             jobs: jobs.clone(),
-            documents: asynchronous.as_ref().map(|asynchronous| Arc::clone(&asynchronous.documents)),
+            documents: asynchronous
+                .as_ref()
+                .map(|asynchronous| Arc::clone(&asynchronous.documents)),
             merges: BlockingWork::new(Handle::current(), 1),
             samples: scraper.reader(),
             queries: BlockingWork::new(Handle::current(), 1),
             retention: DeadLetterRetention::of(&config),
-            bodies: asynchronous.as_ref().map(|asynchronous| asynchronous.bodies.clone()),
+            bodies: asynchronous
+                .as_ref()
+                .map(|asynchronous| asynchronous.bodies.clone()),
             logs,
         };
         let jobs = jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::clone(&wake)));
@@ -214,14 +252,16 @@ impl App {
             own: Arc::new(api),
             intake,
             identity_headers: config.identity_headers.clone(),
-            callback_networks: (config.callback_networks.clone())
-                .unwrap_or_else(|| CallbackNetworks::default_for(config.cluster == ClusterSource::Local)),
+            callback_networks: (config.callback_networks.clone()).unwrap_or_else(|| {
+                CallbackNetworks::default_for(config.cluster == ClusterSource::Local)
+            }),
             events,
             body_memory,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             pages: Pages::new(&config),
             fast_path: config.fast_path,
-            guarded_port: dashboard_address.map(|address| (address.port(), dashboard::guard(&config, &tokens))),
+            guarded_port: dashboard_address
+                .map(|address| (address.port(), dashboard::guard(&config, &tokens))),
             limits,
             h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
             trusted_proxies: config.trusted_proxies.clone(),
@@ -258,20 +298,26 @@ impl App {
         &self.addresses
     }
 
-    /// A link to the dashboard with the administrator's token, for this machine's user. `None`: there is no dashboard.
+    /// A link to the dashboard with the administrator's token, for this machine's user. `None`:
+    /// there is no dashboard.
     pub fn dashboard_link(&self) -> Option<String> {
-        self.dashboard.map(|address| dashboard::link(address, self.tokens.admin.as_deref()))
+        self.dashboard
+            .map(|address| dashboard::link(address, self.tokens.admin.as_deref()))
     }
 
-    /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it depends on. Returns
-    /// whether requests were aborted.
+    /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it
+    /// depends on. Returns whether requests were aborted.
     ///
     /// # Errors
     ///
     /// Fails if a worker or a traffic thread fails.
-    #[expect(clippy::too_many_lines, reason = "it lists all workers, and the order in which they stop")]
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it lists all workers, and the order in which they stop"
+    )]
     pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
-        // Raft must meet its timeouts, so it shares no thread with work whose cost functions can choose.
+        // Raft must meet its timeouts, so it shares no thread with work whose cost functions can
+        // choose.
         let raft_thread = RuntimeThread::start("raft").await?;
         let trigger_thread = RuntimeThread::start("triggers").await?;
         let (traffic, traffic_watch) = drain::channel();
@@ -284,42 +330,90 @@ impl App {
             None => drop(peers_watch),
         }
         let mut workers = Workers::default();
-        workers.spawn("cluster", (self.source.worker)(self.readiness.clone(), control_watch.named("cluster")).map(Ok));
+        workers.spawn(
+            "cluster",
+            (self.source.worker)(self.readiness.clone(), control_watch.named("cluster")).map(Ok),
+        );
         if let Some(changes) = self.source.dependency_changes {
-            let forward = forward_changes(changes, self.scaler.wake_handle(), control_watch.named("dependencies"));
+            let forward = forward_changes(
+                changes,
+                self.scaler.wake_handle(),
+                control_watch.named("dependencies"),
+            );
             workers.spawn("dependencies", forward.map(Ok));
         }
         for token in self.tokens.iter() {
-            workers.spawn("tokens", Arc::clone(token).follow(control_watch.named("tokens")).map(Ok));
+            workers.spawn(
+                "tokens",
+                Arc::clone(token)
+                    .follow(control_watch.named("tokens"))
+                    .map(Ok),
+            );
         }
-        let store = self.asynchronous.as_ref().map(|asynchronous| asynchronous.store.clone());
+        let store = self
+            .asynchronous
+            .as_ref()
+            .map(|asynchronous| asynchronous.store.clone());
         if let Some((store, led)) = store.clone().zip(self.source.led_store) {
-            workers.spawn("store-record", store_record::run(store, led, control_watch.named("store-record")).map(Ok));
+            workers.spawn(
+                "store-record",
+                store_record::run(store, led, control_watch.named("store-record")).map(Ok),
+            );
         }
         let grace = self.source.grace_period;
-        let backlog = store.clone().map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.table));
+        let backlog = store
+            .clone()
+            .map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.table));
         let (cluster, dir) = (self.source.cluster, self.config.store_directory.clone());
-        let history = self.history.run(cluster, store, dir, control_watch.named("history"));
+        let history = self
+            .history
+            .run(cluster, store, dir, control_watch.named("history"));
         workers.spawn("history", history.map(Ok));
         // Streams that would never end by themselves end with the traffic.
-        workers.spawn("status", self.status.run(traffic_watch.named("status")).map(Ok));
-        workers.spawn("logs", self.log_streamer.run(traffic_watch.named("logs")).map(Ok));
+        workers.spawn(
+            "status",
+            self.status.run(traffic_watch.named("status")).map(Ok),
+        );
+        workers.spawn(
+            "logs",
+            self.log_streamer.run(traffic_watch.named("logs")).map(Ok),
+        );
         let (senders, deliveries) = channels(self.listeners.len());
         if let Some(asynchronous) = self.asynchronous {
             let (leaving, end) = (traffic_watch.named("queue"), control_watch.named("queue"));
-            let readiness = (self.readiness.clone(), self.readiness.block(readiness::BLOCKER));
-            let queue = asynchronous.run(Arc::clone(&self.gateway), self.wake, senders, readiness, leaving, end);
+            let readiness = (
+                self.readiness.clone(),
+                self.readiness.block(readiness::BLOCKER),
+            );
+            let queue = asynchronous.run(
+                Arc::clone(&self.gateway),
+                self.wake,
+                senders,
+                readiness,
+                leaving,
+                end,
+            );
             workers.spawn_on(&raft_thread, "queue", queue.map(Ok));
         }
         if let Some(jobs) = self.jobs {
             workers.spawn("jobs", jobs.run(control_watch.named("jobs")).map(Ok));
         }
-        workers.spawn("scaler", self.scaler.run(signaled(control_watch.named("scaler"))).map(Ok));
+        workers.spawn(
+            "scaler",
+            self.scaler
+                .run(signaled(control_watch.named("scaler")))
+                .map(Ok),
+        );
         let triggers = self.scraper.run(signaled(control_watch.named("triggers")));
         workers.spawn_on(&trigger_thread, "triggers", triggers.map(Ok));
         drop(control_watch);
-        let mut cores =
-            spawn_cores(self.listeners, self.config.listen.address, deliveries, &self.gateway, &traffic_watch)?;
+        let mut cores = spawn_cores(
+            self.listeners,
+            self.config.listen.address,
+            deliveries,
+            &self.gateway,
+            &traffic_watch,
+        )?;
         drop(traffic_watch);
 
         let (reason, failure) = tokio::select! {
@@ -329,11 +423,16 @@ impl App {
             failure = workers.failed() => (failure.to_string(), Some(failure.to_string())),
             failure = channel.failed() => (failure.to_string(), Some(failure.to_string())),
         };
-        let Config { drain_delay, drain_timeout, .. } = self.config;
+        let Config {
+            drain_delay,
+            drain_timeout,
+            ..
+        } = self.config;
         tracing::info!(reason, delay = ?drain_delay, timeout = ?drain_timeout, "shutting down; draining requests");
         // After a failure, the process is restarted on the same volume.
         let backlog = backlog.filter(|_| failure.is_none());
-        let _draining = announce_shutdown(&self.gateway, &self.readiness, backlog, drain_delay).await;
+        let _draining =
+            announce_shutdown(&self.gateway, &self.readiness, backlog, drain_delay).await;
         let cut = traffic.drain(drain_timeout).await;
         if cut {
             tracing::warn!("drain timeout exceeded; aborted in-flight requests");
@@ -341,7 +440,9 @@ impl App {
         control.drain(drain_timeout).await;
         let late = workers.join(WORKERS_END).await;
         tokio::join!(peers.drain(PEERS_DRAIN), self.telemetry.flush());
-        let late = late.or(channel.join(PEERS_DRAIN).await).or(cores.join(CORES_END).await);
+        let late = late
+            .or(channel.join(PEERS_DRAIN).await)
+            .or(cores.join(CORES_END).await);
         raft_thread.stop().await;
         match failure.or(late.map(|failure| failure.to_string())) {
             None => Ok(cut),
@@ -366,7 +467,9 @@ async fn open_store(
     channel: Option<&Channel>,
     instruments: &Instruments,
 ) -> Result<Option<Asynchronous>, BuildError> {
-    let Some(dir) = config.store_directory.clone() else { return Ok(None) };
+    let Some(dir) = config.store_directory.clone() else {
+        return Ok(None);
+    };
     let asynchronous = Asynchronous::open(config, dir, table, channel, instruments).await?;
     let documents = Arc::clone(&asynchronous.documents);
     instruments.budget("api_documents", move || documents.budget());
@@ -399,7 +502,11 @@ async fn signaled(mut end: drain::Watch) {
 }
 
 /// Notifies the scaler of each change until `end`.
-async fn forward_changes(mut changes: watch::Receiver<u64>, wake: WakeHandle, mut end: drain::Watch) {
+async fn forward_changes(
+    mut changes: watch::Receiver<u64>,
+    wake: WakeHandle,
+    mut end: drain::Watch,
+) {
     let forward = async {
         while changes.changed().await.is_ok() {
             wake.dependencies_changed()
@@ -430,17 +537,34 @@ impl BodyBuffers {
         let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
         let shown = Arc::clone(&memory);
         instruments.budget("body_memory", move || shown.state());
-        let events = Arc::new(Events::open(config, &budgets.process, budgets.store.reserve, instruments)?);
+        let events = Arc::new(Events::open(
+            config,
+            &budgets.process,
+            budgets.store.reserve,
+            instruments,
+        )?);
         let shown = Arc::clone(&events);
         let files = move || shown.files();
         let help = "Bodies of events in files.";
-        instruments.observe(files.clone()).value("slimfaas_event_body_file_bytes", help, |it| it().used);
+        instruments
+            .observe(files.clone())
+            .value("slimfaas_event_body_file_bytes", help, |it| it().used);
         instruments.budget("event_files", files);
-        let Some(asynchronous) = asynchronous else { return Ok(Self { memory, events, intake: None }) };
+        let Some(asynchronous) = asynchronous else {
+            return Ok(Self {
+                memory,
+                events,
+                intake: None,
+            });
+        };
         let intake = asynchronous.intake(memory.limit());
         let shown = intake.clone();
         instruments.budget("uploads", move || shown.uploading());
-        Ok(Self { memory, events, intake: Some(Arc::new(intake)) })
+        Ok(Self {
+            memory,
+            events,
+            intake: Some(Arc::new(intake)),
+        })
     }
 }
 
@@ -452,14 +576,17 @@ fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (A
     instruments.budget("reserved_connections", move || reserve.reserve_state());
     let mut limits = config.limits.clone();
     // A function that does not start must not use up all connections.
-    limits.waiting_per_function = limits.waiting_per_function.min(u32::try_from(connections / 2).unwrap_or(u32::MAX));
+    limits.waiting_per_function = limits
+        .waiting_per_function
+        .min(u32::try_from(connections / 2).unwrap_or(u32::MAX));
     (admission, limits)
 }
 
 /// Threads that read the store for the gateway's own routes.
 const READS_MAX: usize = 2;
 
-/// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local processes.
+/// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local
+/// processes.
 const WORKERS_END: Duration = Duration::from_secs(60);
 
 /// Shutdown timeout for traffic threads after their connections have closed.
@@ -469,15 +596,21 @@ const CORES_END: Duration = Duration::from_secs(2);
 const PEERS_DRAIN: Duration = Duration::from_secs(2);
 
 fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketAddr>), BuildError> {
-    let mut cores: Vec<Vec<std::net::TcpListener>> = (0..config.traffic_threads).map(|_| Vec::new()).collect();
+    let mut cores: Vec<Vec<std::net::TcpListener>> =
+        (0..config.traffic_threads).map(|_| Vec::new()).collect();
     let mut addresses = Vec::new();
     for wanted in config.listen.addresses() {
-        net::check_unused(wanted).map_err(|source| BuildError::Listen { address: wanted, source })?;
+        net::check_unused(wanted).map_err(|source| BuildError::Listen {
+            address: wanted,
+            source,
+        })?;
         let mut address = wanted;
         for core in &mut cores {
             let listener = listen(config, address)?;
             // With port 0, the first core determines the port.
-            address = listener.local_addr().map_err(|source| BuildError::Listen { address, source })?;
+            address = listener
+                .local_addr()
+                .map_err(|source| BuildError::Listen { address, source })?;
             core.push(listener);
         }
         addresses.push(address);
@@ -486,8 +619,12 @@ fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketA
 }
 
 fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener, BuildError> {
-    net::listen_for_clients(address, config.limits.response_rate_grace, config.cluster == ClusterSource::Kubernetes)
-        .map_err(|source| BuildError::Listen { address, source })
+    net::listen_for_clients(
+        address,
+        config.limits.response_rate_grace,
+        config.cluster == ClusterSource::Kubernetes,
+    )
+    .map_err(|source| BuildError::Listen { address, source })
 }
 
 fn spawn_cores(
@@ -498,17 +635,32 @@ fn spawn_cores(
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
     // Idle connections take memory too, most of all with TLS.
-    let idle_upstream_max = ProcessResources::of_process().idle_upstream_max().min(gateway.admission.state().limit);
-    let idle_upstream_max = usize::try_from(idle_upstream_max).unwrap_or(usize::MAX) / listeners.len().max(1);
+    let idle_upstream_max = ProcessResources::of_process()
+        .idle_upstream_max()
+        .min(gateway.admission.state().limit);
+    let idle_upstream_max =
+        usize::try_from(idle_upstream_max).unwrap_or(usize::MAX) / listeners.len().max(1);
     let (mut cores, count) = (Workers::default(), listeners.len());
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");
         let (gateway, drain) = (Arc::clone(gateway), drain.named(&name));
         let (ended, end) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            let ports = ServicePorts { address, core, cores: count };
-            let _gone =
-                ended.send(listener::run(listeners, ports, gateway, idle_upstream_max, deliveries, drain)).is_err();
+            let ports = ServicePorts {
+                address,
+                core,
+                cores: count,
+            };
+            let _gone = ended
+                .send(listener::run(
+                    listeners,
+                    ports,
+                    gateway,
+                    idle_upstream_max,
+                    deliveries,
+                    drain,
+                ))
+                .is_err();
         })?;
         let panicked = |_dropped| Err(io::Error::other("the thread panicked"));
         cores.spawn(name, async move { end.await.unwrap_or_else(panicked) });

@@ -1,19 +1,21 @@
 //! Enforces concurrency limits across all gateways by transferring permits between them.
 //!
-//! Each gateway owns a share of every limit ([`slimfaas_table::permits`]) and uses it without coordination. It borrows
-//! from its peers only while requests wait for a permit. Four rules keep the total within the limit:
+//! Each gateway owns a share of every limit ([`slimfaas_table::permits`]) and uses it without
+//! coordination. It borrows from its peers only while requests wait for a permit. Four rules keep
+//! the total within the limit:
 //!
 //! 1. A gateway transfers only permits that it owns, and stops using them before it replies.
-//! 2. The owner reclaims permits once each borrower has confirmed that it does not use them. A peer that confirms also
-//!    discards transfers that are still in transit.
-//! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2, with every peer as a borrower. A
-//!    gateway rejects requests from a peer that disagrees on the set of gateways.
-//! 4. A gateway uses permits under a lease, which it renews while it reaches a majority. The majority excludes a silent
-//!    peer only after [`LOST_AFTER`], long after its lease. A gateway whose lease has expired starts again without
-//!    permits, as in rule 3.
+//! 2. The owner reclaims permits once each borrower has confirmed that it does not use them. A peer
+//!    that confirms also discards transfers that are still in transit.
+//! 3. When gateways join or leave, shares shrink immediately and grow as in rule 2, with every peer
+//!    as a borrower. A gateway rejects requests from a peer that disagrees on the set of gateways.
+//! 4. A gateway uses permits under a lease, which it renews while it reaches a majority. The
+//!    majority excludes a silent peer only after [`LOST_AFTER`], long after its lease. A gateway
+//!    whose lease has expired starts again without permits, as in rule 3.
 //!
-//! Rules 1 to 3 hold however messages are delayed, reordered or lost, so `mesh` may send them around a failed link.
-//! Only rule 4 needs clocks, and only for a gateway that is paused or cut off from all peers.
+//! Rules 1 to 3 hold however messages are delayed, reordered or lost, so `mesh` may send them
+//! around a failed link. Only rule 4 needs clocks, and only for a gateway that is paused or cut off
+//! from all peers.
 
 mod mesh;
 mod wire;
@@ -30,7 +32,9 @@ use slimfaas_model::backoff::Backoff;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::{NOWHERE, Peer};
-use slimfaas_peer::{CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture};
+use slimfaas_peer::{
+    CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
+};
 use slimfaas_runtime::clock::{self, Tick};
 use slimfaas_runtime::drain;
 use slimfaas_runtime::workers;
@@ -69,11 +73,12 @@ const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum functions per RPC. Each id may have two names of 253 bytes.
 const FUNCTIONS_MAX: usize = 25;
 
-/// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs share the peer
-/// connections.
+/// Maximum functions for which permits are requested concurrently, since Raft and relayed RPCs
+/// share the peer connections.
 const ACQUISITIONS_MAX: usize = 64;
 
-/// Duration of the lease. The rest of [`LOST_AFTER`] is for detecting a partition, and for requests to finish.
+/// Duration of the lease. The rest of [`LOST_AFTER`] is for detecting a partition, and for requests
+/// to finish.
 const LEASE: Duration = Duration::from_secs(10);
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -87,9 +92,19 @@ pub struct PeerPermitTransport {
 
 impl PermitTransport for PeerPermitTransport {
     fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a> {
-        let address = self.membership.borrow().iter().find(|peer| *peer.name == *gateway).map(|peer| peer.address);
+        let address = self
+            .membership
+            .borrow()
+            .iter()
+            .find(|peer| *peer.name == *gateway)
+            .map(|peer| peer.address);
         match address.filter(|address| *address != NOWHERE) {
-            Some(address) => Box::pin(self.client.call(address, CallKind::Permits, request, clock::now() + timeout)),
+            Some(address) => Box::pin(self.client.call(
+                address,
+                CallKind::Permits,
+                request,
+                clock::now() + timeout,
+            )),
             None => {
                 let why = NotDone::Unreachable("its address is unknown".into());
                 Box::pin(std::future::ready(Err(CallError::NotDone(why))))
@@ -123,8 +138,8 @@ struct PendingBorrow {
 }
 
 impl ConcurrencyLimiter {
-    /// Creates the limiter and suspends all permits until it runs, because a previous process of this gateway may have
-    /// transferred them.
+    /// Creates the limiter and suspends all permits until it runs, because a previous process of
+    /// this gateway may have transferred them.
     pub fn new(table: Arc<Table>, own: &Arc<str>, peers: impl PermitTransport) -> Self {
         table.lease_permits(Tick::NEVER);
         let broker = PermitBroker {
@@ -165,7 +180,8 @@ impl ConcurrencyLimiter {
 }
 
 impl PermitBroker {
-    /// Divides the limits among the running gateways, while this one reaches a majority; never returns.
+    /// Divides the limits among the running gateways, while this one reaches a majority; never
+    /// returns.
     async fn follow(self: &Arc<Self>) {
         let mut decided = self.mesh.gateways();
         loop {
@@ -176,7 +192,10 @@ impl PermitBroker {
             };
             if !self.table.has_lease() {
                 self.table.share_limits(gateways.clone());
-                self.table.view().iter().for_each(|function| function.suspend());
+                self.table
+                    .view()
+                    .iter()
+                    .for_each(|function| function.suspend());
                 self.table.lease_permits(Tick::of(clock::now() + LEASE));
             } else if gateways != self.table.gateways() {
                 self.table.share_limits(gateways.clone());
@@ -209,18 +228,32 @@ impl PermitBroker {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let peers: Vec<Arc<str>> = gateways.others().cloned().collect();
         for peer in &peers {
-            while self.in_use(&gateways, peer, Vec::new(), false).await.is_none() {
+            while self
+                .in_use(&gateways, peer, Vec::new(), false)
+                .await
+                .is_none()
+            {
                 tokio::time::sleep(backoff.next_delay()).await;
             }
         }
         self.table.agree(&gateways);
         let limited = |function: &&Arc<Function>| function.is_limited();
-        *self.moved.lock() = self.table.view().iter().filter(limited).map(|function| function.id.clone()).collect();
+        *self.moved.lock() = self
+            .table
+            .view()
+            .iter()
+            .filter(limited)
+            .map(|function| function.id.clone())
+            .collect();
         self.rebalance(&gateways).await;
         if gateways.others().next().is_none() {
             return std::future::pending().await;
         }
-        self.table.view().iter().filter(limited).for_each(|function| self.note_if_awaited(function));
+        self.table
+            .view()
+            .iter()
+            .filter(limited)
+            .for_each(|function| self.note_if_awaited(function));
         let (mut acquisitions, mut acquiring) = (JoinSet::new(), BTreeSet::new());
         loop {
             tokio::select! {
@@ -254,13 +287,22 @@ impl PermitBroker {
 
     /// Acquires permits for a function while its requests are waiting. Returns the function's id.
     async fn acquire(self: Arc<Self>, gateways: Gateways, id: FunctionId) -> FunctionId {
-        let Ok(_permit) = self.acquisitions.acquire().await else { return id };
+        let Ok(_permit) = self.acquisitions.acquire().await else {
+            return id;
+        };
         let served = async {
-            while self.function(&id).is_some_and(|function| function.awaits_permit()) {
+            while self
+                .function(&id)
+                .is_some_and(|function| function.awaits_permit())
+            {
                 tokio::time::sleep(WAITER_POLL).await;
             }
         };
-        let borrowing = join_all(gateways.others().map(|peer| self.borrow_from(&gateways, peer, &id)));
+        let borrowing = join_all(
+            gateways
+                .others()
+                .map(|peer| self.borrow_from(&gateways, peer, &id)),
+        );
         tokio::select! {
             () = served => {}
             _ = borrowing => {}
@@ -276,8 +318,9 @@ impl PermitBroker {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let function = self.function(id);
-            let Some((function, shortage)) =
-                function.as_ref().and_then(|function| Some((function, function.shortage()?)))
+            let Some((function, shortage)) = function
+                .as_ref()
+                .and_then(|function| Some((function, function.shortage()?)))
             else {
                 tokio::time::sleep(IN_FLIGHT_POLL).await;
                 continue;
@@ -293,7 +336,11 @@ impl PermitBroker {
                 is_starved: function.is_starved(&shortage),
             });
             let (valid, canceled) = oneshot::channel();
-            let pending = PendingBorrow { gateway: Arc::clone(peer), function: id.clone(), valid };
+            let pending = PendingBorrow {
+                gateway: Arc::clone(peer),
+                function: id.clone(),
+                valid,
+            };
             self.pending_borrows.lock().insert(number, pending);
             let _pending = OnDrop(|| drop(self.pending_borrows.lock().remove(&number)));
             let reply = tokio::select! {
@@ -301,7 +348,8 @@ impl PermitBroker {
                 _ = canceled => continue,
             };
             if let PermitsReply::Transferred { pod } = reply {
-                // Locked until the permit is counted: a concurrent reclaim either sees it or cancels this request.
+                // Locked until the permit is counted: a concurrent reclaim either sees it or
+                // cancels this request.
                 if let Some(_valid) = self.pending_borrows.lock().get(&number) {
                     self.receive(gateways, peer, id, shortage.per_function, pod.as_deref());
                 }
@@ -312,13 +360,39 @@ impl PermitBroker {
         }
     }
 
-    fn receive(&self, gateways: &Gateways, from: &Arc<str>, id: &FunctionId, per_function: bool, pod: Option<&str>) {
-        let Some(function) = self.function(id) else { return };
-        let endpoint = pod.map(|pod| function.endpoints.iter().find(|endpoint| *endpoint.pod == *pod).map(|at| at.id));
+    fn receive(
+        &self,
+        gateways: &Gateways,
+        from: &Arc<str>,
+        id: &FunctionId,
+        per_function: bool,
+        pod: Option<&str>,
+    ) {
+        let Some(function) = self.function(id) else {
+            return;
+        };
+        let endpoint = pod.map(|pod| {
+            function
+                .endpoints
+                .iter()
+                .find(|endpoint| *endpoint.pod == *pod)
+                .map(|at| at.id)
+        });
         // The pod may have left this gateway's view.
-        let Some(endpoint) = endpoint.map_or(Some(None), |found| found.map(Some)) else { return };
+        let Some(endpoint) = endpoint.map_or(Some(None), |found| found.map(Some)) else {
+            return;
+        };
         self.moved.lock().insert(id.clone());
-        let borrow = || function.borrow(&mut function.live.ledger.lock(), from, PermitScope { per_function, endpoint });
+        let borrow = || {
+            function.borrow(
+                &mut function.live.ledger.lock(),
+                from,
+                PermitScope {
+                    per_function,
+                    endpoint,
+                },
+            )
+        };
         if self.table.while_shared_by(gateways, borrow).is_some() {
             function.notify_permit_waiters();
         }
@@ -327,9 +401,11 @@ impl PermitBroker {
     /// Keeps reclaiming a function's transferred permits; never returns.
     async fn reclaim(&self, gateways: &Gateways, id: &FunctionId) {
         loop {
-            // An overcommitted function is about to transfer a permit. Cancelling that would starve the peer.
+            // An overcommitted function is about to transfer a permit. Cancelling that would starve
+            // the peer.
             let is_due = |function: &Arc<Function>| {
-                function.has_transferred(&function.live.ledger.lock()) && !function.is_overcommitted()
+                function.has_transferred(&function.live.ledger.lock())
+                    && !function.is_overcommitted()
             };
             let reclaimed = match self.function(id).filter(is_due) {
                 Some(function) => self.reclaim_all(gateways, &[function], true).await,
@@ -340,21 +416,41 @@ impl PermitBroker {
     }
 
     /// Reclaims the unused permits of these functions. Returns false if a borrower did not confirm.
-    async fn reclaim_all(&self, gateways: &Gateways, functions: &[Arc<Function>], waits: bool) -> bool {
-        let (mut transferred, mut lent) = (Vec::new(), BTreeMap::<Arc<str>, Vec<FunctionId>>::new());
+    async fn reclaim_all(
+        &self,
+        gateways: &Gateways,
+        functions: &[Arc<Function>],
+        waits: bool,
+    ) -> bool {
+        let (mut transferred, mut lent) =
+            (Vec::new(), BTreeMap::<Arc<str>, Vec<FunctionId>>::new());
         for function in functions {
             let ledger = function.live.ledger.lock();
             transferred.push((&function.id, ledger.transferred));
             for peer in &ledger.borrowers {
-                lent.entry(Arc::clone(peer)).or_default().push(function.id.clone());
+                lent.entry(Arc::clone(peer))
+                    .or_default()
+                    .push(function.id.clone());
             }
         }
-        let replies = join_all(lent.iter().map(|(peer, ids)| self.in_use(gateways, peer, ids.clone(), waits))).await;
-        let used: BTreeSet<FunctionId> =
-            replies.into_iter().zip(lent.into_values()).flat_map(|(used, asked)| used.unwrap_or(asked)).collect();
-        for (id, transferred) in transferred.into_iter().filter(|(id, _)| !used.contains(*id)) {
+        let replies = join_all(
+            lent.iter()
+                .map(|(peer, ids)| self.in_use(gateways, peer, ids.clone(), waits)),
+        )
+        .await;
+        let used: BTreeSet<FunctionId> = replies
+            .into_iter()
+            .zip(lent.into_values())
+            .flat_map(|(used, asked)| used.unwrap_or(asked))
+            .collect();
+        for (id, transferred) in transferred
+            .into_iter()
+            .filter(|(id, _)| !used.contains(*id))
+        {
             // Read the function again, since pods may have been added.
-            let Some(function) = self.function(id) else { continue };
+            let Some(function) = self.function(id) else {
+                continue;
+            };
             let reclaim = || {
                 let mut ledger = function.live.ledger.lock();
                 if ledger.transferred == transferred {
@@ -367,8 +463,8 @@ impl PermitBroker {
         used.is_empty()
     }
 
-    /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did not reply or disagrees
-    /// on the set of gateways.
+    /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did
+    /// not reply or disagrees on the set of gateways.
     async fn in_use(
         &self,
         gateways: &Gateways,
@@ -376,9 +472,32 @@ impl PermitBroker {
         functions: Vec<FunctionId>,
         waits: bool,
     ) -> Option<Vec<FunctionId>> {
-        let unanswered = self.unanswered.lock().iter().filter(|(from, _)| from == peer).map(|(_, n)| *n).collect();
-        let request = PermitsRequest::Return(ReturnRequest { gateways: list(gateways), functions, unanswered, waits });
-        match self.mesh.call(peer, &request, if waits { LONG_POLL_TIMEOUT } else { RPC_TIMEOUT }).await {
+        let unanswered = self
+            .unanswered
+            .lock()
+            .iter()
+            .filter(|(from, _)| from == peer)
+            .map(|(_, n)| *n)
+            .collect();
+        let request = PermitsRequest::Return(ReturnRequest {
+            gateways: list(gateways),
+            functions,
+            unanswered,
+            waits,
+        });
+        match self
+            .mesh
+            .call(
+                peer,
+                &request,
+                if waits {
+                    LONG_POLL_TIMEOUT
+                } else {
+                    RPC_TIMEOUT
+                },
+            )
+            .await
+        {
             PermitsReply::Returned { used } => Some(used),
             _ => None,
         }
@@ -404,10 +523,26 @@ impl PermitBroker {
         }
     }
 
-    async fn transfer(&self, to: &Arc<str>, gateways: &Gateways, request: BorrowRequest) -> PermitsReply {
-        let Some(function) = self.function(&request.function) else { return PermitsReply::Refused };
-        let BorrowRequest { per_function, per_pod, is_starved, .. } = request;
-        let wanted = Shortage { per_function, per_pod, pod: request.pod.as_deref() };
+    async fn transfer(
+        &self,
+        to: &Arc<str>,
+        gateways: &Gateways,
+        request: BorrowRequest,
+    ) -> PermitsReply {
+        let Some(function) = self.function(&request.function) else {
+            return PermitsReply::Refused;
+        };
+        let BorrowRequest {
+            per_function,
+            per_pod,
+            is_starved,
+            ..
+        } = request;
+        let wanted = Shortage {
+            per_function,
+            per_pod,
+            pod: request.pod.as_deref(),
+        };
         // Local requests have priority, unless the peer would starve.
         if function.awaits_permit() && !is_starved {
             return PermitsReply::Refused;
@@ -420,16 +555,22 @@ impl PermitBroker {
         self.finish_time_slice(&function).await;
         let reserve = || {
             let ledger = function.live.ledger.lock();
-            function.reserve(&ledger, &wanted, !is_starved).map(|scope| (scope, ledger.reclaimed))
+            function
+                .reserve(&ledger, &wanted, !is_starved)
+                .map(|scope| (scope, ledger.reclaimed))
         };
         let reserve = || self.table.while_shared_by(gateways, reserve).flatten();
         let mut permit = reserve();
-        if permit.is_none() && is_starved && function.has_transferred(&function.live.ledger.lock()) {
+        if permit.is_none() && is_starved && function.has_transferred(&function.live.ledger.lock())
+        {
             // A third gateway holds the permit.
-            self.reclaim_all(gateways, std::slice::from_ref(&function), true).await;
+            self.reclaim_all(gateways, std::slice::from_ref(&function), true)
+                .await;
             permit = reserve();
         }
-        let Some((scope, reclaimed)) = permit else { return PermitsReply::Refused };
+        let Some((scope, reclaimed)) = permit else {
+            return PermitsReply::Refused;
+        };
         self.moved.lock().insert(function.id.clone());
         self.calls_ended(&function.id).await;
         let transfer = || {
@@ -445,13 +586,24 @@ impl PermitBroker {
         if !is_transferred {
             return PermitsReply::Refused;
         }
-        let endpoint = function.endpoints.iter().find(|endpoint| Some(endpoint.id) == scope.endpoint);
-        PermitsReply::Transferred { pod: endpoint.map(|endpoint| endpoint.pod.to_string()) }
+        let endpoint = function
+            .endpoints
+            .iter()
+            .find(|endpoint| Some(endpoint.id) == scope.endpoint);
+        PermitsReply::Transferred {
+            pod: endpoint.map(|endpoint| endpoint.pod.to_string()),
+        }
     }
 
-    /// Waits out the time slice while local requests are waiting too, since a permit is idle during each transfer.
+    /// Waits out the time slice while local requests are waiting too, since a permit is idle during
+    /// each transfer.
     async fn finish_time_slice(&self, function: &Function) {
-        let received = function.live.ledger.lock().received.filter(|_| function.awaits_permit());
+        let received = function
+            .live
+            .ledger
+            .lock()
+            .received
+            .filter(|_| function.awaits_permit());
         if let Some(received) = received {
             tokio::time::sleep_until(received + TIME_SLICE).await;
         }
@@ -459,14 +611,18 @@ impl PermitBroker {
 
     /// Waits until the in-flight requests fit the remaining permits.
     async fn calls_ended(&self, id: &FunctionId) {
-        while self.function(id).is_some_and(|function| function.is_overcommitted()) {
+        while self
+            .function(id)
+            .is_some_and(|function| function.is_overcommitted())
+        {
             tokio::time::sleep(IN_FLIGHT_POLL).await;
         }
     }
 
     /// Releases the permits borrowed from `to`, and waits until no request uses them.
     async fn release_borrowed(&self, to: &str, id: &FunctionId) {
-        let has_borrowed = |function: &Arc<Function>| function.live.ledger.lock().has_borrowed(Some(to));
+        let has_borrowed =
+            |function: &Arc<Function>| function.live.ledger.lock().has_borrowed(Some(to));
         if let Some(function) = self.function(id).filter(has_borrowed) {
             self.finish_time_slice(&function).await;
         }
@@ -478,7 +634,13 @@ impl PermitBroker {
 
     async fn confirm(&self, to: &Arc<str>, request: ReturnRequest) -> PermitsReply {
         if request.waits {
-            join_all(request.functions.iter().map(|id| self.release_borrowed(to, id))).await;
+            join_all(
+                request
+                    .functions
+                    .iter()
+                    .map(|id| self.release_borrowed(to, id)),
+            )
+            .await;
         }
         self.pending_borrows.lock().retain(|number, pending| {
             pending.gateway != *to
@@ -490,11 +652,20 @@ impl PermitBroker {
                 function.live.ledger.lock().has_borrowed(Some(to)) || function.is_overcommitted()
             })
         };
-        PermitsReply::Returned { used: request.functions.iter().filter(|id| is_used(id)).cloned().collect() }
+        PermitsReply::Returned {
+            used: request
+                .functions
+                .iter()
+                .filter(|id| is_used(id))
+                .cloned()
+                .collect(),
+        }
     }
 
     async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
-        let decode = |request| PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()));
+        let decode = |request| {
+            PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))
+        };
         let (from, request) = match decode(request)? {
             PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
             request => (from, request),
@@ -504,11 +675,17 @@ impl PermitBroker {
         let agrees = |theirs: &str| self.table.has_lease() && theirs == list(&gateways);
         let reply = match request {
             PermitsRequest::Ping => PermitsReply::Pong,
-            PermitsRequest::Relay { to, request } => self.mesh.relay(&from, &to, request, LONG_POLL_TIMEOUT).await,
+            PermitsRequest::Relay { to, request } => {
+                self.mesh
+                    .relay(&from, &to, request, LONG_POLL_TIMEOUT)
+                    .await
+            }
             PermitsRequest::Borrow(request) if agrees(&request.gateways) => {
                 self.transfer(&from, &gateways, request).await
             }
-            PermitsRequest::Return(request) if agrees(&request.gateways) => self.confirm(&from, request).await,
+            PermitsRequest::Return(request) if agrees(&request.gateways) => {
+                self.confirm(&from, request).await
+            }
             PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
                 // The peer may have newer information on which gateways are running.
                 self.mesh.probe_now();

@@ -35,17 +35,32 @@ pub struct SlowStart {
     pub loading: Duration,
 }
 
-/// Serves HTTP/1.1 and h2c on `ports` until `stop`, then finishes running requests. `name` appears in its responses,
-/// with the port if there are several.
+/// Serves HTTP/1.1 and h2c on `ports` until `stop`, then finishes running requests. `name` appears
+/// in its responses, with the port if there are several.
 ///
 /// # Errors
 /// Fails if it cannot listen on one of the ports.
-pub async fn run(ports: &[u16], name: &str, start: SlowStart, stop: impl Future<Output = ()>) -> io::Result<()> {
+pub async fn run(
+    ports: &[u16],
+    name: &str,
+    start: SlowStart,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
     sleep(start.delay).await;
     let stop = &stop.shared();
     let servers = ports.iter().map(|&port| async move {
-        let name = if ports.len() > 1 { format!("{name}:{port}") } else { name.to_owned() };
-        serve(net::listen_everywhere(port)?, &name, start.loading, stop.clone()).await
+        let name = if ports.len() > 1 {
+            format!("{name}:{port}")
+        } else {
+            name.to_owned()
+        };
+        serve(
+            net::listen_everywhere(port)?,
+            &name,
+            start.loading,
+            stop.clone(),
+        )
+        .await
     });
     try_join_all(servers).await.map(drop)
 }
@@ -63,7 +78,12 @@ pub async fn work(words: &[String], pause: Duration, mut out: impl io::Write) ->
     Ok(())
 }
 
-async fn serve(listener: TcpListener, name: &str, loading: Duration, stop: impl Future<Output = ()>) -> io::Result<()> {
+async fn serve(
+    listener: TcpListener,
+    name: &str,
+    loading: Duration,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
     let name: Arc<str> = name.into();
     let began = clock::now();
     let mut server = auto::Builder::new(TokioExecutor::new());

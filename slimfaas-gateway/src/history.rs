@@ -1,7 +1,8 @@
 //! Recent events of each function, and the reason for its current state.
 //!
-//! Every gateway records the table and the decisions of its own scaler, which also runs on followers, so a change of
-//! leader loses nothing. `record` holds the history of one function, and `failures` tracks failed starts.
+//! Every gateway records the table and the decisions of its own scaler, which also runs on
+//! followers, so a change of leader loses nothing. `record` holds the history of one function, and
+//! `failures` tracks failed starts.
 
 mod failures;
 mod file;
@@ -50,7 +51,13 @@ struct Records {
 
 impl History {
     pub(crate) fn new(table: &Arc<Table>, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { table: Arc::clone(table), records: Mutex::new(Records { bytes_max, ..Records::default() }) })
+        Arc::new(Self {
+            table: Arc::clone(table),
+            records: Mutex::new(Records {
+                bytes_max,
+                ..Records::default()
+            }),
+        })
     }
 
     /// Returns the state of a function and the reason for it.
@@ -58,12 +65,21 @@ impl History {
         let now = clock::now();
         let live = &function.live;
         let last_call = live.last_call();
-        let last_caller = live.callers.caller_at(last_call).map(|caller| caller.to_string());
+        let last_caller = live
+            .callers
+            .caller_at(last_call)
+            .map(|caller| caller.to_string());
         let direct = function.direct_connections();
         // Each gateway dates a direct connection by its own report, and tells its peers.
-        let was_direct = live.direct.last_use().is_some_and(|at| at.until(last_call) < Duration::from_secs(1));
-        let direct_caller =
-            direct.callers.first().filter(|_| was_direct).map(|it| format!("{it}, on a direct connection"));
+        let was_direct = live
+            .direct
+            .last_use()
+            .is_some_and(|at| at.until(last_call) < Duration::from_secs(1));
+        let direct_caller = direct
+            .callers
+            .first()
+            .filter(|_| was_direct)
+            .map(|it| format!("{it}, on a direct connection"));
         let last_caller = last_caller.or(direct_caller);
         let records = self.records.lock();
         let record = records.functions.get(&function.id);
@@ -82,10 +98,14 @@ impl History {
             unchanged_for: record.and_then(FunctionRecord::unchanged_since).map(since),
             scaled_by_others: seen.is_some_and(|seen| seen.scaled_by_others),
             refused: seen.and_then(|seen| seen.refused.as_deref()),
-            failure: seen.and_then(|seen| seen.failure.as_ref()).map(|failure| failure.at(at)),
+            failure: seen
+                .and_then(|seen| seen.failure.as_ref())
+                .map(|failure| failure.at(at)),
             start_step: live.start.reached().and_then(next_step),
-            last_call: (last_call != Tick::NEVER)
-                .then(|| LastCall { age: last_call.until(Tick::of(now)), by: last_caller.as_deref() }),
+            last_call: (last_call != Tick::NEVER).then(|| LastCall {
+                age: last_call.until(Tick::of(now)),
+                by: last_caller.as_deref(),
+            }),
             frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
             in_flight: live.in_flight(),
             direct,
@@ -94,33 +114,58 @@ impl History {
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
         });
         if verdict.state == FunctionState::Asleep && function.replicas_requested == 0 {
-            if let Some(service) = function.services.all.iter().find(|service| !service.reason.is_empty()) {
+            if let Some(service) = function
+                .services
+                .all
+                .iter()
+                .find(|service| !service.reason.is_empty())
+            {
                 verdict.text += &format!(" Service {}: {}.", service.name, service.reason);
             } else if function.services.all.is_empty() && live.direct.last_use().is_some() {
-                verdict.text += " Callers of its own Services are refused; see SlimFaas/WakeOnService.";
+                verdict.text +=
+                    " Callers of its own Services are refused; see SlimFaas/WakeOnService.";
             }
         }
         if live.protection.lock().is_unprotected() {
             verdict.state = FunctionState::Attention;
-            verdict.text.insert_str(0, "The guard of its pods is missing or unconfirmed. ");
+            verdict
+                .text
+                .insert_str(0, "The guard of its pods is missing or unconfirmed. ");
         }
         verdict
     }
 
     /// Returns the last result of the demand rule, if the function scales by demand.
     pub(crate) fn demand(&self, id: &FunctionId) -> Option<DemandSummary> {
-        self.records.lock().functions.get(id)?.seen()?.decision.demand.map(|(_, because)| because)
+        self.records
+            .lock()
+            .functions
+            .get(id)?
+            .seen()?
+            .decision
+            .demand
+            .map(|(_, because)| because)
     }
 
     /// Returns the replica changes of a function, oldest first.
     pub(crate) fn steps(&self, id: &FunctionId) -> Vec<ReplicaStep> {
-        self.records.lock().functions.get(id).map(FunctionRecord::steps).unwrap_or_default()
+        self.records
+            .lock()
+            .functions
+            .get(id)
+            .map(FunctionRecord::steps)
+            .unwrap_or_default()
     }
 
     /// Returns the events of a function, newest first.
     pub(crate) fn entries(&self, id: &FunctionId) -> Vec<HistoryEntry> {
         self.refresh(id);
-        self.records.lock().functions.get(id).map(FunctionRecord::entries).unwrap_or_default()
+        self.records
+            .lock()
+            .functions
+            .get(id)
+            .map(FunctionRecord::entries)
+            .unwrap_or_default()
     }
 
     /// Returns the last cold start that a request on this gateway waited for.
@@ -130,14 +175,25 @@ impl History {
     }
 
     /// Records an event that cannot be derived from the table.
-    pub(crate) fn note(&self, id: &FunctionId, kind: HistoryKind, text: String, details: Option<String>) {
+    pub(crate) fn note(
+        &self,
+        id: &FunctionId,
+        kind: HistoryKind,
+        text: String,
+        details: Option<String>,
+    ) {
         let at = clock::unix_millis();
-        self.records.lock().change(id, |record| record.add(at, kind, text, details, 1));
+        self.records
+            .lock()
+            .change(id, |record| record.add(at, kind, text, details, 1));
     }
 
     /// Records the scaler's decisions and the observed state of their functions.
     pub(crate) fn decided(&self, decisions: &[(Arc<Function>, Decision)], leads: bool) {
-        let now = HistoryTime { at: clock::now(), millis: clock::unix_millis() };
+        let now = HistoryTime {
+            at: clock::now(),
+            millis: clock::unix_millis(),
+        };
         let mut records = self.records.lock();
         records.leads = leads;
         for (function, decision) in decisions {
@@ -174,8 +230,13 @@ impl History {
             });
         }
         let too_old = now.saturating_sub(RETENTION_MS);
-        records.functions.values_mut().for_each(|record| record.forget_until(too_old));
-        records.functions.retain(|id, record| !record.is_empty() || view.function(id).is_some());
+        records
+            .functions
+            .values_mut()
+            .for_each(|record| record.forget_until(too_old));
+        records
+            .functions
+            .retain(|id, record| !record.is_empty() || view.function(id).is_some());
         records.count_bytes();
     }
 
@@ -190,7 +251,9 @@ impl History {
     /// Imports the function's latest cold start.
     fn refresh(&self, id: &FunctionId) {
         if let Some(function) = self.table.view().function(id) {
-            self.records.lock().change(id, |record| record.import_cold_start(function));
+            self.records
+                .lock()
+                .change(id, |record| record.import_cold_start(function));
         }
     }
 }
@@ -209,7 +272,11 @@ impl Records {
 
     /// Removes the oldest eighth, so that the next entries need no eviction.
     fn evict(&mut self) {
-        let mut ages: Vec<(u64, usize)> = self.functions.values().flat_map(FunctionRecord::costs).collect();
+        let mut ages: Vec<(u64, usize)> = self
+            .functions
+            .values()
+            .flat_map(FunctionRecord::costs)
+            .collect();
         ages.sort_unstable();
         let mut surplus = self.bytes.saturating_sub(self.bytes_max / 8 * 7);
         let is_surplus = |(_, bytes): &&(u64, usize)| {
@@ -217,8 +284,12 @@ impl Records {
             surplus = surplus.saturating_sub(*bytes);
             is_surplus
         };
-        let Some((last, _)) = ages.iter().take_while(is_surplus).last() else { return };
-        self.functions.values_mut().for_each(|record| record.forget_until(*last));
+        let Some((last, _)) = ages.iter().take_while(is_surplus).last() else {
+            return;
+        };
+        self.functions
+            .values_mut()
+            .for_each(|record| record.forget_until(*last));
         self.count_bytes();
     }
 
@@ -255,7 +326,12 @@ mod tests {
         }
         assert!(written > 20_000);
         for more in 0..100 {
-            history.note(&id(written / 50 + 1 + more), HistoryKind::Operator, format!("{more:0250}"), None);
+            history.note(
+                &id(written / 50 + 1 + more),
+                HistoryKind::Operator,
+                format!("{more:0250}"),
+                None,
+            );
             assert!(history.bytes() <= BYTES_MAX);
         }
         assert!(history.bytes() > BYTES_MAX / 4 * 3);

@@ -1,8 +1,10 @@
-//! Jobs: work that callers request over HTTP or that a schedule starts, and that the cluster executes.
+//! Jobs: work that callers request over HTTP or that a schedule starts, and that the cluster
+//! executes.
 //!
-//! The log decides which run starts ([`slimfaas_store::state::jobs`]), so that no run starts twice and no schedule
-//! fires twice. The node that leads the store compares the log's state with the cluster (`actions`, pure) and executes
-//! what follows (`worker`, `executor`). `reasons` explains why runs do not start.
+//! The log decides which run starts ([`slimfaas_store::state::jobs`]), so that no run starts twice
+//! and no schedule fires twice. The node that leads the store compares the log's state with the
+//! cluster (`actions`, pure) and executes what follows (`worker`, `executor`). `reasons` explains
+//! why runs do not start.
 
 pub(crate) mod actions;
 pub mod definitions;

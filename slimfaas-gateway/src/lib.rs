@@ -1,11 +1,13 @@
 //! SlimFaas: a sidecar-free Kubernetes gateway for functions.
 //!
-//! This crate assembles the crates below `crates/` into the gateway, and holds the features that need several of them.
-//! Read it in this order:
+//! This crate assembles the crates below `crates/` into the gateway, and holds the features that
+//! need several of them. Read it in this order:
 //!
 //! 1. [`app`] builds, starts and drains all components.
-//! 2. `api` has the routes that the gateway answers itself. Function calls stay in [`slimfaas_proxy`].
-//! 3. [`queue`], [`jobs`], [`concurrency_limit`], [`store_admin`], `history` and `openapi` are one feature each.
+//! 2. `api` has the routes that the gateway answers itself. Function calls stay in
+//!    [`slimfaas_proxy`].
+//! 3. [`queue`], [`jobs`], [`concurrency_limit`], [`store_admin`], `history` and `openapi` are one
+//!    feature each.
 //! 4. [`example`] is the built-in example function.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 

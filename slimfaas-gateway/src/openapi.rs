@@ -1,8 +1,9 @@
 //! One API document for all functions: `/openapi.json`.
 //!
-//! `collect` fetches and stores the documents of running functions, so that every gateway has them while the functions
-//! sleep. A request merges those that its caller may use. Reading order: `parts` (typed traversal), `memory`,
-//! `document` (the normal form), `filter`, `merge`, `convert` (other versions); these are pure.
+//! `collect` fetches and stores the documents of running functions, so that every gateway has them
+//! while the functions sleep. A request merges those that its caller may use. Reading order:
+//! `parts` (typed traversal), `memory`, `document` (the normal form), `filter`, `merge`, `convert`
+//! (other versions); these are pure.
 
 mod collect;
 mod convert;
@@ -38,7 +39,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use self::collect::ASLEEP;
 use self::document::ApiDocument;
 
-/// Maximum number of cached merged documents; callers with different permissions get different ones.
+/// Maximum number of cached merged documents; callers with different permissions get different
+/// ones.
 const CACHE_ENTRIES: usize = 16;
 
 /// Maximum size of a merged document in bytes, however much memory there is.
@@ -57,7 +59,8 @@ pub(crate) struct ApiDocuments {
     failures: Mutex<BTreeMap<FunctionId, Arc<str>>>,
     /// Merged documents, most recently used first.
     cache: Mutex<VecDeque<(Selection, MergedDocument)>>,
-    /// A permit for each KiB of merged documents, including those that clients are still downloading.
+    /// A permit for each KiB of merged documents, including those that clients are still
+    /// downloading.
     memory: Arc<Semaphore>,
 }
 
@@ -113,7 +116,12 @@ impl PartialEq for Selected {
 }
 
 impl ApiDocuments {
-    pub(crate) fn new(config: &Config, table: Arc<Table>, store: Store, limits: ProcessBudget) -> Arc<Self> {
+    pub(crate) fn new(
+        config: &Config,
+        table: Arc<Table>,
+        store: Store,
+        limits: ProcessBudget,
+    ) -> Arc<Self> {
         Arc::new(Self {
             table,
             store,
@@ -127,16 +135,24 @@ impl ApiDocuments {
         })
     }
 
-    /// Merges the operations that a caller may use, from all functions or only from `names`. `is_internal` tells
-    /// whether the caller may use a function's private paths. Blocks the calling thread.
+    /// Merges the operations that a caller may use, from all functions or only from `names`.
+    /// `is_internal` tells whether the caller may use a function's private paths. Blocks the
+    /// calling thread.
     pub(crate) fn merged(
         &self,
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
         self.store.check_responsive()?;
-        let (node, generation) = (self.store.me().node, self.store.document_totals()?.generation);
-        let selection = Selection { node, generation, functions: self.select(names, is_internal)? };
+        let (node, generation) = (
+            self.store.me().node,
+            self.store.document_totals()?.generation,
+        );
+        let selection = Selection {
+            node,
+            generation,
+            functions: self.select(names, is_internal)?,
+        };
         let mut cache = self.cache.lock();
         if let Some(at) = cache.iter().position(|(known, _)| *known == selection)
             && let Some(found) = cache.remove(at)
@@ -159,7 +175,13 @@ impl ApiDocuments {
                 Err(_exhausted) => cache.pop_back().ok_or(DocumentsError::NoMemory)?,
             };
         };
-        let merged = MergedDocument { text: Bytes::from_owner(Accounted { text, _permit: permit }), etag };
+        let merged = MergedDocument {
+            text: Bytes::from_owner(Accounted {
+                text,
+                _permit: permit,
+            }),
+            etag,
+        };
         cache.push_front((selection, merged.clone()));
         Ok(merged)
     }
@@ -177,26 +199,43 @@ impl ApiDocuments {
             let is_public = |visibility| visibility == Visibility::Public;
             let is_known = is_internal
                 || is_public(spec.default_visibility)
-                || spec.path_rules.iter().any(|rule| is_public(rule.visibility));
+                || spec
+                    .path_rules
+                    .iter()
+                    .any(|rule| is_public(rule.visibility));
             is_known.then(|| Selected {
                 name: name.to_owned(),
                 id: function.id.clone(),
                 spec: Arc::clone(spec),
                 is_internal,
-                problem: failures.get(&function.id).cloned().unwrap_or_else(|| ASLEEP.into()),
+                problem: failures
+                    .get(&function.id)
+                    .cloned()
+                    .unwrap_or_else(|| ASLEEP.into()),
             })
         };
         let mut selected: Vec<Selected> = match names {
             None => {
-                let named = view.functions().iter().map(|function| (view.name_of(&function.id), function));
+                let named = view
+                    .functions()
+                    .iter()
+                    .map(|function| (view.name_of(&function.id), function));
                 // Another function may have that name.
-                let found =
-                    named.filter(|(name, function)| view.route(name).is_some_and(|found| found.id == function.id));
-                found.filter_map(|(name, function)| select(&name, function)).collect()
+                let found = named.filter(|(name, function)| {
+                    view.route(name)
+                        .is_some_and(|found| found.id == function.id)
+                });
+                found
+                    .filter_map(|(name, function)| select(&name, function))
+                    .collect()
             }
             Some(names) => {
-                let found = names.iter().map(|name| view.route(name).and_then(|function| select(name, function)));
-                found.collect::<Option<_>>().ok_or(DocumentsError::NoFunction)?
+                let found = names
+                    .iter()
+                    .map(|name| view.route(name).and_then(|function| select(name, function)));
+                found
+                    .collect::<Option<_>>()
+                    .ok_or(DocumentsError::NoFunction)?
             }
         };
         selected.retain(|function| function.spec.has_api_document());
@@ -210,15 +249,20 @@ impl ApiDocuments {
         let _parsing = fetch::PARSING.lock();
         merge::merge(&names, bytes_max, |index| {
             let function = &functions[index];
-            let Some(text) = self.store.document(&function.id)? else { return Ok(Err(function.problem.to_string())) };
+            let Some(text) = self.store.document(&function.id)? else {
+                return Ok(Err(function.problem.to_string()));
+            };
             let mut document = match ApiDocument::read(&text, self.limits.parsed_document) {
                 Ok(document) => document,
                 // A gateway with more memory has stored it.
                 Err(invalid) => return Ok(Err(invalid.to_string())),
             };
-            let is_public =
-                |path: &str| visibility::of_path(&function.spec, &RequestPath::new(path)) == Visibility::Public;
-            filter::retain(&mut document, |path| function.is_internal || is_public(path));
+            let is_public = |path: &str| {
+                visibility::of_path(&function.spec, &RequestPath::new(path)) == Visibility::Public
+            };
+            filter::retain(&mut document, |path| {
+                function.is_internal || is_public(path)
+            });
             document.has_results = !function.spec.durable.result_ttl.is_zero();
             Ok(Ok(document))
         })

@@ -1,7 +1,8 @@
-//! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of removed functions.
-//! `options` converts the options of durable calls, `response` keeps their responses, and `cron` stores scheduled ones.
-//! `evictions` logs lost dead letters, `rejection` maps errors of the store, and `stats` has the metrics.
-//! The state machine is [`slimfaas_store::state::queue`].
+//! Queued requests: `intake` stores them, `worker` delivers them, and `removed` expires those of
+//! removed functions. `options` converts the options of durable calls, `response` keeps their
+//! responses, and `cron` stores scheduled ones. `evictions` logs lost dead letters, `rejection`
+//! maps errors of the store, and `stats` has the metrics. The state machine is
+//! [`slimfaas_store::state::queue`].
 
 pub(crate) mod cron;
 pub(crate) mod evictions;

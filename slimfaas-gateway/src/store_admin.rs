@@ -1,8 +1,9 @@
-//! The Unix socket through which `slimfaas store` administers a gateway's store: its protocol, server and address.
+//! The Unix socket through which `slimfaas store` administers a gateway's store: its protocol,
+//! server and address.
 //!
-//! A connection carries one [`AdminRequest`] and one [`AdminReply`], each as a line of JSON. A backup follows the
-//! request to restore it, or the reply to take it. Only the gateway's user and root are served: they can read and
-//! delete the files anyway, so no token is needed.
+//! A connection carries one [`AdminRequest`] and one [`AdminReply`], each as a line of JSON. A
+//! backup follows the request to restore it, or the reply to take it. Only the gateway's user and
+//! root are served: they can read and delete the files anyway, so no token is needed.
 
 mod status;
 
@@ -95,10 +96,14 @@ pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
     }
 }
 
-/// Names the socket by a descriptor of its directory if the path exceeds the 108 bytes of an address (`unix(7)`).
+/// Names the socket by a descriptor of its directory if the path exceeds the 108 bytes of an
+/// address (`unix(7)`).
 fn with_address<T>(dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
     let path = dir.join(SOCKET_FILE);
-    if let Some(path) = path.to_str().filter(|path| std::os::unix::net::SocketAddr::from_pathname(path).is_ok()) {
+    if let Some(path) = path
+        .to_str()
+        .filter(|path| std::os::unix::net::SocketAddr::from_pathname(path).is_ok())
+    {
         return open(path);
     }
     let dir = File::open(dir)?;
@@ -119,10 +124,15 @@ pub(crate) async fn run(admin: StoreAdmin) {
 }
 
 async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> {
-    let listener = admin.spawn(|admin| with_address(&admin.volume().dir, bind)).await??;
+    let listener = admin
+        .spawn(|admin| with_address(&admin.volume().dir, bind))
+        .await??;
     let listener = tokio::net::UnixListener::from_std(listener)?;
     loop {
-        let permit = Arc::clone(permits).acquire_owned().await.expect("it is never closed");
+        let permit = Arc::clone(permits)
+            .acquire_owned()
+            .await
+            .expect("it is never closed");
         let (stream, _) = listener.accept().await?;
         // Another user may have connected before the mode was set.
         if [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid()) {
@@ -160,7 +170,8 @@ fn execute(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
     let AdminRequest { operation, force } = receive(&mut input)?;
     let outcome = match operation {
         AdminOperation::Status => {
-            return reply(Ok(())).and_then(|()| send(stream, &StoreStatusView::of(&admin.status())));
+            return reply(Ok(()))
+                .and_then(|()| send(stream, &StoreStatusView::of(&admin.status())));
         }
         AdminOperation::Backup => match admin.backup() {
             Ok(backup) => return reply(Ok(())).map(|()| backup.write_to(stream)),
@@ -186,6 +197,13 @@ mod tests {
         drop(with_address(&dir, bind).unwrap());
         let _listener = with_address(&dir, bind).unwrap();
         assert!(connect(&dir).unwrap().is_some());
-        assert_eq!(std::fs::metadata(dir.join(SOCKET_FILE)).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            std::fs::metadata(dir.join(SOCKET_FILE))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777,
+            0o600
+        );
     }
 }

@@ -45,34 +45,51 @@ impl Drop for Running {
     }
 }
 
-/// The first port of a test; differs between tests and between concurrent runs. All are below the manifest's
-/// default ports for gateways.
+/// The first port of a test; differs between tests and between concurrent runs. All are below the
+/// manifest's default ports for gateways.
 fn ports(test: u16) -> u16 {
     let run = u16::try_from(std::process::id() % 50).expect("less than 50");
     20_000 + run * 200 + test * 10
 }
 
-/// Starts a cluster. In `functions`, `{exe}` is the `slimfaas` binary and `{dir}` the test's directory.
+/// Starts a cluster. In `functions`, `{exe}` is the `slimfaas` binary and `{dir}` the test's
+/// directory.
 fn run(test: u16, pool: u16, functions: &str) -> Running {
-    let directory = std::env::temp_dir().join(format!("slimfaas-local-{}-{test}", std::process::id()));
+    let directory =
+        std::env::temp_dir().join(format!("slimfaas-local-{}-{test}", std::process::id()));
     fs::create_dir_all(&directory).unwrap();
     let first = ports(test);
-    let text = functions.replace("{exe}", "${SLIMFAAS_EXE}").replace("{dir}", &directory.display().to_string());
-    let text = format!("processPorts: {{from: {first}, to: {}}}\n{text}", first + pool - 1);
+    let text = functions
+        .replace("{exe}", "${SLIMFAAS_EXE}")
+        .replace("{dir}", &directory.display().to_string());
+    let text = format!(
+        "processPorts: {{from: {first}, to: {}}}\n{text}",
+        first + pool - 1
+    );
     let file = directory.join("slimfaas.local.yaml");
     fs::write(&file, text).unwrap();
     let env = BTreeMap::from([("SLIMFAAS_EXE".to_owned(), SLIMFAAS.to_owned())]);
-    let (manifest, _) = manifest::load(&[file], &[], &env).unwrap_or_else(|problems| panic!("{problems:#?}"));
+    let (manifest, _) =
+        manifest::load(&[file], &[], &env).unwrap_or_else(|problems| panic!("{problems:#?}"));
     let state = StateDirectory::open(&manifest, false).unwrap();
     let table = Table::new("default");
-    let options =
-        LocalOptions { output: Output::new(std::io::sink(), false), wrapper: Some(SLIMFAAS.into()), reload: None };
+    let options = LocalOptions {
+        output: Output::new(std::io::sink(), false),
+        wrapper: Some(SLIMFAAS.into()),
+        reload: None,
+    };
     let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();
     let running = Arc::clone(&cluster).run(async { drop(stopped.await) });
     tasks.spawn(running);
-    Running { cluster, table, directory, stop: Some(stop), tasks }
+    Running {
+        cluster,
+        table,
+        directory,
+        stop: Some(stop),
+        tasks,
+    }
 }
 
 /// A manifest with the example function as `fib`.
@@ -93,7 +110,12 @@ fn script(script: &str, more: &str) -> String {
 }
 
 fn to(replicas: u32) -> Scaling {
-    Scaling { function: fib(), from: 0, to: replicas, reason: "a test".to_owned() }
+    Scaling {
+        function: fib(),
+        from: 0,
+        to: replicas,
+        reason: "a test".to_owned(),
+    }
 }
 
 fn fib() -> FunctionId {
@@ -107,13 +129,22 @@ impl Running {
     }
 
     fn function(&self) -> Arc<Function> {
-        Arc::clone(self.table.view().function(&fib()).expect("fib is in the table"))
+        Arc::clone(
+            self.table
+                .view()
+                .function(&fib())
+                .expect("fib is in the table"),
+        )
     }
 
     /// Names and states of the pods.
     fn states(&self) -> Vec<(String, String)> {
         let states = self.function();
-        states.pods.iter().map(|pod| (pod.name.to_string(), pod.state.as_str().to_owned())).collect()
+        states
+            .pods
+            .iter()
+            .map(|pod| (pod.name.to_string(), pod.state.as_str().to_owned()))
+            .collect()
     }
 
     /// Waits until the function satisfies `wanted`.
@@ -134,18 +165,26 @@ impl Running {
     }
 
     async fn until_ready(&self, replicas: usize) -> Arc<Function> {
-        self.until(|function| function.endpoints.len() == replicas && function.pods.len() == replicas).await
+        self.until(|function| {
+            function.endpoints.len() == replicas && function.pods.len() == replicas
+        })
+        .await
     }
 
     async fn until_states(&self, wanted: &[(&str, &str)]) {
-        let wanted: Vec<(String, String)> = wanted.iter().map(|(n, s)| ((*n).to_owned(), (*s).to_owned())).collect();
+        let wanted: Vec<(String, String)> = wanted
+            .iter()
+            .map(|(n, s)| ((*n).to_owned(), (*s).to_owned()))
+            .collect();
         self.until(|_| self.states() == wanted).await;
     }
 
     async fn end(mut self) {
         self.stop.take().expect("ends once").send(()).unwrap();
         let ended = async { while self.tasks.join_next().await.transpose().unwrap().is_some() {} };
-        tokio::time::timeout(TIMEOUT, ended).await.expect("run returns");
+        tokio::time::timeout(TIMEOUT, ended)
+            .await
+            .expect("run returns");
         assert_eq!(self.states(), []);
     }
 
@@ -160,19 +199,31 @@ impl Running {
                 }
             }
         };
-        tokio::time::timeout(TIMEOUT, written).await.expect("the process writes its file")
+        tokio::time::timeout(TIMEOUT, written)
+            .await
+            .expect("the process writes its file")
     }
 }
 
 /// Sends `GET path` to the function's n-th endpoint.
 async fn call(function: &Function, n: usize, path: &str) -> String {
-    let (address, path) = (function.endpoints[n].url.address.to_string(), path.to_owned());
+    let (address, path) = (
+        function.endpoints[n].url.address.to_string(),
+        path.to_owned(),
+    );
     let asked = tokio::task::spawn_blocking(move || {
         let mut stream = std::net::TcpStream::connect(&address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n"
+        )
+        .unwrap();
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer).unwrap_or_default()
+        stream
+            .read_to_string(&mut answer)
+            .map(|_| answer)
+            .unwrap_or_default()
     });
     asked.await.unwrap()
 }
@@ -184,7 +235,9 @@ async fn until_gone(pid: i32) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, gone).await.expect("the process is gone");
+    tokio::time::timeout(TIMEOUT, gone)
+        .await
+        .expect("the process is gone");
 }
 
 #[tokio::test]
@@ -193,15 +246,32 @@ async fn scales_from_zero_to_three_and_back() {
     assert_eq!(running.states(), []);
     running.scale(1).await;
     let one = running.until_ready(1).await;
-    assert!(call(&one, 0, "/hello/you").await.ends_with("\r\n\r\nHello you from fib-0\n"));
+    assert!(
+        call(&one, 0, "/hello/you")
+            .await
+            .ends_with("\r\n\r\nHello you from fib-0\n")
+    );
     running.scale(3).await;
     let three = running.until_ready(3).await;
-    assert!(call(&three, 2, "/hello/you").await.ends_with("Hello you from fib-2\n"));
-    assert!(Arc::ptr_eq(&three.endpoints[0], &one.endpoints[0]), "the first endpoint is unchanged");
+    assert!(
+        call(&three, 2, "/hello/you")
+            .await
+            .ends_with("Hello you from fib-2\n")
+    );
+    assert!(
+        Arc::ptr_eq(&three.endpoints[0], &one.endpoints[0]),
+        "the first endpoint is unchanged"
+    );
     running.scale(2).await;
-    assert_eq!(running.function().endpoints.len(), 2, "removed from the table before scale returns");
+    assert_eq!(
+        running.function().endpoints.len(),
+        2,
+        "removed from the table before scale returns"
+    );
     running.until_ready(2).await;
-    running.until_states(&[("fib-0", "Running"), ("fib-1", "Running")]).await;
+    running
+        .until_states(&[("fib-0", "Running"), ("fib-1", "Running")])
+        .await;
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
     for endpoint in three.endpoints.iter() {
@@ -222,7 +292,11 @@ async fn restarts_exited_processes() {
     running.until_states(&[("fib-0", "CrashLoopBackOff")]).await;
     let after = running.until_ready(1).await;
     assert!(!Arc::ptr_eq(&after.endpoints[0], &before.endpoints[0]));
-    assert!(call(&after, 0, "/hello/you").await.ends_with("from fib-0\n"));
+    assert!(
+        call(&after, 0, "/hello/you")
+            .await
+            .ends_with("from fib-0\n")
+    );
     running.end().await;
 }
 
@@ -240,7 +314,8 @@ async fn crash_loops_and_missing_binaries_are_visible() {
     let gone = FunctionId::new("default", "gone");
     let failed = |_: &Function| {
         let view = running.table.view();
-        view.function(&gone).is_some_and(|f| f.pods[0].state == PodState::Failed("CrashLoopBackOff".into()))
+        view.function(&gone)
+            .is_some_and(|f| f.pods[0].state == PodState::Failed("CrashLoopBackOff".into()))
     };
     running.until(failed).await;
     // A scale-down does not wait for the restart delay.
@@ -253,12 +328,16 @@ async fn crash_loops_and_missing_binaries_are_visible() {
 async fn replica_waits_for_a_free_port() {
     let running = run(3, 1, &example(""));
     running.scale(2).await;
-    running.until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")]).await;
+    running
+        .until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")])
+        .await;
     // The replica that is not ready is stopped first.
     running.scale(1).await;
     running.until_states(&[("fib-0", "Running")]).await;
     running.scale(2).await;
-    running.until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")]).await;
+    running
+        .until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")])
+        .await;
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
     running.scale(1).await;
@@ -274,12 +353,26 @@ async fn drains_requests_before_stopping_a_replica() {
     let endpoint = Arc::clone(&function.endpoints[0]);
     endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
     running.scale(0).await;
-    assert_eq!(running.states(), [("fib-0".to_owned(), "Terminating".to_owned())]);
+    assert_eq!(
+        running.states(),
+        [("fib-0".to_owned(), "Terminating".to_owned())]
+    );
     assert!(running.function().endpoints.is_empty() && endpoint.is_retired());
     // Longer than a process needs to exit.
-    assert!(call(&function, 0, "/slow?ms=700").await.starts_with("HTTP/1.1 200"));
-    assert!(call(&function, 0, "/hello/you").await.starts_with("HTTP/1.1 200"));
-    assert_eq!(running.states(), [("fib-0".to_owned(), "Terminating".to_owned())]);
+    assert!(
+        call(&function, 0, "/slow?ms=700")
+            .await
+            .starts_with("HTTP/1.1 200")
+    );
+    assert!(
+        call(&function, 0, "/hello/you")
+            .await
+            .starts_with("HTTP/1.1 200")
+    );
+    assert_eq!(
+        running.states(),
+        [("fib-0".to_owned(), "Terminating".to_owned())]
+    );
     endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
     running.until(|function| function.pods.is_empty()).await;
     assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
@@ -294,7 +387,9 @@ async fn new_replica_does_not_wait_for_a_draining_one() {
     first.endpoints[0].in_flight.fetch_add(1, Ordering::SeqCst);
     running.scale(0).await;
     running.scale(1).await;
-    running.until_states(&[("fib-0", "Terminating"), ("fib-1", "Running")]).await;
+    running
+        .until_states(&[("fib-0", "Terminating"), ("fib-1", "Running")])
+        .await;
     first.endpoints[0].in_flight.fetch_sub(1, Ordering::SeqCst);
     running.until_states(&[("fib-1", "Running")]).await;
     running.end().await;
@@ -303,8 +398,13 @@ async fn new_replica_does_not_wait_for_a_draining_one() {
 #[tokio::test]
 async fn stop_kills_processes_that_ignore_sigterm_and_their_children() {
     let stubborn = "trap \"\" TERM; sleep 300 & echo $! > {dir}/left; echo $$$$ > {dir}/own; while :; do sleep 1; done";
-    let running = run(6, 3, &script(stubborn, "    shutdown: {path: /bye, timeoutSeconds: 1}\n"));
-    let pids = [running.file("own").await, running.file("left").await].map(|text| text.trim().parse().unwrap());
+    let running = run(
+        6,
+        3,
+        &script(stubborn, "    shutdown: {path: /bye, timeoutSeconds: 1}\n"),
+    );
+    let pids = [running.file("own").await, running.file("left").await]
+        .map(|text| text.trim().parse().unwrap());
     running.end().await;
     for pid in pids {
         until_gone(pid).await;
@@ -314,7 +414,14 @@ async fn stop_kills_processes_that_ignore_sigterm_and_their_children() {
 #[tokio::test]
 async fn sets_the_environment_of_processes() {
     let print = "env | sort > {dir}/tmp; echo {port} {replica} >> {dir}/tmp; mv {dir}/tmp {dir}/env; exec sleep 300";
-    let running = run(7, 3, &script(print, "    environment: {URL: 'http://me:{port}/{replica}', PORT: '1'}\n"));
+    let running = run(
+        7,
+        3,
+        &script(
+            print,
+            "    environment: {URL: 'http://me:{port}/{replica}', PORT: '1'}\n",
+        ),
+    );
     let text = running.file("env").await;
     let port = ports(7);
     for line in [
@@ -337,17 +444,30 @@ async fn identifies_callers_of_loopback_connections() {
     running.scale(1).await;
     let function = running.until_ready(1).await;
     let callers = running.cluster.callers();
-    let pod = Caller::Pod { workload: fib(), trust: Trust::Trusted };
+    let pod = Caller::Pod {
+        workload: fib(),
+        trust: Trust::Trusted,
+    };
     for listener in ["127.0.0.1:0", "[::]:0"].map(|address| TcpListener::bind(address).unwrap()) {
         let url = format!("127.0.0.1:{}", listener.local_addr().unwrap().port());
         let path = format!("/call?url=http://{url}/x");
         let (answer, ()) = tokio::join!(call(&function, 0, &path), async {
-            let accept = tokio::task::spawn_blocking(move || (listener.accept().unwrap(), listener));
+            let accept =
+                tokio::task::spawn_blocking(move || (listener.accept().unwrap(), listener));
             let ((mut stream, peer), listener) = accept.await.unwrap();
-            assert_eq!(callers.identify(peer, stream.local_addr().unwrap()).await, pod);
+            assert_eq!(
+                callers.identify(peer, stream.local_addr().unwrap()).await,
+                pod
+            );
             // A client rejects a response that precedes its request.
-            assert!(BufReader::new(&stream).lines().any(|line| line.unwrap().is_empty()));
-            stream.write_all(b"HTTP/1.1 418 Teapot\r\ncontent-length: 0\r\n\r\n").unwrap();
+            assert!(
+                BufReader::new(&stream)
+                    .lines()
+                    .any(|line| line.unwrap().is_empty())
+            );
+            stream
+                .write_all(b"HTTP/1.1 418 Teapot\r\ncontent-length: 0\r\n\r\n")
+                .unwrap();
             // The test itself is not a process of the cluster.
             let own = std::net::TcpStream::connect(&url).unwrap();
             let ours = (own.local_addr().unwrap(), own.peer_addr().unwrap());
@@ -364,23 +484,36 @@ async fn dependencies_are_ready_when_their_process_serves() {
     let processes = "processes:\n  db: {command: ['{exe}', example-function], port: auto}\n  \
                      once: {command: [/bin/sh, -c, 'exit 0'], restartPolicy: never}\n";
     let running = run(9, 3, &example(processes));
-    let ready = |name: &str| running.cluster.dependency_ready(&fib(), &Dependency::Process(name.into()));
+    let ready = |name: &str| {
+        running
+            .cluster
+            .dependency_ready(&fib(), &Dependency::Process(name.into()))
+    };
     let mut changes = running.cluster.dependency_changes();
     let up = async {
         while ready("db") != Some(true) {
             changes.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(TIMEOUT, up).await.expect("db is ready");
+    tokio::time::timeout(TIMEOUT, up)
+        .await
+        .expect("db is ready");
     std::net::TcpStream::connect(("127.0.0.1", ports(9))).unwrap();
     assert_eq!(ready("unknown"), None);
-    assert_eq!(running.cluster.dependency_ready(&fib(), &Dependency::Workload("mysql".into())), None);
+    assert_eq!(
+        running
+            .cluster
+            .dependency_ready(&fib(), &Dependency::Workload("mysql".into())),
+        None
+    );
     let over = async {
         while ready("once") != Some(false) {
             changes.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(TIMEOUT, over).await.expect("once has ended");
+    tokio::time::timeout(TIMEOUT, over)
+        .await
+        .expect("once has ended");
     running.end().await;
 }
 
@@ -392,9 +525,15 @@ async fn debug_url_is_ready_while_it_is_served() {
     );
     let running = run(10, 3, &function);
     running.until_states(&[("fib-debug", "Starting")]).await;
-    let mut ide = Command::new(SLIMFAAS).args(["example-function", "--port", &port.to_string()]).spawn().unwrap();
+    let mut ide = Command::new(SLIMFAAS)
+        .args(["example-function", "--port", &port.to_string()])
+        .spawn()
+        .unwrap();
     let ready = running.until_ready(1).await;
-    assert_eq!(ready.endpoints[0].url.address, Address::Socket(([127, 0, 0, 1], port).into()));
+    assert_eq!(
+        ready.endpoints[0].url.address,
+        Address::Socket(([127, 0, 0, 1], port).into())
+    );
     ide.kill().unwrap();
     ide.wait().unwrap();
     running.until_states(&[("fib-debug", "Starting")]).await;
@@ -403,14 +542,26 @@ async fn debug_url_is_ready_while_it_is_served() {
 
 #[test]
 fn example_manifest_is_valid() {
-    let file = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../slimfaas.local.yaml"));
+    let file = PathBuf::from(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../slimfaas.local.yaml"
+    ));
     let (manifest, warnings) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
     assert_eq!(warnings, []);
-    assert_eq!((manifest.entrypoint_port, manifest.node_http_port), (30020, 30021));
+    assert_eq!(
+        (manifest.entrypoint_port, manifest.node_http_port),
+        (30020, 30021)
+    );
     let functions: Vec<_> = manifest
         .functions
         .iter()
-        .map(|(name, function)| (name.as_str(), function.spec.default_visibility, function.spec.depends_on.clone()))
+        .map(|(name, function)| {
+            (
+                name.as_str(),
+                function.spec.default_visibility,
+                function.spec.depends_on.clone(),
+            )
+        })
         .collect();
     let second = vec![Dependency::Workload("fibonacci2".into())];
     assert_eq!(
@@ -427,9 +578,15 @@ fn example_manifest_is_valid() {
 #[cfg(target_os = "linux")]
 fn replica_ends_with_the_gateway() {
     let script = "\"$0\" local-child $$ sleep 300 & echo $!; wait";
-    let mut gateway = Command::new("/bin/sh").args(["-c", script, SLIMFAAS]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut gateway = Command::new("/bin/sh")
+        .args(["-c", script, SLIMFAAS])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut line = String::new();
-    BufReader::new(gateway.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    BufReader::new(gateway.stdout.take().unwrap())
+        .read_line(&mut line)
+        .unwrap();
     let pid: i32 = line.trim().parse().unwrap();
     let name = format!("/proc/{pid}/comm");
     let reached = |wanted: &dyn Fn(Option<String>) -> bool| {
@@ -439,7 +596,11 @@ fn replica_ends_with_the_gateway() {
         })
     };
     assert!(reached(&|name| name.as_deref() == Some("sleep\n")));
-    kill_process(Pid::from_raw(gateway.id().cast_signed()).unwrap(), Signal::KILL).unwrap();
+    kill_process(
+        Pid::from_raw(gateway.id().cast_signed()).unwrap(),
+        Signal::KILL,
+    )
+    .unwrap();
     gateway.wait().unwrap();
     // It may remain a zombie until the init process reaps it.
     let is_gone = || {
@@ -451,7 +612,16 @@ fn replica_ends_with_the_gateway() {
 
 #[test]
 fn replica_does_not_start_without_its_gateway() {
-    let output = Command::new(SLIMFAAS).args(["local-child", "1", "/bin/sh", "-c", "echo started"]).output().unwrap();
-    assert_eq!((output.status.code(), &*output.stdout), (Some(127), &b""[..]));
-    assert_eq!(String::from_utf8_lossy(&output.stderr), "slimfaas: the gateway has ended\n");
+    let output = Command::new(SLIMFAAS)
+        .args(["local-child", "1", "/bin/sh", "-c", "echo started"])
+        .output()
+        .unwrap();
+    assert_eq!(
+        (output.status.code(), &*output.stdout),
+        (Some(127), &b""[..])
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&output.stderr),
+        "slimfaas: the gateway has ended\n"
+    );
 }

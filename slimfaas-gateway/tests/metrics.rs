@@ -13,7 +13,8 @@ fn id(number: usize) -> FunctionId {
     FunctionId::new("default", &format!("f{number}"))
 }
 
-/// Creates `count` functions, and calls the first `used` of them with a cold start and with these statuses.
+/// Creates `count` functions, and calls the first `used` of them with a cold start and with these
+/// statuses.
 fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Table>, Metrics) {
     let table = Table::new("default");
     for number in 0..count {
@@ -30,21 +31,33 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Table
         });
     }
     let functions = Arc::clone(&table);
-    let metrics = Metrics::new(Some(memory), move |id| functions.view().function(id).is_some());
+    let metrics = Metrics::new(Some(memory), move |id| {
+        functions.view().function(id).is_some()
+    });
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_table::metrics::register(&metrics.instruments(), &table);
     for function in (0..used).filter_map(|number| table.view().function(&id(number)).cloned()) {
         function.live.note_call(Tick(1));
-        stats.started_cold(&function, &function.live.start.receipt(clock::now(), clock::now()));
+        stats.started_cold(
+            &function,
+            &function.live.start.receipt(clock::now(), clock::now()),
+        );
         for status in statuses {
-            stats.ended(Some(&function), &http::Method::GET, *status, Duration::from_millis(2));
+            stats.ended(
+                Some(&function),
+                &http::Method::GET,
+                *status,
+                Duration::from_millis(2),
+            );
         }
     }
     (table, metrics)
 }
 
 fn count_series(text: &str, name: &str) -> usize {
-    text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count()
+    text.lines()
+        .filter(|line| line.starts_with(&format!("{name}{{")))
+        .count()
 }
 
 #[test]
@@ -52,7 +65,10 @@ fn used_functions_have_all_their_series_and_others_none() {
     let (_table, metrics) = setup(512 << 20, 10_000, 3_000, &[101, 200, 302, 404, 503]);
     let text = metrics.render();
     assert!(text.contains("\nslimfaas_functions 10000\n") && !text.contains("overflow"));
-    assert_eq!(count_series(&text, "slimfaas_function_requests_total"), 5 * 3_000);
+    assert_eq!(
+        count_series(&text, "slimfaas_function_requests_total"),
+        5 * 3_000
+    );
     for name in [
         "slimfaas_function_request_duration_seconds_count",
         "slimfaas_function_cold_start_duration_seconds_count",
@@ -65,7 +81,12 @@ fn used_functions_have_all_their_series_and_others_none() {
 #[test]
 fn series_end_with_their_function() {
     let (table, metrics) = setup(512 << 20, 2, 2, &[200]);
-    let of = |name: &str| metrics.render().matches(&format!("function=\"{name}\"")).count();
+    let of = |name: &str| {
+        metrics
+            .render()
+            .matches(&format!("function=\"{name}\""))
+            .count()
+    };
     let before = of("f0");
     assert!(before > 0);
     table.remove(&id(0));

@@ -1,5 +1,8 @@
 //! Benchmarks on Kubernetes: `cargo xtask cluster compare`. They use the fixtures of the e2e suite.
-#![expect(clippy::disallowed_methods, reason = "benchmarks use the environment, the clock and sockets directly")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "benchmarks use the environment, the clock and sockets directly"
+)]
 #![expect(dead_code, reason = "the e2e suite uses more of the shared modules")]
 
 #[path = "../tests/kernel/actor.rs"]
@@ -31,6 +34,8 @@ fn main() -> anyhow::Result<()> {
         Some("hpa") => hpa::compare(),
         Some("cold-starts") => applications::compare(),
         Some("services") => services::compare(),
-        _ => anyhow::bail!("expected the argument hpa, cold-starts or services: run cargo xtask cluster compare"),
+        _ => anyhow::bail!(
+            "expected the argument hpa, cold-starts or services: run cargo xtask cluster compare"
+        ),
     }
 }

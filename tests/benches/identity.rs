@@ -1,6 +1,10 @@
-//! Measures the overhead of caller identity: `cargo xtask bench identity`. Connections run over loopback and over a
-//! veth pair, as between pods of one node. Variants are interleaved, so that background load affects all alike.
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
+//! Measures the overhead of caller identity: `cargo xtask bench identity`. Connections run over
+//! loopback and over a veth pair, as between pods of one node. Variants are interleaved, so that
+//! background load affects all alike.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the environment, the clock and sockets directly"
+)]
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![expect(dead_code, reason = "the kernel suite uses more of the shared modules")]
 
@@ -60,18 +64,41 @@ impl Variant {
         asked.send("accept")?;
         let empty = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (connects, medians, rates, bytes) = empty;
-        Ok(Self { name, base, client, server, address, asked, connects, medians, rates, bytes, lookups: Vec::new() })
+        Ok(Self {
+            name,
+            base,
+            client,
+            server,
+            address,
+            asked,
+            connects,
+            medians,
+            rates,
+            bytes,
+            lookups: Vec::new(),
+        })
     }
 
     fn measure(&mut self) -> Result<()> {
-        let answer = self.client.send(&format!("measure {} {CONNECTS}", self.address))?;
-        let mut times: Vec<u64> = answer.split(' ').map(str::parse).collect::<Result<_, _>>()?;
-        self.rates.push(CONNECTS as f64 * 1e9 / times.iter().sum::<u64>() as f64);
+        let answer = self
+            .client
+            .send(&format!("measure {} {CONNECTS}", self.address))?;
+        let mut times: Vec<u64> = answer
+            .split(' ')
+            .map(str::parse)
+            .collect::<Result<_, _>>()?;
+        self.rates
+            .push(CONNECTS as f64 * 1e9 / times.iter().sum::<u64>() as f64);
         times.sort_unstable();
         self.medians.push(times[times.len() / 2]);
         self.connects.extend(times);
-        self.bytes.push(self.client.send(&format!("pump {} {PUMP_MILLIS}", self.address))?.parse()?);
-        self.lookups.push(self.asked.send(&format!("question {LOOKUPS}"))?.parse()?);
+        self.bytes.push(
+            self.client
+                .send(&format!("pump {} {PUMP_MILLIS}", self.address))?
+                .parse()?,
+        );
+        self.lookups
+            .push(self.asked.send(&format!("question {LOOKUPS}"))?.parse()?);
         Ok(())
     }
 }
@@ -94,7 +121,9 @@ fn median<T: Copy + PartialOrd>(values: &[T]) -> T {
 }
 
 fn main() -> Result<()> {
-    let mut arguments = std::env::args().skip_while(|argument| argument != by_address::ARGUMENT).skip(1);
+    let mut arguments = std::env::args()
+        .skip_while(|argument| argument != by_address::ARGUMENT)
+        .skip(1);
     if let Some(pods) = arguments.next() {
         return by_address::measure(pods.parse()?);
     }
@@ -120,9 +149,22 @@ fn measure_kernel() {
 
 /// Creates the variants. Returns their nodes too, since dropping those detaches the eBPF programs.
 fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node>, Vec<Variant>)> {
-    let loopback = NetworkPath { from: one, to: one, ip: "127.0.0.1", listen: "listen" };
-    let veth = NetworkPath { from: one, to: two, ip: "10.77.0.2", listen: "listen" };
-    let [plain, plain_veth] = [loopback, veth].map(|path| NetworkPath { listen: "listen-plainly", ..path });
+    let loopback = NetworkPath {
+        from: one,
+        to: one,
+        ip: "127.0.0.1",
+        listen: "listen",
+    };
+    let veth = NetworkPath {
+        from: one,
+        to: two,
+        ip: "10.77.0.2",
+        listen: "listen",
+    };
+    let [plain, plain_veth] = [loopback, veth].map(|path| NetworkPath {
+        listen: "listen-plainly",
+        ..path
+    });
     let mut bare = fixture.bare_node("bare", None)?;
     let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
@@ -140,11 +182,29 @@ fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node
         Variant::new("tagged, to a guarded function", 0, plain, &web, &guarded)?,
         Variant::new("tagged, to a gateway", 0, loopback, &web, &open)?,
         // As between gateways, whose connections are few and long-lived.
-        Variant::new("tagged, to a gateway's guarded port", 0, loopback, &web, &guarded)?,
+        Variant::new(
+            "tagged, to a gateway's guarded port",
+            0,
+            loopback,
+            &web,
+            &guarded,
+        )?,
         // Repeats the baseline, to show the noise.
         Variant::new("nothing, again", 0, loopback, &bare_client, &bare_server)?,
-        Variant::new("pod to pod, nothing attached", 7, veth, &bare_client, &bare_server)?,
-        Variant::new("pod to pod, tagged, to a guarded function", 7, plain_veth, &web, &guarded)?,
+        Variant::new(
+            "pod to pod, nothing attached",
+            7,
+            veth,
+            &bare_client,
+            &bare_server,
+        )?,
+        Variant::new(
+            "pod to pod, tagged, to a guarded function",
+            7,
+            plain_veth,
+            &web,
+            &guarded,
+        )?,
         Variant::new("pod to pod, tagged, to a gateway", 7, veth, &web, &open)?,
     ];
     node.guard(&guarded, GuardFlags(0))?;
@@ -157,13 +217,28 @@ fn report(variants: &mut [Variant]) {
     );
     println!("| | connects/s | p50 | p99 | p50 over baseline, by rounds | throughput | lookup |");
     println!("|---|---|---|---|---|---|---|");
-    let bases: Vec<_> = variants.iter().map(|variant| (variant.medians.clone(), variant.bytes.clone())).collect();
+    let bases: Vec<_> = variants
+        .iter()
+        .map(|variant| (variant.medians.clone(), variant.bytes.clone()))
+        .collect();
     for variant in variants {
         let (base, base_bytes) = &bases[variant.base];
         variant.connects.sort_unstable();
-        let at = |percent: usize| variant.connects[(variant.connects.len() - 1) * percent / 100] as f64 / 1000.0;
-        let ratios: Vec<f64> = variant.medians.iter().zip(base).map(|(one, base)| *one as f64 / *base as f64).collect();
-        let sent: Vec<f64> = variant.bytes.iter().zip(base_bytes).map(|(one, base)| one / base).collect();
+        let at = |percent: usize| {
+            variant.connects[(variant.connects.len() - 1) * percent / 100] as f64 / 1000.0
+        };
+        let ratios: Vec<f64> = variant
+            .medians
+            .iter()
+            .zip(base)
+            .map(|(one, base)| *one as f64 / *base as f64)
+            .collect();
+        let sent: Vec<f64> = variant
+            .bytes
+            .iter()
+            .zip(base_bytes)
+            .map(|(one, base)| one / base)
+            .collect();
         println!(
             "| {} | {:.0} | {:.1} µs | {:.1} µs | {:+.1} % | {:.2} GB/s ({:+.1} %) | {:.0} ns |",
             variant.name,

@@ -1,5 +1,5 @@
-//! A minimal Kubernetes API server for agents and gateways. It lists and watches objects, stores Secrets, and
-//! answers SubjectAccessReviews. All other requests get 404.
+//! A minimal Kubernetes API server for agents and gateways. It lists and watches objects, stores
+//! Secrets, and answers SubjectAccessReviews. All other requests get 404.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -32,7 +32,10 @@ pub struct ApiServer {
 impl ApiServer {
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let server = Self { address: listener.local_addr()?, state: Arc::default() };
+        let server = Self {
+            address: listener.local_addr()?,
+            state: Arc::default(),
+        };
         let state = Arc::clone(&server.state);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -51,7 +54,10 @@ impl ApiServer {
 
     /// Adds an object, or replaces the one with its UID.
     pub fn add_object(&self, kind: &str, object: Value) {
-        self.state.lock().expect("lock is not poisoned").publish(kind, "ADDED", object);
+        self.state
+            .lock()
+            .expect("lock is not poisoned")
+            .publish(kind, "ADDED", object);
     }
 
     pub fn delete(&self, kind: &str, uid: &str) {
@@ -60,35 +66,53 @@ impl ApiServer {
         state.publish(kind, "DELETED", object);
     }
 
-    /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is authorized.
+    /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is
+    /// authorized.
     pub fn install(&self, namespace: &str, authorized: &[&str]) {
         let mut state = self.state.lock().expect("lock is not poisoned");
         let user = format!("system:serviceaccount:{namespace}:slimfaas");
-        state.grants.insert(user, authorized.iter().map(ToString::to_string).collect());
+        state
+            .grants
+            .insert(user, authorized.iter().map(ToString::to_string).collect());
         let labels = json!({"slimfaas.io/gateway": "true"});
-        let metadata = json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
+        let metadata =
+            json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
         state.publish("serviceaccounts", "ADDED", json!({"metadata": metadata}));
     }
 
     /// Sets whether requests for Secrets are rejected as if no Role allowed them.
     pub fn forbid_secrets(&self, forbids: bool) {
-        self.state.lock().expect("lock is not poisoned").forbids_secrets = forbids;
+        self.state
+            .lock()
+            .expect("lock is not poisoned")
+            .forbids_secrets = forbids;
     }
 
     pub fn secrets(&self) -> Vec<Value> {
-        self.state.lock().expect("lock is not poisoned").objects("secrets").cloned().collect()
+        self.state
+            .lock()
+            .expect("lock is not poisoned")
+            .objects("secrets")
+            .cloned()
+            .collect()
     }
 
     /// A kubeconfig for this server.
     pub fn kubeconfig(&self) -> String {
-        let cluster = format!("clusters: [{{name: c, cluster: {{server: \"http://{}\"}}}}]\n", self.address);
-        let context =
-            "contexts: [{name: c, context: {cluster: c, user: u}}]\ncurrent-context: c\nusers: [{name: u, user: {}}]\n";
+        let cluster = format!(
+            "clusters: [{{name: c, cluster: {{server: \"http://{}\"}}}}]\n",
+            self.address
+        );
+        let context = "contexts: [{name: c, context: {cluster: c, user: u}}]\ncurrent-context: c\nusers: [{name: u, user: {}}]\n";
         format!("apiVersion: v1\nkind: Config\n{cluster}{context}")
     }
 
     pub fn requests(&self) -> Vec<String> {
-        self.state.lock().expect("lock is not poisoned").requests.clone()
+        self.state
+            .lock()
+            .expect("lock is not poisoned")
+            .requests
+            .clone()
     }
 }
 
@@ -107,12 +131,16 @@ fn served(kind: &str) -> Option<&'static str> {
 /// Applies the selectors by name and by the gateways' label, and ignores all others.
 fn selects(query: &str, object: &Value) -> bool {
     let metadata = &object["metadata"];
-    let name = query.split('&').find_map(|pair| pair.strip_prefix("fieldSelector=metadata.name%3D"));
+    let name = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix("fieldSelector=metadata.name%3D"));
     name.is_none_or(|name| metadata["name"] == name)
-        && (!query.contains("slimfaas.io%2Fgateway") || metadata["labels"]["slimfaas.io/gateway"] == "true")
+        && (!query.contains("slimfaas.io%2Fgateway")
+            || metadata["labels"]["slimfaas.io/gateway"] == "true")
 }
 
-/// A pod that runs. The last part of a ReplicaSet's name is the hash that its Deployment gives its pods.
+/// A pod that runs. The last part of a ReplicaSet's name is the hash that its Deployment gives its
+/// pods.
 pub fn pod(uid: &str, namespace: &str, kind: &str, owner: &str) -> Value {
     let hash = owner.rsplit('-').next().filter(|_| kind == "ReplicaSet");
     let labels = hash.map(|hash| json!({"pod-template-hash": hash}));
@@ -136,10 +164,17 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         let request = Request::read(&mut reader)?;
         let mut state = state.lock().expect("lock is not poisoned");
         state.requests.push(request.target.clone());
-        let (path, query) = request.target.split_once('?').unwrap_or((&request.target, ""));
+        let (path, query) = request
+            .target
+            .split_once('?')
+            .unwrap_or((&request.target, ""));
         let (before, last) = path.rsplit_once('/').context("a path has a slash")?;
         if last == "subjectaccessreviews" {
-            send(&mut stream, 201, &state.review(serde_json::from_slice(&request.body)?))?;
+            send(
+                &mut stream,
+                201,
+                &state.review(serde_json::from_slice(&request.body)?),
+            )?;
             continue;
         }
         if (last == "secrets" && request.method == "POST") || before.ends_with("/secrets") {
@@ -148,7 +183,11 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
             continue;
         }
         let Some(kind) = served(last) else {
-            send(&mut stream, 404, &json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound"}))?;
+            send(
+                &mut stream,
+                404,
+                &json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound"}),
+            )?;
             continue;
         };
         if query.contains("watch=true") {
@@ -189,8 +228,15 @@ impl Request {
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
         let mut words = request.split(' ').map(str::to_owned);
-        let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-        Ok(Self { method, target, body })
+        let (method, target) = (
+            words.next().unwrap_or_default(),
+            words.next().unwrap_or_default(),
+        );
+        Ok(Self {
+            method,
+            target,
+            body,
+        })
     }
 }
 
@@ -201,9 +247,16 @@ impl State {
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
         let event = json!({"type": change, "object": object});
         let watchers = self.watchers.entry(kind).or_default();
-        watchers.retain_mut(|(stream, query)| !selects(query, &object) || send_chunk(stream, &event).is_ok());
-        let uid = object["metadata"]["uid"].as_str().expect("the object has a UID");
-        self.events.entry(kind).or_default().insert(uid.to_owned(), event);
+        watchers.retain_mut(|(stream, query)| {
+            !selects(query, &object) || send_chunk(stream, &event).is_ok()
+        });
+        let uid = object["metadata"]["uid"]
+            .as_str()
+            .expect("the object has a UID");
+        self.events
+            .entry(kind)
+            .or_default()
+            .insert(uid.to_owned(), event);
     }
 
     fn events(&self, kind: &str) -> impl Iterator<Item = &Value> {
@@ -211,32 +264,50 @@ impl State {
     }
 
     fn objects(&self, kind: &str) -> impl Iterator<Item = &Value> {
-        self.events(kind).filter(|event| event["type"] != "DELETED").map(|event| &event["object"])
+        self.events(kind)
+            .filter(|event| event["type"] != "DELETED")
+            .map(|event| &event["object"])
     }
 
     fn review(&self, mut review: Value) -> Value {
         let spec = &review["spec"];
         let granted = spec["user"].as_str().and_then(|user| self.grants.get(user));
-        let is_allowed = granted.into_iter().flatten().any(|name| spec["resourceAttributes"]["namespace"] == *name);
+        let is_allowed = granted
+            .into_iter()
+            .flatten()
+            .any(|name| spec["resourceAttributes"]["namespace"] == *name);
         review["status"] = json!({"allowed": is_allowed});
         review
     }
 
-    /// Writes a Secret or reads the one named `last`, and returns the status and body of the response.
+    /// Writes a Secret or reads the one named `last`, and returns the status and body of the
+    /// response.
     fn secret(&mut self, method: &str, last: &str, body: &[u8]) -> Result<(u16, Value)> {
         let failure = |code: u16, reason: &str, message: &str| {
-            (code, json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message}))
+            (
+                code,
+                json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message}),
+            )
         };
         if self.forbids_secrets {
             let verb = if method == "POST" { "create" } else { "get" };
-            let refused = format!(r#"cannot {verb} resource "secrets" in API group "" in the namespace "demo""#);
-            return Ok(failure(403, "Forbidden", &format!("secrets is forbidden: User \"slimfaas\" {refused}")));
+            let refused = format!(
+                r#"cannot {verb} resource "secrets" in API group "" in the namespace "demo""#
+            );
+            return Ok(failure(
+                403,
+                "Forbidden",
+                &format!("secrets is forbidden: User \"slimfaas\" {refused}"),
+            ));
         }
         let named = |secret: &&Value, name: &Value| secret["metadata"]["name"] == *name;
         if method != "GET" {
             let mut secret: Value = serde_json::from_slice(body)?;
             if method == "POST" {
-                if self.objects("secrets").any(|known| named(&known, &secret["metadata"]["name"])) {
+                if self
+                    .objects("secrets")
+                    .any(|known| named(&known, &secret["metadata"]["name"]))
+                {
                     return Ok(failure(409, "AlreadyExists", "there is one"));
                 }
                 secret["metadata"]["uid"] = self.version.to_string().into();
@@ -244,29 +315,50 @@ impl State {
             self.publish("secrets", "ADDED", secret.clone());
             return Ok((201, secret));
         }
-        let found = self.objects("secrets").find(|secret| named(secret, &last.into()));
-        Ok(found.map_or_else(|| failure(404, "NotFound", "there is none"), |secret| (200, secret.clone())))
+        let found = self
+            .objects("secrets")
+            .find(|secret| named(secret, &last.into()));
+        Ok(found.map_or_else(
+            || failure(404, "NotFound", "there is none"),
+            |secret| (200, secret.clone()),
+        ))
     }
 }
 
 fn send(stream: &mut TcpStream, code: u16, answer: &Value) -> Result<()> {
     let body = answer.to_string();
     let length = body.len();
-    let head = format!("HTTP/1.1 {code} Status\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n");
+    let head = format!(
+        "HTTP/1.1 {code} Status\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
+    );
     Ok(stream.write_all((head + &body).as_bytes())?)
 }
 
 /// Sends the changes since the requested resource version, and registers the stream for later ones.
 fn watch(mut stream: TcpStream, state: &mut State, kind: &'static str, query: &str) -> Result<()> {
-    write!(stream, "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n")?;
-    let since = query.split("resourceVersion=").nth(1).and_then(|rest| rest.split('&').next());
+    write!(
+        stream,
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
+    )?;
+    let since = query
+        .split("resourceVersion=")
+        .nth(1)
+        .and_then(|rest| rest.split('&').next());
     let since: u64 = since.and_then(|version| version.parse().ok()).unwrap_or(0);
-    let version = |object: &Value| object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok());
+    let version = |object: &Value| {
+        object["metadata"]["resourceVersion"]
+            .as_str()
+            .and_then(|text| text.parse().ok())
+    };
     for event in state.events(kind) {
         if version(&event["object"]) > Some(since) && selects(query, &event["object"]) {
             send_chunk(&mut stream, event)?;
         }
     }
-    state.watchers.entry(kind).or_default().push((stream, query.to_owned()));
+    state
+        .watchers
+        .entry(kind)
+        .or_default()
+        .push((stream, query.to_owned()));
     Ok(())
 }

@@ -80,7 +80,13 @@ pub enum Reply {
 
 /// A 200 with this body.
 pub fn ok(body: &str) -> Reply {
-    Reply::Keep(format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes())
+    Reply::Keep(
+        format!(
+            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .into_bytes(),
+    )
 }
 
 pub fn keep(bytes: &str) -> Reply {
@@ -104,7 +110,10 @@ impl Backend {
         Ok((backend, latch))
     }
 
-    pub fn start_at(address: SocketAddr, script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Result<Self> {
+    pub fn start_at(
+        address: SocketAddr,
+        script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
+    ) -> Result<Self> {
         Self::serve(address, move |stream, number, shared| {
             // A connection that breaks is the test's own doing, and shows in what was recorded.
             let _ended = answer_all(stream, number, shared, &script);
@@ -123,13 +132,22 @@ impl Backend {
                 head.push(byte[0]);
             }
             let head = String::from_utf8_lossy(&head).into_owned();
-            shared.record(Request { head: head.clone(), body: Vec::new(), connection: number, is_whole: true });
+            shared.record(Request {
+                head: head.clone(),
+                body: Vec::new(),
+                connection: number,
+                is_whole: true,
+            });
             script(stream, &head);
         })
     }
 
-    fn serve(address: SocketAddr, serve: impl Fn(TcpStream, usize, &Shared) + Send + Sync + 'static) -> Result<Self> {
-        let listener = TcpListener::bind(address).with_context(|| format!("cannot bind {address}"))?;
+    fn serve(
+        address: SocketAddr,
+        serve: impl Fn(TcpStream, usize, &Shared) + Send + Sync + 'static,
+    ) -> Result<Self> {
+        let listener =
+            TcpListener::bind(address).with_context(|| format!("cannot bind {address}"))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::default());
         let (serve, all) = (Arc::new(serve), Arc::clone(&shared));
@@ -191,7 +209,12 @@ fn answer_all(
 ) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
-        let mut request = Request { head: String::new(), body: Vec::new(), connection, is_whole: false };
+        let mut request = Request {
+            head: String::new(),
+            body: Vec::new(),
+            connection,
+            is_whole: false,
+        };
         let read = read_request(&mut reader, &mut request);
         request.is_whole = read.is_ok();
         if request.head.is_empty() {
@@ -221,7 +244,10 @@ fn read_request(reader: &mut impl BufRead, request: &mut Request) -> Result<()> 
     }
     let length = header(&request.head, "content-length").map_or(Ok(0), str::parse)?;
     reader.take(length).read_to_end(&mut request.body)?;
-    ensure!(request.body.len() as u64 == length, "the connection ended within a body");
+    ensure!(
+        request.body.len() as u64 == length,
+        "the connection ended within a body"
+    );
     Ok(())
 }
 
@@ -233,7 +259,9 @@ fn read_chunks(reader: &mut impl BufRead, body: &mut Vec<u8>) -> Result<()> {
         let read = reader.read_until(b'\n', &mut bytes)?;
         ensure!(read > 0, "the connection ended within a body");
         body.extend(bytes);
-        Ok(String::from_utf8_lossy(&body[begin..]).trim_end().to_owned())
+        Ok(String::from_utf8_lossy(&body[begin..])
+            .trim_end()
+            .to_owned())
     };
     loop {
         let size = u64::from_str_radix(&line(body, reader)?, 16)?;
@@ -242,6 +270,9 @@ fn read_chunks(reader: &mut impl BufRead, body: &mut Vec<u8>) -> Result<()> {
             return Ok(());
         }
         let read = reader.take(size + 2).read_to_end(body)?;
-        ensure!(read as u64 == size + 2, "the connection ended within a chunk");
+        ensure!(
+            read as u64 == size + 2,
+            "the connection ended within a chunk"
+        );
     }
 }

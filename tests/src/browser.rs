@@ -1,4 +1,5 @@
-//! Headless Chromium, driven over a pipe with the Chrome DevTools Protocol (NUL-terminated JSON messages).
+//! Headless Chromium, driven over a pipe with the Chrome DevTools Protocol (NUL-terminated JSON
+//! messages).
 
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, Write};
@@ -49,8 +50,14 @@ pub struct Screen {
 pub fn find() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    let found = BINARIES.iter().find_map(|name| dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()));
-    found.context("there is no Chromium: run cargo xtask tools as root, or install the package chromium")
+    let found = BINARIES.iter().find_map(|name| {
+        dirs.iter()
+            .map(|dir| dir.join(name))
+            .find(|file| file.is_file())
+    });
+    found.context(
+        "there is no Chromium: run cargo xtask tools as root, or install the package chromium",
+    )
 }
 
 impl Browser {
@@ -60,21 +67,28 @@ impl Browser {
     /// When the browser cannot be started.
     pub fn start(binary: &Path) -> Result<Self> {
         let profile = Scratch::new("browser")?;
-        // The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its sandbox, and it only
-        // opens our own pages. Frames stay in the process of their page, so that one session reaches them.
+        // The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its
+        // sandbox, and it only opens our own pages. Frames stay in the process of their page, so
+        // that one session reaches them.
         let script = "exec \"$0\" --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --hide-scrollbars \
                       --no-first-run --disable-background-networking --remote-debugging-pipe --user-data-dir=\"$1\" \
                       --disable-features=IsolateSandboxedIframes about:blank 3<&0 4>&1 0</dev/null 1>&2";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).arg(binary).arg(profile.path());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut process = command.spawn().context("cannot start the browser")?;
         let input = process.stdin.take().context("stdin is piped")?;
         let mut output = BufReader::new(process.stdout.take().context("stdout is piped")?);
         let (sender, messages) = channel();
         std::thread::spawn(move || {
             let mut message = Vec::new();
-            while output.read_until(0, &mut message).is_ok_and(|length| length > 0) {
+            while output
+                .read_until(0, &mut message)
+                .is_ok_and(|length| length > 0)
+            {
                 let parsed = serde_json::from_slice(message.strip_suffix(&[0]).unwrap_or(&message));
                 message.clear();
                 if !parsed.is_ok_and(|message| sender.send(message).is_ok()) {
@@ -93,8 +107,10 @@ impl Browser {
             _profile: profile,
         };
         let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }))?;
-        let attached =
-            browser.call("Target.attachToTarget", &json!({ "targetId": target["targetId"], "flatten": true }))?;
+        let attached = browser.call(
+            "Target.attachToTarget",
+            &json!({ "targetId": target["targetId"], "flatten": true }),
+        )?;
         browser.session = attached["sessionId"].as_str().map(str::to_owned);
         for domain in ["Page", "Runtime", "Log", "Network"] {
             browser.call(&format!("{domain}.enable"), &json!({}))?;
@@ -114,11 +130,16 @@ impl Browser {
         }
         let mut bytes = serde_json::to_vec(&message)?;
         bytes.push(0);
-        self.input.write_all(&bytes).context("the browser has ended")?;
+        self.input
+            .write_all(&bytes)
+            .context("the browser has ended")?;
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let mut answer = self.messages.recv_timeout(left).with_context(|| format!("no answer to {method}"))?;
+            let mut answer = self
+                .messages
+                .recv_timeout(left)
+                .with_context(|| format!("no answer to {method}"))?;
             if answer["id"] != self.last_id {
                 self.events.push(answer);
                 continue;
@@ -135,10 +156,19 @@ impl Browser {
     pub fn open(&mut self, url: &str) -> Result<()> {
         self.call("Page.navigate", &json!({ "url": "about:blank" }))?;
         let answer = self.call("Page.navigate", &json!({ "url": url }))?;
-        ensure!(answer["errorText"].is_null(), "{url}: {}", answer["errorText"]);
+        ensure!(
+            answer["errorText"].is_null(),
+            "{url}: {}",
+            answer["errorText"]
+        );
         // Scripts fail while one document replaces the other.
         let is_there = |value: Value| value == true;
-        eventually(url, TIMEOUT, || Ok(self.evaluate("document.body != null").is_ok_and(is_there).then_some(())))
+        eventually(url, TIMEOUT, || {
+            Ok(self
+                .evaluate("document.body != null")
+                .is_ok_and(is_there)
+                .then_some(()))
+        })
     }
 
     /// The value of a script, after its promise is settled.
@@ -151,7 +181,11 @@ impl Browser {
             parameters["contextId"] = frame.into();
         }
         let mut answer = self.call("Runtime.evaluate", &parameters)?;
-        ensure!(answer["exceptionDetails"].is_null(), "{script:.200}: {}", answer["exceptionDetails"]);
+        ensure!(
+            answer["exceptionDetails"].is_null(),
+            "{script:.200}: {}",
+            answer["exceptionDetails"]
+        );
         Ok(answer["result"]["value"].take())
     }
 
@@ -159,17 +193,29 @@ impl Browser {
     ///
     /// # Errors
     /// When there is no such frame, or a step fails.
-    pub fn in_frame(&mut self, path: &str, steps: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    pub fn in_frame(
+        &mut self,
+        path: &str,
+        steps: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
         let entered = eventually(path, TIMEOUT, || {
-            self.frame = self.events.iter().rev().find_map(|event| event["params"]["context"]["id"].as_u64());
-            Ok(self.evaluate("location.pathname").is_ok_and(|found| found == path).then_some(()))
+            self.frame = self
+                .events
+                .iter()
+                .rev()
+                .find_map(|event| event["params"]["context"]["id"].as_u64());
+            Ok(self
+                .evaluate("location.pathname")
+                .is_ok_and(|found| found == path)
+                .then_some(()))
         });
         let result = entered.and_then(|()| steps(self));
         self.frame = None;
         result
     }
 
-    /// Waits until `selector` matches an element whose text contains `text`, and returns the element's text.
+    /// Waits until `selector` matches an element whose text contains `text`, and returns the
+    /// element's text.
     ///
     /// # Errors
     /// When it does not appear; the message has the text of the page.
@@ -181,8 +227,15 @@ impl Browser {
         );
         // Scripts fail while one document replaces the other.
         let found = |value: Value| value.as_str().map(str::to_owned);
-        let seen = eventually(text, TIMEOUT, || Ok(self.evaluate(&script).ok().and_then(found)));
-        seen.or_else(|error| bail!("{error:#} in {selector}: {}", self.evaluate("document.body?.innerText")?))
+        let seen = eventually(text, TIMEOUT, || {
+            Ok(self.evaluate(&script).ok().and_then(found))
+        });
+        seen.or_else(|error| {
+            bail!(
+                "{error:#} in {selector}: {}",
+                self.evaluate("document.body?.innerText")?
+            )
+        })
     }
 
     /// Waits for an element of which `text` is the whole text or the label, and clicks it.
@@ -195,7 +248,9 @@ impl Browser {
             "(() => {{ const node = [...document.querySelectorAll({selector})].find((one) => \
              [one.textContent.trim(), one.getAttribute('aria-label')].includes({text})); node?.click(); return Boolean(node); }})()"
         );
-        eventually(&format!("{selector} {text}"), TIMEOUT, || Ok((self.evaluate(&script)? == true).then_some(())))
+        eventually(&format!("{selector} {text}"), TIMEOUT, || {
+            Ok((self.evaluate(&script)? == true).then_some(()))
+        })
     }
 
     /// Enters a text into a field, as typing does.
@@ -203,15 +258,26 @@ impl Browser {
     /// # Errors
     /// When there is no such field.
     pub fn enter(&mut self, selector: &str, text: &str) -> Result<()> {
-        self.evaluate(format!("document.querySelector({}).select()", json!(selector)))?;
-        self.call("Input.insertText", &json!({ "text": text })).map(drop)
+        self.evaluate(format!(
+            "document.querySelector({}).select()",
+            json!(selector)
+        ))?;
+        self.call("Input.insertText", &json!({ "text": text }))
+            .map(drop)
     }
 
     /// Emulates a screen size and colour scheme.
     ///
     /// # Errors
     /// When the browser refuses.
-    pub fn set_screen(&mut self, Screen { width, height, is_dark }: Screen) -> Result<()> {
+    pub fn set_screen(
+        &mut self,
+        Screen {
+            width,
+            height,
+            is_dark,
+        }: Screen,
+    ) -> Result<()> {
         let is_phone = width < 500;
         let scale = if is_phone { 2 } else { 1 };
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": scale, "mobile": is_phone });
@@ -226,12 +292,15 @@ impl Browser {
     /// # Errors
     /// When the browser refuses.
     pub fn screenshot(&mut self) -> Result<Vec<u8>> {
-        let answer = self.call("Page.captureScreenshot", &json!({ "format": "webp", "quality": 90 }))?;
+        let answer = self.call(
+            "Page.captureScreenshot",
+            &json!({ "format": "webp", "quality": 90 }),
+        )?;
         Ok(BASE64_STANDARD.decode(answer["data"].as_str().context("no picture")?)?)
     }
 
-    /// Returns the problems since the last call: console messages, script errors, Content Security Policy violations,
-    /// and requests to origins other than `own`.
+    /// Returns the problems since the last call: console messages, script errors, Content Security
+    /// Policy violations, and requests to origins other than `own`.
     pub fn problems(&mut self, own: &str) -> Vec<String> {
         let describe = |event: &Value| {
             let parameters = &event["params"];
@@ -241,13 +310,18 @@ impl Browser {
                 "Log.entryAdded" => Some(parameters["entry"].to_string()),
                 "Network.requestWillBeSent" => {
                     let url = parameters["request"]["url"].as_str()?;
-                    let is_local = [own, "about:", "blob:", "data:"].iter().any(|prefix| url.starts_with(prefix));
+                    let is_local = [own, "about:", "blob:", "data:"]
+                        .iter()
+                        .any(|prefix| url.starts_with(prefix));
                     (!is_local).then(|| format!("a request to {url}"))
                 }
                 _ => None,
             }
         };
-        self.events.drain(..).filter_map(|event| describe(&event)).collect()
+        self.events
+            .drain(..)
+            .filter_map(|event| describe(&event))
+            .collect()
     }
 }
 

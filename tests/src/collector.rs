@@ -28,14 +28,23 @@ impl Collector {
     pub fn start() -> Result<Self> {
         let first = claim_ports(2)?;
         let (grpc, http) = (loopback(first), loopback(first + 1));
-        let mut collector = Self { grpc, http, server: None, scratch: Scratch::new("collector")?, starts: 0 };
+        let mut collector = Self {
+            grpc,
+            http,
+            server: None,
+            scratch: Scratch::new("collector")?,
+            starts: 0,
+        };
         collector.restart()?;
         Ok(collector)
     }
 
     /// Sends SIGSTOP: the kernel still accepts connections, but the collector no longer responds.
     pub fn freeze(&self) -> Result<()> {
-        self.server.as_ref().context("it is stopped")?.signal(Signal::STOP)
+        self.server
+            .as_ref()
+            .context("it is stopped")?
+            .signal(Signal::STOP)
     }
 
     /// Kills the process.
@@ -47,7 +56,10 @@ impl Collector {
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
         self.starts += 1;
-        let (output, file) = (self.output(self.starts), self.scratch.path().join("collector.yaml"));
+        let (output, file) = (
+            self.output(self.starts),
+            self.scratch.path().join("collector.yaml"),
+        );
         let pipeline = json!({"receivers": ["otlp"], "exporters": ["file"]});
         let configuration = json!({
             "receivers": {"otlp": {"protocols": {
@@ -63,7 +75,12 @@ impl Collector {
         std::fs::write(&file, configuration.to_string())?;
         let mut command = Command::new(tools::find("otelcol")?);
         command.arg("--config").arg(file);
-        self.server = Some(Server::start("collector", &mut command, self.http, self.scratch.path())?);
+        self.server = Some(Server::start(
+            "collector",
+            &mut command,
+            self.http,
+            self.scratch.path(),
+        )?);
         Ok(())
     }
 
@@ -71,9 +88,11 @@ impl Collector {
         self.scratch.path().join(format!("telemetry-{start}.json"))
     }
 
-    /// Returns all items below three nested keys, such as `resourceSpans`, `scopeSpans` and `spans`.
+    /// Returns all items below three nested keys, such as `resourceSpans`, `scopeSpans` and
+    /// `spans`.
     fn all(&self, [resource, scope, items]: [&str; 3]) -> Vec<Value> {
-        let files = (1..=self.starts).filter_map(|start| std::fs::read_to_string(self.output(start)).ok());
+        let files =
+            (1..=self.starts).filter_map(|start| std::fs::read_to_string(self.output(start)).ok());
         let take = |value: &mut Value, name: &str| match value[name].take() {
             Value::Array(list) => list,
             _ => Vec::new(),
@@ -81,7 +100,10 @@ impl Collector {
         let mut all = Vec::new();
         for text in files {
             // The last line may be incomplete.
-            for mut message in text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
+            for mut message in text
+                .lines()
+                .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+            {
                 for mut of_resource in take(&mut message, resource) {
                     for mut of_scope in take(&mut of_resource, scope) {
                         all.extend(take(&mut of_scope, items));
@@ -109,5 +131,7 @@ impl Collector {
 pub fn attribute<'a>(item: &'a Value, name: &str) -> &'a Value {
     let attributes = item["attributes"].as_array().map_or(&[][..], Vec::as_slice);
     let found = attributes.iter().find(|attribute| attribute["key"] == name);
-    found.and_then(|found| found["value"].as_object()?.values().next()).unwrap_or(&Value::Null)
+    found
+        .and_then(|found| found["value"].as_object()?.values().next())
+        .unwrap_or(&Value::Null)
 }

@@ -11,7 +11,8 @@ use anyhow::{Context, Result, ensure};
 use crate::process::{Scratch, run};
 use crate::tools::kernels;
 
-/// Default time limit for booting and running a script, without hardware acceleration and beside other tests.
+/// Default time limit for booting and running a script, without hardware acceleration and beside
+/// other tests.
 const TIMEOUT: Duration = Duration::from_secs(1200);
 /// First lines of the init script.
 const MOUNTS: &str = "#!/bin/busybox sh
@@ -27,16 +28,24 @@ const MOUNTS: &str = "#!/bin/busybox sh
 /// # Errors
 /// Fails if a kernel or a tool needed to boot it is not installed.
 pub fn kernel(version: &str) -> Result<PathBuf> {
-    for (binary, package) in
-        [("qemu-system-x86_64", "qemu-system-x86"), ("busybox", "busybox-static"), ("cpio", "cpio")]
-    {
+    for (binary, package) in [
+        ("qemu-system-x86_64", "qemu-system-x86"),
+        ("busybox", "busybox-static"),
+        ("cpio", "cpio"),
+    ] {
         let paths = std::env::var_os("PATH").unwrap_or_default();
         let is_there = std::env::split_paths(&paths).any(|dir| dir.join(binary).is_file());
         ensure!(is_there, "{binary} is missing: install {package}");
     }
     let prefix = format!("vmlinuz-{version}.");
-    let is_wanted = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
-    kernels()?.into_iter().find(is_wanted).with_context(|| format!("Linux {version} is not installed"))
+    let is_wanted = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with(&prefix))
+    };
+    kernels()?
+        .into_iter()
+        .find(is_wanted)
+        .with_context(|| format!("Linux {version} is not installed"))
 }
 
 /// An emulated machine whose initramfs contains busybox and the added files.
@@ -55,29 +64,55 @@ impl Machine {
         for dir in ["bin", "proc", "sys", "dev"] {
             fs::create_dir_all(root.join(dir))?;
         }
-        let machine = Self { scratch, root, memory_mib: 1024, timeout: TIMEOUT };
-        let busybox = Command::new("sh").args(["-c", "command -v busybox"]).output()?;
-        machine.add(Path::new(String::from_utf8(busybox.stdout)?.trim()), "busybox")?;
+        let machine = Self {
+            scratch,
+            root,
+            memory_mib: 1024,
+            timeout: TIMEOUT,
+        };
+        let busybox = Command::new("sh")
+            .args(["-c", "command -v busybox"])
+            .output()?;
+        machine.add(
+            Path::new(String::from_utf8(busybox.stdout)?.trim()),
+            "busybox",
+        )?;
         Ok(machine)
     }
 
     /// Sets the memory in MiB, and the time limit of each boot.
     pub fn with(self, memory_mib: u32, timeout: Duration) -> Self {
-        Self { memory_mib, timeout, ..self }
+        Self {
+            memory_mib,
+            timeout,
+            ..self
+        }
     }
 
     /// Copies a file into `/bin`.
     pub fn add(&self, file: &Path, name: &str) -> Result<()> {
-        fs::copy(file, self.root.join("bin").join(name)).with_context(|| file.display().to_string())?;
+        fs::copy(file, self.root.join("bin").join(name))
+            .with_context(|| file.display().to_string())?;
         Ok(())
     }
 
     /// Copies a binary into `/bin`, together with its shared libraries.
     pub fn add_binary(&self, binary: &Path, name: &str) -> Result<()> {
         let to = self.root.join("bin").join(name);
-        ensure!(Command::new("strip").arg("-o").arg(to).arg(binary).status()?.success(), "strip failed");
+        ensure!(
+            Command::new("strip")
+                .arg("-o")
+                .arg(to)
+                .arg(binary)
+                .status()?
+                .success(),
+            "strip failed"
+        );
         let linked = String::from_utf8(Command::new("ldd").arg(binary).output()?.stdout)?;
-        for library in linked.split_whitespace().filter(|word| word.starts_with('/')) {
+        for library in linked
+            .split_whitespace()
+            .filter(|word| word.starts_with('/'))
+        {
             let target = self.root.join(library.trim_start_matches('/'));
             fs::create_dir_all(target.parent().context("a library is in a directory")?)?;
             fs::copy(library, target)?;
@@ -88,18 +123,36 @@ impl Machine {
     /// Runs a script of busybox's shell with this kernel; returns all output.
     pub fn boot(&self, kernel: &Path, script: &str) -> Result<String> {
         let init = self.root.join("init");
-        fs::write(&init, format!("{MOUNTS}{script}\n/bin/busybox poweroff -f\n"))?;
+        fs::write(
+            &init,
+            format!("{MOUNTS}{script}\n/bin/busybox poweroff -f\n"),
+        )?;
         fs::set_permissions(&init, fs::Permissions::from_mode(0o755))?;
         let image = self.scratch.path().join("initrd");
         let archive = format!("find . | cpio --quiet -o -H newc > {}", image.display());
-        let packed = Command::new("sh").args(["-c", &archive]).current_dir(&self.root).status()?;
+        let packed = Command::new("sh")
+            .args(["-c", &archive])
+            .current_dir(&self.root)
+            .status()?;
         ensure!(packed.success(), "cpio failed");
         let mut qemu = Command::new("qemu-system-x86_64");
-        qemu.args(["-accel", "tcg", "-cpu", "Nehalem", "-nographic", "-no-reboot", "-m"]);
-        qemu.arg(self.memory_mib.to_string()).arg("-kernel").arg(kernel).arg("-initrd").arg(&image);
+        qemu.args([
+            "-accel",
+            "tcg",
+            "-cpu",
+            "Nehalem",
+            "-nographic",
+            "-no-reboot",
+            "-m",
+        ]);
+        qemu.arg(self.memory_mib.to_string())
+            .arg("-kernel")
+            .arg(kernel)
+            .arg("-initrd")
+            .arg(&image);
         qemu.args(["-append", "console=ttyS0 panic=-1 edd=off nokaslr quiet"]);
-        let (_, console) =
-            run("qemu", &mut qemu, self.timeout, self.scratch.path()).with_context(|| kernel.display().to_string())?;
+        let (_, console) = run("qemu", &mut qemu, self.timeout, self.scratch.path())
+            .with_context(|| kernel.display().to_string())?;
         Ok(console)
     }
 }

@@ -1,5 +1,5 @@
-//! Forged TCP connections with arbitrary SYN options and initial sequence numbers, as a pod with CAP_NET_RAW can
-//! create them. IPv4 only.
+//! Forged TCP connections with arbitrary SYN options and initial sequence numbers, as a pod with
+//! CAP_NET_RAW can create them. IPv4 only.
 
 use std::io::Read;
 use std::net::SocketAddrV4;
@@ -12,18 +12,24 @@ const SYN: u8 = 0x02;
 const PUSH: u8 = 0x08;
 const ACK: u8 = 0x10;
 
-/// Opens a connection; its SYN has `isn` and, after the maximum segment size, `options`. Returns whether the other end
-/// responded within the timeout, which completes the handshake. The local kernel does not know the connection, so a
-/// firewall rule must drop its resets.
+/// Opens a connection; its SYN has `isn` and, after the maximum segment size, `options`. Returns
+/// whether the other end responded within the timeout, which completes the handshake. The local
+/// kernel does not know the connection, so a firewall rule must drop its resets.
 ///
 /// # Errors
 /// Without CAP_NET_RAW, and when a packet cannot be sent.
-pub fn open(from: SocketAddrV4, to: SocketAddrV4, isn: u32, options: &[u8], timeout: Duration) -> Result<bool> {
+pub fn open(
+    from: SocketAddrV4,
+    to: SocketAddrV4,
+    isn: u32,
+    options: &[u8],
+    timeout: Duration,
+) -> Result<bool> {
     exchange(from, to, isn, options, &[], timeout).map(|answer| answer.is_some())
 }
 
-/// Opens a connection like [`open`] and sends `request` in one segment. Returns the first data segment of the response
-/// (empty for an empty request), or `None` after the timeout.
+/// Opens a connection like [`open`] and sends `request` in one segment. Returns the first data
+/// segment of the response (empty for an empty request), or `None` after the timeout.
 ///
 /// # Errors
 /// Without CAP_NET_RAW, and when a packet cannot be sent.
@@ -35,29 +41,40 @@ pub fn exchange(
     request: &[u8],
     timeout: Duration,
 ) -> Result<Option<Vec<u8>>> {
-    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)).context("cannot open a raw socket")?;
+    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))
+        .context("cannot open a raw socket")?;
     socket.bind(&SocketAddrV4::new(*from.ip(), 0).into())?;
     socket.set_read_timeout(Some(Duration::from_millis(50)))?;
     let destination = SocketAddrV4::new(*to.ip(), 0).into();
     let all_options = [&[2, 4, 5, 180][..], options].concat();
     let syn = segment(from, to, [isn, 0], SYN, &all_options, &[]);
-    socket.send_to(&syn, &destination).context("cannot send the SYN")?;
+    socket
+        .send_to(&syn, &destination)
+        .context("cannot send the SYN")?;
     let deadline = Instant::now() + timeout;
     let own = isn.wrapping_add(1);
     let mut is_open = false;
     while Instant::now() < deadline {
         let mut packet = [0; 1500];
-        let Ok(len) = socket.read(&mut packet) else { continue };
-        let Some(answer) = answer(&packet[..len], from, to) else { continue };
+        let Ok(len) = socket.read(&mut packet) else {
+            continue;
+        };
+        let Some(answer) = answer(&packet[..len], from, to) else {
+            continue;
+        };
         if !is_open && answer.opens && answer.ack == own {
             is_open = true;
             let next = [own, answer.sequence.wrapping_add(1)];
-            socket.send_to(&segment(from, to, next, ACK, &[], &[]), &destination).context("cannot send the ACK")?;
+            socket
+                .send_to(&segment(from, to, next, ACK, &[], &[]), &destination)
+                .context("cannot send the ACK")?;
             if request.is_empty() {
                 return Ok(Some(Vec::new()));
             }
             let request = segment(from, to, next, PUSH | ACK, &[], request);
-            socket.send_to(&request, &destination).context("cannot send the request")?;
+            socket
+                .send_to(&request, &destination)
+                .context("cannot send the request")?;
         } else if is_open && !answer.data.is_empty() {
             return Ok(Some(answer.data.to_vec()));
         }
@@ -70,9 +87,13 @@ pub fn exchange(
 /// # Errors
 /// Without CAP_NET_RAW, and when the packet cannot be sent.
 pub fn stray(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Result<()> {
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)).context("cannot open a raw socket")?;
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))
+        .context("cannot open a raw socket")?;
     socket.bind(&SocketAddrV4::new(*from.ip(), 0).into())?;
-    socket.send_to(&segment(from, to, [1, 1], PUSH | ACK, &[], data), &SocketAddrV4::new(*to.ip(), 0).into())?;
+    socket.send_to(
+        &segment(from, to, [1, 1], PUSH | ACK, &[], data),
+        &SocketAddrV4::new(*to.ip(), 0).into(),
+    )?;
     Ok(())
 }
 
@@ -94,7 +115,12 @@ fn answer(packet: &[u8], from: SocketAddrV4, to: SocketAddrV4) -> Option<Receive
     let opens = tcp.get(13)? & (SYN | ACK) == SYN | ACK;
     let data = tcp.get(usize::from(tcp.get(12)? >> 4) * 4..)?;
     let ours = source == to.ip().octets() && tcp[..4] == ports;
-    ours.then_some(ReceivedSegment { sequence: word(4)?, ack: word(8)?, opens, data })
+    ours.then_some(ReceivedSegment {
+        sequence: word(4)?,
+        ack: word(8)?,
+        opens,
+        data,
+    })
 }
 
 /// Builds a TCP segment with the given sequence and acknowledgment numbers.
@@ -127,9 +153,17 @@ fn segment(
 /// Computes the checksum of the pseudo-header and the segment (RFC 9293, section 3.1).
 fn checksum(from: SocketAddrV4, to: SocketAddrV4, tcp: &[u8]) -> u16 {
     let len = u16::try_from(tcp.len()).expect("a segment is short");
-    let pseudo = [&from.ip().octets()[..], &to.ip().octets(), &[0, 6], &len.to_be_bytes()].concat();
+    let pseudo = [
+        &from.ip().octets()[..],
+        &to.ip().octets(),
+        &[0, 6],
+        &len.to_be_bytes(),
+    ]
+    .concat();
     let words = pseudo.chunks(2).chain(tcp.chunks(2));
-    let mut sum: u32 = words.map(|word| u32::from(word[0]) << 8 | word.get(1).map_or(0, |low| u32::from(*low))).sum();
+    let mut sum: u32 = words
+        .map(|word| u32::from(word[0]) << 8 | word.get(1).map_or(0, |low| u32::from(*low)))
+        .sum();
     while sum > 0xFFFF {
         sum = (sum & 0xFFFF) + (sum >> 16);
     }
@@ -149,7 +183,10 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) || !text.is_ascii() {
         return None;
     }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -168,8 +205,18 @@ mod tests {
     /// The checksum of a segment that contains its checksum is zero.
     #[test]
     fn segments_have_a_valid_checksum() {
-        let (from, to) = ("10.1.2.3:40000".parse().unwrap(), "10.1.2.4:80".parse().unwrap());
-        let tcp = segment(from, to, [0x0102_0304, 0], SYN, &[254, 6, 0x5F, 0xA5, 1, 2], &[]);
+        let (from, to) = (
+            "10.1.2.3:40000".parse().unwrap(),
+            "10.1.2.4:80".parse().unwrap(),
+        );
+        let tcp = segment(
+            from,
+            to,
+            [0x0102_0304, 0],
+            SYN,
+            &[254, 6, 0x5F, 0xA5, 1, 2],
+            &[],
+        );
         assert_eq!((tcp.len(), tcp[12] >> 4), (28, 7));
         assert_eq!(checksum(from, to, &tcp), 0);
     }

@@ -25,7 +25,8 @@ const DIRECT_CALLS: &str = "SLIMFAAS_DIRECT_CALLS";
 /// Deadline for a gateway to reach an expected state on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running gateway with its own directory. Dropping it kills the gateway and the processes that it started.
+/// A running gateway with its own directory. Dropping it kills the gateway and the processes that
+/// it started.
 pub struct Gateway {
     pub address: SocketAddr,
     /// Address of the dashboard.
@@ -51,8 +52,14 @@ impl<'a> Fixed<'a> {
         Self::default()
     }
 
-    pub fn function(mut self, name: &str, url: impl std::fmt::Display, annotations: &Value) -> Self {
-        self.functions.push(json!({ "Name": name, "Url": url.to_string(), "Annotations": annotations }));
+    pub fn function(
+        mut self,
+        name: &str,
+        url: impl std::fmt::Display,
+        annotations: &Value,
+    ) -> Self {
+        self.functions
+            .push(json!({ "Name": name, "Url": url.to_string(), "Annotations": annotations }));
         self
     }
 
@@ -88,7 +95,8 @@ impl<'a> Fixed<'a> {
         self.start_on(&[])
     }
 
-    /// Starts the gateway and waits until it is ready, which includes the election of its store's leader.
+    /// Starts the gateway and waits until it is ready, which includes the election of its store's
+    /// leader.
     pub fn start_ready(self) -> Result<Gateway> {
         let gateway = self.start()?;
         gateway.wait_until_ready()?;
@@ -98,18 +106,33 @@ impl<'a> Fixed<'a> {
     /// Starts the gateway with additional listening ports.
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
         let address = loopback(claim_ports(1)?);
-        let mut command = self.binary.map_or_else(gateway_command, |binary| Ok(clean_command(binary)))?;
+        let mut command = self
+            .binary
+            .map_or_else(gateway_command, |binary| Ok(clean_command(binary)))?;
         if !self.setup.is_empty() {
             let binary = std::mem::replace(&mut command, Command::new("/bin/sh"));
             command.env_clear().env("NO_COLOR", "1");
-            command.args(["-c", &format!("{}exec \"$@\"", self.setup), "sh"]).arg(binary.get_program());
+            command
+                .args(["-c", &format!("{}exec \"$@\"", self.setup), "sh"])
+                .arg(binary.get_program());
         }
         command.arg("gateway");
-        command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": self.functions }).to_string());
-        let ports: Vec<String> = [address].iter().chain(others).map(|address| address.port().to_string()).collect();
-        command.env("SLIMFAAS_PORTS", ports.join(",")).env("SlimFaas__Listen__Address", "127.0.0.1");
+        command.env(
+            "MOCK_KUBERNETES_FUNCTIONS",
+            json!({ "Functions": self.functions }).to_string(),
+        );
+        let ports: Vec<String> = [address]
+            .iter()
+            .chain(others)
+            .map(|address| address.port().to_string())
+            .collect();
+        command
+            .env("SLIMFAAS_PORTS", ports.join(","))
+            .env("SlimFaas__Listen__Address", "127.0.0.1");
         // Tests that need a store name its directory.
-        command.env("SlimFaas__Store__Directory", "none").envs(self.environment);
+        command
+            .env("SlimFaas__Store__Directory", "none")
+            .envs(self.environment);
         Gateway::start(&mut command, address, Scratch::new("fixed")?)
     }
 }
@@ -130,11 +153,19 @@ impl Gateway {
         Self::local_manifest_on(manifest, environment, LOCAL_PORTS)
     }
 
-    /// Runs a complete manifest on `ports` free ports, of which all but 7 are for the functions' processes.
-    pub fn local_manifest_on(manifest: &str, environment: &[(&str, &str)], ports: u16) -> Result<Self> {
+    /// Runs a complete manifest on `ports` free ports, of which all but 7 are for the functions'
+    /// processes.
+    pub fn local_manifest_on(
+        manifest: &str,
+        environment: &[(&str, &str)],
+        ports: u16,
+    ) -> Result<Self> {
         let first = claim_ports(ports)?;
         let scratch = Scratch::new("local")?;
-        let (base, overlay_file) = (scratch.path().join("slimfaas.local.yaml"), scratch.path().join("ports.yaml"));
+        let (base, overlay_file) = (
+            scratch.path().join("slimfaas.local.yaml"),
+            scratch.path().join("ports.yaml"),
+        );
         std::fs::write(&base, manifest)?;
         let (node, raft, from, to) = (first + 1, first + 4, first + 7, first + ports - 1);
         let overlay = format!(
@@ -143,8 +174,15 @@ impl Gateway {
         );
         std::fs::write(&overlay_file, overlay)?;
         let mut command = gateway_command()?;
-        command.args(["local", "up", "-f"]).arg(&base).arg("-f").arg(&overlay_file).current_dir(scratch.path());
-        command.env("SlimFaas__Log__Filter", "info,openraft=off").envs(environment.iter().copied());
+        command
+            .args(["local", "up", "-f"])
+            .arg(&base)
+            .arg("-f")
+            .arg(&overlay_file)
+            .current_dir(scratch.path());
+        command
+            .env("SlimFaas__Log__Filter", "info,openraft=off")
+            .envs(environment.iter().copied());
         let gateway = Self::start(&mut command, loopback(node), scratch)?;
         gateway.wait_until_ready()?;
         Ok(gateway)
@@ -158,29 +196,46 @@ impl Gateway {
         }
         let server = Server::start("gateway", command, address, scratch.path())?;
         let command = std::mem::replace(command, Command::new("nothing"));
-        Ok(Self { address, dashboard, server, command, scratch })
+        Ok(Self {
+            address,
+            dashboard,
+            server,
+            command,
+            scratch,
+        })
     }
 
     /// Sends SIGKILL and starts another process with the same ports and files.
     pub fn restart(&mut self) -> Result<()> {
         self.server.signal(Signal::KILL)?;
         self.server.wait(TIMEOUT)?;
-        self.server = Server::start("gateway", &mut self.command, self.address, self.scratch.path())?;
+        self.server = Server::start(
+            "gateway",
+            &mut self.command,
+            self.address,
+            self.scratch.path(),
+        )?;
         self.wait_until_ready()
     }
 
     /// Waits until `/ready` succeeds. A gateway listens before its store has a leader.
     pub fn wait_until_ready(&self) -> Result<()> {
-        client::eventually("ready", TIMEOUT, || Ok((self.get("/ready")?.status == 200).then_some(())))
-            .with_context(|| self.log())
+        client::eventually("ready", TIMEOUT, || {
+            Ok((self.get("/ready")?.status == 200).then_some(()))
+        })
+        .with_context(|| self.log())
     }
 
-    /// Waits until `/ready` has this status and names a problem of the store, and the metrics show it too.
+    /// Waits until `/ready` has this status and names a problem of the store, and the metrics show
+    /// it too.
     pub fn wait_for_store_problem(&self, kind: &str, status: u16) -> Result<()> {
-        let is_shown = |ready: client::Answer| ready.status == status && ready.text().contains(kind);
+        let is_shown =
+            |ready: client::Answer| ready.status == status && ready.text().contains(kind);
         let awaited = format!("{status} with {kind}");
-        client::eventually(&awaited, TIMEOUT, || Ok(is_shown(self.get("/ready")?).then_some(())))
-            .with_context(|| self.log())?;
+        client::eventually(&awaited, TIMEOUT, || {
+            Ok(is_shown(self.get("/ready")?).then_some(()))
+        })
+        .with_context(|| self.log())?;
         self.wait_for_metric("slimfaas_store_problem", &[&format!("kind=\"{kind}\"")], 1)
     }
 
@@ -190,26 +245,33 @@ impl Gateway {
         client::eventually("draining", TIMEOUT, || Ok((!is_ready()).then_some(())))
     }
 
-    /// Waits until [`Self::metric`] returns `expected`. Metrics may be updated after the client has its response.
+    /// Waits until [`Self::metric`] returns `expected`. Metrics may be updated after the client has
+    /// its response.
     pub fn wait_for_metric(&self, name: &str, labels: &[&str], expected: u64) -> Result<()> {
         let mut last = 0;
-        let reached = client::eventually(&format!("{name}{labels:?} = {expected}"), TIMEOUT, || {
-            last = self.metric(name, labels)?;
-            Ok((last == expected).then_some(()))
-        });
+        let reached =
+            client::eventually(&format!("{name}{labels:?} = {expected}"), TIMEOUT, || {
+                last = self.metric(name, labels)?;
+                Ok((last == expected).then_some(()))
+            });
         reached.with_context(|| format!("the last value of {name} was {last}"))
     }
 
     /// Waits until the log contains `text`.
     pub fn wait_for_log(&self, text: &str) -> Result<()> {
-        client::eventually(text, TIMEOUT, || Ok(self.log().contains(text).then_some(()))).with_context(|| self.log())
+        client::eventually(text, TIMEOUT, || {
+            Ok(self.log().contains(text).then_some(()))
+        })
+        .with_context(|| self.log())
     }
 
-    /// Starts a long call of an example function, which stays awake until the returned connection is dropped.
+    /// Starts a long call of an example function, which stays awake until the returned connection
+    /// is dropped.
     pub fn keep_awake(&self, function: &str) -> Result<client::Connection> {
         let mut connection = client::Connection::open(self.address)?;
-        connection
-            .send(format!("GET /function/{function}/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+        connection.send(format!(
+            "GET /function/{function}/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nHost: h\r\n\r\n"
+        ))?;
         let head = connection.head()?;
         ensure!(client::status_of(&head)? == 200, "{head}");
         Ok(connection)
@@ -264,12 +326,15 @@ impl Gateway {
     /// Returns the peak resident memory of the process, in KiB.
     pub fn peak_memory(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .context("no VmHWM")?;
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 
-    /// Fails if [`Self::peak_memory`] has grown by 32 MiB or more from `before`. The total depends on the build: an
-    /// unoptimized one has 60 MiB of resident code.
+    /// Fails if [`Self::peak_memory`] has grown by 32 MiB or more from `before`. The total depends
+    /// on the build: an unoptimized one has 60 MiB of resident code.
     pub fn ensure_little_memory_growth(&self, before: u64) -> Result<()> {
         let growth = self.peak_memory()?.saturating_sub(before);
         ensure!(growth < 32 * 1024, "the peak memory grew by {growth} KiB");
@@ -286,10 +351,14 @@ impl Gateway {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid()))?.flatten();
         let thread = threads
             .map(|thread| thread.path())
-            .find(|thread| std::fs::read_to_string(thread.join("comm")).is_ok_and(|own| own.trim() == name))
+            .find(|thread| {
+                std::fs::read_to_string(thread.join("comm")).is_ok_and(|own| own.trim() == name)
+            })
             .with_context(|| format!("the gateway has no thread named {name}"))?;
         let times = std::fs::read_to_string(thread.join("schedstat"))?;
-        Ok(Duration::from_nanos(times.split(' ').next().context("no schedstat")?.parse()?))
+        Ok(Duration::from_nanos(
+            times.split(' ').next().context("no schedstat")?.parse()?,
+        ))
     }
 
     /// Returns the CPU time of the process, excluding threads that have exited.
@@ -297,7 +366,8 @@ impl Gateway {
         self.schedstat(0).map(Duration::from_nanos)
     }
 
-    /// Returns how often the threads of the process were scheduled, excluding those that have exited.
+    /// Returns how often the threads of the process were scheduled, excluding those that have
+    /// exited.
     pub fn timeslices(&self) -> Result<u64> {
         self.schedstat(2)
     }
@@ -311,7 +381,11 @@ impl Gateway {
                 Err(_exited) if !thread.exists() => continue,
                 fields => fields?,
             };
-            sum += fields.split_whitespace().nth(field).context("no schedstat")?.parse::<u64>()?;
+            sum += fields
+                .split_whitespace()
+                .nth(field)
+                .context("no schedstat")?
+                .parse::<u64>()?;
         }
         Ok(sum)
     }
@@ -333,6 +407,15 @@ pub fn start_example(name: &str) -> Result<(Server, Scratch)> {
     let address = loopback(claim_ports(1)?);
     let scratch = Scratch::new("example")?;
     let mut command = gateway_command()?;
-    command.args(["example-function", "--name", name, "--port", &address.port().to_string()]);
-    Ok((Server::start("example", &mut command, address, scratch.path())?, scratch))
+    command.args([
+        "example-function",
+        "--name",
+        name,
+        "--port",
+        &address.port().to_string(),
+    ]);
+    Ok((
+        Server::start("example", &mut command, address, scratch.path())?,
+        scratch,
+    ))
 }

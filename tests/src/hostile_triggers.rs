@@ -18,7 +18,10 @@ impl HostileTriggers {
     pub fn start() -> Result<Self> {
         let rounds = AtomicUsize::new(0);
         // The gateway closes most connections early.
-        Backend::raw(move |stream, head| drop(serve(&stream, head, rounds.fetch_add(1, Ordering::Relaxed)))).map(Self)
+        Backend::raw(move |stream, head| {
+            drop(serve(&stream, head, rounds.fetch_add(1, Ordering::Relaxed)))
+        })
+        .map(Self)
     }
 
     /// Adds one function `triggers-{attack}` for each attack.
@@ -33,14 +36,17 @@ impl HostileTriggers {
             ("interim", 1, 1, "m"),
         ];
         let base = format!("http://{}", self.0.address);
-        attacks.into_iter().fold(gateway, |gateway, (attack, sources, triggers, query)| {
-            let annotations = scaled_by(&format!("{base}/{attack}"), sources, triggers, query);
-            gateway.function(&format!("triggers-{attack}"), &base, &annotations)
-        })
+        attacks
+            .into_iter()
+            .fold(gateway, |gateway, (attack, sources, triggers, query)| {
+                let annotations = scaled_by(&format!("{base}/{attack}"), sources, triggers, query);
+                gateway.function(&format!("triggers-{attack}"), &base, &annotations)
+            })
     }
 }
 
-/// Returns the annotations of a function that evaluates `query` each second, in so many triggers on sources at `url`.
+/// Returns the annotations of a function that evaluates `query` each second, in so many triggers on
+/// sources at `url`.
 pub fn scaled_by(url: &str, sources: usize, triggers: usize, query: &str) -> Value {
     let source = |number: usize| json!({"Name": number.to_string(), "Url": url});
     let trigger = |number: usize| json!({"Source": (number % sources).to_string(), "Query": query, "Threshold": 1e9});
@@ -64,8 +70,11 @@ fn serve(mut stream: &TcpStream, head: &str, round: usize) -> io::Result<()> {
     }
     let (mut body, long) = (io::BufWriter::new(stream), "x".repeat(60_000));
     match path {
-        "/series" => (0..10_000).try_for_each(|number| writeln!(body, "m{{a=\"{number}\",b=\"{number}\"}} 1")),
-        "/labels" => (0..130).try_for_each(|number| writeln!(body, "m{{a=\"{round}-{number}-{long}\"}} 1")),
+        "/series" => (0..10_000)
+            .try_for_each(|number| writeln!(body, "m{{a=\"{number}\",b=\"{number}\"}} 1")),
+        "/labels" => {
+            (0..130).try_for_each(|number| writeln!(body, "m{{a=\"{round}-{number}-{long}\"}} 1"))
+        }
         "/regex" => writeln!(body, "m{{a=\"{long}\"}} 1"),
         "/endless" => io::copy(&mut io::repeat(b'\n'), &mut body).map(drop),
         _ => Ok(()),

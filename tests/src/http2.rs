@@ -23,19 +23,33 @@ pub struct Report {
     pub text: String,
 }
 
-/// Runs every generic, HTTP/2 and HPACK case of `h2spec` against `path` of the cleartext server at `server`.
+/// Runs every generic, HTTP/2 and HPACK case of `h2spec` against `path` of the cleartext server at
+/// `server`.
 ///
 /// # Errors
 /// When h2spec does not finish.
 pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Result<Report> {
     let mut command = Command::new(h2spec);
-    command.args(["generic", "http2", "hpack", "--timeout", "2", "--path", path]);
-    command.arg("--host").arg(server.ip().to_string()).arg("--port").arg(server.port().to_string());
+    command.args([
+        "generic",
+        "http2",
+        "hpack",
+        "--timeout",
+        "2",
+        "--path",
+        path,
+    ]);
+    command
+        .arg("--host")
+        .arg(server.ip().to_string())
+        .arg("--port")
+        .arg(server.port().to_string());
     let (_, text) = run("h2spec", &mut command, TIMEOUT, dir)?;
     parse(text)
 }
 
-/// Reads the closing line (`146 tests, 145 passed, 1 skipped, 0 failed`), and the failed cases above it.
+/// Reads the closing line (`146 tests, 145 passed, 1 skipped, 0 failed`), and the failed cases
+/// above it.
 fn parse(text: String) -> Result<Report> {
     let closing = text.lines().rev().find(|line| line.contains(" tests, "));
     let closing = closing.with_context(|| format!("h2spec did not come to its end: {text}"))?;
@@ -45,11 +59,24 @@ fn parse(text: String) -> Result<Report> {
             .with_context(|| format!("no number{what} in {closing}"))
     };
     let (passed, skipped, count) = (number(" passed")?, number(" skipped")?, number(" failed")?);
-    let listed = text.split_once("\nFailures:").map_or("", |(_, failures)| failures);
-    let failed: Vec<String> =
-        listed.lines().filter_map(|line| line.trim().strip_prefix("× ")).map(str::to_owned).collect();
-    ensure!(failed.len() == usize::try_from(count)?, "{count} failed, but {failed:?} are named: {text}");
-    Ok(Report { passed, skipped, failed, text })
+    let listed = text
+        .split_once("\nFailures:")
+        .map_or("", |(_, failures)| failures);
+    let failed: Vec<String> = listed
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("× "))
+        .map(str::to_owned)
+        .collect();
+    ensure!(
+        failed.len() == usize::try_from(count)?,
+        "{count} failed, but {failed:?} are named: {text}"
+    );
+    Ok(Report {
+        passed,
+        skipped,
+        failed,
+        text,
+    })
 }
 
 #[cfg(test)]
@@ -59,9 +86,18 @@ mod tests {
     #[test]
     fn a_report_is_read() {
         let closing = "Finished in 0.1 seconds\n146 tests, 144 passed, 1 skipped, 1 failed\n";
-        let report = parse(format!("  × 9: A\nFailures: \n\n  3.5. B\n      × 2: C\n        -> D\n{closing}")).unwrap();
-        assert_eq!((report.passed, report.skipped, report.failed), (144, 1, vec!["2: C".to_owned()]));
-        assert!(parse(closing.to_owned()).is_err(), "the failed case is not named");
+        let report = parse(format!(
+            "  × 9: A\nFailures: \n\n  3.5. B\n      × 2: C\n        -> D\n{closing}"
+        ))
+        .unwrap();
+        assert_eq!(
+            (report.passed, report.skipped, report.failed),
+            (144, 1, vec!["2: C".to_owned()])
+        );
+        assert!(
+            parse(closing.to_owned()).is_err(),
+            "the failed case is not named"
+        );
         assert!(parse("Error: connection refused".into()).is_err());
     }
 }

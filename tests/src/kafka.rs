@@ -14,7 +14,8 @@ use crate::gateway::{claim_ports, loopback};
 use crate::process::{Scratch, Server, Signal, run};
 use crate::{http1, metrics, tools};
 
-/// JVM options for short-lived processes, which spend more CPU time on optimizing and concurrent GC than they gain.
+/// JVM options for short-lived processes, which spend more CPU time on optimizing and concurrent GC
+/// than they gain.
 const JVM_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 /// Timeout for one of Kafka's tools, each of which starts a JVM.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,8 +67,17 @@ impl Broker {
             scratch.path().join("data").display(),
         );
         std::fs::write(scratch.path().join("server.properties"), properties)?;
-        let broker = Self { address, secure, binary, server: None, scratch };
-        broker.tool("kafka.tools.StorageTool", &["format", "-t", CLUSTER_ID, "-c", &broker.properties()])?;
+        let broker = Self {
+            address,
+            secure,
+            binary,
+            server: None,
+            scratch,
+        };
+        broker.tool(
+            "kafka.tools.StorageTool",
+            &["format", "-t", CLUSTER_ID, "-c", &broker.properties()],
+        )?;
         Ok(broker)
     }
 
@@ -80,7 +90,12 @@ impl Broker {
     fn run(&mut self) -> Result<()> {
         let mut command = self.command("-Xmx512m");
         command.args(["kafka.Kafka", &self.properties()]);
-        self.server = Some(Server::start("broker", &mut command, self.address, self.scratch.path())?);
+        self.server = Some(Server::start(
+            "broker",
+            &mut command,
+            self.address,
+            self.scratch.path(),
+        )?);
         Ok(())
     }
 
@@ -93,13 +108,19 @@ impl Broker {
     }
 
     fn properties(&self) -> String {
-        self.scratch.path().join("server.properties").display().to_string()
+        self.scratch
+            .path()
+            .join("server.properties")
+            .display()
+            .to_string()
     }
 
     fn command(&self, options: &str) -> Command {
         let mut command = Command::new(&self.binary);
         // Without a console log, and without logs in the directory of the test run.
-        command.env("KAFKA_OPTS", format!("{JVM_OPTIONS} {options}")).current_dir(self.scratch.path());
+        command
+            .env("KAFKA_OPTS", format!("{JVM_OPTIONS} {options}"))
+            .current_dir(self.scratch.path());
         command
     }
 
@@ -114,8 +135,17 @@ impl Broker {
 
     pub fn create_topic(&self, topic: &str, partitions: u32) -> Result<()> {
         let (server, partitions) = (self.address.to_string(), partitions.to_string());
-        let create = ["--bootstrap-server", &server, "--create", "--topic", topic, "--partitions", &partitions];
-        self.tool("org.apache.kafka.tools.TopicCommand", &create).map(drop)
+        let create = [
+            "--bootstrap-server",
+            &server,
+            "--create",
+            "--topic",
+            topic,
+            "--partitions",
+            &partitions,
+        ];
+        self.tool("org.apache.kafka.tools.TopicCommand", &create)
+            .map(drop)
     }
 
     /// Starts a console producer for a topic.
@@ -126,49 +156,99 @@ impl Broker {
     /// Starts a console producer with the additional arguments `more`.
     pub fn producer_with(&self, topic: &str, more: &[&str]) -> Result<Producer> {
         let mut command = self.command("-Xmx256m");
-        command.args(["org.apache.kafka.tools.ConsoleProducer", "--bootstrap-server", &self.address.to_string()]);
-        command.args(["--topic", topic, "--property", "parse.key=true", "--request-required-acks", "all"]);
-        command.args(["--message-send-max-retries", "1000000", "--timeout", "20"]).args(more);
+        command.args([
+            "org.apache.kafka.tools.ConsoleProducer",
+            "--bootstrap-server",
+            &self.address.to_string(),
+        ]);
+        command.args([
+            "--topic",
+            topic,
+            "--property",
+            "parse.key=true",
+            "--request-required-acks",
+            "all",
+        ]);
+        command
+            .args(["--message-send-max-retries", "1000000", "--timeout", "20"])
+            .args(more);
         let output = File::create(self.scratch.path().join("producer.log"))?;
-        command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output);
+        command
+            .stdin(Stdio::piped())
+            .stdout(output.try_clone()?)
+            .stderr(output);
         let mut child = command.spawn().context("cannot start the producer")?;
         let records = BufWriter::new(child.stdin.take().context("it has a standard input")?);
         Ok(Producer { child, records })
     }
 
     /// Writes these records, keys and values, and waits until the broker has them.
-    pub fn produce(&self, topic: &str, records: impl IntoIterator<Item = (String, String)>) -> Result<()> {
+    pub fn produce(
+        &self,
+        topic: &str,
+        records: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<()> {
         let mut producer = self.producer(topic)?;
-        records.into_iter().try_for_each(|(key, value)| producer.write(&key, &value))?;
+        records
+            .into_iter()
+            .try_for_each(|(key, value)| producer.write(&key, &value))?;
         producer.finish()
     }
 
     /// Returns the number of records in each partition of a topic.
     pub fn ends(&self, topic: &str) -> Result<BTreeMap<i32, i64>> {
-        let (server, class) = (self.address.to_string(), "org.apache.kafka.tools.GetOffsetShell");
+        let (server, class) = (
+            self.address.to_string(),
+            "org.apache.kafka.tools.GetOffsetShell",
+        );
         let text = self.tool(class, &["--bootstrap-server", &server, "--topic", topic])?;
-        let lines = text.lines().filter_map(|line| line.strip_prefix(topic)?.strip_prefix(':')?.split_once(':'));
-        lines.map(|(partition, end)| Ok((partition.parse()?, end.parse()?))).collect()
+        let lines = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(topic)?.strip_prefix(':')?.split_once(':'));
+        lines
+            .map(|(partition, end)| Ok((partition.parse()?, end.parse()?)))
+            .collect()
     }
 
     /// Creates the user of the secure listener, or changes its password.
     pub fn set_password(&self, user: &str, password: &str) -> Result<()> {
-        let (server, secret) = (self.address.to_string(), format!("SCRAM-SHA-256=[password={password}]"));
-        let alter = ["--bootstrap-server", &server, "--alter", "--add-config", &secret];
+        let (server, secret) = (
+            self.address.to_string(),
+            format!("SCRAM-SHA-256=[password={password}]"),
+        );
+        let alter = [
+            "--bootstrap-server",
+            &server,
+            "--alter",
+            "--add-config",
+            &secret,
+        ];
         self.tool(
             "kafka.admin.ConfigCommand",
-            &[&alter[..], &["--entity-type", "users", "--entity-name", user]].concat(),
+            &[
+                &alter[..],
+                &["--entity-type", "users", "--entity-name", user],
+            ]
+            .concat(),
         )
         .map(drop)
     }
 
-    /// Changes a user's read ACL. `change` is `--add` or `--remove`; `resource` is `--topic` or `--group`, and a name.
+    /// Changes a user's read ACL. `change` is `--add` or `--remove`; `resource` is `--topic` or
+    /// `--group`, and a name.
     pub fn change_permissions(&self, change: &str, user: &str, resource: [&str; 2]) -> Result<()> {
         let (server, principal) = (self.address.to_string(), format!("User:{user}"));
-        let mut arguments = vec!["--bootstrap-server", &server, change, "--allow-principal", &principal];
+        let mut arguments = vec![
+            "--bootstrap-server",
+            &server,
+            change,
+            "--allow-principal",
+            &principal,
+        ];
         arguments.extend(["--operation", "Read"].iter().chain(&resource));
         arguments.extend((change == "--remove").then_some("--force"));
-        self.tool("org.apache.kafka.tools.AclCommand", &arguments).map(drop)
+        self.tool("org.apache.kafka.tools.AclCommand", &arguments)
+            .map(drop)
     }
 }
 
@@ -213,14 +293,23 @@ impl Connector {
         let address = loopback(claim_ports(1)?);
         let scratch = Scratch::new("connector")?;
         let mut command = Command::new(tools::connector_binary()?);
-        command.env_clear().env("SlimFaasKafka__Port", address.port().to_string()).envs(options.iter().copied());
+        command
+            .env_clear()
+            .env("SlimFaasKafka__Port", address.port().to_string())
+            .envs(options.iter().copied());
         for (number, binding) in bindings.iter().enumerate() {
             for (name, value) in binding.split(' ').filter_map(|field| field.split_once('=')) {
                 command.env(format!("SlimFaasKafka__Bindings__{number}__{name}"), value);
             }
         }
         let server = Server::start("connector", &mut command, address, scratch.path())?;
-        Ok(Self { address, server, command, scratch, logs: String::new() })
+        Ok(Self {
+            address,
+            server,
+            command,
+            scratch,
+            logs: String::new(),
+        })
     }
 
     /// Kills the connector with SIGKILL and starts it again.
@@ -228,7 +317,12 @@ impl Connector {
         self.server.signal(Signal::KILL)?;
         self.server.wait(STOP_TIMEOUT)?;
         self.logs += &self.server.output();
-        self.server = Server::start("connector", &mut self.command, self.address, self.scratch.path())?;
+        self.server = Server::start(
+            "connector",
+            &mut self.command,
+            self.address,
+            self.scratch.path(),
+        )?;
         Ok(())
     }
 
@@ -248,8 +342,18 @@ impl Connector {
 
     /// Returns the connector's memory in KiB: `field` is `VmRSS` (current) or `VmHWM` (peak).
     pub fn memory(&self, field: &str) -> Result<u64> {
-        let status = std::fs::read_to_string(Path::new("/proc").join(self.server.pid().to_string()).join("status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        Ok(line.context("no such field")?.trim().trim_end_matches(" kB").parse()?)
+        let status = std::fs::read_to_string(
+            Path::new("/proc")
+                .join(self.server.pid().to_string())
+                .join("status"),
+        )?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        Ok(line
+            .context("no such field")?
+            .trim()
+            .trim_end_matches(" kB")
+            .parse()?)
     }
 }

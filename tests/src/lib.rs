@@ -1,5 +1,6 @@
-//! Support for the black-box suites: gateways, scripted functions, clients, conformance tools and reported skips.
-//! Each suite is one file in `tests/`, named for what it needs. Start with [`gateway`], [`backend`] and [`http1`].
+//! Support for the black-box suites: gateways, scripted functions, clients, conformance tools and
+//! reported skips. Each suite is one file in `tests/`, named for what it needs. Start with
+//! [`gateway`], [`backend`] and [`http1`].
 #![expect(
     clippy::disallowed_methods,
     reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"

@@ -30,13 +30,20 @@ impl Renderer {
     /// # Errors
     /// Fails if a binary is missing; the message says how to install it.
     pub fn find() -> Result<Self> {
-        Ok(Self { kubectl: binary(KUBECTL, "kubectl")?, helm: binary(HELM, "helm")?, chart: GATEWAY_CHART })
+        Ok(Self {
+            kubectl: binary(KUBECTL, "kubectl")?,
+            helm: binary(HELM, "helm")?,
+            chart: GATEWAY_CHART,
+        })
     }
 
     /// Returns a renderer for the node agent's chart.
     #[must_use]
     pub fn for_agent(&self) -> Self {
-        Self { chart: AGENT_CHART, ..self.clone() }
+        Self {
+            chart: AGENT_CHART,
+            ..self.clone()
+        }
     }
 
     /// Returns a renderer that uses Helm 3 instead of Helm 4.
@@ -44,7 +51,10 @@ impl Renderer {
     /// # Errors
     /// Fails if the binary is missing; the message says how to install it.
     pub fn with_helm_3(&self) -> Result<Self> {
-        Ok(Self { helm: tools::find("helm3")?, ..self.clone() })
+        Ok(Self {
+            helm: tools::find("helm3")?,
+            ..self.clone()
+        })
     }
 
     /// Renders a kustomization as YAML.
@@ -63,20 +73,31 @@ impl Renderer {
         self.helm(&["template", self.chart, "--namespace", namespace], values)
     }
 
-    /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and returns its output.
+    /// Runs Helm with `arguments`, the chart's directory and `--set` for each of `values`, and
+    /// returns its output.
     ///
     /// # Errors
     /// Fails if Helm does.
     pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
-        output(set(Command::new(&self.helm).args(arguments).arg(chart_dir(self.chart)), values))
+        output(set(
+            Command::new(&self.helm)
+                .args(arguments)
+                .arg(chart_dir(self.chart)),
+            values,
+        ))
     }
 
-    /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG; waits for nothing.
+    /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG; waits
+    /// for nothing.
     ///
     /// # Errors
     /// Fails if Helm or the API server rejects the release.
     pub fn install(&self, namespace: &str, values: &[&str]) -> Result<()> {
-        self.helm(&["upgrade", "--install", self.chart, "--namespace", namespace], values).map(drop)
+        self.helm(
+            &["upgrade", "--install", self.chart, "--namespace", namespace],
+            values,
+        )
+        .map(drop)
     }
 
     /// Uninstalls the release if it exists; waits for nothing.
@@ -84,7 +105,13 @@ impl Renderer {
     /// # Errors
     /// Fails if Helm does.
     pub fn uninstall(&self, namespace: &str) -> Result<()> {
-        let arguments = ["uninstall", self.chart, "--ignore-not-found", "--namespace", namespace];
+        let arguments = [
+            "uninstall",
+            self.chart,
+            "--ignore-not-found",
+            "--namespace",
+            namespace,
+        ];
         output(Command::new(&self.helm).args(arguments)).map(drop)
     }
 }
@@ -92,7 +119,10 @@ impl Renderer {
 /// The repository's `deploy` directory.
 #[must_use]
 pub fn deploy() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the repository").join("deploy")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the package lies in the repository")
+        .join("deploy")
 }
 
 /// The directories of the Helm charts.
@@ -111,7 +141,10 @@ fn chart_dir(name: &str) -> PathBuf {
 /// Fails if the text is not valid YAML.
 pub fn objects(yaml: &str) -> Result<Vec<Value>> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).context("invalid YAML")?;
-    Ok(documents.into_iter().filter(|document| !document.is_null()).collect())
+    Ok(documents
+        .into_iter()
+        .filter(|document| !document.is_null())
+        .collect())
 }
 
 fn binary(variable: &str, name: &str) -> Result<PathBuf> {
@@ -120,11 +153,15 @@ fn binary(variable: &str, name: &str) -> Result<PathBuf> {
 }
 
 fn set<'a>(command: &'a mut Command, values: &[&str]) -> &'a mut Command {
-    values.iter().fold(command, |command, value| command.args(["--set", value]))
+    values
+        .iter()
+        .fold(command, |command, value| command.args(["--set", value]))
 }
 
 fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {stderr}");
     Ok(String::from_utf8(output.stdout)?)

@@ -19,7 +19,10 @@ pub struct PeerGroup {
 impl PeerGroup {
     pub fn new(scratch: &Scratch) -> Result<Self> {
         std::fs::write(scratch.path().join("key"), KEY)?;
-        Ok(Self { dir: scratch.path().to_owned(), first_port: claim_ports(3)? })
+        Ok(Self {
+            dir: scratch.path().to_owned(),
+            first_port: claim_ports(3)?,
+        })
     }
 
     /// Returns the directory of a gateway's store.

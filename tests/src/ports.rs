@@ -1,8 +1,9 @@
 //! Loopback ports that no other test uses, whichever thread, process or user runs it.
 //!
-//! A process locks a block of ports by binding an abstract Unix socket that is named after the block. Such names have
-//! the same scope as ports (the network namespace) and no permissions, and the kernel releases them when the process
-//! exits. A port therefore stays reserved while its server is down or restarting.
+//! A process locks a block of ports by binding an abstract Unix socket that is named after the
+//! block. Such names have the same scope as ports (the network namespace) and no permissions, and
+//! the kernel releases them when the process exits. A port therefore stays reserved while its
+//! server is down or restarting.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,7 +32,10 @@ pub fn loopback(port: u16) -> SocketAddr {
 /// Fails if `count` exceeds 100, or if all blocks are locked.
 pub fn claim_ports(count: u16) -> Result<u16> {
     static ALLOCATOR: Mutex<PortAllocator> = Mutex::new(PortAllocator::new());
-    ALLOCATOR.lock().unwrap_or_else(PoisonError::into_inner).claim(count)
+    ALLOCATOR
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .claim(count)
 }
 
 struct PortAllocator {
@@ -42,11 +46,17 @@ struct PortAllocator {
 
 impl PortAllocator {
     const fn new() -> Self {
-        Self { locks: Vec::new(), unclaimed: 0..0 }
+        Self {
+            locks: Vec::new(),
+            unclaimed: 0..0,
+        }
     }
 
     fn claim(&mut self, count: u16) -> Result<u16> {
-        ensure!(count <= BLOCK_SIZE, "cannot claim {count} consecutive ports; the maximum is {BLOCK_SIZE}");
+        ensure!(
+            count <= BLOCK_SIZE,
+            "cannot claim {count} consecutive ports; the maximum is {BLOCK_SIZE}"
+        );
         loop {
             if self.unclaimed.len() < usize::from(count) {
                 self.lock_block()?;
@@ -60,7 +70,8 @@ impl PortAllocator {
     }
 
     fn lock_block(&mut self) -> Result<()> {
-        // Consecutive tests start at different blocks, since the children of the previous one may still be exiting.
+        // Consecutive tests start at different blocks, since the children of the previous one may
+        // still be exiting.
         let start = u16::try_from(std::process::id() % u32::from(BLOCKS))?;
         for block in (start..BLOCKS).chain(0..start) {
             let first = PORTS.start + block * BLOCK_SIZE;
@@ -79,14 +90,16 @@ impl PortAllocator {
     }
 }
 
-/// Checks that no unrelated server uses `port`. The probe never listens: a child that another thread is spawning would
-/// keep a listener open until its `exec`.
+/// Checks that no unrelated server uses `port`. The probe never listens: a child that another
+/// thread is spawning would keep a listener open until its `exec`.
 fn is_free(port: u16) -> bool {
     let bind = |socket: Socket| {
         socket.set_reuse_address(true)?;
         socket.bind(&loopback(port).into())
     };
-    Socket::new(Domain::IPV4, Type::STREAM, None).and_then(bind).is_ok()
+    Socket::new(Domain::IPV4, Type::STREAM, None)
+        .and_then(bind)
+        .is_ok()
 }
 
 #[cfg(test)]
@@ -100,7 +113,10 @@ mod tests {
         for count in [1, 24, 64, 64, BLOCK_SIZE] {
             for allocator in &mut allocators {
                 let first = allocator.claim(count)?;
-                assert!((first..first + count).all(|port| PORTS.contains(&port) && claimed.insert(port)));
+                assert!(
+                    (first..first + count)
+                        .all(|port| PORTS.contains(&port) && claimed.insert(port))
+                );
             }
         }
         Ok(())

@@ -14,7 +14,8 @@ use rustix::process::{Pid, kill_process};
 
 use crate::ports::{claim_ports, loopback};
 
-/// Timeout for a server to accept connections. On saturated CPUs, a Kafka broker needs more than a minute.
+/// Timeout for a server to accept connections. On saturated CPUs, a Kafka broker needs more than a
+/// minute.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Poll interval for the start and exit of a process.
 const POLL: Duration = Duration::from_millis(10);
@@ -39,13 +40,19 @@ impl Scratch {
     pub fn new(name: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         loop {
-            let unique = format!("slimfaas-{name}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+            let unique = format!(
+                "slimfaas-{name}-{}-{}",
+                std::process::id(),
+                COUNT.fetch_add(1, Ordering::Relaxed)
+            );
             let path = std::env::temp_dir().join(unique);
             match std::fs::create_dir(&path) {
                 Ok(()) => return Ok(Self(path)),
                 // A killed test with the same process id has left it behind.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error).with_context(|| format!("cannot create {}", path.display())),
+                Err(error) => {
+                    return Err(error).with_context(|| format!("cannot create {}", path.display()));
+                }
             }
         }
     }
@@ -73,20 +80,41 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts `command`, with its output in `dir`, and waits until it accepts connections on `address`.
+    /// Starts `command`, with its output in `dir`, and waits until it accepts connections on
+    /// `address`.
     ///
     /// # Errors
     /// When it ends, or does not listen in time; the message holds its output.
-    pub fn start(name: &str, command: &mut Command, address: SocketAddr, dir: &Path) -> Result<Self> {
+    pub fn start(
+        name: &str,
+        command: &mut Command,
+        address: SocketAddr,
+        dir: &Path,
+    ) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
-        let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        let mut server = Self { address, name: name.to_owned(), child, log };
+        let output =
+            File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output);
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {name}"))?;
+        let mut server = Self {
+            address,
+            name: name.to_owned(),
+            child,
+            log,
+        };
         let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(address).is_err() {
             server.check_alive()?;
-            ensure!(Instant::now() < deadline, "{name} does not listen on {address}: {}", server.output());
+            ensure!(
+                Instant::now() < deadline,
+                "{name} does not listen on {address}: {}",
+                server.output()
+            );
             std::thread::sleep(POLL);
         }
         Ok(server)
@@ -97,8 +125,16 @@ impl Server {
     /// # Errors
     /// When the process has ended.
     pub fn check_alive(&mut self) -> Result<()> {
-        let ended = self.child.try_wait().with_context(|| format!("cannot ask for the state of {}", self.name))?;
-        ensure!(ended.is_none(), "{} ended by itself ({ended:?}): {}", self.name, self.output());
+        let ended = self
+            .child
+            .try_wait()
+            .with_context(|| format!("cannot ask for the state of {}", self.name))?;
+        ensure!(
+            ended.is_none(),
+            "{} ended by itself ({ended:?}): {}",
+            self.name,
+            self.output()
+        );
         Ok(())
     }
 
@@ -121,7 +157,8 @@ impl Server {
     /// # Errors
     /// When the process is gone.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
+        kill_process(Pid::from_child(&self.child), signal)
+            .with_context(|| format!("cannot signal {}", self.name))
     }
 
     /// Sends SIGKILL, which also ends a stopped process, and waits for the exit.
@@ -129,7 +166,9 @@ impl Server {
     /// # Errors
     /// When the system refuses.
     pub fn kill(mut self) -> Result<()> {
-        self.child.kill().with_context(|| format!("cannot kill {}", self.name))?;
+        self.child
+            .kill()
+            .with_context(|| format!("cannot kill {}", self.name))?;
         self.child.wait()?;
         Ok(())
     }
@@ -144,7 +183,12 @@ impl Server {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(status);
             }
-            ensure!(Instant::now() < deadline, "{} does not end: {}", self.name, self.output());
+            ensure!(
+                Instant::now() < deadline,
+                "{} does not end: {}",
+                self.name,
+                self.output()
+            );
             std::thread::sleep(POLL);
         }
     }
@@ -168,14 +212,27 @@ impl Drop for Server {
 ///
 /// # Errors
 /// When it cannot be run or takes longer; then it is killed.
-pub fn run(name: &str, command: &mut Command, timeout: Duration, dir: &Path) -> Result<(bool, String)> {
+pub fn run(
+    name: &str,
+    command: &mut Command,
+    timeout: Duration,
+    dir: &Path,
+) -> Result<(bool, String)> {
     let log = dir.join(format!("{name}.log"));
     let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-    command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-    let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+    command
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output);
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("cannot start {name}"))?;
     let deadline = Instant::now() + timeout;
     let status = loop {
-        if let Some(status) = child.try_wait().with_context(|| format!("cannot wait for {name}"))? {
+        if let Some(status) = child
+            .try_wait()
+            .with_context(|| format!("cannot wait for {name}"))?
+        {
             break Some(status);
         }
         if Instant::now() > deadline {
@@ -186,6 +243,7 @@ pub fn run(name: &str, command: &mut Command, timeout: Duration, dir: &Path) -> 
         std::thread::sleep(POLL);
     };
     let text = String::from_utf8_lossy(&std::fs::read(&log)?).into_owned();
-    let status = status.with_context(|| format!("{name} takes longer than {} s: {text}", timeout.as_secs()))?;
+    let status = status
+        .with_context(|| format!("{name} takes longer than {} s: {text}", timeout.as_secs()))?;
     Ok((status.success(), text))
 }

@@ -13,7 +13,10 @@ pub struct Random {
 impl Random {
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { seed, state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1 }
+        Self {
+            seed,
+            state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+        }
     }
 
     /// Takes the seed from the environment variable `name`, or else from the current time.
@@ -22,7 +25,9 @@ impl Random {
     /// When the variable is not a number.
     pub fn from_environment(name: &str) -> Result<Self> {
         let seed = match std::env::var(name) {
-            Ok(text) if !text.is_empty() => text.parse().with_context(|| format!("{name} is a number"))?,
+            Ok(text) if !text.is_empty() => text
+                .parse()
+                .with_context(|| format!("{name} is a number"))?,
             _ => SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() % 1_000_000,
         };
         Ok(Self::new(seed))

@@ -16,18 +16,24 @@ const SKIP_LOG: &str = "SLIMFAAS_SKIP_LOG";
 /// When the environment requires the suite (`SLIMFAAS_REQUIRE=all` or a list with its name).
 pub fn skip_or_fail(suite: &str, name: &str, reason: impl Display) {
     let required = std::env::var(REQUIRE).is_ok_and(|list| requires(&list, suite));
-    assert!(!required, "{suite}/{name} is required, but cannot run: {reason}");
+    assert!(
+        !required,
+        "{suite}/{name} is required, but cannot run: {reason}"
+    );
     let line = format!("{suite}/{name}: {reason}").replace('\n', " ") + "\n";
     // A closed stderr is no reason to fail.
     let _closed = write!(std::io::stderr().lock(), "SKIP {line}");
     if let Some(log) = std::env::var_os(SKIP_LOG) {
         let file = std::fs::File::options().append(true).open(log);
-        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the log of skipped tests is writable");
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .expect("the log of skipped tests is writable");
     }
 }
 
 fn requires(list: &str, suite: &str) -> bool {
-    list.split(',').map(str::trim).any(|name| name == suite || name == "all")
+    list.split(',')
+        .map(str::trim)
+        .any(|name| name == suite || name == "all")
 }
 
 #[cfg(test)]

@@ -16,7 +16,10 @@ const KERNELS: [&str; 4] = ["5.10", "6.1", "6.12", "6.18"];
 /// Fails with advice if the tool is not installed.
 pub fn find(name: &str) -> Result<PathBuf> {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = dir().map(|dir| dir.join("bin")).into_iter().chain(std::env::split_paths(&search_path));
+    let dirs = dir()
+        .map(|dir| dir.join("bin"))
+        .into_iter()
+        .chain(std::env::split_paths(&search_path));
     let path = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
     path.with_context(|| format!("{name} is not installed: run cargo xtask tools"))
 }
@@ -31,7 +34,11 @@ pub fn kernels() -> Result<Vec<PathBuf>> {
         let prefix = format!("vmlinuz-{version}.");
         let mut entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
         let found = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
-        Ok(found.with_context(|| format!("Linux {version} is not installed: run cargo xtask tools as root"))?.path())
+        Ok(found
+            .with_context(|| {
+                format!("Linux {version} is not installed: run cargo xtask tools as root")
+            })?
+            .path())
     };
     KERNELS.iter().map(image).collect()
 }
@@ -41,7 +48,9 @@ pub fn kernels() -> Result<Vec<PathBuf>> {
 /// # Errors
 /// Fails if the variable names no file, or if the build fails.
 pub fn gateway_binary() -> Result<PathBuf> {
-    let Some(path) = path_variable(BINARY) else { return build("slimfaas", &[]) };
+    let Some(path) = path_variable(BINARY) else {
+        return build("slimfaas", &[]);
+    };
     ensure!(path.is_file(), "{BINARY} is not a file: {}", path.display());
     Ok(path)
 }
@@ -63,29 +72,49 @@ pub fn connector_binary() -> Result<PathBuf> {
 }
 
 fn beside_gateway(name: &str, packages: &[&str]) -> Result<PathBuf> {
-    let beside = path_variable(BINARY).map(|gateway| gateway.with_file_name(name)).filter(|path| path.is_file());
+    let beside = path_variable(BINARY)
+        .map(|gateway| gateway.with_file_name(name))
+        .filter(|path| path.is_file());
     beside.map_or_else(|| build(name, packages), Ok)
 }
 
 fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the package has no parent directory")?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .context("the package has no parent directory")?;
     let mut cargo = Command::new(path_variable("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.args(["build", "--bin", name]).args(packages).current_dir(root);
-    // Cargo describes this package to the test. ring's build script would take that for a change and run again.
+    cargo
+        .args(["build", "--bin", name])
+        .args(packages)
+        .current_dir(root);
+    // Cargo describes this package to the test. ring's build script would take that for a change
+    // and run again.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             cargo.env_remove(name);
         }
     }
-    ensure!(cargo.status().context("cannot run cargo")?.success(), "failed to build {name}");
-    Ok(root.join(path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("debug").join(name))
+    ensure!(
+        cargo.status().context("cannot run cargo")?.success(),
+        "failed to build {name}"
+    );
+    Ok(root
+        .join(path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+        .join("debug")
+        .join(name))
 }
 
 fn dir() -> Option<PathBuf> {
-    let cache = || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
+    let cache =
+        || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     path_variable("SLIMFAAS_TOOLS").or_else(|| Some(cache()?.join("slimfaas-tools")))
 }
 
 fn path_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }

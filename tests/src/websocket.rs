@@ -13,7 +13,8 @@ use crate::process::{Scratch, Server, free_address, run};
 /// Timeout for all cases on all servers.
 const TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// One case's verdicts: on the behaviour, and on the closing handshake (`OK`, `NON-STRICT`, `FAILED`, …).
+/// One case's verdicts: on the behaviour, and on the closing handshake (`OK`, `NON-STRICT`,
+/// `FAILED`, …).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     pub behaviour: String,
@@ -47,10 +48,17 @@ pub fn start_echo(wsecho: &Path, dir: &Path) -> Result<Server> {
 ///
 /// # Errors
 /// When the client times out or writes no valid report.
-pub fn check(wstest: &Path, servers: &[(&str, String)], cases: &[&str]) -> Result<BTreeMap<String, Verdicts>> {
+pub fn check(
+    wstest: &Path,
+    servers: &[(&str, String)],
+    cases: &[&str],
+) -> Result<BTreeMap<String, Verdicts>> {
     let scratch = Scratch::new("autobahn")?;
     let reports = scratch.path().join("reports");
-    let listed: Vec<Value> = servers.iter().map(|(name, url)| json!({ "agent": name, "url": url })).collect();
+    let listed: Vec<Value> = servers
+        .iter()
+        .map(|(name, url)| json!({ "agent": name, "url": url }))
+        .collect();
     let specification = json!({
         "outdir": reports, "servers": listed,
         "cases": cases, "exclude-cases": [], "exclude-agent-cases": {},
@@ -58,7 +66,10 @@ pub fn check(wstest: &Path, servers: &[(&str, String)], cases: &[&str]) -> Resul
     let file = scratch.path().join("cases.json");
     std::fs::write(&file, specification.to_string())?;
     let mut command = Command::new(wstest);
-    command.args(["--mode", "fuzzingclient", "--spec"]).arg(&file).current_dir(scratch.path());
+    command
+        .args(["--mode", "fuzzingclient", "--spec"])
+        .arg(&file)
+        .current_dir(scratch.path());
     let (_, text) = run("wstest", &mut command, TIMEOUT, scratch.path())?;
     let index = std::fs::read_to_string(reports.join("index.json"))
         .with_context(|| format!("Autobahn's client left no verdicts: {text}"))?;
@@ -66,13 +77,23 @@ pub fn check(wstest: &Path, servers: &[(&str, String)], cases: &[&str]) -> Resul
 }
 
 fn parse(index: &str) -> Result<BTreeMap<String, Verdicts>> {
-    let index: BTreeMap<String, BTreeMap<String, Value>> = serde_json::from_str(index).context("no verdicts")?;
+    let index: BTreeMap<String, BTreeMap<String, Value>> =
+        serde_json::from_str(index).context("no verdicts")?;
     let word = |case: &Value, field: &str| {
-        case[field].as_str().map(str::to_owned).with_context(|| format!("a verdict has no {field}: {case}"))
+        case[field]
+            .as_str()
+            .map(str::to_owned)
+            .with_context(|| format!("a verdict has no {field}: {case}"))
     };
     let servers = index.into_iter().map(|(server, cases)| {
         let verdicts = cases.into_iter().map(|(id, case)| {
-            Ok((id, Verdict { behaviour: word(&case, "behavior")?, close: word(&case, "behaviorClose")? }))
+            Ok((
+                id,
+                Verdict {
+                    behaviour: word(&case, "behavior")?,
+                    close: word(&case, "behaviorClose")?,
+                },
+            ))
         });
         Ok((server, verdicts.collect::<Result<Verdicts>>()?))
     });
@@ -86,7 +107,10 @@ mod tests {
     #[test]
     fn verdicts_are_read() {
         let index = r#"{"direct":{"1.1.1":{"behavior":"OK","behaviorClose":"FAILED","duration":2,"reportfile":"x"}}}"#;
-        let verdict = Verdict { behaviour: "OK".into(), close: "FAILED".into() };
+        let verdict = Verdict {
+            behaviour: "OK".into(),
+            close: "FAILED".into(),
+        };
         assert!(!verdict.is_pass());
         assert_eq!(parse(index).unwrap()["direct"]["1.1.1"], verdict);
         assert!(parse(r#"{"direct":{"1.1.1":{}}}"#).is_err());

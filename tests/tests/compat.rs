@@ -1,7 +1,8 @@
-//! Needs nothing but a loopback network: every public route, with its exact statuses, headers and bodies.
+//! Needs nothing but a loopback network: every public route, with its exact statuses, headers and
+//! bodies.
 //!
-//! These are the responses that clients of SlimFaas (.NET) rely on. A comment that starts with `Differs:` explains each
-//! deviation.
+//! These are the responses that clients of SlimFaas (.NET) rely on. A comment that starts with
+//! `Differs:` explains each deviation.
 
 mod compat {
     mod fixture;

@@ -1,9 +1,13 @@
 //! Three gateways with a replicated store, under machine failures: no acknowledged request is lost.
 //!
-//! Each scenario runs real processes under continuous load, records what clients and the function saw, and then has
-//! the history checked twice: here, and by a checker that shares no code with it. `docs/crash-suite.md` says how to run
-//! and read it. Scenarios that need root (network namespaces, mounts) are reported as skipped without it.
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the real environment, clock and sockets")]
+//! Each scenario runs real processes under continuous load, records what clients and the function
+//! saw, and then has the history checked twice: here, and by a checker that shares no code with it.
+//! `docs/crash-suite.md` says how to run and read it. Scenarios that need root (network namespaces,
+//! mounts) are reported as skipped without it.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the real environment, clock and sockets"
+)]
 
 mod crash {
     use slimfaas_tests::http1 as client;

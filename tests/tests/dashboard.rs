@@ -16,7 +16,8 @@ mod dashboard {
     mod stage;
     mod viewer;
 
-    /// `catalog` calls `prices`; `reports` cannot start; `invoices` gives up after its second attempt.
+    /// `catalog` calls `prices`; `reports` cannot start; `invoices` gives up after its second
+    /// attempt.
     const MANIFEST: &str = r#"
 schemaVersion: 1
 name: dashboard
@@ -52,20 +53,32 @@ jobs:
         link: String,
     }
 
-    /// Starts a gateway and opens its dashboard. Returns `None` and reports a skip if no browser is installed.
+    /// Starts a gateway and opens its dashboard. Returns `None` and reports a skip if no browser is
+    /// installed.
     fn open(test: &str, manifest: &str) -> Result<Option<Dashboard>> {
-        let Some(binary) = chromium(test) else { return Ok(None) };
+        let Some(binary) = chromium(test) else {
+            return Ok(None);
+        };
         let gateway = Gateway::local_manifest(manifest, &[])?;
-        let link = eventually("a link to the dashboard", Duration::from_secs(60), || Ok(link(&gateway.log())))?;
+        let link = eventually("a link to the dashboard", Duration::from_secs(60), || {
+            Ok(link(&gateway.log()))
+        })?;
         let url = link.split('#').next().context("an address")?.to_owned();
         let mut browser = Browser::start(&binary)?;
         browser.open(&link)?;
         browser.see("main", "Function")?;
-        Ok(Some(Dashboard { browser, gateway, url, link }))
+        Ok(Some(Dashboard {
+            browser,
+            gateway,
+            url,
+            link,
+        }))
     }
 
     fn chromium(test: &str) -> Option<PathBuf> {
-        browser::find().map_err(|missing| skip_or_fail("dashboard", test, missing)).ok()
+        browser::find()
+            .map_err(|missing| skip_or_fail("dashboard", test, missing))
+            .ok()
     }
 
     /// Extracts the sign-in link from the output of `slimfaas local up`.
@@ -78,7 +91,12 @@ jobs:
     impl Dashboard {
         /// Opens a page by its address within the dashboard.
         fn go(&mut self, page: &str) -> Result<()> {
-            self.browser.evaluate(format!("location.hash = {}", serde_json::json!(format!("#/{page}")))).map(drop)
+            self.browser
+                .evaluate(format!(
+                    "location.hash = {}",
+                    serde_json::json!(format!("#/{page}"))
+                ))
+                .map(drop)
         }
     }
 }

@@ -1,9 +1,12 @@
-//! End-to-end tests on Kubernetes. `cargo xtask test e2e` starts a cluster with the project's images, or uses the one
-//! of `KUBECONFIG`.
+//! End-to-end tests on Kubernetes. `cargo xtask test e2e` starts a cluster with the project's
+//! images, or uses the one of `KUBECONFIG`.
 //!
-//! Every test installs its own gateway from `deploy/` into its own namespace, so tests run concurrently.
-//! `cluster::ClusterAccess` describes the exceptions.
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
+//! Every test installs its own gateway from `deploy/` into its own namespace, so tests run
+//! concurrently. `cluster::ClusterAccess` describes the exceptions.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the environment, the clock and sockets directly"
+)]
 
 mod e2e {
     #[expect(dead_code, reason = "only the kernel suite uses all of it")]

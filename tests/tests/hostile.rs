@@ -1,5 +1,8 @@
 //! Attacks from outside, each as one client would run it. Needs nothing but a loopback network.
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the real environment, clock and sockets")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the real environment, clock and sockets"
+)]
 
 mod hostile {
     mod buffers;

@@ -1,5 +1,9 @@
-//! Records reach functions through the Kafka connector, despite crashes. Needs Kafka (`cargo xtask tools`).
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the real environment, clock and sockets")]
+//! Records reach functions through the Kafka connector, despite crashes. Needs Kafka
+//! (`cargo xtask tools`).
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the real environment, clock and sockets"
+)]
 
 mod kafka {
     use slimfaas_tests::gateway;

@@ -1,7 +1,10 @@
-//! Tests of the eBPF programs and the agent: tags, guarded ports and freezing. They need root, cgroup v2 and the eBPF
-//! object file. Each test attaches programs only to its own cgroups and uses its own network namespaces and bpffs, so
-//! it can run beside any other test.
-#![expect(clippy::disallowed_methods, reason = "black-box tests use the environment, the clock and sockets directly")]
+//! Tests of the eBPF programs and the agent: tags, guarded ports and freezing. They need root,
+//! cgroup v2 and the eBPF object file. Each test attaches programs only to its own cgroups and uses
+//! its own network namespaces and bpffs, so it can run beside any other test.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "black-box tests use the environment, the clock and sockets directly"
+)]
 
 mod kernel {
     mod actor;

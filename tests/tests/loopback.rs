@@ -1,4 +1,5 @@
-//! Needs nothing but a loopback network: the gateway as its users see it, with real processes behind it.
+//! Needs nothing but a loopback network: the gateway as its users see it, with real processes
+//! behind it.
 #![expect(
     clippy::disallowed_methods,
     reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"

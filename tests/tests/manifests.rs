@@ -1,5 +1,6 @@
-//! Checks `deploy/` without a cluster: the manifests render, Helm and kustomize agree, and all options, annotations and
-//! metrics exist. Needs kubectl, Helm and promtool, which `cargo xtask tools` installs.
+//! Checks `deploy/` without a cluster: the manifests render, Helm and kustomize agree, and all
+//! options, annotations and metrics exist. Needs kubectl, Helm and promtool, which
+//! `cargo xtask tools` installs.
 
 mod manifests {
     mod check;
@@ -64,10 +65,13 @@ const AGENT_EVERYTHING: &[&str] = &[
 const AGENT_NAMESPACE: &str = "slimfaas-system";
 
 fn renderer(test: &str) -> Option<Renderer> {
-    Renderer::find().inspect_err(|error| skip_or_fail("manifests", test, format_args!("{error:#}"))).ok()
+    Renderer::find()
+        .inspect_err(|error| skip_or_fail("manifests", test, format_args!("{error:#}")))
+        .ok()
 }
 
-/// Every directory below `deploy/` with a kustomization that can be applied: components are parts of those.
+/// Every directory below `deploy/` with a kustomization that can be applied: components are parts
+/// of those.
 fn kustomizations() -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut dirs = vec![deploy()];
@@ -91,12 +95,20 @@ fn kustomizations() -> Result<Vec<PathBuf>> {
 fn everything(renderer: &Renderer) -> Result<Vec<(String, Vec<Value>)>> {
     let mut all = Vec::new();
     for dir in kustomizations()? {
-        all.push((dir.display().to_string(), objects(&renderer.kustomize(&dir)?)?));
+        all.push((
+            dir.display().to_string(),
+            objects(&renderer.kustomize(&dir)?)?,
+        ));
     }
     for values in [&[][..], EVERYTHING] {
-        all.push((format!("the chart with {values:?}"), objects(&renderer.chart("default", values)?)?));
+        all.push((
+            format!("the chart with {values:?}"),
+            objects(&renderer.chart("default", values)?)?,
+        ));
     }
-    let agent = renderer.for_agent().chart(AGENT_NAMESPACE, AGENT_EVERYTHING)?;
+    let agent = renderer
+        .for_agent()
+        .chart(AGENT_NAMESPACE, AGENT_EVERYTHING)?;
     all.push(("the agent's chart".to_owned(), objects(&agent)?));
     Ok(all)
 }
@@ -109,36 +121,63 @@ fn base(renderer: &Renderer) -> Result<Vec<Value>> {
 fn identity(object: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let metadata = &object["metadata"];
-    format!("{}/{}/{}", text(&object["kind"]), text(&metadata["namespace"]), text(&metadata["name"]))
+    format!(
+        "{}/{}/{}",
+        text(&object["kind"]),
+        text(&metadata["namespace"]),
+        text(&metadata["name"])
+    )
 }
 
 fn by_identity(objects: Vec<Value>) -> BTreeMap<String, Value> {
-    objects.into_iter().map(|object| (identity(&object), object)).collect()
+    objects
+        .into_iter()
+        .map(|object| (identity(&object), object))
+        .collect()
 }
 
 fn find<'a>(objects: &'a [Value], wanted: &str) -> Result<&'a Value> {
     let found = objects.iter().find(|object| identity(object) == wanted);
-    found.with_context(|| format!("no {wanted} in {:?}", objects.iter().map(identity).collect::<Vec<_>>()))
+    found.with_context(|| {
+        format!(
+            "no {wanted} in {:?}",
+            objects.iter().map(identity).collect::<Vec<_>>()
+        )
+    })
 }
 
 /// Every container of a Deployment or StatefulSet; other objects have none.
 fn containers(object: &Value) -> impl Iterator<Item = &Value> {
-    object["spec"]["template"]["spec"]["containers"].as_array().into_iter().flatten()
+    object["spec"]["template"]["spec"]["containers"]
+        .as_array()
+        .into_iter()
+        .flatten()
 }
 
 #[test]
 fn every_kustomization_builds() -> Result<()> {
-    let Some(renderer) = renderer("every_kustomization_builds") else { return Ok(()) };
+    let Some(renderer) = renderer("every_kustomization_builds") else {
+        return Ok(());
+    };
     let names: BTreeSet<String> = kustomizations()?
         .iter()
         .map(|dir| Ok(dir.strip_prefix(deploy())?.display().to_string()))
         .collect::<Result<_>>()?;
     let overlays = "dev ephemeral ha ingress kafka monitoring namespaces nodeport openshift release-requests services";
-    let expected = overlays.split(' ').map(|name| format!("kustomize/overlays/{name}")).chain(
-        ["kustomize/base", "kustomize/components/namespaces/functions", "examples/base", "examples/overlays/dev"]
+    let expected = overlays
+        .split(' ')
+        .map(|name| format!("kustomize/overlays/{name}"))
+        .chain(
+            [
+                "kustomize/base",
+                "kustomize/components/namespaces/functions",
+                "examples/base",
+                "examples/overlays/dev",
+            ]
             .map(str::to_owned),
-    );
-    let expected = expected.chain(["base", "freezing"].map(|name| format!("kustomize/agent/{name}")));
+        );
+    let expected =
+        expected.chain(["base", "freezing"].map(|name| format!("kustomize/agent/{name}")));
     assert_eq!(names, expected.collect());
     for (name, objects) in everything(&renderer)? {
         for object in &objects {
@@ -147,17 +186,27 @@ fn every_kustomization_builds() -> Result<()> {
                 Some("ClusterRole" | "ClusterRoleBinding" | "Namespace" | "PriorityClass")
             );
             let has_namespace = object["metadata"]["namespace"].is_string();
-            ensure!(has_namespace != is_cluster_wide, "{} of {name} has no namespace", identity(object));
+            ensure!(
+                has_namespace != is_cluster_wide,
+                "{} of {name} has no namespace",
+                identity(object)
+            );
         }
         let count = objects.len();
-        assert_eq!(by_identity(objects).len(), count, "{name} has an object twice");
+        assert_eq!(
+            by_identity(objects).len(),
+            count,
+            "{name} has an object twice"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn the_chart_installs_the_base() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_installs_the_base") else { return Ok(()) };
+    let Some(renderer) = renderer("the_chart_installs_the_base") else {
+        return Ok(());
+    };
     let installed = without_labels(objects(&renderer.chart("default", &[])?)?)?;
     assert_same(&installed, &without_labels(base(&renderer)?)?);
     Ok(())
@@ -166,28 +215,40 @@ fn the_chart_installs_the_base() -> Result<()> {
 #[test]
 fn equal_values_render_equal_manifests_with_helm_3_and_4() -> Result<()> {
     let test = "equal_values_render_equal_manifests_with_helm_3_and_4";
-    let Some(renderer) = renderer(test) else { return Ok(()) };
+    let Some(renderer) = renderer(test) else {
+        return Ok(());
+    };
     let skip = |missing: &anyhow::Error| skip_or_fail("manifests", test, missing);
-    let Ok(helm3) = renderer.with_helm_3().inspect_err(skip) else { return Ok(()) };
+    let Ok(helm3) = renderer.with_helm_3().inspect_err(skip) else {
+        return Ok(());
+    };
     let agent = [helm3.for_agent(), renderer.for_agent()];
-    for (versions, some, all) in
-        [([helm3, renderer], "replicas=null", EVERYTHING), (agent, "freezing.enabled=true", AGENT_EVERYTHING)]
-    {
+    for (versions, some, all) in [
+        ([helm3, renderer], "replicas=null", EVERYTHING),
+        (agent, "freezing.enabled=true", AGENT_EVERYTHING),
+    ] {
         for values in [&[][..], &[some], all] {
-            let render = |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
+            let render =
+                |renderer: &Renderer| objects(&renderer.chart("default", values)?).map(by_identity);
             assert_same(&render(&versions[0])?, &render(&versions[1])?);
         }
-        versions.iter().try_for_each(|version| version.helm(&["lint", "--strict"], all).map(drop))?;
+        versions
+            .iter()
+            .try_for_each(|version| version.helm(&["lint", "--strict"], all).map(drop))?;
     }
     Ok(())
 }
 
 #[test]
 fn user_ids_are_set_or_omitted() -> Result<()> {
-    let Some(renderer) = renderer("user_ids_are_set_or_omitted") else { return Ok(()) };
+    let Some(renderer) = renderer("user_ids_are_set_or_omitted") else {
+        return Ok(());
+    };
     let render = |flags: &[&str]| {
         let arguments = [&["template", "slimfaas", "--namespace=default"], flags].concat();
-        without_labels(objects(&renderer.helm(&arguments, &["kafka.enabled=true"])?)?)
+        without_labels(objects(
+            &renderer.helm(&arguments, &["kafka.enabled=true"])?,
+        )?)
     };
     let scratch = Scratch::new("kustomize")?;
     let path = |name: &str| relative_path(scratch.path(), name);
@@ -199,10 +260,20 @@ fn user_ids_are_set_or_omitted() -> Result<()> {
     assert_same(&render(&["--set=podSecurityContext=null"])?, &omitted);
 
     // Helm reads the numbers of JSON and of values files as floats.
-    let set = render(&[openshift, r#"--set-json=podSecurityContext={"runAsUser":1000810000,"runAsGroup":0}"#])?;
-    for workload in ["StatefulSet/default/slimfaas", "Deployment/default/slimfaas-kafka"] {
+    let set = render(&[
+        openshift,
+        r#"--set-json=podSecurityContext={"runAsUser":1000810000,"runAsGroup":0}"#,
+    ])?;
+    for workload in [
+        "StatefulSet/default/slimfaas",
+        "Deployment/default/slimfaas-kafka",
+    ] {
         let context = &set[workload]["spec"]["template"]["spec"]["securityContext"];
-        let ids = json!([context["runAsUser"], context["runAsGroup"], context["fsGroup"]]);
+        let ids = json!([
+            context["runAsUser"],
+            context["runAsGroup"],
+            context["fsGroup"]
+        ]);
         assert_eq!(ids, json!([1_000_810_000, 0, null]), "{workload}");
     }
     Ok(())
@@ -210,36 +281,58 @@ fn user_ids_are_set_or_omitted() -> Result<()> {
 
 #[test]
 fn the_agents_chart_installs_its_kustomizations() -> Result<()> {
-    let Some(renderer) = renderer("the_agents_chart_installs_its_kustomizations") else { return Ok(()) };
+    let Some(renderer) = renderer("the_agents_chart_installs_its_kustomizations") else {
+        return Ok(());
+    };
     let scratch = Scratch::new("kustomize")?;
     let path = |name: &str| relative_path(scratch.path(), &format!("agent/{name}"));
-    let moved =
-        json!({"namespace": "elsewhere", "resources": [path("freezing")?], "components": [path("monitoring")?]});
+    let moved = json!({"namespace": "elsewhere", "resources": [path("freezing")?], "components": [path("monitoring")?]});
     for (namespace, values, fields) in [
-        (AGENT_NAMESPACE, &[][..], json!({"resources": [path("base")?]})),
-        ("elsewhere", &["freezing.enabled=true,monitoring.enabled=true"][..], moved),
+        (
+            AGENT_NAMESPACE,
+            &[][..],
+            json!({"resources": [path("base")?]}),
+        ),
+        (
+            "elsewhere",
+            &["freezing.enabled=true,monitoring.enabled=true"][..],
+            moved,
+        ),
     ] {
         write_kustomization(scratch.path(), fields)?;
         let mut expected = without_labels(objects(&renderer.kustomize(scratch.path())?)?)?;
-        expected.remove(&format!("Namespace//{namespace}")).context("the kustomization has no Namespace")?;
-        assert_same(&without_labels(objects(&renderer.for_agent().chart(namespace, values)?)?)?, &expected);
+        expected
+            .remove(&format!("Namespace//{namespace}"))
+            .context("the kustomization has no Namespace")?;
+        assert_same(
+            &without_labels(objects(&renderer.for_agent().chart(namespace, values)?)?)?,
+            &expected,
+        );
     }
     Ok(())
 }
 
 #[test]
 fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
-    let Some(renderer) = renderer("gateways_are_labelled_for_agents_by_default") else { return Ok(()) };
+    let Some(renderer) = renderer("gateways_are_labelled_for_agents_by_default") else {
+        return Ok(());
+    };
     let chart = |values: &[&str]| objects(&renderer.chart("default", values)?);
     for (objects, expected) in [
         (base(&renderer)?, Some("true")),
         (chart(&[])?, Some("true")),
         // `helm upgrade --reuse-values` passes the defaults of an earlier chart.
-        (chart(&["agent.enabled=false,ignoreAgent=null"])?, Some("true")),
+        (
+            chart(&["agent.enabled=false,ignoreAgent=null"])?,
+            Some("true"),
+        ),
         (chart(&["ignoreAgent=true"])?, None),
     ] {
         let account = find(&objects, "ServiceAccount/default/slimfaas")?;
-        assert_eq!(account["metadata"]["labels"]["slimfaas.io/gateway"].as_str(), expected);
+        assert_eq!(
+            account["metadata"]["labels"]["slimfaas.io/gateway"].as_str(),
+            expected
+        );
     }
     Ok(())
 }
@@ -247,14 +340,17 @@ fn gateways_are_labelled_for_agents_by_default() -> Result<()> {
 #[test]
 fn the_chart_installs_the_overlays_of_optional_features() -> Result<()> {
     let test = "the_chart_installs_the_overlays_of_optional_features";
-    let Some(renderer) = renderer(test) else { return Ok(()) };
+    let Some(renderer) = renderer(test) else {
+        return Ok(());
+    };
     for (name, value) in [
         ("kafka", "kafka"),
         ("monitoring", "monitoring"),
         ("services", "services"),
         ("release-requests", "releaseRequests"),
     ] {
-        let overlay = objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(name))?)?;
+        let overlay =
+            objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(name))?)?;
         let installed = objects(&renderer.chart("default", &[&format!("{value}.enabled=true")])?)?;
         assert_same(&without_labels(installed)?, &without_labels(overlay)?);
     }
@@ -263,7 +359,9 @@ fn the_chart_installs_the_overlays_of_optional_features() -> Result<()> {
 
 #[test]
 fn storage_is_persistent_unless_ephemeral_is_chosen() -> Result<()> {
-    let Some(renderer) = renderer("storage_is_persistent_unless_ephemeral_is_chosen") else { return Ok(()) };
+    let Some(renderer) = renderer("storage_is_persistent_unless_ephemeral_is_chosen") else {
+        return Ok(());
+    };
     let base = base(&renderer)?;
     let set = &find(&base, "StatefulSet/default/slimfaas")?["spec"];
     assert_eq!(set["volumeClaimTemplates"][0]["metadata"]["name"], "data");
@@ -275,7 +373,10 @@ fn storage_is_persistent_unless_ephemeral_is_chosen() -> Result<()> {
 
 fn without_labels(objects: Vec<Value>) -> Result<BTreeMap<String, Value>> {
     let strip = |(identity, mut object): (String, Value)| {
-        object["metadata"].as_object_mut().context("an object has metadata")?.remove("labels");
+        object["metadata"]
+            .as_object_mut()
+            .context("an object has metadata")?
+            .remove("labels");
         Ok((identity, object))
     };
     by_identity(objects).into_iter().map(strip).collect()
@@ -283,7 +384,10 @@ fn without_labels(objects: Vec<Value>) -> Result<BTreeMap<String, Value>> {
 
 #[track_caller]
 fn assert_same(installed: &BTreeMap<String, Value>, expected: &BTreeMap<String, Value>) {
-    assert_eq!(installed.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>());
+    assert_eq!(
+        installed.keys().collect::<Vec<_>>(),
+        expected.keys().collect::<Vec<_>>()
+    );
     for (identity, object) in expected {
         assert_eq!(&installed[identity], object, "{identity}");
     }
@@ -292,54 +396,92 @@ fn assert_same(installed: &BTreeMap<String, Value>, expected: &BTreeMap<String, 
 /// Returns the path of a kustomization relative to `dir`, because kustomize rejects absolute paths.
 fn relative_path(dir: &Path, kustomization: &str) -> Result<String> {
     let up = "../".repeat(dir.canonicalize()?.components().count() - 1);
-    let down = deploy().join("kustomize").join(kustomization).display().to_string();
+    let down = deploy()
+        .join("kustomize")
+        .join(kustomization)
+        .display()
+        .to_string();
     Ok(format!("{up}{}", down.trim_start_matches('/')))
 }
 
 fn write_kustomization(dir: &Path, mut fields: Value) -> Result<()> {
     fields["apiVersion"] = json!("kustomize.config.k8s.io/v1beta1");
     fields["kind"] = json!("Kustomization");
-    fs::write(dir.join("kustomization.yaml"), fields.to_string()).context("cannot write a kustomization")
+    fs::write(dir.join("kustomization.yaml"), fields.to_string())
+        .context("cannot write a kustomization")
 }
 
 /// Writes a kustomization for a gateway in the namespace `elsewhere`, as documented.
 fn gateway_elsewhere(dir: &Path, components: &[&str]) -> Result<()> {
-    let components = components.iter().map(|name| relative_path(dir, &format!("components/{name}")));
+    let components = components
+        .iter()
+        .map(|name| relative_path(dir, &format!("components/{name}")));
     let components = components.collect::<Result<Vec<_>>>()?;
     let base = relative_path(dir, "base")?;
-    write_kustomization(dir, json!({"namespace": "elsewhere", "resources": [base], "components": components}))
+    write_kustomization(
+        dir,
+        json!({"namespace": "elsewhere", "resources": [base], "components": components}),
+    )
 }
 
 #[test]
 fn another_namespace_and_all_components_together() -> Result<()> {
-    let Some(renderer) = renderer("another_namespace_and_all_components_together") else { return Ok(()) };
+    let Some(renderer) = renderer("another_namespace_and_all_components_together") else {
+        return Ok(());
+    };
     let scratch = Scratch::new("kustomize")?;
-    gateway_elsewhere(scratch.path(), &["ha", "nodeport", "ingress", "ephemeral", "services"])?;
+    gateway_elsewhere(
+        scratch.path(),
+        &["ha", "nodeport", "ingress", "ephemeral", "services"],
+    )?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
     assert_eq!(objects.len(), base(&renderer)?.len() + 3);
     for object in &objects {
-        assert_eq!(object["metadata"]["namespace"], "elsewhere", "{}", identity(object));
+        assert_eq!(
+            object["metadata"]["namespace"],
+            "elsewhere",
+            "{}",
+            identity(object)
+        );
     }
     let binding = find(&objects, "RoleBinding/elsewhere/slimfaas")?;
     let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "elsewhere"}]);
     assert_eq!(binding["subjects"], account);
-    assert_eq!(find(&objects, "RoleBinding/elsewhere/slimfaas-services")?["subjects"], account);
+    assert_eq!(
+        find(&objects, "RoleBinding/elsewhere/slimfaas-services")?["subjects"],
+        account
+    );
     let set = &find(&objects, "StatefulSet/elsewhere/slimfaas")?["spec"];
     assert_eq!(set["replicas"], 3);
     let kept = set["volumeClaimTemplates"].as_array().map(Vec::len);
-    let volumes: Vec<_> = set["template"]["spec"]["volumes"].as_array().into_iter().flatten().collect();
+    let volumes: Vec<_> = set["template"]["spec"]["volumes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .collect();
     let names: Vec<_> = volumes.iter().map(|volume| &volume["name"]).collect();
-    assert_eq!((kept, names), (None, vec![&json!("data"), &json!("admin-token")]));
+    assert_eq!(
+        (kept, names),
+        (None, vec![&json!("data"), &json!("admin-token")])
+    );
     let service = &find(&objects, "Service/elsewhere/slimfaas")?["spec"];
-    assert_eq!((&service["type"], &service["ports"][0]["nodePort"]), (&json!("NodePort"), &json!(30021)));
+    assert_eq!(
+        (&service["type"], &service["ports"][0]["nodePort"]),
+        (&json!("NodePort"), &json!(30021))
+    );
     find(&objects, "Ingress/elsewhere/slimfaas").map(drop)
 }
 
 #[test]
 fn the_agents_permissions_are_exactly_these() -> Result<()> {
-    let Some(renderer) = renderer("the_agents_permissions_are_exactly_these") else { return Ok(()) };
+    let Some(renderer) = renderer("the_agents_permissions_are_exactly_these") else {
+        return Ok(());
+    };
     let objects = objects(&renderer.for_agent().chart("1e3", AGENT_EVERYTHING)?)?;
-    ensure!(!objects.iter().any(has_fraction), "a name became a number: {objects:?}");
+    ensure!(
+        !objects.iter().any(has_fraction),
+        "a name became a number: {objects:?}"
+    );
     let (watch, own) = (["list", "watch"], ["slimfaas-agent"]);
     let everywhere = json!([
         {"apiGroups": [""], "resources": ["pods", "serviceaccounts"], "verbs": watch},
@@ -354,14 +496,18 @@ fn the_agents_permissions_are_exactly_these() -> Result<()> {
          "verbs": ["get", "list", "watch", "update"]},
         {"apiGroups": ["apps"], "resources": ["daemonsets"], "resourceNames": own, "verbs": watch},
     ]);
-    assert_eq!(find(&objects, "ClusterRole//slimfaas-agent")?["rules"], everywhere);
+    assert_eq!(
+        find(&objects, "ClusterRole//slimfaas-agent")?["rules"],
+        everywhere
+    );
     assert_eq!(find(&objects, "Role/1e3/slimfaas-agent")?["rules"], local);
     Ok(())
 }
 
 #[test]
 fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()> {
-    let Some(renderer) = renderer("a_gateway_elsewhere_has_its_permissions_in_further_namespaces") else {
+    let Some(renderer) = renderer("a_gateway_elsewhere_has_its_permissions_in_further_namespaces")
+    else {
         return Ok(());
     };
     let scratch = Scratch::new("kustomize")?;
@@ -369,21 +515,34 @@ fn a_gateway_elsewhere_has_its_permissions_in_further_namespaces() -> Result<()>
     fs::create_dir(&gateway)?;
     gateway_elsewhere(&gateway, &[])?;
     let component = relative_path(scratch.path(), "components/namespaces")?;
-    write_kustomization(scratch.path(), json!({"resources": ["gateway"], "components": [component]}))?;
+    write_kustomization(
+        scratch.path(),
+        json!({"resources": ["gateway"], "components": [component]}),
+    )?;
     let objects = objects(&renderer.kustomize(scratch.path())?)?;
     assert_eq!(objects.len(), base(&renderer)?.len() + 2);
     find(&objects, "Role/functions/slimfaas-functions")?;
     let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "elsewhere"}]);
-    for binding in ["RoleBinding/functions/slimfaas-functions", "RoleBinding/elsewhere/slimfaas"] {
+    for binding in [
+        "RoleBinding/functions/slimfaas-functions",
+        "RoleBinding/elsewhere/slimfaas",
+    ] {
         assert_eq!(find(&objects, binding)?["subjects"], account, "{binding}");
     }
     let set = find(&objects, "StatefulSet/elsewhere/slimfaas")?;
-    let variables: Vec<_> = containers(set).flat_map(|container| container["env"].as_array()).flatten().collect();
-    assert!(variables.contains(&&json!({"name": "SlimFaas__Namespaces", "value": "functions"})), "{variables:?}");
+    let variables: Vec<_> = containers(set)
+        .flat_map(|container| container["env"].as_array())
+        .flatten()
+        .collect();
+    assert!(
+        variables.contains(&&json!({"name": "SlimFaas__Namespaces", "value": "functions"})),
+        "{variables:?}"
+    );
     Ok(())
 }
 
-/// Returns whether `value` contains a floating-point number, which is how YAML reads an unquoted `1e3`.
+/// Returns whether `value` contains a floating-point number, which is how YAML reads an unquoted
+/// `1e3`.
 fn has_fraction(value: &Value) -> bool {
     match value {
         Value::Number(number) => number.is_f64(),
@@ -396,7 +555,9 @@ fn has_fraction(value: &Value) -> bool {
 /// Names may look like numbers, and a host may begin with `*`, which starts an alias in YAML.
 #[test]
 fn names_stay_text_in_the_chart() -> Result<()> {
-    let Some(renderer) = renderer("names_stay_text_in_the_chart") else { return Ok(()) };
+    let Some(renderer) = renderer("names_stay_text_in_the_chart") else {
+        return Ok(());
+    };
     let values = [
         "namespaces={2e3}",
         "ingress.enabled=true,ingress.host=*.example.com,ingress.className=3e3,ingress.tlsSecret=4e3",
@@ -409,13 +570,18 @@ fn names_stay_text_in_the_chart() -> Result<()> {
     }
     let ingress = &find(&objects, "Ingress/1e3/slimfaas")?["spec"];
     assert_eq!(ingress["rules"][0]["host"], "*.example.com");
-    assert_eq!(ingress["tls"], json!([{"hosts": ["*.example.com"], "secretName": "4e3"}]));
+    assert_eq!(
+        ingress["tls"],
+        json!([{"hosts": ["*.example.com"], "secretName": "4e3"}])
+    );
     find(&objects, "RoleBinding/2e3/slimfaas-1e3").map(drop)
 }
 
 #[test]
 fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_routes_function_hosts_and_reserves_its_own") else { return Ok(()) };
+    let Some(renderer) = renderer("the_chart_routes_function_hosts_and_reserves_its_own") else {
+        return Ok(());
+    };
     let values = [
         "functionDomains={apps.example},functionHosts={apps.example},namespaces={team}",
         "ingress.enabled=true,ingress.host=faas.apps.example,ingress.tlsSecret=certificate",
@@ -424,17 +590,34 @@ fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
     ];
     let objects = objects(&renderer.chart("default", &values)?)?;
     let ingress = &find(&objects, "Ingress/default/slimfaas")?["spec"];
-    let hosts = json!(["faas.apps.example", "*.apps.example", "*.team.apps.example", "apps.example"]);
+    let hosts = json!([
+        "faas.apps.example",
+        "*.apps.example",
+        "*.team.apps.example",
+        "apps.example"
+    ]);
     assert_eq!(
-        ingress["rules"].as_array().into_iter().flatten().map(|rule| rule["host"].clone()).collect::<Value>(),
+        ingress["rules"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|rule| rule["host"].clone())
+            .collect::<Value>(),
         hosts
     );
     assert_eq!(ingress["tls"][0]["hosts"], hosts);
     let own = &find(&objects, "HTTPRoute/default/slimfaas")?["spec"];
-    assert_eq!(own["rules"][0]["matches"][0], json!({"path": {"type": "PathPrefix", "value": "/function"}}));
+    assert_eq!(
+        own["rules"][0]["matches"][0],
+        json!({"path": {"type": "PathPrefix", "value": "/function"}})
+    );
     let functions = &find(&objects, "HTTPRoute/default/slimfaas-functions")?["spec"];
-    assert_eq!(functions["hostnames"], json!(["*.apps.example", "apps.example"]));
-    let env = &find(&objects, "StatefulSet/default/slimfaas")?["spec"]["template"]["spec"]["containers"][0]["env"];
+    assert_eq!(
+        functions["hostnames"],
+        json!(["*.apps.example", "apps.example"])
+    );
+    let env = &find(&objects, "StatefulSet/default/slimfaas")?["spec"]["template"]["spec"]["containers"]
+        [0]["env"];
     let values_of = |name: &str| -> Value {
         env.as_array()
             .into_iter()
@@ -443,16 +626,26 @@ fn the_chart_routes_function_hosts_and_reserves_its_own() -> Result<()> {
             .map(|entry| entry["value"].clone())
             .collect()
     };
-    assert_eq!(values_of("SlimFaas__FunctionDomains"), json!(["apps.example"]));
-    assert_eq!(values_of("SlimFaas__AllowedHosts"), json!(["old.example,faas.apps.example,api.example"]));
+    assert_eq!(
+        values_of("SlimFaas__FunctionDomains"),
+        json!(["apps.example"])
+    );
+    assert_eq!(
+        values_of("SlimFaas__AllowedHosts"),
+        json!(["old.example,faas.apps.example,api.example"])
+    );
     Ok(())
 }
 
 #[test]
 fn the_chart_can_leave_replicas_to_an_autoscaler() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_can_leave_replicas_to_an_autoscaler") else { return Ok(()) };
+    let Some(renderer) = renderer("the_chart_can_leave_replicas_to_an_autoscaler") else {
+        return Ok(());
+    };
     let objects = objects(&renderer.chart("default", &["replicas=null"])?)?;
-    let spec = find(&objects, "StatefulSet/default/slimfaas")?["spec"].as_object().context("a spec")?;
+    let spec = find(&objects, "StatefulSet/default/slimfaas")?["spec"]
+        .as_object()
+        .context("a spec")?;
     // Not even null, which would be a change to 1 with each upgrade.
     assert!(!spec.contains_key("replicas"), "{spec:?}");
     Ok(())
@@ -460,19 +653,35 @@ fn the_chart_can_leave_replicas_to_an_autoscaler() -> Result<()> {
 
 #[test]
 fn every_option_is_in_the_reference() -> Result<()> {
-    let Some(renderer) = renderer("every_option_is_in_the_reference") else { return Ok(()) };
+    let Some(renderer) = renderer("every_option_is_in_the_reference") else {
+        return Ok(());
+    };
     let reference = fs::read_to_string(deploy().with_file_name("docs").join("configuration.md"))?;
     // Only options that have an effect count.
-    let (reference, _) = reference.split_once("## Options without effect").context("the reference has two parts")?;
+    let (reference, _) = reference
+        .split_once("## Options without effect")
+        .context("the reference has two parts")?;
     let known: BTreeSet<&str> = reference.split('`').skip(1).step_by(2).collect();
     let mut used = BTreeSet::new();
     for (_, objects) in everything(&renderer)? {
-        let gateways = objects.iter().flat_map(containers).filter(|container| container["name"] == "slimfaas");
-        for variable in gateways.flat_map(|gateway| gateway["env"].as_array().into_iter().flatten()) {
-            used.insert(variable["name"].as_str().context("a variable has a name")?.to_owned());
+        let gateways = objects
+            .iter()
+            .flat_map(containers)
+            .filter(|container| container["name"] == "slimfaas");
+        for variable in gateways.flat_map(|gateway| gateway["env"].as_array().into_iter().flatten())
+        {
+            used.insert(
+                variable["name"]
+                    .as_str()
+                    .context("a variable has a name")?
+                    .to_owned(),
+            );
         }
     }
-    let unknown: Vec<_> = used.iter().filter(|name| !known.contains(name.as_str())).collect();
+    let unknown: Vec<_> = used
+        .iter()
+        .filter(|name| !known.contains(name.as_str()))
+        .collect();
     assert_eq!(unknown, [""; 0]);
     assert!(used.contains("SlimFaas__Namespaces"), "{used:?}");
     Ok(())
@@ -480,14 +689,21 @@ fn every_option_is_in_the_reference() -> Result<()> {
 
 #[test]
 fn images_are_the_known_ones_of_this_version() -> Result<()> {
-    let Some(renderer) = renderer("images_are_the_known_ones_of_this_version") else { return Ok(()) };
+    let Some(renderer) = renderer("images_are_the_known_ones_of_this_version") else {
+        return Ok(());
+    };
     let version = env!("CARGO_PKG_VERSION");
     let mut used = BTreeSet::new();
     for (name, objects) in everything(&renderer)? {
         let is_dev = name.ends_with("overlays/dev");
         for container in objects.iter().flat_map(containers) {
-            let image = container["image"].as_str().context("a container has an image")?;
-            ensure!(!is_dev || (image.ends_with(":dev") && container["imagePullPolicy"] == "Never"), "{name}: {image}");
+            let image = container["image"]
+                .as_str()
+                .context("a container has an image")?;
+            ensure!(
+                !is_dev || (image.ends_with(":dev") && container["imagePullPolicy"] == "Never"),
+                "{name}: {image}"
+            );
             used.insert(image.to_owned());
         }
     }
@@ -495,14 +711,19 @@ fn images_are_the_known_ones_of_this_version() -> Result<()> {
     assert_eq!(used, known.collect());
     for dir in charts() {
         let chart = &objects(&fs::read_to_string(dir.join("Chart.yaml"))?)?[0];
-        assert_eq!((&chart["version"], &chart["appVersion"]), (&json!(version), &json!(version)));
+        assert_eq!(
+            (&chart["version"], &chart["appVersion"]),
+            (&json!(version), &json!(version))
+        );
     }
     Ok(())
 }
 
 #[test]
 fn permissions_are_exactly_these() -> Result<()> {
-    let Some(renderer) = renderer("permissions_are_exactly_these") else { return Ok(()) };
+    let Some(renderer) = renderer("permissions_are_exactly_these") else {
+        return Ok(());
+    };
     let everywhere = [
         json!({"apiGroups": ["apps"], "resources": ["deployments", "statefulsets"], "verbs": ["list", "watch"]}),
         json!({"apiGroups": ["apps"], "resources": ["deployments/scale", "statefulsets/scale"], "verbs": ["patch"]}),
@@ -542,9 +763,16 @@ fn permissions_are_exactly_these() -> Result<()> {
         if find(&objects, "DaemonSet/slimfaas-system/slimfaas-agent").is_ok() {
             continue;
         }
-        for role in objects.iter().filter(|object| object["kind"].as_str().is_some_and(|kind| kind.ends_with("Role"))) {
+        for role in objects.iter().filter(|object| {
+            object["kind"]
+                .as_str()
+                .is_some_and(|kind| kind.ends_with("Role"))
+        }) {
             assert_eq!(role["kind"], "Role", "{name}");
-            if let Some(rules) = role["metadata"]["name"].as_str().and_then(|name| optional.get(name)) {
+            if let Some(rules) = role["metadata"]["name"]
+                .as_str()
+                .and_then(|name| optional.get(name))
+            {
                 assert_eq!(&role["rules"], rules, "{name}");
                 continue;
             }
@@ -558,12 +786,20 @@ fn permissions_are_exactly_these() -> Result<()> {
             assert_eq!(&role["rules"], expected, "{} of {name}", identity(role));
         }
         // Each Role has its binding, to the account of the one gateway.
-        for binding in objects.iter().filter(|object| object["kind"] == "RoleBinding") {
-            let account = json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "default"}]);
+        for binding in objects
+            .iter()
+            .filter(|object| object["kind"] == "RoleBinding")
+        {
+            let account =
+                json!([{"kind": "ServiceAccount", "name": "slimfaas", "namespace": "default"}]);
             assert_eq!(binding["subjects"], account, "{name}");
             let metadata = &binding["metadata"];
             assert_eq!(binding["roleRef"]["name"], metadata["name"], "{name}");
-            find(&objects, &identity(binding).replace("RoleBinding/", "Role/")).with_context(|| name.clone())?;
+            find(
+                &objects,
+                &identity(binding).replace("RoleBinding/", "Role/"),
+            )
+            .with_context(|| name.clone())?;
         }
     }
     // The component by itself and in its overlay, and two namespaces of the chart.
@@ -573,21 +809,35 @@ fn permissions_are_exactly_these() -> Result<()> {
 
 #[test]
 fn a_slow_start_restarts_neither_gateways_nor_agents() -> Result<()> {
-    let Some(renderer) = renderer("a_slow_start_restarts_neither_gateways_nor_agents") else { return Ok(()) };
+    let Some(renderer) = renderer("a_slow_start_restarts_neither_gateways_nor_agents") else {
+        return Ok(());
+    };
     for (objects, workload) in [
         (base(&renderer)?, "StatefulSet/default/slimfaas"),
-        (objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?, "DaemonSet/slimfaas-system/slimfaas-agent"),
+        (
+            objects(&renderer.for_agent().chart(AGENT_NAMESPACE, &[])?)?,
+            "DaemonSet/slimfaas-system/slimfaas-agent",
+        ),
     ] {
-        let probe = &containers(find(&objects, workload)?).next().context("a container")?["startupProbe"];
-        let seconds = probe["periodSeconds"].as_u64().zip(probe["failureThreshold"].as_u64());
-        ensure!(seconds.is_some_and(|(period, failures)| period * failures >= 600), "{workload}: {probe}");
+        let probe = &containers(find(&objects, workload)?)
+            .next()
+            .context("a container")?["startupProbe"];
+        let seconds = probe["periodSeconds"]
+            .as_u64()
+            .zip(probe["failureThreshold"].as_u64());
+        ensure!(
+            seconds.is_some_and(|(period, failures)| period * failures >= 600),
+            "{workload}: {probe}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn pods_of_this_repository_need_no_privilege() -> Result<()> {
-    let Some(renderer) = renderer("pods_of_this_repository_need_no_privilege") else { return Ok(()) };
+    let Some(renderer) = renderer("pods_of_this_repository_need_no_privilege") else {
+        return Ok(());
+    };
     for (name, objects) in everything(&renderer)? {
         for object in &objects {
             let pod = &object["spec"]["template"]["spec"];
@@ -614,7 +864,11 @@ fn pods_of_this_repository_need_no_privilege() -> Result<()> {
                     if is_agent { Value::Null } else { json!(true) },
                     "{what}"
                 );
-                assert_eq!(pod["securityContext"]["seccompProfile"], json!({"type": "RuntimeDefault"}), "{what}");
+                assert_eq!(
+                    pod["securityContext"]["seccompProfile"],
+                    json!({"type": "RuntimeDefault"}),
+                    "{what}"
+                );
             }
         }
     }
@@ -623,30 +877,68 @@ fn pods_of_this_repository_need_no_privilege() -> Result<()> {
 
 #[test]
 fn the_chart_rejects_invalid_values() -> Result<()> {
-    let Some(renderer) = renderer("the_chart_rejects_invalid_values") else { return Ok(()) };
+    let Some(renderer) = renderer("the_chart_rejects_invalid_values") else {
+        return Ok(());
+    };
     for (values, expected) in [
         ("replica=3", "'replica' not allowed"),
         ("replicas=0", "at '/replicas'"),
         ("replicas=many", "at '/replicas'"),
         ("service.type=Nodeport", "at '/service/type'"),
-        ("service.nodePort=30021", "service.nodePort needs service.type"),
-        ("service.type=NodePort,service.nodePort=70000", "at '/service/nodePort'"),
+        (
+            "service.nodePort=30021",
+            "service.nodePort needs service.type",
+        ),
+        (
+            "service.type=NodePort,service.nodePort=70000",
+            "at '/service/nodePort'",
+        ),
         ("namespaces={Not-A-Name}", "at '/namespaces/0'"),
         ("namespaces={default}", "is the gateway's own namespace"),
-        ("ingress.paths[0].path=function,ingress.paths[0].pathType=Prefix", "at '/ingress/paths/0/path'"),
-        ("extraEnv[0].name=X,extraEnv[0].value=1", "at '/extraEnv/0/value'"),
-        ("resources.limits.memory=256MB", "at '/resources/limits/memory'"),
-        ("disruptionBudget.maxUnavailable=200%", "at '/disruptionBudget/maxUnavailable'"),
-        ("functionDomains={*.apps.example}", "at '/functionDomains/0'"),
-        ("functionDomains={apps.example},functionHosts={myapps.example}", "add its domain to functionDomains"),
-        ("functionDomains={apps.example},allowedHosts={.example}", "list the gateway's names one by one"),
-        ("functionDomains={example.com},functionHosts={slimfaas.example.com},ingress.enabled=true", "own name"),
+        (
+            "ingress.paths[0].path=function,ingress.paths[0].pathType=Prefix",
+            "at '/ingress/paths/0/path'",
+        ),
+        (
+            "extraEnv[0].name=X,extraEnv[0].value=1",
+            "at '/extraEnv/0/value'",
+        ),
+        (
+            "resources.limits.memory=256MB",
+            "at '/resources/limits/memory'",
+        ),
+        (
+            "disruptionBudget.maxUnavailable=200%",
+            "at '/disruptionBudget/maxUnavailable'",
+        ),
+        (
+            "functionDomains={*.apps.example}",
+            "at '/functionDomains/0'",
+        ),
+        (
+            "functionDomains={apps.example},functionHosts={myapps.example}",
+            "add its domain to functionDomains",
+        ),
+        (
+            "functionDomains={apps.example},allowedHosts={.example}",
+            "list the gateway's names one by one",
+        ),
+        (
+            "functionDomains={example.com},functionHosts={slimfaas.example.com},ingress.enabled=true",
+            "own name",
+        ),
         ("httpRoute.enabled=true", "needs httpRoute.parentRefs"),
         ("spread.nodes=Always", "at '/spread/nodes'"),
         ("agent.enabled=true", "install the chart slimfaas-agent"),
     ] {
-        let refused = renderer.chart("default", &[values]).err().with_context(|| format!("{values} is accepted"))?;
-        assert!(format!("{refused:#}").contains(expected), "{values}: {refused:#}");
+        let refused = renderer
+            .chart("default", &[values])
+            .err()
+            .with_context(|| format!("{values} is accepted"))?;
+        assert!(
+            format!("{refused:#}").contains(expected),
+            "{values}: {refused:#}"
+        );
     }
     Ok(())
 }
@@ -662,16 +954,23 @@ fn every_value_of_the_charts_is_explained() -> Result<()> {
 fn check_values_are_explained(chart: &Path) -> Result<()> {
     let text = fs::read_to_string(chart.join("README.md"))?;
     let values = &objects(&fs::read_to_string(chart.join("values.yaml"))?)?[0];
-    let schema: Value = serde_json::from_str(&fs::read_to_string(chart.join("values.schema.json"))?)?;
+    let schema: Value =
+        serde_json::from_str(&fs::read_to_string(chart.join("values.schema.json"))?)?;
     for (name, value) in values.as_object().context("values are a map")? {
         let in_schema = &schema["properties"][name];
         assert!(in_schema.is_object(), "{name} is not in the schema");
-        assert!(text.contains(&format!("`{name}")), "{name} is not in the README");
+        assert!(
+            text.contains(&format!("`{name}")),
+            "{name} is not in the README"
+        );
         let parts = in_schema["properties"].as_object().into_iter().flatten();
         for (part, _) in parts.filter(|_| !matches!(name.as_str(), "resources")) {
             assert!(value.get(part).is_some(), "{name}.{part} has no default");
             let named = [format!("`{name}.{part}`"), format!("`.{part}`")];
-            assert!(named.iter().any(|named| text.contains(named)), "{name}.{part} is not in the README");
+            assert!(
+                named.iter().any(|named| text.contains(named)),
+                "{name}.{part} is not in the README"
+            );
         }
     }
     Ok(())
@@ -679,14 +978,25 @@ fn check_values_are_explained(chart: &Path) -> Result<()> {
 
 #[test]
 fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
-    let Some(renderer) = renderer("every_annotation_of_the_examples_is_in_the_reference") else { return Ok(()) };
+    let Some(renderer) = renderer("every_annotation_of_the_examples_is_in_the_reference") else {
+        return Ok(());
+    };
     let reference = fs::read_to_string(deploy().with_file_name("docs").join("annotations.md"))?;
     let mut functions = BTreeSet::new();
     for object in objects(&renderer.kustomize(&deploy().join("examples/base"))?)? {
-        let annotations = object["spec"]["template"]["metadata"]["annotations"].as_object().into_iter().flatten();
+        let annotations = object["spec"]["template"]["metadata"]["annotations"]
+            .as_object()
+            .into_iter()
+            .flatten();
         for (key, value) in annotations {
-            assert!(reference.contains(&format!("| `{key}` |")), "{key} of {}", identity(&object));
-            let value = value.as_str().with_context(|| format!("{key} of {} is not a string", identity(&object)))?;
+            assert!(
+                reference.contains(&format!("| `{key}` |")),
+                "{key} of {}",
+                identity(&object)
+            );
+            let value = value
+                .as_str()
+                .with_context(|| format!("{key} of {} is not a string", identity(&object)))?;
             if key == "SlimFaas/Schedule" {
                 serde_json::from_str::<Value>(value).context(key.clone())?;
             }
@@ -694,7 +1004,12 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
         }
         // A number in the file would undo the gateway's each time that it is applied.
         if functions.contains(&identity(&object)) {
-            assert_eq!(object["spec"]["replicas"], Value::Null, "{}", identity(&object));
+            assert_eq!(
+                object["spec"]["replicas"],
+                Value::Null,
+                "{}",
+                identity(&object)
+            );
         }
     }
     assert_eq!(functions.len(), 8, "{functions:?}");
@@ -704,36 +1019,74 @@ fn every_annotation_of_the_examples_is_in_the_reference() -> Result<()> {
 
 /// Returns the Prometheus rule file inside `alerts.yaml`.
 fn rules() -> Result<Value> {
-    let rules = objects(&fs::read_to_string(deploy().join("monitoring/alerts.yaml"))?)?;
+    let rules = objects(&fs::read_to_string(
+        deploy().join("monitoring/alerts.yaml"),
+    )?)?;
     Ok(rules.first().context("alerts.yaml is empty")?["spec"].clone())
 }
 
 fn alerts() -> Result<Vec<Value>> {
     let rules = rules()?;
-    let groups = rules["groups"].as_array().context("alerts.yaml has groups")?;
-    Ok(groups.iter().filter_map(|group| group["rules"].as_array()).flatten().cloned().collect())
+    let groups = rules["groups"]
+        .as_array()
+        .context("alerts.yaml has groups")?;
+    Ok(groups
+        .iter()
+        .filter_map(|group| group["rules"].as_array())
+        .flatten()
+        .cloned()
+        .collect())
 }
 
 /// The queries of the Grafana dashboard, with values in place of Grafana's own variables.
 fn dashboard_queries() -> Result<Vec<String>> {
-    let dashboard: Value = serde_json::from_str(&fs::read_to_string(deploy().join("monitoring/dashboard.json"))?)?;
-    let panels = dashboard["panels"].as_array().context("dashboard.json has panels")?;
-    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
-    let query = |target: &Value| target["expr"].as_str().context("a target has a query").map(str::to_owned);
+    let dashboard: Value = serde_json::from_str(&fs::read_to_string(
+        deploy().join("monitoring/dashboard.json"),
+    )?)?;
+    let panels = dashboard["panels"]
+        .as_array()
+        .context("dashboard.json has panels")?;
+    let targets = panels
+        .iter()
+        .filter_map(|panel| panel["targets"].as_array())
+        .flatten();
+    let query = |target: &Value| {
+        target["expr"]
+            .as_str()
+            .context("a target has a query")
+            .map(str::to_owned)
+    };
     let queries: Vec<String> = targets.map(query).collect::<Result<_>>()?;
     ensure!(!queries.is_empty(), "the dashboard has no queries");
-    Ok(queries.iter().map(|query| query.replace("$__rate_interval", "5m").replace("$__range", "1h")).collect())
+    Ok(queries
+        .iter()
+        .map(|query| {
+            query
+                .replace("$__rate_interval", "5m")
+                .replace("$__range", "1h")
+        })
+        .collect())
 }
 
 #[test]
 fn alerts_fire_when_they_should() -> Result<()> {
-    let skip = |missing: &anyhow::Error| skip_or_fail("manifests", "alerts_fire_when_they_should", missing);
-    let Ok(promtool) = tools::find("promtool").inspect_err(skip) else { return Ok(()) };
+    let skip = |missing: &anyhow::Error| {
+        skip_or_fail("manifests", "alerts_fire_when_they_should", missing)
+    };
+    let Ok(promtool) = tools::find("promtool").inspect_err(skip) else {
+        return Ok(());
+    };
     let cases = include_str!("manifests/alerts.yaml");
     for alert in alerts()? {
         let name = alert["alert"].as_str().context("an alert has a name")?;
-        ensure!(cases.contains(&format!("alertname=\"{name}\"")), "no test expects {name}");
-        ensure!(alert["annotations"]["runbook"].is_string(), "{name} does not say what to do");
+        ensure!(
+            cases.contains(&format!("alertname=\"{name}\"")),
+            "no test expects {name}"
+        );
+        ensure!(
+            alert["annotations"]["runbook"].is_string(),
+            "{name} does not say what to do"
+        );
     }
     let scratch = Scratch::new("alerts")?;
     // JSON is YAML.
@@ -741,13 +1094,23 @@ fn alerts_fire_when_they_should() -> Result<()> {
     fs::write(scratch.path().join("cases.yaml"), cases)?;
     // As recording rules, so that their syntax is checked too.
     let queries = dashboard_queries()?.into_iter().enumerate();
-    let queries: Vec<_> = queries.map(|(i, query)| json!({"record": format!("query_{i}"), "expr": query})).collect();
+    let queries: Vec<_> = queries
+        .map(|(i, query)| json!({"record": format!("query_{i}"), "expr": query}))
+        .collect();
     let dashboard = json!({"groups": [{"name": "dashboard", "rules": queries}]});
     fs::write(scratch.path().join("dashboard.yaml"), dashboard.to_string())?;
-    for arguments in [["test", "rules", "cases.yaml"], ["check", "rules", "dashboard.yaml"]] {
+    for arguments in [
+        ["test", "rules", "cases.yaml"],
+        ["check", "rules", "dashboard.yaml"],
+    ] {
         let mut command = Command::new(&promtool);
         command.args(arguments).current_dir(scratch.path());
-        let (is_good, output) = process::run("promtool", &mut command, Duration::from_secs(300), scratch.path())?;
+        let (is_good, output) = process::run(
+            "promtool",
+            &mut command,
+            Duration::from_secs(300),
+            scratch.path(),
+        )?;
         ensure!(is_good, "{arguments:?}: {output}");
     }
     Ok(())
@@ -770,21 +1133,36 @@ fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
         "src/queue/stats.rs",
     ];
     let gateway = deploy().with_file_name("slimfaas-gateway");
-    let source = files.iter().map(|file| fs::read_to_string(gateway.join(file))).collect::<Result<String, _>>()?;
+    let source = files
+        .iter()
+        .map(|file| fs::read_to_string(gateway.join(file)))
+        .collect::<Result<String, _>>()?;
     let is_exported = |name: &str| {
         // The agent adds the prefix itself.
         let own = name.strip_prefix("slimfaas_agent_").unwrap_or(name);
-        let series =
-            ["_bucket", "_sum", "_count"].into_iter().find_map(|suffix| own.strip_suffix(suffix)).unwrap_or(own);
+        let series = ["_bucket", "_sum", "_count"]
+            .into_iter()
+            .find_map(|suffix| own.strip_suffix(suffix))
+            .unwrap_or(own);
         source.contains(&format!("\"{series}\""))
     };
     let mut queries = dashboard_queries()?;
     for alert in alerts()? {
-        queries.push(alert["expr"].as_str().context("an alert has an expression")?.to_owned());
+        queries.push(
+            alert["expr"]
+                .as_str()
+                .context("an alert has an expression")?
+                .to_owned(),
+        );
     }
-    let words = queries.iter().flat_map(|query| query.split(|char: char| !char.is_alphanumeric() && char != '_'));
+    let words = queries
+        .iter()
+        .flat_map(|query| query.split(|char: char| !char.is_alphanumeric() && char != '_'));
     let names: BTreeSet<&str> = words.filter(|word| word.starts_with("slimfaas_")).collect();
     let unknown: Vec<_> = names.iter().filter(|name| !is_exported(name)).collect();
-    assert!(names.len() > 20 && unknown.is_empty(), "{unknown:?} of {names:?}");
+    assert!(
+        names.len() > 20 && unknown.is_empty(),
+        "{unknown:?} of {names:?}"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! HTTP/2 and WebSocket conformance of the gateway. Needs h2spec and Autobahn (`cargo xtask tools`).
+//! HTTP/2 and WebSocket conformance of the gateway. Needs h2spec and Autobahn
+//! (`cargo xtask tools`).
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,17 +11,18 @@ use slimfaas_tests::{http2, require, tools, websocket};
 
 const SUITE: &str = "protocol";
 
-/// Autobahn cases: framing, pings, reserved bits, opcodes, fragmentation, UTF-8, closing, and sizes up to 16 MiB.
-/// Compression, which is opaque to the gateway, has one message size of each kind.
-const WEBSOCKET_CASES: &[&str] =
-    &["1.*", "2.*", "3.*", "4.*", "5.*", "6.*", "7.*", "9.*", "10.*", "12.1.1", "12.2.1", "13.1.1"];
+/// Autobahn cases: framing, pings, reserved bits, opcodes, fragmentation, UTF-8, closing, and sizes
+/// up to 16 MiB. Compression, which is opaque to the gateway, has one message size of each kind.
+const WEBSOCKET_CASES: &[&str] = &[
+    "1.*", "2.*", "3.*", "4.*", "5.*", "6.*", "7.*", "9.*", "10.*", "12.1.1", "12.2.1", "13.1.1",
+];
 /// Minimum number of cases in a complete run.
 const WEBSOCKET_CASES_MIN: usize = 290;
 /// Maximum number of failed cases to print.
 const SHOWN_MAX: usize = 10;
 const HTTP2_CASES_MIN: u32 = 140;
-/// Maximum number of reruns after a failure. Both tools have timeouts of a second or two, which a busy machine can
-/// exceed; a protocol violation fails every time.
+/// Maximum number of reruns after a failure. Both tools have timeouts of a second or two, which a
+/// busy machine can exceed; a protocol violation fails every time.
 const RERUNS_MAX: usize = 3;
 
 #[test]
@@ -45,8 +47,18 @@ fn h2spec() -> Result<()> {
         report.passed = report.passed.max(again.passed);
         report.failed.retain(|case| again.failed.contains(case));
     }
-    assert!(report.failed.is_empty(), "{:?} failed: {}", report.failed, report.text);
-    assert!(report.passed >= HTTP2_CASES_MIN, "only {} cases passed: {}", report.passed, report.text);
+    assert!(
+        report.failed.is_empty(),
+        "{:?} failed: {}",
+        report.failed,
+        report.text
+    );
+    assert!(
+        report.passed >= HTTP2_CASES_MIN,
+        "only {} cases passed: {}",
+        report.passed,
+        report.text
+    );
     gateway.check_alive()
 }
 
@@ -62,15 +74,19 @@ fn autobahn() -> Result<()> {
     let scratch = Scratch::new("websocket")?;
     let echo = websocket::start_echo(&tools::find("wsecho")?, scratch.path())?;
     let mut gateway = Fixed::at(echo.address).start_ready()?;
-    let servers =
-        [("direct", format!("ws://{}/", echo.address)), ("gateway", format!("ws://{}/function/f/", gateway.address))];
+    let servers = [
+        ("direct", format!("ws://{}/", echo.address)),
+        ("gateway", format!("ws://{}/function/f/", gateway.address)),
+    ];
     let mut verdicts = websocket::check(&wstest, &servers, WEBSOCKET_CASES)?;
     for _ in 0..RERUNS_MAX {
-        // A case that fails without the gateway has timed out, and whether one passes as "OK" or "NON-STRICT" can
-        // depend on how many frames the function reads at once. A case that fails only with the gateway is never rerun.
+        // A case that fails without the gateway has timed out, and whether one passes as "OK" or
+        // "NON-STRICT" can depend on how many frames the function reads at once. A case that fails
+        // only with the gateway is never rerun.
         let failed = verdicts["direct"].iter().filter(|(case, direct)| {
             let through = verdicts["gateway"].get(*case);
-            !direct.is_pass() || through.is_some_and(|through| through.is_pass() && through != *direct)
+            !direct.is_pass()
+                || through.is_some_and(|through| through.is_pass() && through != *direct)
         });
         let failed: Vec<&str> = failed.map(|(case, _)| case.as_str()).collect();
         if failed.is_empty() {
@@ -82,13 +98,32 @@ fn autobahn() -> Result<()> {
         }
     }
     let (direct, through) = (&verdicts["direct"], &verdicts["gateway"]);
-    assert!(direct.len() >= WEBSOCKET_CASES_MIN, "only {} cases ran", direct.len());
-    assert!(direct.values().all(websocket::Verdict::is_pass), "the function itself does not conform: {direct:?}");
-    let changed = direct.iter().filter(|(case, verdict)| through.get(*case) != Some(verdict));
-    let changed: Vec<String> =
-        changed.map(|(case, verdict)| format!("{case}: {verdict:?}, now {:?}", through.get(case))).collect();
-    let shown = changed.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join("\n");
-    assert!(changed.is_empty(), "{} verdict(s) change through the gateway:\n{shown}", changed.len());
+    assert!(
+        direct.len() >= WEBSOCKET_CASES_MIN,
+        "only {} cases ran",
+        direct.len()
+    );
+    assert!(
+        direct.values().all(websocket::Verdict::is_pass),
+        "the function itself does not conform: {direct:?}"
+    );
+    let changed = direct
+        .iter()
+        .filter(|(case, verdict)| through.get(*case) != Some(verdict));
+    let changed: Vec<String> = changed
+        .map(|(case, verdict)| format!("{case}: {verdict:?}, now {:?}", through.get(case)))
+        .collect();
+    let shown = changed
+        .iter()
+        .take(SHOWN_MAX)
+        .cloned()
+        .collect::<Vec<_>>()
+        .join("\n");
+    assert!(
+        changed.is_empty(),
+        "{} verdict(s) change through the gateway:\n{shown}",
+        changed.len()
+    );
     gateway.check_alive()
 }
 
@@ -98,7 +133,8 @@ fn start_function() -> Result<SocketAddr> {
     let address = listener.local_addr()?;
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            // A connection that the gateway cuts, because its client broke the protocol, is no fault of the function.
+            // A connection that the gateway cuts, because its client broke the protocol, is no
+            // fault of the function.
             std::thread::spawn(move || while answer(&stream).is_ok() {});
         }
     });
@@ -126,7 +162,9 @@ fn answer(mut stream: &TcpStream) -> Result<()> {
     } else {
         reader.read_exact(&mut vec![0; length])?;
     }
-    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 12\r\n\r\nHello, world")?;
+    stream.write_all(
+        b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 12\r\n\r\nHello, world",
+    )?;
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The gateway, agent and Kafka connector for tests, benchmarks and images: named by [`BINARY`], or built on demand.
+//! The gateway, agent and Kafka connector for tests, benchmarks and images: named by [`BINARY`], or
+//! built on demand.
 
 use std::path::PathBuf;
 
@@ -19,16 +20,27 @@ pub enum Build {
 
 /// Returns the gateway that [`BINARY`] names, or builds one.
 pub fn gateway_binary(build: Build) -> Result<PathBuf> {
-    let Some(named) = path_variable(BINARY) else { return build_binary("slimfaas", build) };
-    ensure!(named.is_file(), "{BINARY} is not a file: {}", named.display());
+    let Some(named) = path_variable(BINARY) else {
+        return build_binary("slimfaas", build);
+    };
+    ensure!(
+        named.is_file(),
+        "{BINARY} is not a file: {}",
+        named.display()
+    );
     Ok(std::path::absolute(named)?)
 }
 
-/// Returns the gateway that [`BINARY`] names, or builds one with the agent and the Kafka connector beside it.
+/// Returns the gateway that [`BINARY`] names, or builds one with the agent and the Kafka connector
+/// beside it.
 pub fn all_binaries() -> Result<PathBuf> {
     match path_variable(BINARY) {
         Some(_) => gateway_binary(Build::Release),
-        None => build_optimized("release", &["slimfaas", "slimfaas-agent", "slimfaas-kafka"], ""),
+        None => build_optimized(
+            "release",
+            &["slimfaas", "slimfaas-agent", "slimfaas-kafka"],
+            "",
+        ),
     }
 }
 
@@ -43,8 +55,13 @@ pub fn connector_binary(build: Build) -> Result<PathBuf> {
 }
 
 fn binary_beside(name: &str, build: Build) -> Result<PathBuf> {
-    let named = path_variable(BINARY).map(|gateway| gateway.with_file_name(name)).filter(|path| path.is_file());
-    named.map_or_else(|| build_binary(name, build), |path| Ok(std::path::absolute(path)?))
+    let named = path_variable(BINARY)
+        .map(|gateway| gateway.with_file_name(name))
+        .filter(|path| path.is_file());
+    named.map_or_else(
+        || build_binary(name, build),
+        |path| Ok(std::path::absolute(path)?),
+    )
 }
 
 fn build_binary(name: &str, build: Build) -> Result<PathBuf> {

@@ -13,11 +13,15 @@ pub const BINARY: &str = "SLIMFAAS_BIN";
 
 /// The root of the repository that this tool was built from.
 pub fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is a directory of the repository").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("xtask is a directory of the repository")
+        .to_owned()
 }
 
 pub fn target_dir() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository().join("target"), |dir| repository().join(dir))
+    std::env::var_os("CARGO_TARGET_DIR")
+        .map_or_else(|| repository().join("target"), |dir| repository().join(dir))
 }
 
 /// Returns a command for the Cargo that runs this tool.
@@ -31,10 +35,13 @@ pub fn cargo(arguments: &[&str]) -> Command {
 pub fn in_repository(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     command.current_dir(repository()).stdin(Stdio::null());
-    // `cargo run` describes its package to this tool. ring's build script would take that for a change, and most of the
-    // gateway's dependencies would be built again.
+    // `cargo run` describes its package to this tool. ring's build script would take that for a
+    // change, and most of the gateway's dependencies would be built again.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             command.env_remove(name);
         }
     }
@@ -44,11 +51,19 @@ pub fn in_repository(binary: &Path) -> Command {
     command
 }
 
-/// Builds `binaries` with a Cargo profile and additional compiler `flags`; returns the path of the first.
+/// Builds `binaries` with a Cargo profile and additional compiler `flags`; returns the path of the
+/// first.
 pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> Result<PathBuf> {
     let mut build = cargo(&["build", "--profile", profile]);
     for binary in binaries {
-        build.args(["--package", if *binary == "slimfaas" { "slimfaas-gateway" } else { binary }]);
+        build.args([
+            "--package",
+            if *binary == "slimfaas" {
+                "slimfaas-gateway"
+            } else {
+                binary
+            },
+        ]);
     }
     // The variable replaces the flags of `.cargo/config.toml`, which only tests need.
     let inherited = std::env::var_os("RUSTFLAGS").unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `cargo xtask ci`: installs the missing tools, then runs `cargo xtask test --all` with skipping disabled.
+//! `cargo xtask ci`: installs the missing tools, then runs `cargo xtask test --all` with skipping
+//! disabled.
 
 use std::process::Command;
 use std::time::Instant;
@@ -13,7 +14,10 @@ use crate::test;
 pub(crate) fn run() -> Result<bool> {
     let start = Instant::now();
     tools::install_all()?;
-    line(&format!("installed the tools in {} s", start.elapsed().as_secs()));
+    line(&format!(
+        "installed the tools in {} s",
+        start.elapsed().as_secs()
+    ));
     // A child process, because the suites read these settings from the environment.
     let mut command = Command::new(std::env::current_exe()?);
     for (name, value) in [(test::REQUIRE, "all"), ("SLIMFAAS_STORM_SECONDS", "20")] {
@@ -21,5 +25,9 @@ pub(crate) fn run() -> Result<bool> {
             command.env(name, value);
         }
     }
-    Ok(command.args(["test", "--all"]).status().context("cannot run the tests")?.success())
+    Ok(command
+        .args(["test", "--all"])
+        .status()
+        .context("cannot run the tests")?
+        .success())
 }

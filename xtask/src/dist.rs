@@ -1,5 +1,6 @@
-//! `cargo xtask dist`: the binaries of releases and benchmarks, built with profile-guided optimization (PGO). An instrumented
-//! gateway records the profile under the load of the benchmarks.
+//! `cargo xtask dist`: the binaries of releases and benchmarks, built with profile-guided
+//! optimization (PGO). An instrumented gateway records the profile under the load of the
+//! benchmarks.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +13,8 @@ use crate::packages::{find, output, run};
 use crate::terminal::{line, progress};
 
 const GATEWAY: &str = "slimfaas";
-/// The Cargo profile of both builds. Its settings are hashed into the symbols by which a PGO profile names functions.
+/// The Cargo profile of both builds. Its settings are hashed into the symbols by which a PGO
+/// profile names functions.
 const DIST: &str = "dist";
 
 /// The training workload: calls of all sizes, and queued requests on one gateway and on three.
@@ -42,7 +44,8 @@ pub fn run_command(options: &DistOptions) -> Result<()> {
     Ok(())
 }
 
-/// Builds one binary and returns its path. Only the gateway has a profile, which is recorded first if there is none.
+/// Builds one binary and returns its path. Only the gateway has a profile, which is recorded first
+/// if there is none.
 pub fn build(binary: &str) -> Result<PathBuf> {
     if binary != GATEWAY {
         return build_optimized(DIST, &[binary], "");
@@ -51,8 +54,16 @@ pub fn build(binary: &str) -> Result<PathBuf> {
     if !profile.is_file() {
         train(&profile)?;
     }
-    let gateway = build_optimized(DIST, &[GATEWAY], &format!("-Cprofile-use={}", profile.display()))?;
-    let hottest = output(Command::new(profdata()?).args(["show", "--topn=1000"]).arg(&profile))?;
+    let gateway = build_optimized(
+        DIST,
+        &[GATEWAY],
+        &format!("-Cprofile-use={}", profile.display()),
+    )?;
+    let hottest = output(
+        Command::new(profdata()?)
+            .args(["show", "--topn=1000"])
+            .arg(&profile),
+    )?;
     // The compiler silently ignores a profile of other symbols, such as those of another version.
     ensure!(
         share_a_function(&hottest, &output(Command::new("nm").arg(&gateway))?),
@@ -61,15 +72,20 @@ pub fn build(binary: &str) -> Result<PathBuf> {
     Ok(gateway)
 }
 
-/// Returns whether `symbols`, the output of `nm`, has one of this project's functions that `llvm-profdata show --topn`
-/// lists in `hottest`. Most of those are inlined.
+/// Returns whether `symbols`, the output of `nm`, has one of this project's functions that
+/// `llvm-profdata show --topn` lists in `hottest`. Most of those are inlined.
 fn share_a_function(hottest: &str, symbols: &str) -> bool {
     // Local functions are prefixed with their codegen unit.
-    let names = hottest.lines().filter_map(|line| line.split_once(", max count")?.0.trim().rsplit(';').next());
-    names.filter(|name| name.contains(GATEWAY)).any(|name| symbols.contains(name))
+    let names = hottest
+        .lines()
+        .filter_map(|line| line.split_once(", max count")?.0.trim().rsplit(';').next());
+    names
+        .filter(|name| name.contains(GATEWAY))
+        .any(|name| symbols.contains(name))
 }
 
-/// Returns the path of the profile. It is reused until removed; code changed since has no profile data.
+/// Returns the path of the profile. It is reused until removed; code changed since has no profile
+/// data.
 fn profile_file() -> PathBuf {
     target_dir().join("training/gateway.profdata")
 }
@@ -81,8 +97,11 @@ fn train(profile: &Path) -> Result<()> {
     if counts.is_dir() {
         std::fs::remove_dir_all(&counts)?;
     }
-    std::fs::create_dir_all(&counts).with_context(|| format!("cannot create {}", counts.display()))?;
-    progress("building an instrumented gateway to record a profile: takes as long as the final build");
+    std::fs::create_dir_all(&counts)
+        .with_context(|| format!("cannot create {}", counts.display()))?;
+    progress(
+        "building an instrumented gateway to record a profile: takes as long as the final build",
+    );
     // Build scripts and macros are instrumented too, and write their counts elsewhere.
     let elsewhere = format!("-Cprofile-generate={}", dir.join("other-counts").display());
     let gateway = dir.join(GATEWAY);
@@ -94,20 +113,39 @@ fn train(profile: &Path) -> Result<()> {
         bench.args(load.split(' ')).env(BINARY, &gateway);
         run(bench.env("LLVM_PROFILE_FILE", counts.join("%p-%m.profraw")))?;
     }
-    run(Command::new(merge).arg("merge").arg("--output").arg(profile).arg(&counts))
+    run(Command::new(merge)
+        .arg("merge")
+        .arg("--output")
+        .arg(profile)
+        .arg(&counts))
 }
 
 /// Finds `llvm-profdata`, which must not be older than the compiler's LLVM.
 fn profdata() -> Result<PathBuf> {
     let text = |arguments: &[&str]| output(Command::new("rustc").args(arguments));
     let version = text(&["-vV"])?;
-    let field = |name| version.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let llvm = field("LLVM version:").and_then(|version| version.split('.').next()).context("rustc has no LLVM")?;
-    let bundled = format!("lib/rustlib/{}/bin/llvm-profdata", field("host:").context("rustc has no host")?);
-    let bundled = Some(Path::new(text(&["--print", "sysroot"])?.trim()).join(bundled)).filter(|path| path.is_file());
+    let field = |name| {
+        version
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .map(str::trim)
+    };
+    let llvm = field("LLVM version:")
+        .and_then(|version| version.split('.').next())
+        .context("rustc has no LLVM")?;
+    let bundled = format!(
+        "lib/rustlib/{}/bin/llvm-profdata",
+        field("host:").context("rustc has no host")?
+    );
+    let bundled = Some(Path::new(text(&["--print", "sysroot"])?.trim()).join(bundled))
+        .filter(|path| path.is_file());
     bundled
         .or_else(|| find(&format!("llvm-profdata-{llvm}")))
-        .with_context(|| format!("llvm-profdata is missing: rustup component add llvm-tools, or install llvm-{llvm}"))
+        .with_context(|| {
+            format!(
+                "llvm-profdata is missing: rustup component add llvm-tools, or install llvm-{llvm}"
+            )
+        })
 }
 
 #[cfg(test)]
@@ -119,8 +157,11 @@ mod tests {
         let hottest = "Top 2 functions with the largest internal block counts:
   _ZN8httparse5parse17h0123456789abcdefE, max count = 900
   slimfaas.4f2a-cgu.0;_ZN14slimfaas_proxy4call17h1bd5c4ce01c6d154E, max count = 80";
-        let symbols =
-            |hash| format!("f100 t _ZN8httparse5parse17h0123456789abcdefE\nf140 t _ZN14slimfaas_proxy4call17h{hash}E");
+        let symbols = |hash| {
+            format!(
+                "f100 t _ZN8httparse5parse17h0123456789abcdefE\nf140 t _ZN14slimfaas_proxy4call17h{hash}E"
+            )
+        };
         assert!(share_a_function(hottest, &symbols("1bd5c4ce01c6d154")));
         assert!(!share_a_function(hottest, &symbols("0c84764d77e13873")));
     }

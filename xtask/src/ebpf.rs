@@ -31,7 +31,11 @@ pub struct EbpfOptions {
 
 pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
     let object = build()?;
-    line(&format!("{} {:.1} KiB", object.display(), fs::metadata(&object)?.len() as f64 / 1024.0));
+    line(&format!(
+        "{} {:.1} KiB",
+        object.display(),
+        fs::metadata(&object)?.len() as f64 / 1024.0
+    ));
     if options.no_verify {
         return Ok(());
     }
@@ -39,18 +43,30 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
         line("not root: skipped the verification by this machine's kernel");
         return Ok(());
     }
-    let verify = ["run", "--quiet", "--bin", "slimfaas-agent", "--", "verify", "--freezing"];
+    let verify = [
+        "run",
+        "--quiet",
+        "--bin",
+        "slimfaas-agent",
+        "--",
+        "verify",
+        "--freezing",
+    ];
     run(cargo(&verify).arg(&object)).context("this machine's kernel rejects the programs")
 }
 
-/// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian. Elsewhere the tests
-/// that need them report what is missing.
+/// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian.
+/// Elsewhere the tests that need them report what is missing.
 pub(crate) fn install_toolchain() -> Result<()> {
     if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
         return Ok(());
     }
     packages::install("eBPF programs", || {
-        let compiler = if Toolchain::find().is_err() { toolchain::DEBIAN_PACKAGES } else { &[] };
+        let compiler = if Toolchain::find().is_err() {
+            toolchain::DEBIAN_PACKAGES
+        } else {
+            &[]
+        };
         [compiler, &packages::missing(kernels::BINARIES)].concat()
     })?;
     kernels::install()
@@ -63,14 +79,38 @@ pub fn build() -> Result<PathBuf> {
     let linker = install_linker(toolchain.llvm)?;
     let dir = target_dir().join("kernel-programs");
     let mut command = toolchain.cargo();
-    command.args(["build", "--profile", "kernel", "--target", TARGET, "--package", "slimfaas-ebpf"]);
-    command.args(["--features", "programs", "--bin", "slimfaas-programs", "--target-dir"]).arg(&dir);
-    let flags = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
+    command.args([
+        "build",
+        "--profile",
+        "kernel",
+        "--target",
+        TARGET,
+        "--package",
+        "slimfaas-ebpf",
+    ]);
+    command
+        .args([
+            "--features",
+            "programs",
+            "--bin",
+            "slimfaas-programs",
+            "--target-dir",
+        ])
+        .arg(&dir);
+    let flags = [
+        "--cfg=bpf_target_arch=\"x86_64\"",
+        "-Cdebuginfo=2",
+        "-Clink-arg=--btf",
+    ];
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     command.env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker);
     run(command.current_dir(repository()))?;
     let object = dir.join(OBJECT);
-    strip(&toolchain, &dir.join(TARGET).join("kernel/slimfaas-programs"), &object)?;
+    strip(
+        &toolchain,
+        &dir.join(TARGET).join("kernel/slimfaas-programs"),
+        &object,
+    )?;
     Ok(object)
 }
 
@@ -78,7 +118,10 @@ pub fn build() -> Result<PathBuf> {
 fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     let partial = object.with_extension("partial");
     match toolchain.strip() {
-        Some(binary) => run(Command::new(binary).args(["--strip-debug", "-o"]).arg(&partial).arg(built))?,
+        Some(binary) => run(Command::new(binary)
+            .args(["--strip-debug", "-o"])
+            .arg(&partial)
+            .arg(built))?,
         None => {
             progress("llvm-strip not found: the object keeps its debug information");
             fs::copy(built, &partial)?;
@@ -87,7 +130,8 @@ fn strip(toolchain: &Toolchain, built: &Path, object: &Path) -> Result<()> {
     fs::rename(&partial, object).with_context(|| format!("cannot write {}", object.display()))
 }
 
-/// Installs the linker, which must be built against the compiler's version of LLVM to read its output.
+/// Installs the linker, which must be built against the compiler's version of LLVM to read its
+/// output.
 fn install_linker(llvm: u32) -> Result<PathBuf> {
     const VERSION: &str = "0.13.0";
     let root = tools::dir()?.join(format!("bpf-linker-{VERSION}-llvm-{llvm}"));
@@ -95,12 +139,25 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
     if linker.is_file() {
         return Ok(linker);
     }
-    progress(&format!("installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"));
+    progress(&format!(
+        "installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"
+    ));
     let build = root.join("build");
-    let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION, "--no-default-features"]);
+    let mut command = cargo(&[
+        "install",
+        "bpf-linker",
+        "--locked",
+        "--version",
+        VERSION,
+        "--no-default-features",
+    ]);
     // The linker spends its time in LLVM, which is prebuilt.
-    command.args(["--debug", "--features", &format!("llvm-{llvm}"), "--root"]).arg(&root);
-    command.env("LLVM_PREFIX", toolchain::llvm_prefix(llvm)).env("CARGO_TARGET_DIR", &build);
+    command
+        .args(["--debug", "--features", &format!("llvm-{llvm}"), "--root"])
+        .arg(&root);
+    command
+        .env("LLVM_PREFIX", toolchain::llvm_prefix(llvm))
+        .env("CARGO_TARGET_DIR", &build);
     run(&mut command).with_context(|| {
         format!(
             "cannot build bpf-linker: it needs LLVM {llvm} with its headers (Debian: llvm-{llvm}-dev \

@@ -1,6 +1,9 @@
-//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `release`, `bench` and `sim` are separate
-//! binaries, which cargo builds when they are first run.
-#![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
+//! `cargo xtask`: the commands for developing this project. `cluster`, `image`, `release`, `bench`
+//! and `sim` are separate binaries, which cargo builds when they are first run.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "development tools read the environment and the clock directly"
+)]
 
 mod ci;
 mod test;
@@ -66,7 +69,8 @@ struct ForwardedArguments {
 }
 
 impl ForwardedArguments {
-    /// Replaces this process, so that signals and exit codes need no forwarding. Returns only on failure.
+    /// Replaces this process, so that signals and exit codes need no forwarding. Returns only on
+    /// failure.
     fn run(&self, mut command: std::process::Command) -> Result<bool> {
         Err(command.args(&self.arguments).exec()).context("cannot run cargo")
     }
@@ -79,7 +83,16 @@ fn main() -> ExitCode {
 /// Runs a command. Returns `Ok(false)` if it ran and reported a failure.
 fn run(command: XtaskCommand) -> Result<bool> {
     let package = |name| cargo(&["run", "--quiet", "--package", name, "--"]);
-    let cluster = |action| cargo(&["run", "--quiet", "--package", "slimfaas-test-cluster", "--", action]);
+    let cluster = |action| {
+        cargo(&[
+            "run",
+            "--quiet",
+            "--package",
+            "slimfaas-test-cluster",
+            "--",
+            action,
+        ])
+    };
     match command {
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),

@@ -1,4 +1,5 @@
-//! Binaries that the tools need: found on the path, installed from Debian packages, or built from pinned Go modules.
+//! Binaries that the tools need: found on the path, installed from Debian packages, or built from
+//! pinned Go modules.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,7 +15,8 @@ const SYSTEM_DIRS: &[&str] = &["/usr/local/sbin", "/usr/sbin", "/sbin"];
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.iter().map(PathBuf::from));
-    dirs.map(|dir| dir.join(name)).find(|binary| binary.is_file())
+    dirs.map(|dir| dir.join(name))
+        .find(|binary| binary.is_file())
 }
 
 /// Returns the Debian packages of the missing binaries, given pairs of binary and package.
@@ -34,25 +36,38 @@ pub fn install(purpose: &str, missing: impl Fn() -> Vec<&'static str>) -> Result
         bail!("{purpose}: install the equivalents of these Debian packages: {names}")
     };
     progress(&format!("installing {names}"));
-    let install = || run_apt(&apt, &[&["install", "--yes", "--no-install-recommends"], &*wanted].concat());
+    let install = || {
+        run_apt(
+            &apt,
+            &[&["install", "--yes", "--no-install-recommends"], &*wanted].concat(),
+        )
+    };
     // The package lists may be absent or outdated.
     if install().is_err() {
         run_apt(&apt, &["update"])?;
         install()?;
     }
     let missing = missing();
-    ensure!(missing.is_empty(), "packages are installed, but their binaries were not found: {}", missing.join(", "));
+    ensure!(
+        missing.is_empty(),
+        "packages are installed, but their binaries were not found: {}",
+        missing.join(", ")
+    );
     Ok(())
 }
 
 fn run_apt(apt: &Path, arguments: &[&str]) -> Result<()> {
     let mut command = Command::new(apt);
-    command.arg("--quiet").args(arguments).env("DEBIAN_FRONTEND", "noninteractive").stdout(Stdio::null());
+    command
+        .arg("--quiet")
+        .args(arguments)
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .stdout(Stdio::null());
     run(&mut command)
 }
 
-/// Builds `package` of the Go module in `module`, whose `go.sum` pins all dependencies. `toolchain` overrides the
-/// installed Go version.
+/// Builds `package` of the Go module in `module`, whose `go.sum` pins all dependencies. `toolchain`
+/// overrides the installed Go version.
 pub fn build_go(
     module: &Path,
     package: &str,
@@ -60,11 +75,25 @@ pub fn build_go(
     binary: &Path,
     toolchain: Option<&str>,
 ) -> Result<()> {
-    ensure!(find("go").is_some(), "go is not installed: get version 1.26 or newer from go.dev/dl");
+    ensure!(
+        find("go").is_some(),
+        "go is not installed: get version 1.26 or newer from go.dev/dl"
+    );
     let partial = binary.with_extension("partial");
     let mut go = Command::new("go");
-    go.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-ldflags", linker_flags]);
-    go.arg("-o").arg(&partial).arg(package).current_dir(module).env("CGO_ENABLED", "0");
+    go.args([
+        "build",
+        "-mod=readonly",
+        "-trimpath",
+        "-buildvcs=false",
+        "-ldflags",
+        linker_flags,
+    ]);
+    go.arg("-o")
+        .arg(&partial)
+        .arg(package)
+        .current_dir(module)
+        .env("CGO_ENABLED", "0");
     go.envs(toolchain.map(|version| ("GOTOOLCHAIN", version)));
     run(&mut go)?;
     std::fs::rename(&partial, binary).with_context(|| format!("cannot write {}", binary.display()))
@@ -73,30 +102,47 @@ pub fn build_go(
 /// Runs a command without input, and fails on a non-zero exit status.
 pub fn run(command: &mut Command) -> Result<()> {
     let binary = command.get_program().display().to_string();
-    let status = command.stdin(Stdio::null()).status().with_context(|| format!("cannot run {binary}"))?;
+    let status = command
+        .stdin(Stdio::null())
+        .status()
+        .with_context(|| format!("cannot run {binary}"))?;
     ensure!(status.success(), "{command:?} failed: {status}");
     Ok(())
 }
 
-/// Runs a command without input and returns its standard output; an error contains its standard error.
+/// Runs a command without input and returns its standard output; an error contains its standard
+/// error.
 pub fn output(command: &mut Command) -> Result<String> {
     let binary = command.get_program().display().to_string();
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {binary}"))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("cannot run {binary}"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed: {}", errors.trim());
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        errors.trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Reads a path from an environment variable. Returns `None` if it is unset or empty.
 pub fn path_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
-/// Creates and returns a cache directory outside `target/`: the value of `variable`, or `name` in the user's cache.
+/// Creates and returns a cache directory outside `target/`: the value of `variable`, or `name` in
+/// the user's cache.
 pub fn cache_dir(variable: &str, name: &str) -> Result<PathBuf> {
-    let cache = || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
+    let cache =
+        || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     let dir = path_variable(variable).or_else(|| Some(cache()?.join(name)));
-    let dir = std::path::absolute(dir.with_context(|| format!("no cache directory: set {variable} or HOME"))?)?;
+    let dir = std::path::absolute(
+        dir.with_context(|| format!("no cache directory: set {variable} or HOME"))?,
+    )?;
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(dir)
 }

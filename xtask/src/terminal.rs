@@ -1,5 +1,5 @@
-//! Terminal output: plain lines, in colour on a terminal or with `CLICOLOR_FORCE`, unless `NO_COLOR` is set. Write
-//! errors are ignored: a closed pipe must not stop a run.
+//! Terminal output: plain lines, in colour on a terminal or with `CLICOLOR_FORCE`, unless
+//! `NO_COLOR` is set. Write errors are ignored: a closed pipe must not stop a run.
 
 use std::io::{IsTerminal, Write};
 use std::sync::LazyLock;
@@ -16,12 +16,17 @@ pub enum Colour {
 
 /// `text` in `colour`, if output is coloured.
 pub fn paint(colour: Colour, text: &str) -> String {
-    if coloured() { format!("\x1b[{}m{text}\x1b[0m", colour as u8) } else { text.to_owned() }
+    if coloured() {
+        format!("\x1b[{}m{text}\x1b[0m", colour as u8)
+    } else {
+        text.to_owned()
+    }
 }
 
 pub fn coloured() -> bool {
     static COLOURED: LazyLock<bool> = LazyLock::new(|| {
-        let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty() && value != "0");
+        let set =
+            |name| std::env::var_os(name).is_some_and(|value| !value.is_empty() && value != "0");
         !set("NO_COLOR") && (set("CLICOLOR_FORCE") || std::io::stdout().is_terminal())
     });
     *COLOURED
@@ -39,7 +44,11 @@ pub fn progress(text: &str) {
 
 /// Prints an error to standard error.
 pub fn failure(text: &str) {
-    let _closed = writeln!(std::io::stderr().lock(), "{} {text}", paint(Colour::Red, "error:"));
+    let _closed = writeln!(
+        std::io::stderr().lock(),
+        "{} {text}",
+        paint(Colour::Red, "error:")
+    );
 }
 
 /// The exit code of a command; `Ok(false)` means that it ran and reported a bad result.

@@ -1,7 +1,9 @@
-//! `cargo xtask test`: the checks and tests at three depths. `docs/internals/testing.md` describes them.
+//! `cargo xtask test`: the checks and tests at three depths. `docs/internals/testing.md` describes
+//! them.
 //!
-//! `targets` assigns every Cargo target to a step, `suites` runs the black-box suites, `steps` counts the results,
-//! `cgroup` shares the CPUs with the test cluster, and `audit` verifies that no test was left out.
+//! `targets` assigns every Cargo target to a step, `suites` runs the black-box suites, `steps`
+//! counts the results, `cgroup` shares the CPUs with the test cluster, and `audit` verifies that no
+//! test was left out.
 
 mod audit;
 mod cgroup;
@@ -27,21 +29,25 @@ use self::suites::SuiteRunner;
 use self::targets::{LOOPBACK, SIMULATION, SUITES, Targets};
 use crate::tidy;
 
-/// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU time.
+/// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU
+/// time.
 const QUICK_SEEDS: &str = "6";
 const ALL_SEEDS: &str = "80";
 const SOAK_SEEDS: &str = "2000";
-/// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it after an improvement.
+/// Upper limit for the instructions per call of the release build, with 3 % to spare. Lower it
+/// after an improvement.
 const INSTRUCTIONS_MAX: &str = "18950";
 /// Tests that run at once for each CPU. Most tests wait for timers or other processes.
 const TESTS_PER_CPU: usize = 3;
 
-/// Selects all members. Cargo resolves features per selection, so all commands of a run use the same one.
+/// Selects all members. Cargo resolves features per selection, so all commands of a run use the
+/// same one.
 const WORKSPACE: &str = "--workspace";
 
 #[derive(Args)]
 pub(crate) struct TestOptions {
-    /// Run every check and suite, as CI does; takes about 50 minutes on two cores after `cargo xtask tools`
+    /// Run every check and suite, as CI does; takes about 50 minutes on two cores after
+    /// `cargo xtask tools`
     #[arg(long, conflicts_with_all = ["suites", "soak"])]
     all: bool,
     /// Run the long tests: these parts, or all of them, which takes several hours
@@ -81,14 +87,24 @@ pub(crate) fn run(options: &TestOptions) -> Result<bool> {
     if options.all {
         all(&steps, &targets)?;
     } else if let Some(parts) = &options.soak {
-        soak(&steps, &targets, if parts.is_empty() { SoakPart::value_variants() } else { parts })?;
+        soak(
+            &steps,
+            &targets,
+            if parts.is_empty() {
+                SoakPart::value_variants()
+            } else {
+                parts
+            },
+        )?;
     } else if options.suites.is_empty() {
         quick(&steps, &targets);
     } else {
         let runner = SuiteRunner::new()?;
         let suites: Vec<&str> = options.suites.iter().map(String::as_str).collect();
         if let Some(gateway) = steps.run("release build", |_| all_binaries()) {
-            steps.run(&suites.join(", "), |step| runner.run(step, &gateway, &suites, &options.nextest));
+            steps.run(&suites.join(", "), |step| {
+                runner.run(step, &gateway, &suites, &options.nextest)
+            });
         }
     }
     interrupts::check()?;
@@ -107,14 +123,16 @@ fn quick(steps: &Steps, targets: &Targets) {
         return;
     }
     std::thread::scope(|scope| {
-        let simulate = |step: &Step| step.check(debug_binary("slimfaas-sim").args(["--seeds", QUICK_SEEDS]));
+        let simulate =
+            |step: &Step| step.check(debug_binary("slimfaas-sim").args(["--seeds", QUICK_SEEDS]));
         scope.spawn(move || steps.run("simulation", simulate));
         steps.run("unit tests", |step| step.tests(&mut unit_tests(targets)));
     });
     steps.run(LOOPBACK, |step| step.tests(&mut loopback_tests()));
 }
 
-/// Returns the command that runs the loopback suite against the debug build, unless [`BINARY`] names another.
+/// Returns the command that runs the loopback suite against the debug build, unless [`BINARY`]
+/// names another.
 fn loopback_tests() -> Command {
     let gateway = path_variable(BINARY).unwrap_or_else(|| target_dir().join("debug/slimfaas"));
     let mut command = cargo_test();
@@ -122,35 +140,50 @@ fn loopback_tests() -> Command {
     command
 }
 
-/// A superset of [`quick`]. CPU-bound steps whose results do not depend on time run while the suites wait.
+/// A superset of [`quick`]. CPU-bound steps whose results do not depend on time run while the
+/// suites wait.
 fn all(steps: &Steps, targets: &Targets) -> Result<()> {
     let runner = SuiteRunner::new()?;
     source_checks(steps);
-    steps.run("dependencies", |step| deny(step, &["bans", "licenses", "sources"]));
+    steps.run("dependencies", |step| {
+        deny(step, &["bans", "licenses", "sources"])
+    });
     steps.run("book, links and workflows", book_and_workflows);
     let completed = std::thread::scope(|scope| {
         scope.spawn(|| {
             steps.run_in_background("documentation", documentation);
-            steps.run_in_background("fuzz targets", |step| check_fuzz_targets(step, &targets.fuzz_targets))
+            steps.run_in_background("fuzz targets", |step| {
+                check_fuzz_targets(step, &targets.fuzz_targets)
+            })
         });
         let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
-        steps.run("build and lints", |step| step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE)))?;
+        steps.run("build and lints", |step| {
+            step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE))
+        })?;
         steps.run("unit tests", |step| {
             step.tests(unit_tests(targets).arg(WORKSPACE))?;
             step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
         });
-        steps.run("loopback on the debug build", |step| step.tests(loopback_tests().arg(WORKSPACE)));
+        steps.run("loopback on the debug build", |step| {
+            step.tests(loopback_tests().arg(WORKSPACE))
+        });
         let gateway = release.join().ok()??;
         steps.run("instructions per call", |step| {
             if packages::find("valgrind").is_none() {
                 return step.skip("Valgrind is not installed");
             }
             let mut bench = debug_binary("slimfaas-bench");
-            step.check(bench.args(["instructions", "--at-most", INSTRUCTIONS_MAX]).env(BINARY, &gateway))
+            step.check(
+                bench
+                    .args(["instructions", "--at-most", INSTRUCTIONS_MAX])
+                    .env(BINARY, &gateway),
+            )
         });
         scope.spawn(|| steps.run_in_background("simulation", long_simulation));
         steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
-        steps.run("suites without the fast path", |step| runner.run_without_fast_path(step, &gateway))
+        steps.run("suites without the fast path", |step| {
+            runner.run_without_fast_path(step, &gateway)
+        })
     });
     if completed.is_some() {
         steps.run("every test ran", |_| audit::check(steps.executed()));
@@ -164,7 +197,12 @@ fn long_simulation(step: &Step) -> Result<()> {
 }
 
 fn documentation(step: &Step) -> Result<()> {
-    let mut docs = without_linking(&["doc", "--no-deps", "--document-private-items", "--keep-going"])?;
+    let mut docs = without_linking(&[
+        "doc",
+        "--no-deps",
+        "--document-private-items",
+        "--keep-going",
+    ])?;
     step.check(docs.env("RUSTDOCFLAGS", "--deny warnings"))
 }
 
@@ -178,21 +216,43 @@ fn check_fuzz_targets(step: &Step, targets: &[String]) -> Result<()> {
 fn without_linking(arguments: &[&str]) -> Result<Command> {
     let mut command = cargo(arguments);
     // A separate directory, because Cargo's lock on the shared one would block the suites.
-    command.arg(WORKSPACE).arg("--target-dir").arg(target_dir().join("rustdoc"));
+    command
+        .arg(WORKSPACE)
+        .arg("--target-dir")
+        .arg(target_dir().join("rustdoc"));
     // Overrides the build script that compiles librdkafka for minutes.
     let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
-    command.arg(format!("--config=target.{}.rdkafka.rustc-link-lib=[]", host.trim()));
+    command.arg(format!(
+        "--config=target.{}.rdkafka.rustc-link-lib=[]",
+        host.trim()
+    ));
     Ok(command)
 }
 
 fn book_and_workflows(step: &Step) -> Result<()> {
     let tool = |name| tools::prebuilt(name).map(|binary| in_repository(&binary));
     let files = tidy::tracked_files(&repository())?;
-    step.check(tool("mdbook")?.args(["build", "docs", "--dest-dir"]).arg(target_dir().join("book")))?;
+    step.check(
+        tool("mdbook")?
+            .args(["build", "docs", "--dest-dir"])
+            .arg(target_dir().join("book")),
+    )?;
     // Files in `src` are parts of generated pages.
-    let pages = files.iter().filter(|file| file.ends_with(".md") && !file.contains("/src/"));
-    step.check(tool("lychee")?.args(["--offline", "--include-fragments", "--no-progress"]).args(pages))?;
-    step.check(tool("actionlint")?.args(files.iter().filter(|file| file.starts_with(".github/workflows/"))))
+    let pages = files
+        .iter()
+        .filter(|file| file.ends_with(".md") && !file.contains("/src/"));
+    step.check(
+        tool("lychee")?
+            .args(["--offline", "--include-fragments", "--no-progress"])
+            .args(pages),
+    )?;
+    step.check(
+        tool("actionlint")?.args(
+            files
+                .iter()
+                .filter(|file| file.starts_with(".github/workflows/")),
+        ),
+    )
 }
 
 fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
@@ -213,9 +273,9 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             SoakPart::Advisories => steps.run("advisories", |step| deny(step, &["advisories"])),
             SoakPart::Docker => steps.run("Dockerfile", docker_images),
             SoakPart::Fuzzing => steps.run("fuzzing", |step| fuzz(step, &targets.fuzz_targets)),
-            SoakPart::Simulation => {
-                steps.run("simulation", |step| step.check(simulation().args(["--seeds", SOAK_SEEDS])))
-            }
+            SoakPart::Simulation => steps.run("simulation", |step| {
+                step.check(simulation().args(["--seeds", SOAK_SEEDS]))
+            }),
             SoakPart::Suites => suites("long suites", SuiteRunner::run_long),
             SoakPart::Ignored => suites("ignored tests", SuiteRunner::run_ignored),
         };
@@ -224,12 +284,14 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
 }
 
 fn source_checks(steps: &Steps) {
-    steps.run("format", |step| step.check(&mut cargo(&["fmt", "--all", "--check"])));
+    steps.run("format", |step| {
+        step.check(&mut cargo(&["fmt", "--all", "--check"]))
+    });
     steps.run("tidy", |_| tidy::run());
 }
 
-/// Returns a Cargo command that compiles the workspace with clippy and fails on warnings. A separate `cargo clippy`
-/// would check all dependencies a second time.
+/// Returns a Cargo command that compiles the workspace with clippy and fails on warnings. A
+/// separate `cargo clippy` would check all dependencies a second time.
 fn linted(arguments: &[&str]) -> Command {
     let mut command = cargo(arguments);
     command.args(CLIPPY);
@@ -254,7 +316,12 @@ fn cargo_test() -> Command {
 
 fn unit_tests(targets: &Targets) -> Command {
     let mut command = cargo_test();
-    command.args(["--lib", "--bins"]).args(targets.integration_tests.iter().flat_map(|name| ["--test", name]));
+    command.args(["--lib", "--bins"]).args(
+        targets
+            .integration_tests
+            .iter()
+            .flat_map(|name| ["--test", name]),
+    );
     command
 }
 
@@ -270,7 +337,12 @@ pub(crate) fn simulation() -> Command {
 
 fn deny(step: &Step, checks: &[&str]) -> Result<()> {
     match tools::prebuilt("cargo-deny") {
-        Ok(deny) => step.check(Command::new(deny).arg("check").args(checks).current_dir(repository())),
+        Ok(deny) => step.check(
+            Command::new(deny)
+                .arg("check")
+                .args(checks)
+                .current_dir(repository()),
+        ),
         Err(error) => step.skip(&error.to_string()),
     }
 }
@@ -279,9 +351,27 @@ fn docker_images(step: &Step) -> Result<()> {
     if packages::output(Command::new("docker").arg("info")).is_err() {
         return step.skip("no Docker engine is running");
     }
-    ["slimfaas", "slimfaas-agent", "slimfaas-kafka", "slimfaas-example"].iter().try_for_each(|image| {
-        let arguments = ["build", "--file", "deploy/docker/Dockerfile", "--target", image, "."];
-        step.check(Command::new("docker").args(arguments).current_dir(repository()))
+    [
+        "slimfaas",
+        "slimfaas-agent",
+        "slimfaas-kafka",
+        "slimfaas-example",
+    ]
+    .iter()
+    .try_for_each(|image| {
+        let arguments = [
+            "build",
+            "--file",
+            "deploy/docker/Dockerfile",
+            "--target",
+            image,
+            ".",
+        ];
+        step.check(
+            Command::new("docker")
+                .args(arguments)
+                .current_dir(repository()),
+        )
     })
 }
 
@@ -291,11 +381,18 @@ fn fuzz(step: &Step, targets: &[String]) -> Result<()> {
     let dir = target_dir().join("fuzzing");
     targets.iter().try_for_each(|target| {
         let found = dir.join(target);
-        std::fs::create_dir_all(&found).with_context(|| format!("cannot create {}", found.display()))?;
+        std::fs::create_dir_all(&found)
+            .with_context(|| format!("cannot create {}", found.display()))?;
         let mut fuzz = in_repository(&cargo_fuzz);
         // Optimized, with debug assertions. Sanitizers need a nightly compiler.
         fuzz.args(["run", "--sanitizer=none", "--features=libfuzzer"]);
-        fuzz.args(["--fuzz-dir=tests/fuzz", "--target-dir"]).arg(dir.join("build")).arg(target);
-        step.check(fuzz.arg(found).arg(format!("tests/fuzz/corpus/{target}")).args(["--", "-max_total_time=300"]))
+        fuzz.args(["--fuzz-dir=tests/fuzz", "--target-dir"])
+            .arg(dir.join("build"))
+            .arg(target);
+        step.check(
+            fuzz.arg(found)
+                .arg(format!("tests/fuzz/corpus/{target}"))
+                .args(["--", "-max_total_time=300"]),
+        )
     })
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask tidy`: rules that the compiler and clippy cannot enforce. It reads only text, so it needs no build.
+//! `cargo xtask tidy`: rules that the compiler and clippy cannot enforce. It reads only text, so it
+//! needs no build.
 
 mod layout;
 mod purity;
@@ -25,11 +26,19 @@ pub(crate) struct Finding {
 
 impl Finding {
     fn at(file: &str, line: usize, message: String) -> Self {
-        Self { file: file.to_owned(), line: Some(line), message }
+        Self {
+            file: file.to_owned(),
+            line: Some(line),
+            message,
+        }
     }
 
     fn of(file: &str, message: impl Into<String>) -> Self {
-        Self { file: file.to_owned(), line: None, message: message.into() }
+        Self {
+            file: file.to_owned(),
+            line: None,
+            message: message.into(),
+        }
     }
 }
 
@@ -48,32 +57,54 @@ pub(crate) fn run() -> Result<()> {
     let names = tracked_files(&root)?;
     let mut files = BTreeMap::new();
     for name in &names {
-        let bytes = std::fs::read(root.join(name)).with_context(|| format!("cannot read {name}"))?;
+        let bytes =
+            std::fs::read(root.join(name)).with_context(|| format!("cannot read {name}"))?;
         // Images, archives and fuzz inputs are not checked.
-        let text = String::from_utf8(bytes).ok().filter(|_| !name.starts_with("tests/fuzz/corpus/"));
+        let text = String::from_utf8(bytes)
+            .ok()
+            .filter(|_| !name.starts_with("tests/fuzz/corpus/"));
         files.insert(name.as_str(), text.unwrap_or_default());
     }
     let mut findings = Vec::new();
-    files.iter().for_each(|(file, text)| style::check(file, text, &mut findings));
+    files
+        .iter()
+        .for_each(|(file, text)| style::check(file, text, &mut findings));
     style::check_unsafe_list(&names, &mut findings);
     layout::check(&files, &mut findings);
     purity::check(&files, &mut findings);
     findings.sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));
     let report: Vec<String> = findings.iter().map(Finding::to_string).collect();
-    ensure!(report.is_empty(), "{} finding(s):\n{}", report.len(), report.join("\n"));
+    ensure!(
+        report.is_empty(),
+        "{} finding(s):\n{}",
+        report.len(),
+        report.join("\n")
+    );
     Ok(())
 }
 
 /// Returns the existing files that git tracks or would add, relative to `root`.
 pub(crate) fn tracked_files(root: &Path) -> Result<Vec<String>> {
     let output = Command::new("git")
-        .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+        .args([
+            "ls-files",
+            "-z",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+        ])
         .current_dir(root)
         .output()
         .context("cannot run git, which lists the files to check")?;
-    ensure!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(
+        output.status.success(),
+        "git ls-files failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     let listed = String::from_utf8(output.stdout).context("a file name is not UTF-8")?;
-    let files = listed.split_terminator('\0').filter(|file| root.join(file).is_file());
+    let files = listed
+        .split_terminator('\0')
+        .filter(|file| root.join(file).is_file());
     Ok(files.map(str::to_owned).collect())
 }
 

@@ -1,5 +1,5 @@
-//! `cargo xtask tools`: the conformance suites, checkers and servers that black-box suites run, at pinned versions in a
-//! cache outside `target/`. `slimfaas_tests::tools` finds them there.
+//! `cargo xtask tools`: the conformance suites, checkers and servers that black-box suites run, at
+//! pinned versions in a cache outside `target/`. `slimfaas_tests::tools` finds them there.
 
 mod prebuilt;
 
@@ -27,7 +27,11 @@ const GO_TOOLS: &[(&str, &str, &str)] = &[
     // The PromQL engine of Prometheus, as a reference for the evaluator of scaling triggers.
     ("promqlcheck", "promql", "."),
     // Needs a module: `go install` rejects it because its release predates Go modules.
-    ("h2spec", "h2spec", "github.com/summerwind/h2spec/cmd/h2spec"),
+    (
+        "h2spec",
+        "h2spec",
+        "github.com/summerwind/h2spec/cmd/h2spec",
+    ),
 ];
 
 /// Binaries that the crash, hostile, dashboard and kafka suites run, each with its Debian package.
@@ -50,7 +54,10 @@ const BINARIES: &[(&str, &str)] = &[
 /// A header of `libssl-dev`, which the Kafka connector is built against.
 const OPENSSL_HEADER: &str = "/usr/include/openssl/ssl.h";
 /// Directories of libfaketime, by architecture.
-const FAKETIME_DIRS: &[&str] = &["/usr/lib/x86_64-linux-gnu/faketime", "/usr/lib/aarch64-linux-gnu/faketime"];
+const FAKETIME_DIRS: &[&str] = &[
+    "/usr/lib/x86_64-linux-gnu/faketime",
+    "/usr/lib/aarch64-linux-gnu/faketime",
+];
 
 /// Returns the directory of the tools. Their binaries are in its `bin`.
 pub fn dir() -> Result<PathBuf> {
@@ -62,10 +69,17 @@ pub fn prebuilt(name: &str) -> Result<PathBuf> {
     prebuilt::install(&dir()?, name)
 }
 
-/// Returns the path of cargo-fuzz, and builds it first if necessary. Only `cargo xtask test --soak` needs it.
+/// Returns the path of cargo-fuzz, and builds it first if necessary. Only `cargo xtask test --soak`
+/// needs it.
 pub fn cargo_fuzz() -> Result<PathBuf> {
     let dir = dir()?;
-    let mut install = cargo(&["install", "cargo-fuzz@0.13.2", "--locked", "--debug", "--root"]);
+    let mut install = cargo(&[
+        "install",
+        "cargo-fuzz@0.13.2",
+        "--locked",
+        "--debug",
+        "--root",
+    ]);
     run(install.arg(&dir).env_remove("CARGO_TARGET_DIR")).context("cannot install cargo-fuzz")?;
     Ok(dir.join("bin/cargo-fuzz"))
 }
@@ -76,14 +90,19 @@ pub fn install_all() -> Result<()> {
     std::thread::scope(|scope| {
         let downloads = scope.spawn(install_packages);
         for (name, module, package) in GO_TOOLS {
-            install_go(name, &repository().join("xtask/tools").join(module), package)?;
+            install_go(
+                name,
+                &repository().join("xtask/tools").join(module),
+                package,
+            )?;
         }
         downloads.join().expect("the installation does not panic")
     })
 }
 
 fn install_packages() -> Result<()> {
-    // Only root can install packages. Without them, the tests that need them report what is missing.
+    // Only root can install packages. Without them, the tests that need them report what is
+    // missing.
     if rustix::process::geteuid().is_root() {
         packages::install("the crash, hostile, dashboard and kafka suites", || {
             let mut missing = packages::missing(BINARIES);
@@ -102,7 +121,11 @@ fn install_packages() -> Result<()> {
     let sources = repository().join("xtask/tools");
     install("axe.js", &sources.join("axe"), install_axe)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
-    install("python-applications", &sources.join("applications"), install_applications)?;
+    install(
+        "python-applications",
+        &sources.join("applications"),
+        install_applications,
+    )?;
     install("wstest", &sources.join("autobahn"), build_autobahn)?;
     crate::ebpf::install_toolchain()
 }
@@ -115,13 +138,21 @@ fn install_axe(script: &Path) -> Result<()> {
     for name in ["package.json", "package-lock.json"] {
         fs::copy(sources.join(name), dir.join(name))?;
     }
-    run(Command::new("npm").args(["ci", "--silent", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&dir))?;
+    run(Command::new("npm")
+        .args([
+            "ci",
+            "--silent",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+        ])
+        .current_dir(&dir))?;
     fs::copy(dir.join("node_modules/axe-core/axe.min.js"), script)?;
     Ok(())
 }
 
-/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes. It logs to standard error
-/// if `KAFKA_LOG_LEVEL` is set.
+/// Installs Kafka's broker and tools as `binary`, which runs one of their Java classes. It logs to
+/// standard error if `KAFKA_LOG_LEVEL` is set.
 fn install_kafka(binary: &Path) -> Result<()> {
     const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
     let jars = dir()?.join("kafka.jars");
@@ -129,10 +160,17 @@ fn install_kafka(binary: &Path) -> Result<()> {
         fs::remove_dir_all(&jars)?;
     }
     let mut maven = Command::new("mvn");
-    maven.args(["--quiet", "--batch-mode", COPY]).arg(format!("-DoutputDirectory={}", jars.display()));
-    run(maven.arg("--file").arg(repository().join("xtask/tools/kafka/pom.xml")))?;
+    maven
+        .args(["--quiet", "--batch-mode", COPY])
+        .arg(format!("-DoutputDirectory={}", jars.display()));
+    run(maven
+        .arg("--file")
+        .arg(repository().join("xtask/tools/kafka/pom.xml")))?;
     let logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=${KAFKA_LOG_LEVEL:-off}";
-    let script = format!("#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n", jars.display());
+    let script = format!(
+        "#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n",
+        jars.display()
+    );
     fs::write(binary, script)?;
     fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     Ok(())
@@ -140,7 +178,9 @@ fn install_kafka(binary: &Path) -> Result<()> {
 
 /// Installs `package` of the Go module in `module` as `name`, if it is missing or outdated.
 pub fn install_go(name: &str, module: &Path, package: &str) -> Result<PathBuf> {
-    install(name, module, |binary| build_go(module, package, "", binary, None))
+    install(name, module, |binary| {
+        build_go(module, package, "", binary, None)
+    })
 }
 
 /// Runs `build` unless it has already succeeded with the current `sources`.
@@ -148,9 +188,14 @@ fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) 
     let dir = dir()?;
     let binary = dir.join("bin").join(name);
     let stamp = dir.join(format!("{name}.recipe"));
-    let mut files: Vec<PathBuf> = fs::read_dir(sources)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+    let mut files: Vec<PathBuf> = fs::read_dir(sources)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<_>>()?;
     files.sort();
-    let recipe: String = files.iter().map(fs::read_to_string).collect::<Result<_, _>>()?;
+    let recipe: String = files
+        .iter()
+        .map(fs::read_to_string)
+        .collect::<Result<_, _>>()?;
     if !fs::read_to_string(&stamp).is_ok_and(|done| done == recipe) || !binary.is_file() {
         progress(&format!("installing {name}"));
         fs::create_dir_all(dir.join("bin"))?;
@@ -162,28 +207,47 @@ fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) 
     Ok(binary)
 }
 
-/// Installs the `requirements.txt` of `sources` into an empty directory for the tool `name`, and returns it.
+/// Installs the `requirements.txt` of `sources` into an empty directory for the tool `name`, and
+/// returns it.
 fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
     let packages = dir()?.join(format!("{name}.build/packages"));
     if packages.is_dir() {
         fs::remove_dir_all(&packages)?;
     }
     let mut pip = Command::new(python);
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "--requirement"]);
-    pip.arg(sources.join("requirements.txt")).arg("--target").arg(&packages);
+    pip.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-deps",
+        "--requirement",
+    ]);
+    pip.arg(sources.join("requirements.txt"))
+        .arg("--target")
+        .arg(&packages);
     // Silences the end-of-support warnings of Python 2.
-    pip.env("PYTHONWARNINGS", "ignore").env("PIP_NO_PYTHON_VERSION_WARNING", "1");
+    pip.env("PYTHONWARNINGS", "ignore")
+        .env("PIP_NO_PYTHON_VERSION_WARNING", "1");
     run(&mut pip)?;
     Ok(packages)
 }
 
-/// Installs `binary`, which runs Python with the web applications and their clients on its module path.
+/// Installs `binary`, which runs Python with the web applications and their clients on its module
+/// path.
 fn install_applications(binary: &Path) -> Result<()> {
     // The interpreter itself: tests run it without `PATH`, where a version manager's shim fails.
-    let python = packages::output(Command::new("python3").args(["-c", "import sys; print(sys.executable)"]))?;
+    let python = packages::output(
+        Command::new("python3").args(["-c", "import sys; print(sys.executable)"]),
+    )?;
     let python = python.trim();
-    let packages = pip_install(Path::new(python), &repository().join("xtask/tools/applications"), "applications")
-        .context("the web applications need Python 3.11 or later with pip")?;
+    let packages = pip_install(
+        Path::new(python),
+        &repository().join("xtask/tools/applications"),
+        "applications",
+    )
+    .context("the web applications need Python 3.11 or later with pip")?;
     let script = format!(
         "#!/bin/sh\nexport PYTHONPATH='{}'${{PYTHONPATH:+:$PYTHONPATH}}\nexec '{python}' -B \"$@\"\n",
         packages.display()
@@ -193,7 +257,8 @@ fn install_applications(binary: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho` beside it.
+/// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho`
+/// beside it.
 fn build_autobahn(binary: &Path) -> Result<()> {
     let python = python2()?;
     let sources = repository().join("xtask/tools/autobahn");
@@ -211,7 +276,10 @@ fn build_autobahn(binary: &Path) -> Result<()> {
         );
         let executable = binary.with_file_name(name);
         fs::write(&executable, script)?;
-        fs::set_permissions(&executable, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        fs::set_permissions(
+            &executable,
+            std::os::unix::fs::PermissionsExt::from_mode(0o755),
+        )?;
     }
     run(Command::new(binary).arg("--help").stdout(Stdio::null()))
 }
@@ -219,14 +287,21 @@ fn build_autobahn(binary: &Path) -> Result<()> {
 /// Finds Python 2.7 with pip, on `PATH` or in pyenv.
 fn python2() -> Result<PathBuf> {
     let mut candidates = vec![PathBuf::from("python2.7"), PathBuf::from("python2")];
-    let pyenv = packages::path_variable("PYENV_ROOT").or_else(|| Some(packages::path_variable("HOME")?.join(".pyenv")));
+    let pyenv = packages::path_variable("PYENV_ROOT")
+        .or_else(|| Some(packages::path_variable("HOME")?.join(".pyenv")));
     if let Some(versions) = pyenv.and_then(|root| fs::read_dir(root.join("versions")).ok()) {
-        let pythons = versions.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("2.7."));
+        let pythons = versions
+            .flatten()
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with("2.7."));
         candidates.extend(pythons.map(|entry| entry.path().join("bin/python2.7")));
     }
-    let has_pip = |python: &PathBuf| packages::output(Command::new(python).args(["-m", "pip", "--version"])).is_ok();
+    let has_pip = |python: &PathBuf| {
+        packages::output(Command::new(python).args(["-m", "pip", "--version"])).is_ok()
+    };
     let Some(python) = candidates.into_iter().find(has_pip) else {
-        bail!("Autobahn's test suite needs Python 2.7 with pip; install it with `pyenv install 2.7.18`")
+        bail!(
+            "Autobahn's test suite needs Python 2.7 with pip; install it with `pyenv install 2.7.18`"
+        )
     };
     Ok(python)
 }

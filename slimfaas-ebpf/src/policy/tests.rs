@@ -9,20 +9,37 @@ const OTHER: NameDigest = digest(200);
 const FUNCTION: Identity = Identity(7);
 const CALLER: Identity = Identity(42);
 const PLAIN: IdentityFlags = IdentityFlags(0);
-const PRIVATE: GuardEntry = GuardEntry { function: FUNCTION, namespace: SHOP, flags: GuardFlags(0) };
+const PRIVATE: GuardEntry = GuardEntry {
+    function: FUNCTION,
+    namespace: SHOP,
+    flags: GuardFlags(0),
+};
 const NO_RULE: RuleFlags = RuleFlags(0);
 const ANY_PORT: PortFlags = PortFlags(0);
 
 const fn digest(d: u32) -> NameDigest {
-    NameDigest { d, ..NameDigest::NONE }
+    NameDigest {
+        d,
+        ..NameDigest::NONE
+    }
 }
 
 fn entry(namespace: NameDigest, flags: IdentityFlags) -> Option<IdentityEntry> {
-    Some(IdentityEntry { namespace, flags, ..IdentityEntry::default() })
+    Some(IdentityEntry {
+        namespace,
+        flags,
+        ..IdentityEntry::default()
+    })
 }
 
 fn sender(check: TagCheck, entry: Option<&IdentityEntry>, rules: RuleFlags) -> SynSender<'_> {
-    SynSender { check, entry, rules, is_loopback: false, is_translated: false }
+    SynSender {
+        check,
+        entry,
+        rules,
+        is_loopback: false,
+        is_translated: false,
+    }
 }
 
 #[test]
@@ -40,10 +57,16 @@ fn only_a_bare_syn_opens_a_connection() {
 #[test]
 fn verdict_depends_on_tag_and_entry() {
     let check = |check: TagCheck, entry: Option<IdentityEntry>, expected: Verdict| {
-        assert_eq!(decide_verdict(check, entry.as_ref()), expected, "{check:?} {entry:?}");
+        assert_eq!(
+            decide_verdict(check, entry.as_ref()),
+            expected,
+            "{check:?} {entry:?}"
+        );
         let reply = answer_caller(check, entry.as_ref());
         assert_eq!(reply.verdict, expected.as_u32());
-        let shown = entry.filter(|_| expected == Verdict::Known).unwrap_or_default();
+        let shown = entry
+            .filter(|_| expected == Verdict::Known)
+            .unwrap_or_default();
         assert_eq!(reply.entry, shown, "{check:?} {entry:?}");
     };
     let known = entry(SHOP, IdentityFlags::UNTRUSTED);
@@ -62,9 +85,18 @@ fn verdict_depends_on_tag_and_entry() {
 #[test]
 fn reply_contains_the_claimed_identity() {
     let known = entry(SHOP, PLAIN);
-    assert_eq!(answer_caller(TagCheck::Valid(CALLER), known.as_ref()).identity, CALLER);
-    assert_eq!(answer_caller(TagCheck::Forged(CALLER), known.as_ref()).identity, CALLER);
-    assert_eq!(answer_caller(TagCheck::Untagged, known.as_ref()).identity, Identity::NONE);
+    assert_eq!(
+        answer_caller(TagCheck::Valid(CALLER), known.as_ref()).identity,
+        CALLER
+    );
+    assert_eq!(
+        answer_caller(TagCheck::Forged(CALLER), known.as_ref()).identity,
+        CALLER
+    );
+    assert_eq!(
+        answer_caller(TagCheck::Untagged, known.as_ref()).identity,
+        Identity::NONE
+    );
 }
 
 /// Mirrors the gateway's visibility check, without the function's own exclusions.
@@ -78,42 +110,156 @@ fn is_internal(reply: &CallerReply, function_namespace: NameDigest) -> bool {
 fn guard_of_a_private_function() {
     for (namespace, flags, rules, port, expected) in [
         (SHOP, PLAIN, NO_RULE, ANY_PORT, GuardOutcome::Neighbour),
-        (SHOP, PLAIN, RuleFlags::EXCLUDED, ANY_PORT, GuardOutcome::Excluded),
-        (SHOP, IdentityFlags::UNTRUSTED, NO_RULE, ANY_PORT, GuardOutcome::Untrusted),
-        (OTHER, PLAIN, NO_RULE, PortFlags::SCRAPE, GuardOutcome::OtherNamespace),
-        (OTHER, IdentityFlags::AGENT, NO_RULE, ANY_PORT, GuardOutcome::OtherNamespace),
+        (
+            SHOP,
+            PLAIN,
+            RuleFlags::EXCLUDED,
+            ANY_PORT,
+            GuardOutcome::Excluded,
+        ),
+        (
+            SHOP,
+            IdentityFlags::UNTRUSTED,
+            NO_RULE,
+            ANY_PORT,
+            GuardOutcome::Untrusted,
+        ),
+        (
+            OTHER,
+            PLAIN,
+            NO_RULE,
+            PortFlags::SCRAPE,
+            GuardOutcome::OtherNamespace,
+        ),
+        (
+            OTHER,
+            IdentityFlags::AGENT,
+            NO_RULE,
+            ANY_PORT,
+            GuardOutcome::OtherNamespace,
+        ),
         // Gateways need authority, and cannot be excluded.
-        (OTHER, IdentityFlags::GATEWAY, NO_RULE, ANY_PORT, GuardOutcome::OtherNamespace),
-        (OTHER, PLAIN, RuleFlags::GATEWAY.with(RuleFlags::EXCLUDED), ANY_PORT, GuardOutcome::Gateway),
-        (OTHER, PLAIN, RuleFlags::ALLOWED, ANY_PORT, GuardOutcome::Allowed),
-        (OTHER, IdentityFlags::UNTRUSTED, RuleFlags::ALLOWED, ANY_PORT, GuardOutcome::Untrusted),
-        (SHOP, PLAIN, RuleFlags::ALLOWED.with(RuleFlags::EXCLUDED), ANY_PORT, GuardOutcome::Excluded),
-        (OTHER, PLAIN, RuleFlags::MONITOR, PortFlags::SCRAPE, GuardOutcome::Monitor),
-        (OTHER, PLAIN, RuleFlags::MONITOR, ANY_PORT, GuardOutcome::OtherNamespace),
-        (SHOP, IdentityFlags::GATEWAY, RuleFlags::PEER, PortFlags::PEER, GuardOutcome::Gateway),
-        (SHOP, IdentityFlags::GATEWAY, RuleFlags::GATEWAY, PortFlags::PEER, GuardOutcome::NotAPeer),
+        (
+            OTHER,
+            IdentityFlags::GATEWAY,
+            NO_RULE,
+            ANY_PORT,
+            GuardOutcome::OtherNamespace,
+        ),
+        (
+            OTHER,
+            PLAIN,
+            RuleFlags::GATEWAY.with(RuleFlags::EXCLUDED),
+            ANY_PORT,
+            GuardOutcome::Gateway,
+        ),
+        (
+            OTHER,
+            PLAIN,
+            RuleFlags::ALLOWED,
+            ANY_PORT,
+            GuardOutcome::Allowed,
+        ),
+        (
+            OTHER,
+            IdentityFlags::UNTRUSTED,
+            RuleFlags::ALLOWED,
+            ANY_PORT,
+            GuardOutcome::Untrusted,
+        ),
+        (
+            SHOP,
+            PLAIN,
+            RuleFlags::ALLOWED.with(RuleFlags::EXCLUDED),
+            ANY_PORT,
+            GuardOutcome::Excluded,
+        ),
+        (
+            OTHER,
+            PLAIN,
+            RuleFlags::MONITOR,
+            PortFlags::SCRAPE,
+            GuardOutcome::Monitor,
+        ),
+        (
+            OTHER,
+            PLAIN,
+            RuleFlags::MONITOR,
+            ANY_PORT,
+            GuardOutcome::OtherNamespace,
+        ),
+        (
+            SHOP,
+            IdentityFlags::GATEWAY,
+            RuleFlags::PEER,
+            PortFlags::PEER,
+            GuardOutcome::Gateway,
+        ),
+        (
+            SHOP,
+            IdentityFlags::GATEWAY,
+            RuleFlags::GATEWAY,
+            PortFlags::PEER,
+            GuardOutcome::NotAPeer,
+        ),
     ] {
         let entry = entry(namespace, flags);
-        let decide = |check, guard| decide_guard(&sender(check, entry.as_ref(), rules), guard, port);
-        assert_eq!(decide(TagCheck::Valid(CALLER), Some(&PRIVATE)), expected, "{entry:?} {rules:?} {port:?}");
-        assert_eq!(decide(TagCheck::Forged(CALLER), Some(&PRIVATE)), GuardOutcome::Forged);
-        assert_eq!(decide(TagCheck::Untagged, Some(&PRIVATE)), GuardOutcome::Untagged);
-        assert_eq!(decide(TagCheck::Valid(CALLER), None), GuardOutcome::Unclassified);
+        let decide =
+            |check, guard| decide_guard(&sender(check, entry.as_ref(), rules), guard, port);
+        assert_eq!(
+            decide(TagCheck::Valid(CALLER), Some(&PRIVATE)),
+            expected,
+            "{entry:?} {rules:?} {port:?}"
+        );
+        assert_eq!(
+            decide(TagCheck::Forged(CALLER), Some(&PRIVATE)),
+            GuardOutcome::Forged
+        );
+        assert_eq!(
+            decide(TagCheck::Untagged, Some(&PRIVATE)),
+            GuardOutcome::Untagged
+        );
+        assert_eq!(
+            decide(TagCheck::Valid(CALLER), None),
+            GuardOutcome::Unclassified
+        );
     }
 }
 
 #[test]
 fn node_reaches_all_but_the_peer_port() {
     let decide = |check, guard, port| decide_guard(&sender(check, None, NO_RULE), guard, port);
-    assert_eq!(decide(TagCheck::Valid(Identity::NODE), None, ANY_PORT), GuardOutcome::Node);
-    assert_eq!(decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), ANY_PORT), GuardOutcome::Node);
-    assert_eq!(decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), PortFlags::PEER), GuardOutcome::NotAPeer);
-    assert_eq!(decide(TagCheck::Forged(Identity::NODE), None, ANY_PORT), GuardOutcome::Unclassified);
+    assert_eq!(
+        decide(TagCheck::Valid(Identity::NODE), None, ANY_PORT),
+        GuardOutcome::Node
+    );
+    assert_eq!(
+        decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), ANY_PORT),
+        GuardOutcome::Node
+    );
+    assert_eq!(
+        decide(
+            TagCheck::Valid(Identity::NODE),
+            Some(&PRIVATE),
+            PortFlags::PEER
+        ),
+        GuardOutcome::NotAPeer
+    );
+    assert_eq!(
+        decide(TagCheck::Forged(Identity::NODE), None, ANY_PORT),
+        GuardOutcome::Unclassified
+    );
 }
 
 #[test]
 fn guard_of_a_function_behind_the_gateway() {
-    let (guard, entry) = (GuardEntry { flags: GuardFlags::GATEWAYS_ONLY, ..PRIVATE }, entry(SHOP, PLAIN));
+    let (guard, entry) = (
+        GuardEntry {
+            flags: GuardFlags::GATEWAYS_ONLY,
+            ..PRIVATE
+        },
+        entry(SHOP, PLAIN),
+    );
     for (identity, is_loopback, rules, expected) in [
         (CALLER, false, RuleFlags::GATEWAY, GuardOutcome::Gateway),
         (CALLER, false, RuleFlags::ALLOWED, GuardOutcome::Allowed),
@@ -121,8 +267,15 @@ fn guard_of_a_function_behind_the_gateway() {
         (FUNCTION, false, NO_RULE, GuardOutcome::NotAGateway),
         (FUNCTION, true, NO_RULE, GuardOutcome::SamePod),
     ] {
-        let sender = SynSender { is_loopback, ..sender(TagCheck::Valid(identity), entry.as_ref(), rules) };
-        assert_eq!(decide_guard(&sender, Some(&guard), ANY_PORT), expected, "{sender:?}");
+        let sender = SynSender {
+            is_loopback,
+            ..sender(TagCheck::Valid(identity), entry.as_ref(), rules)
+        };
+        assert_eq!(
+            decide_guard(&sender, Some(&guard), ANY_PORT),
+            expected,
+            "{sender:?}"
+        );
     }
 }
 
@@ -131,7 +284,11 @@ fn guard_of_a_function_behind_the_gateway() {
 fn zeroed_entries_allow_no_workload() {
     let (entry, guard) = (IdentityEntry::default(), GuardEntry::default());
     assert!(is_guarded(guard.flags, ANY_PORT));
-    let outcome = decide_guard(&sender(TagCheck::Valid(CALLER), Some(&entry), NO_RULE), Some(&guard), ANY_PORT);
+    let outcome = decide_guard(
+        &sender(TagCheck::Valid(CALLER), Some(&entry), NO_RULE),
+        Some(&guard),
+        ANY_PORT,
+    );
     assert_eq!(outcome, GuardOutcome::OtherNamespace);
 }
 
@@ -139,23 +296,48 @@ fn zeroed_entries_allow_no_workload() {
 fn probes_and_scrapes_are_visits() {
     for (identity, rules, port, expected) in [
         (Identity::NODE, NO_RULE, ANY_PORT, Arrival::Visit),
-        (CALLER, RuleFlags::MONITOR, PortFlags::SCRAPE, Arrival::Visit),
-        (CALLER, RuleFlags::GATEWAY, PortFlags::NO_CALLS, Arrival::Visit),
+        (
+            CALLER,
+            RuleFlags::MONITOR,
+            PortFlags::SCRAPE,
+            Arrival::Visit,
+        ),
+        (
+            CALLER,
+            RuleFlags::GATEWAY,
+            PortFlags::NO_CALLS,
+            Arrival::Visit,
+        ),
         (CALLER, RuleFlags::MONITOR, ANY_PORT, Arrival::Call),
         (CALLER, NO_RULE, PortFlags::SCRAPE, Arrival::Call),
-        (CALLER, RuleFlags::MONITOR.with(RuleFlags::GATEWAY), PortFlags::SCRAPE, Arrival::Call),
+        (
+            CALLER,
+            RuleFlags::MONITOR.with(RuleFlags::GATEWAY),
+            PortFlags::SCRAPE,
+            Arrival::Call,
+        ),
     ] {
         let sender = sender(TagCheck::Valid(identity), None, rules);
-        assert_eq!(arrival_of_connection(&sender, port), expected, "{sender:?} {port:?}");
+        assert_eq!(
+            arrival_of_connection(&sender, port),
+            expected,
+            "{sender:?} {port:?}"
+        );
     }
 }
 
 #[test]
 fn log_admits_a_burst_and_then_its_rate() {
     let mut due = 0;
-    let mut flood =
-        |millis: u64| (0..1000).filter_map(|_| admit_log_line(due, millis * 1_000_000).map(|next| due = next)).count();
-    assert_eq!([5000, 5050, 5100, 5600, 60_000].map(&mut flood), [10, 0, 1, 5, 10]);
+    let mut flood = |millis: u64| {
+        (0..1000)
+            .filter_map(|_| admit_log_line(due, millis * 1_000_000).map(|next| due = next))
+            .count()
+    };
+    assert_eq!(
+        [5000, 5050, 5100, 5600, 60_000].map(&mut flood),
+        [10, 0, 1, 5, 10]
+    );
 }
 
 #[test]
@@ -176,11 +358,13 @@ fn any_check() -> impl Strategy<Value = TagCheck> {
 }
 
 fn any_entry() -> impl Strategy<Value = Option<IdentityEntry>> {
-    prop::option::of((0..3_u32, 0..16_u32).prop_map(|(namespace, flags)| IdentityEntry {
-        namespace: digest(namespace),
-        flags: IdentityFlags(flags),
-        ..IdentityEntry::default()
-    }))
+    prop::option::of(
+        (0..3_u32, 0..16_u32).prop_map(|(namespace, flags)| IdentityEntry {
+            namespace: digest(namespace),
+            flags: IdentityFlags(flags),
+            ..IdentityEntry::default()
+        }),
+    )
 }
 
 proptest! {

@@ -1,5 +1,6 @@
-//! `cgroup_skb/ingress`: counts what arrives for a pod that may be frozen, and reports the first arrival for a frozen
-//! one. Attached only to such pods. Connections that the guard drops do not count.
+//! `cgroup_skb/ingress`: counts what arrives for a pod that may be frozen, and reports the first
+//! arrival for a frozen one. Attached only to such pods. Connections that the guard drops do not
+//! count.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::cgroup_skb;
@@ -18,8 +19,8 @@ pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
     if pod != guard::NO_POD
         && let Some(arrival) = classify(packet, pod)
     {
-        // The agent freezes a pod, and then reads the counters once more. So they change before this program reads
-        // whether the pod is frozen.
+        // The agent freezes a pod, and then reads the counters once more. So they change before
+        // this program reads whether the pod is frozen.
         count(pod, arrival);
         report(pod);
     }
@@ -30,7 +31,9 @@ pub(crate) fn count_arrivals(context: SkBuffContext) -> i32 {
 #[inline(always)]
 fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     // Datagrams, and what the guard could not read either.
-    let Some(segment) = guard::read(packet) else { return Some(Arrival::Data) };
+    let Some(segment) = guard::read(packet) else {
+        return Some(Arrival::Data);
+    };
     let visit = guard::connection(packet, pod, segment)?;
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let socket = unsafe { (*packet).__bindgen_anon_2.sk };
@@ -38,12 +41,15 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
         if socket.is_null() {
             return None;
         }
-        // Read before the long tag check: older verifiers cannot prune states that hold a socket pointer.
+        // Read before the long tag check: older verifiers cannot prune states that hold a socket
+        // pointer.
         // SAFETY: not null, and the kernel allows this field to be read.
         let port = unsafe { (*socket).src_port } as u16;
         let sender = guard::sender(packet, pod, segment);
         let port = maps::port(pod, port);
-        if guard::is_guarded(pod, port) && !policy::decide_guard(&sender, maps::guard(pod), port).allows() {
+        if guard::is_guarded(pod, port)
+            && !policy::decide_guard(&sender, maps::guard(pod), port).allows()
+        {
             return None;
         }
         let arrival = policy::arrival_of_connection(&sender, port);
@@ -61,11 +67,13 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
     if maps::VISITS.get_ptr(visit).is_some() {
         return Some(Arrival::Visit);
     }
-    // Data without a connection, which any client can send. A handshake began with a SYN, which has counted.
+    // Data without a connection, which any client can send. A handshake began with a SYN, which has
+    // counted.
     if guard::is_listening(socket) {
         return None;
     }
-    // A collector's connection may be older than this program, which is attached once the pod is ready.
+    // A collector's connection may be older than this program, which is attached once the pod is
+    // ready.
     // SAFETY: called only if the socket is not null, and the kernel allows this field to be read.
     let port = || maps::port(pod, unsafe { (*socket).src_port } as u16);
     if !socket.is_null() && (port().has(PortFlags::NO_CALLS) || connections::is_scrape(socket)) {
@@ -77,7 +85,9 @@ fn classify(packet: *mut __sk_buff, pod: u64) -> Option<Arrival> {
 
 #[inline(always)]
 fn count(pod: u64, arrival: Arrival) {
-    let Some(arrivals) = maps::ARRIVALS.get_ptr_mut(pod) else { return };
+    let Some(arrivals) = maps::ARRIVALS.get_ptr_mut(pod) else {
+        return;
+    };
     // SAFETY: the value belongs to this CPU.
     unsafe {
         match arrival {
@@ -90,7 +100,9 @@ fn count(pod: u64, arrival: Arrival) {
 
 #[inline(always)]
 fn report(cgroup: u64) {
-    let Some(frozen) = maps::FROZEN.get_ptr_mut(cgroup) else { return };
+    let Some(frozen) = maps::FROZEN.get_ptr_mut(cgroup) else {
+        return;
+    };
     // SAFETY: map elements stay writable while the program runs. Two CPUs may both report the pod.
     unsafe {
         if *frozen == 0 {

@@ -5,15 +5,17 @@ use slimfaas_ebpf::contract::{CGROUP_LEVELS, Identity};
 
 use super::maps::{CGROUPS, POD_LEVELS};
 
-/// The identity of the innermost registered cgroup of the current process. The agent registers the root with the node's
-/// identity, the parent of all pods with none, and each pod. So a pod that the agent does not know yet has no identity,
-/// and is not mistaken for the node.
+/// The identity of the innermost registered cgroup of the current process. The agent registers the
+/// root with the node's identity, the parent of all pods with none, and each pod. So a pod that the
+/// agent does not know yet has no identity, and is not mistaken for the node.
 ///
-/// Levels at which pods were found before are searched first, since pods are at few levels and never nested. Only other
-/// processes need a search of all levels.
+/// Levels at which pods were found before are searched first, since pods are at few levels and
+/// never nested. Only other processes need a search of all levels.
 #[inline(always)]
 pub(crate) fn identity_of_current_process() -> Identity {
-    let Some(pod_levels) = POD_LEVELS.get_ptr_mut(0) else { return Identity::NONE };
+    let Some(pod_levels) = POD_LEVELS.get_ptr_mut(0) else {
+        return Identity::NONE;
+    };
     // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
     let levels = unsafe { *pod_levels };
     if let Some((identity, _)) = innermost(levels)
@@ -21,7 +23,9 @@ pub(crate) fn identity_of_current_process() -> Identity {
     {
         return identity;
     }
-    let Some((identity, level)) = innermost(u32::MAX) else { return Identity::NONE };
+    let Some((identity, level)) = innermost(u32::MAX) else {
+        return Identity::NONE;
+    };
     if is_pod(identity) {
         // SAFETY: as above.
         unsafe { *pod_levels = levels | level };
@@ -34,8 +38,9 @@ fn is_pod(identity: Identity) -> bool {
     identity != Identity::NONE && identity != Identity::NODE
 }
 
-/// The identity of the innermost registered cgroup at these levels, and the bit of its level. Searches from the inside
-/// out: the helper fails quickly for levels that do not exist, and a lookup in the map costs more.
+/// The identity of the innermost registered cgroup at these levels, and the bit of its level.
+/// Searches from the inside out: the helper fails quickly for levels that do not exist, and a
+/// lookup in the map costs more.
 #[inline(always)]
 fn innermost(levels: u32) -> Option<(Identity, u32)> {
     for below in 1..=CGROUP_LEVELS {

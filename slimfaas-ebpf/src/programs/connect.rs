@@ -1,6 +1,6 @@
-//! `cgroup/connect4` and `connect6`: store the identity of the connecting process with its socket, and redirect
-//! connections for sleeping functions to a gateway. These hooks run in the context of the process; the SYN is sent in
-//! another one.
+//! `cgroup/connect4` and `connect6`: store the identity of the connecting process with its socket,
+//! and redirect connections for sleeping functions to a gateway. These hooks run in the context of
+//! the process; the SYN is sent in another one.
 
 use core::ptr::{read_volatile, write_volatile};
 
@@ -20,7 +20,9 @@ const IPPROTO_TCP: u32 = 6;
 #[cgroup_sock_addr(connect4)]
 pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
     let call = context.sock_addr;
-    let Some(identity) = remember_identity(call) else { return PROCEED };
+    let Some(identity) = remember_identity(call) else {
+        return PROCEED;
+    };
     // SAFETY: the kernel gives the context, and allows this field to be read and written.
     unsafe {
         if let Some(to) = redirect(call, SourceAddress::from_ipv4((*call).user_ip4), identity) {
@@ -33,11 +35,18 @@ pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
 #[cgroup_sock_addr(connect6)]
 pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
     let call = context.sock_addr;
-    let Some(identity) = remember_identity(call) else { return PROCEED };
-    // SAFETY: the kernel gives the context, and allows these fields to be read and written; each word by itself.
+    let Some(identity) = remember_identity(call) else {
+        return PROCEED;
+    };
+    // SAFETY: the kernel gives the context, and allows these fields to be read and written; each
+    // word by itself.
     unsafe {
         let word = |at: usize| read_volatile(&raw const (*call).user_ip6[at]);
-        if let Some(to) = redirect(call, SourceAddress::from_ipv6([word(0), word(1), word(2), word(3)]), identity) {
+        if let Some(to) = redirect(
+            call,
+            SourceAddress::from_ipv6([word(0), word(1), word(2), word(3)]),
+            identity,
+        ) {
             let set = |at: usize, word| write_volatile(&raw mut (*call).user_ip6[at], word);
             let _written = (set(0, to.a), set(1, to.b), set(2, to.c), set(3, to.d));
         }
@@ -49,13 +58,18 @@ pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
 #[inline(always)]
 fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
     // SAFETY: the kernel gives the context, and allows these fields to be read.
-    let (kind, protocol, socket) = unsafe { ((*call).type_, (*call).protocol, (*call).__bindgen_anon_1.sk) };
+    let (kind, protocol, socket) =
+        unsafe { ((*call).type_, (*call).protocol, (*call).__bindgen_anon_1.sk) };
     if kind != SOCK_STREAM || protocol != IPPROTO_TCP || socket.is_null() {
         return None;
     }
     let own = cgroup::identity_of_current_process();
     // SAFETY: the socket is not null, and the kernel allows this field to be read.
-    let identity = if unsafe { (*socket).priority } == ANONYMOUS_PRIORITY { Identity::NONE } else { own };
+    let identity = if unsafe { (*socket).priority } == ANONYMOUS_PRIORITY {
+        Identity::NONE
+    } else {
+        own
+    };
     // Unidentified processes need no storage, unless they use a socket with an identity.
     if identity != Identity::NONE || maps::socket_tag(socket).is_some() {
         maps::keep_socket_tag(socket, TagCheck::Valid(identity).store());
@@ -63,14 +77,24 @@ fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
     Some(own)
 }
 
-/// If the connection is redirected, replaces its port and returns its new address, which has the same family.
+/// If the connection is redirected, replaces its port and returns its new address, which has the
+/// same family.
 #[inline(always)]
-fn redirect(call: *mut bpf_sock_addr, address: SourceAddress, caller: Identity) -> Option<&'static SourceAddress> {
+fn redirect(
+    call: *mut bpf_sock_addr,
+    address: SourceAddress,
+    caller: Identity,
+) -> Option<&'static SourceAddress> {
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let port = u16::from_be(unsafe { read_volatile(&raw const (*call).user_port) } as u16).into();
     // SAFETY: the agent replaces the whole element.
     let redirect = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
-    if !policy::is_redirected(redirect, maps::now(), caller, maps::known(TagCheck::Valid(caller))) {
+    if !policy::is_redirected(
+        redirect,
+        maps::now(),
+        caller,
+        maps::known(TagCheck::Valid(caller)),
+    ) {
         return None;
     }
     if let Some(count) = maps::REDIRECTED.get_ptr_mut(0) {
@@ -78,6 +102,11 @@ fn redirect(call: *mut bpf_sock_addr, address: SourceAddress, caller: Identity) 
         unsafe { *count += 1 };
     }
     // SAFETY: the kernel allows this field to be written.
-    unsafe { write_volatile(&raw mut (*call).user_port, (redirect.to.port as u16).to_be().into()) };
+    unsafe {
+        write_volatile(
+            &raw mut (*call).user_port,
+            (redirect.to.port as u16).to_be().into(),
+        )
+    };
     Some(&redirect.to.address)
 }

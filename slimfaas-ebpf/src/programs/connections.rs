@@ -1,14 +1,17 @@
-//! Counts the open inbound connections of functions' pods, for scaling and freezing. Packets cost nothing.
+//! Counts the open inbound connections of functions' pods, for scaling and freezing. Packets cost
+//! nothing.
 //!
-//! Only the guard can find a socket's pod and read a SYN's tag, and only `sock_ops` sees connections open and close. So
-//! the guard notes the pod with the listener, from which accepted sockets inherit it, and the caller with the handshake.
+//! Only the guard can find a socket's pod and read a SYN's tag, and only `sock_ops` sees
+//! connections open and close. So the guard notes the pod with the listener, from which accepted
+//! sockets inherit it, and the caller with the handshake.
 
 use core::arch::asm;
 
 use aya_ebpf::bindings::{BPF_NOEXIST, bpf_sock};
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use slimfaas_ebpf::contract::{
-    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, CountedSocket, Identity, PortFlags, SourceAddress,
+    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, CountedSocket, Identity,
+    PortFlags, SourceAddress,
 };
 use slimfaas_ebpf::policy::{self, SynSender};
 use slimfaas_ebpf::tag::TagCheck;
@@ -36,10 +39,17 @@ pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
 #[inline(always)]
 pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>, port: PortFlags) {
     let pod = connection.pod;
-    let (Some(counts), Some(guard)) = (maps::CONNECTIONS.get_ptr_mut(pod), maps::guard(pod)) else { return };
+    let (Some(counts), Some(guard)) = (maps::CONNECTIONS.get_ptr_mut(pod), maps::guard(pod)) else {
+        return;
+    };
     let kind = policy::kind_of_connection(sender, guard.function, port);
-    let caller = if let TagCheck::Valid(identity) = sender.check { identity } else { Identity::NONE };
-    let _counts_as_direct = maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
+    let caller = if let TagCheck::Valid(identity) = sender.check {
+        identity
+    } else {
+        Identity::NONE
+    };
+    let _counts_as_direct =
+        maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
     if kind == ConnectionKind::DIRECT {
         // SAFETY: map elements stay writable while the program runs.
         unsafe { (*counts).used_at = maps::now() };
@@ -49,7 +59,9 @@ pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>
 /// Counts an accepted connection. Returns whether [`closed`] must be called for it.
 #[inline(always)]
 pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -> bool {
-    let Some(stored) = maps::counted_socket(socket, false) else { return false };
+    let Some(stored) = maps::counted_socket(socket, false) else {
+        return false;
+    };
     // SAFETY: the storage lives as long as the socket, which is locked.
     let stored = unsafe { &mut *stored };
     // During an upgrade, the programs of two agents see the connection.
@@ -57,7 +69,13 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
         return false;
     }
     // SAFETY: the value is read once.
-    if let Some(origin) = unsafe { maps::HANDSHAKES.get(ConnectionKey { pod: stored.origin.pod, source, ports }) } {
+    if let Some(origin) = unsafe {
+        maps::HANDSHAKES.get(ConnectionKey {
+            pod: stored.origin.pod,
+            source,
+            ports,
+        })
+    } {
         (stored.origin.caller, stored.origin.kind) = (origin.caller, origin.kind);
     }
     stored.is_open = 1;
@@ -75,14 +93,17 @@ pub(super) fn is_scrape(socket: *mut bpf_sock) -> bool {
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let socket = unsafe { bpf_sk_fullsock(socket) };
     // SAFETY: the storage lives as long as the socket.
-    let is_scrape = |stored: *mut CountedSocket| unsafe { (*stored).origin.kind } == ConnectionKind::SCRAPE;
+    let is_scrape =
+        |stored: *mut CountedSocket| unsafe { (*stored).origin.kind } == ConnectionKind::SCRAPE;
     !socket.is_null() && maps::counted_socket(socket, false).is_some_and(is_scrape)
 }
 
 /// Stops counting a connection, however it has ended.
 #[inline(always)]
 pub(super) fn closed(socket: *mut bpf_sock) {
-    let Some(stored) = maps::counted_socket(socket, false) else { return };
+    let Some(stored) = maps::counted_socket(socket, false) else {
+        return;
+    };
     // SAFETY: the storage lives as long as the socket, which is locked.
     let stored = unsafe { &mut *stored };
     if stored.is_open != 0 {
@@ -93,7 +114,9 @@ pub(super) fn closed(socket: *mut bpf_sock) {
 
 #[inline(always)]
 fn count(origin: ConnectionOrigin, change: i64) {
-    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(origin.pod) else { return };
+    let Some(counts) = maps::CONNECTIONS.get_ptr_mut(origin.pod) else {
+        return;
+    };
     // SAFETY: map elements stay writable while the program runs, and their fields are aligned.
     unsafe {
         match origin.kind {
@@ -112,8 +135,8 @@ fn count(origin: ConnectionOrigin, change: i64) {
     }
 }
 
-/// Adds atomically, for which `core` has no function on this target. One lost update would keep a function awake for
-/// good, and per-CPU counters can lose one to an interrupt.
+/// Adds atomically, for which `core` has no function on this target. One lost update would keep a
+/// function awake for good, and per-CPU counters can lose one to an interrupt.
 ///
 /// # Safety
 /// `counter` must point to an aligned field of a map's value.

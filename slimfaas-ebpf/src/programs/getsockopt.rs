@@ -1,4 +1,5 @@
-//! `cgroup/getsockopt`: returns to the gateway the identity of a caller. The gateway needs neither privileges nor maps.
+//! `cgroup/getsockopt`: returns to the gateway the identity of a caller. The gateway needs neither
+//! privileges nor maps.
 
 use core::ptr;
 
@@ -17,8 +18,8 @@ const REPLY_LEN: usize = size_of::<CallerReply>();
 #[cgroup_sockopt(getsockopt)]
 pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
     let option = context.sockopt;
-    // SAFETY: the kernel gives the context, and allows these fields to be read and written. Written one by one: merged
-    // into one store of eight bytes, the verifier would reject them.
+    // SAFETY: the kernel gives the context, and allows these fields to be read and written. Written
+    // one by one: merged into one store of eight bytes, the verifier would reject them.
     unsafe {
         if (*option).level != SOCKOPT_LEVEL || (*option).optname != SOCKOPT_CALLER {
             // Zero keeps the kernel's own result. Otherwise results longer than a page would fail.
@@ -26,15 +27,18 @@ pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
             return PROCEED;
         }
         let socket = (*option).__bindgen_anon_1.sk;
-        let (start, end) = ((*option).__bindgen_anon_2.optval as usize, (*option).__bindgen_anon_3.optval_end as usize);
+        let (start, end) = (
+            (*option).__bindgen_anon_2.optval as usize,
+            (*option).__bindgen_anon_3.optval_end as usize,
+        );
         if socket.is_null() || start + REPLY_LEN > end {
             return PROCEED;
         }
         let check = maps::socket_tag(socket).map_or(TagCheck::Untagged, TagCheck::load);
         *(start as *mut CallerReply) = policy::answer_caller(check, maps::known(check));
         ptr::write_volatile(&raw mut (*option).retval, 0);
-        // Last, as in the other branch: the compiler merges the last two stores into one, and the verifier accepts that
-        // only at a single place.
+        // Last, as in the other branch: the compiler merges the last two stores into one, and the
+        // verifier accepts that only at a single place.
         ptr::write_volatile(&raw mut (*option).optlen, REPLY_LEN as i32);
     }
     PROCEED

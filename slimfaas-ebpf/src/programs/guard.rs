@@ -1,6 +1,6 @@
-//! `cgroup_skb/ingress`: drops SYNs to guarded and unclassified pods unless their tag allows the connection. The
-//! program runs for every packet to every pod; for established connections it only reads the socket's state. It
-//! also reports the SYNs that it allows to `connections`.
+//! `cgroup_skb/ingress`: drops SYNs to guarded and unclassified pods unless their tag allows the
+//! connection. The program runs for every packet to every pod; for established connections it only
+//! reads the socket's state. It also reports the SYNs that it allows to `connections`.
 
 use core::ptr;
 
@@ -9,8 +9,8 @@ use aya_ebpf::helpers::generated::{bpf_skb_ancestor_cgroup_id, bpf_skb_load_byte
 use aya_ebpf::macros::cgroup_skb;
 use aya_ebpf::programs::SkBuffContext;
 use slimfaas_ebpf::contract::{
-    CGROUP_LEVELS, ConnectionKey, DenialKey, Identity, KernelSetting, OPTIONS_LEN_MAX, PortFlags, RuleFlags, SocketTag,
-    SourceAddress,
+    CGROUP_LEVELS, ConnectionKey, DenialKey, Identity, KernelSetting, OPTIONS_LEN_MAX, PortFlags,
+    RuleFlags, SocketTag, SourceAddress,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome, SynSender};
 use slimfaas_ebpf::segment::{Segment, read_segment};
@@ -31,7 +31,11 @@ pub(super) const NO_POD: u64 = 0;
 pub(crate) fn guard_ingress(context: SkBuffContext) -> i32 {
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let socket = unsafe { (*context.skb.skb).__bindgen_anon_2.sk };
-    if is_listening(socket) { guard_listener(&context, socket) } else { PASS }
+    if is_listening(socket) {
+        guard_listener(&context, socket)
+    } else {
+        PASS
+    }
 }
 
 #[inline(always)]
@@ -46,20 +50,32 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
     // SAFETY: not null, and the kernel allows this field to be read.
     let port = unsafe { (*socket).src_port } as u16;
     let pod = find_pod(packet, |cgroup| maps::GUARDS.get_ptr(cgroup).is_some());
-    // Looked up for each use: a result that is kept across the tag check multiplies the verifier's work.
+    // Looked up for each use: a result that is kept across the tag check multiplies the verifier's
+    // work.
     let is_open = || !is_guarded(pod, maps::port(pod, port));
     if !connections::mark_listener(socket, pod) && is_open() {
         return PASS;
     }
-    let Some(segment) = read(packet) else { return if is_open() { PASS } else { DROP } };
+    let Some(segment) = read(packet) else {
+        return if is_open() { PASS } else { DROP };
+    };
     if !policy::opens_connection(segment.flags) {
-        // An ACK with a valid SYN cookie opens a connection without a SYN, and all pods of a node share the secret of
-        // the cookies. So only handshakes whose SYN has passed may continue.
-        let is_admitted = || connection(packet, pod, segment).is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some());
-        return if is_open() || is_admitted() { PASS } else { DROP };
+        // An ACK with a valid SYN cookie opens a connection without a SYN, and all pods of a node
+        // share the secret of the cookies. So only handshakes whose SYN has passed may continue.
+        let is_admitted = || {
+            connection(packet, pod, segment)
+                .is_some_and(|key| maps::ADMITTED.get_ptr(key).is_some())
+        };
+        return if is_open() || is_admitted() {
+            PASS
+        } else {
+            DROP
+        };
     }
     let sender = sender(packet, pod, segment);
-    let Some(connection) = connection(packet, pod, segment) else { return DROP };
+    let Some(connection) = connection(packet, pod, segment) else {
+        return DROP;
+    };
     if !is_open() {
         let outcome = policy::decide_guard(&sender, maps::guard(pod), maps::port(pod, port));
         maps::count_outcome(outcome);
@@ -77,8 +93,8 @@ fn guard_listener(context: &SkBuffContext, socket: *mut bpf_sock) -> i32 {
     PASS
 }
 
-/// Returns whether SYNs to a port are checked. Unclassified pods are closed only while an agent renews the deadline,
-/// so that a node without a working agent can still start other workloads.
+/// Returns whether SYNs to a port are checked. Unclassified pods are closed only while an agent
+/// renews the deadline, so that a node without a working agent can still start other workloads.
 #[inline(always)]
 pub(super) fn is_guarded(pod: u64, port: PortFlags) -> bool {
     match maps::guard(pod) {
@@ -93,7 +109,13 @@ pub(super) fn sender(packet: *mut __sk_buff, pod: u64, segment: Segment) -> SynS
     let entry = maps::known(check);
     let rules = entry.map_or(RuleFlags(0), |entry| maps::rules(pod, entry));
     // SAFETY: the kernel gives the context, and allows this field to be read.
-    SynSender { check, entry, rules, is_translated, is_loopback: unsafe { (*packet).ifindex } == LOOPBACK }
+    SynSender {
+        check,
+        entry,
+        rules,
+        is_translated,
+        is_loopback: unsafe { (*packet).ifindex } == LOOPBACK,
+    }
 }
 
 #[inline(always)]
@@ -101,14 +123,26 @@ fn record_denial(connection: &ConnectionKey, port: u16, check: TagCheck, outcome
     if let TagCheck::Forged(_) = check {
         maps::count_forger(connection.source);
     }
-    let Some(guard) = maps::guard(connection.pod) else { return };
-    let caller = if let TagCheck::Valid(identity) = check { identity } else { Identity::NONE };
-    let key = DenialKey { function: guard.function, caller, port, outcome: outcome as u16 };
+    let Some(guard) = maps::guard(connection.pod) else {
+        return;
+    };
+    let caller = if let TagCheck::Valid(identity) = check {
+        identity
+    } else {
+        Identity::NONE
+    };
+    let key = DenialKey {
+        function: guard.function,
+        caller,
+        port,
+        outcome: outcome as u16,
+    };
     maps::count_denial(key, connection.source);
 }
 
-/// Finds the pod that a packet is for, among the cgroups in which its socket was created. Returns a plain number, since
-/// older verifiers would go through the rest of the program once for each level with a pointer.
+/// Finds the pod that a packet is for, among the cgroups in which its socket was created. Returns a
+/// plain number, since older verifiers would go through the rest of the program once for each level
+/// with a pointer.
 #[inline(always)]
 pub(super) fn find_pod(packet: *mut __sk_buff, is_pod: impl Fn(u64) -> bool) -> u64 {
     for level in 0..CGROUP_LEVELS {
@@ -122,16 +156,25 @@ pub(super) fn find_pod(packet: *mut __sk_buff, is_pod: impl Fn(u64) -> bool) -> 
 }
 
 #[inline(always)]
-pub(super) fn connection(packet: *mut __sk_buff, pod: u64, segment: Segment) -> Option<ConnectionKey> {
+pub(super) fn connection(
+    packet: *mut __sk_buff,
+    pod: u64,
+    segment: Segment,
+) -> Option<ConnectionKey> {
     let ports = u32::from_ne_bytes(load::<4>(packet, segment.starts_at())?).into();
-    Some(ConnectionKey { pod, source: source_address(packet)?, ports })
+    Some(ConnectionKey {
+        pod,
+        source: source_address(packet)?,
+        ports,
+    })
 }
 
 #[inline(always)]
 fn load<const N: usize>(packet: *mut __sk_buff, at: u32) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     // SAFETY: the context pointer is valid, and the buffer has the given length.
-    let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, bytes.as_mut_ptr().cast(), N as u32) };
+    let result =
+        unsafe { bpf_skb_load_bytes(packet.cast(), at, bytes.as_mut_ptr().cast(), N as u32) };
     if result == 0 { Some(bytes) } else { None }
 }
 
@@ -143,10 +186,15 @@ pub(super) fn read(packet: *mut __sk_buff) -> Option<Segment> {
     let scratch = maps::SCRATCH.get_ptr_mut(0)?;
     let options_at = forget(scratch, segment.options_at as usize) as u32;
     let options_len = forget(scratch, segment.options_len as usize) as u32;
-    Some(Segment { options_at, options_len, ..segment })
+    Some(Segment {
+        options_at,
+        options_len,
+        ..segment
+    })
 }
 
-/// Returns `number` without the bounds that the verifier knows for it, so that paths that differ only in them merge.
+/// Returns `number` without the bounds that the verifier knows for it, so that paths that differ
+/// only in them merge.
 #[inline(always)]
 fn forget(scratch: *mut u64, number: usize) -> usize {
     // SAFETY: the value of `SCRATCH` belongs to this CPU; nothing else writes it while this runs.
@@ -159,9 +207,11 @@ fn forget(scratch: *mut u64, number: usize) -> usize {
 /// Checks the tag, and returns the result of [`tag::is_translated`] too.
 #[inline(always)]
 fn check(packet: *mut __sk_buff, segment: Segment) -> (TagCheck, bool) {
-    let (Some(keys), Some(options), Some(scratch)) =
-        (maps::keys(), maps::OPTIONS.get_ptr_mut(0), maps::SCRATCH.get_ptr_mut(0))
-    else {
+    let (Some(keys), Some(options), Some(scratch)) = (
+        maps::keys(),
+        maps::OPTIONS.get_ptr_mut(0),
+        maps::SCRATCH.get_ptr_mut(0),
+    ) else {
         return (TagCheck::Untagged, false);
     };
     let forget = |number| forget(scratch, number);
@@ -170,15 +220,30 @@ fn check(packet: *mut __sk_buff, segment: Segment) -> (TagCheck, bool) {
         TagOption::Nothing
     } else {
         // SAFETY: the context pointer is valid, and the value of the map has as many bytes.
-        let result = unsafe { bpf_skb_load_bytes(packet.cast(), at, options.cast(), plainly_some(len)) };
+        let result =
+            unsafe { bpf_skb_load_bytes(packet.cast(), at, options.cast(), plainly_some(len)) };
         // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
-        if result == 0 { tag::find(unsafe { &*options }, len as usize, forget) } else { TagOption::Nothing }
+        if result == 0 {
+            tag::find(unsafe { &*options }, len as usize, forget)
+        } else {
+            TagOption::Nothing
+        }
     };
     let SocketTag { identity, check } = tag::verify(found, segment.sequence, keys).store();
     let forget = |word: u32| forget(word as usize) as u32;
     let (identity, check) = (Identity(forget(identity.0)), forget(check));
-    let is_translated = forget(destination(packet).is_some_and(|word| tag::is_translated(identity, word)).into()) != 0;
-    (TagCheck::load(SocketTag { identity: Identity(forget(tag::from_wire(identity).0)), check }), is_translated)
+    let is_translated = forget(
+        destination(packet)
+            .is_some_and(|word| tag::is_translated(identity, word))
+            .into(),
+    ) != 0;
+    (
+        TagCheck::load(SocketTag {
+            identity: Identity(forget(tag::from_wire(identity).0)),
+            check,
+        }),
+        is_translated,
+    )
 }
 
 /// Returns the last word of the packet's destination address.
@@ -188,8 +253,8 @@ fn destination(packet: *mut __sk_buff) -> Option<u32> {
     load::<4>(packet, if first >> 4 == 6 { 36 } else { 16 }).map(u32::from_ne_bytes)
 }
 
-/// Returns `len`, a multiple of four from 4 to 64, in a form that older verifiers recognize as not zero. They do not
-/// learn that from a comparison.
+/// Returns `len`, a multiple of four from 4 to 64, in a form that older verifiers recognize as not
+/// zero. They do not learn that from a comparison.
 #[inline(always)]
 fn plainly_some(len: u32) -> u32 {
     // SAFETY: a local value. The volatile read keeps the compiler from simplifying the expression.
@@ -202,8 +267,15 @@ fn source_address(packet: *mut __sk_buff) -> Option<SourceAddress> {
     let [first] = load::<1>(packet, 0)?;
     if first >> 4 == 6 {
         let word = |at| load::<4>(packet, at).map(u32::from_ne_bytes);
-        Some(SourceAddress::from_ipv6([word(8)?, word(12)?, word(16)?, word(20)?]))
+        Some(SourceAddress::from_ipv6([
+            word(8)?,
+            word(12)?,
+            word(16)?,
+            word(20)?,
+        ]))
     } else {
-        Some(SourceAddress::from_ipv4(u32::from_ne_bytes(load::<4>(packet, 12)?)))
+        Some(SourceAddress::from_ipv4(u32::from_ne_bytes(load::<4>(
+            packet, 12,
+        )?)))
     }
 }

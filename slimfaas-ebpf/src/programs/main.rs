@@ -1,4 +1,5 @@
-//! The eBPF programs, one file per hook; `maps` is shared. They look up data and apply the library's decisions.
+//! The eBPF programs, one file per hook; `maps` is shared. They look up data and apply the
+//! library's decisions.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch)]

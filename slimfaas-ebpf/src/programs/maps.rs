@@ -3,16 +3,20 @@
 use core::ffi::c_void;
 use core::ptr;
 
-use aya_ebpf::bindings::{BPF_F_CLONE, BPF_F_NO_PREALLOC, BPF_SK_STORAGE_GET_F_CREATE, bpf_map_type, bpf_sock};
-use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage};
+use aya_ebpf::bindings::{
+    BPF_F_CLONE, BPF_F_NO_PREALLOC, BPF_SK_STORAGE_GET_F_CREATE, bpf_map_type, bpf_sock,
+};
+use aya_ebpf::btf_maps::{
+    Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage,
+};
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_sk_storage_get};
 use aya_ebpf::macros::btf_map;
 use slimfaas_ebpf::contract::{
-    ADMITTED_MAX, Arrivals, CALLERS_MAX, CGROUPS_MAX, ConnectionKey, ConnectionOrigin, Connections, CountedSocket,
-    Counter, DENIALS_MAX, DenialEntry, DenialKey, Destination, FORGERS_MAX, FREEZABLE_MAX, GUARDS_MAX, GuardEntry,
-    HANDSHAKES_MAX, Identity, IdentityEntry, KNOWN_MAX, KernelSetting, OPTIONS_ROOM, PORTS_PER_POD, PortFlags, PortKey,
-    REDIRECTS_MAX, RULES_PER_POD, RedirectEntry, RuleFlags, RuleKey, SocketTag, SourceAddress, THAWS_BYTES, TagKeys,
-    VISITS_MAX,
+    ADMITTED_MAX, Arrivals, CALLERS_MAX, CGROUPS_MAX, ConnectionKey, ConnectionOrigin, Connections,
+    CountedSocket, Counter, DENIALS_MAX, DenialEntry, DenialKey, Destination, FORGERS_MAX,
+    FREEZABLE_MAX, GUARDS_MAX, GuardEntry, HANDSHAKES_MAX, Identity, IdentityEntry, KNOWN_MAX,
+    KernelSetting, OPTIONS_ROOM, PORTS_PER_POD, PortFlags, PortKey, REDIRECTS_MAX, RULES_PER_POD,
+    RedirectEntry, RuleFlags, RuleKey, SocketTag, SourceAddress, THAWS_BYTES, TagKeys, VISITS_MAX,
 };
 use slimfaas_ebpf::policy::{self, GuardOutcome};
 use slimfaas_ebpf::tag::TagCheck;
@@ -32,15 +36,18 @@ static KNOWN: HashMap<Identity, IdentityEntry, { KNOWN_MAX as usize }, SPARSE> =
 #[btf_map]
 pub(crate) static GUARDS: HashMap<u64, GuardEntry, { GUARDS_MAX as usize }> = HashMap::new();
 #[btf_map]
-static PORTS: HashMap<PortKey, PortFlags, { (GUARDS_MAX * PORTS_PER_POD) as usize }, SPARSE> = HashMap::new();
+static PORTS: HashMap<PortKey, PortFlags, { (GUARDS_MAX * PORTS_PER_POD) as usize }, SPARSE> =
+    HashMap::new();
 #[btf_map]
-static RULES: HashMap<RuleKey, RuleFlags, { (GUARDS_MAX * RULES_PER_POD) as usize }, SPARSE> = HashMap::new();
+static RULES: HashMap<RuleKey, RuleFlags, { (GUARDS_MAX * RULES_PER_POD) as usize }, SPARSE> =
+    HashMap::new();
 #[btf_map]
 static SETTINGS: Array<u64, 2> = Array::new();
 #[btf_map]
 static DENIALS: LruHashMap<DenialKey, DenialEntry, { DENIALS_MAX as usize }> = LruHashMap::new();
 #[btf_map]
-pub(crate) static ADMITTED: LruHashMap<ConnectionKey, u8, { ADMITTED_MAX as usize }> = LruHashMap::new();
+pub(crate) static ADMITTED: LruHashMap<ConnectionKey, u8, { ADMITTED_MAX as usize }> =
+    LruHashMap::new();
 /// State of the log's rate limit; see `policy::admit_log_line`.
 #[btf_map]
 pub(crate) static LOG_DUE: Array<u64, 1> = Array::new();
@@ -53,20 +60,26 @@ static COUNTERS: PerCpuArray<u64, COUNTERS_LEN> = PerCpuArray::new();
 #[btf_map]
 static FORGERS: LruHashMap<SourceAddress, u64, { FORGERS_MAX as usize }> = LruHashMap::new();
 #[btf_map]
-pub(crate) static ARRIVALS: PerCpuHashMap<u64, Arrivals, { FREEZABLE_MAX as usize }> = PerCpuHashMap::new();
+pub(crate) static ARRIVALS: PerCpuHashMap<u64, Arrivals, { FREEZABLE_MAX as usize }> =
+    PerCpuHashMap::new();
 #[btf_map]
 pub(crate) static FROZEN: HashMap<u64, u32, { FREEZABLE_MAX as usize }> = HashMap::new();
 #[btf_map]
 pub(crate) static THAWS: RingBuf<u64, { THAWS_BYTES as usize }> = RingBuf::new();
 #[btf_map]
-pub(crate) static VISITS: LruHashMap<ConnectionKey, u8, { VISITS_MAX as usize }> = LruHashMap::new();
+pub(crate) static VISITS: LruHashMap<ConnectionKey, u8, { VISITS_MAX as usize }> =
+    LruHashMap::new();
 #[btf_map]
 pub(crate) static CONNECTIONS: HashMap<u64, Connections, { GUARDS_MAX as usize }> = HashMap::new();
 #[btf_map]
-pub(crate) static CALLERS: LruHashMap<ConnectionOrigin, Connections, { CALLERS_MAX as usize }> = LruHashMap::new();
-#[btf_map]
-pub(crate) static HANDSHAKES: LruHashMap<ConnectionKey, ConnectionOrigin, { HANDSHAKES_MAX as usize }> =
+pub(crate) static CALLERS: LruHashMap<ConnectionOrigin, Connections, { CALLERS_MAX as usize }> =
     LruHashMap::new();
+#[btf_map]
+pub(crate) static HANDSHAKES: LruHashMap<
+    ConnectionKey,
+    ConnectionOrigin,
+    { HANDSHAKES_MAX as usize },
+> = LruHashMap::new();
 #[btf_map]
 static COUNTED: InheritedStorage = InheritedStorage {
     r#type: ptr::null(),
@@ -76,10 +89,16 @@ static COUNTED: InheritedStorage = InheritedStorage {
     map_flags: ptr::null(),
 };
 #[btf_map]
-pub(crate) static REDIRECTS: HashMap<Destination, RedirectEntry, { REDIRECTS_MAX as usize }, SPARSE> = HashMap::new();
+pub(crate) static REDIRECTS: HashMap<
+    Destination,
+    RedirectEntry,
+    { REDIRECTS_MAX as usize },
+    SPARSE,
+> = HashMap::new();
 #[btf_map]
 pub(crate) static REDIRECTED: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// The options of the current packet. Older verifiers allow variable offsets in map values, but not on the stack.
+/// The options of the current packet. Older verifiers allow variable offsets in map values, but not
+/// on the stack.
 #[btf_map]
 pub(crate) static OPTIONS: PerCpuArray<[u8; OPTIONS_ROOM], 1> = PerCpuArray::new();
 /// Hides a value from the verifier, which does not track the contents of maps.
@@ -99,17 +118,27 @@ struct InheritedStorage {
 // SAFETY: the fields only describe the map, and are never accessed.
 unsafe impl Sync for InheritedStorage {}
 
-/// Returns the storage of a full socket in a counted pod. With `creates`, missing storage is added as zeroes.
+/// Returns the storage of a full socket in a counted pod. With `creates`, missing storage is added
+/// as zeroes.
 #[inline(always)]
 pub(crate) fn counted_socket(socket: *mut bpf_sock, creates: bool) -> Option<*mut CountedSocket> {
-    let flags = if creates { BPF_SK_STORAGE_GET_F_CREATE.into() } else { 0 };
+    let flags = if creates {
+        BPF_SK_STORAGE_GET_F_CREATE.into()
+    } else {
+        0
+    };
     let map = ptr::from_ref(&COUNTED).cast_mut().cast();
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let stored = unsafe { bpf_sk_storage_get(map, socket.cast(), ptr::null_mut(), flags) };
-    if stored.is_null() { None } else { Some(stored.cast()) }
+    if stored.is_null() {
+        None
+    } else {
+        Some(stored.cast())
+    }
 }
 
-/// Returns the tag keys, or `None` until the agent has set them; nothing is signed or verified before.
+/// Returns the tag keys, or `None` until the agent has set them; nothing is signed or verified
+/// before.
 #[inline(always)]
 pub(crate) fn keys() -> Option<&'static TagKeys> {
     // SAFETY: the agent replaces the whole element, and the map has no other one.
@@ -133,13 +162,19 @@ pub(crate) fn guard(pod: u64) -> Option<&'static GuardEntry> {
 #[inline(always)]
 pub(crate) fn port(pod: u64, port: u16) -> PortFlags {
     // SAFETY: a word of four bytes that is read once.
-    unsafe { PORTS.get(PortKey::new(pod, port)) }.copied().unwrap_or_default()
+    unsafe { PORTS.get(PortKey::new(pod, port)) }
+        .copied()
+        .unwrap_or_default()
 }
 
 #[inline(always)]
 pub(crate) fn rules(pod: u64, entry: &IdentityEntry) -> RuleFlags {
     // SAFETY: a word of four bytes that is read once.
-    policy::matching_rules(entry, |caller| unsafe { RULES.get(RuleKey { pod, caller }) }.copied().unwrap_or_default())
+    policy::matching_rules(entry, |caller| {
+        unsafe { RULES.get(RuleKey { pod, caller }) }
+            .copied()
+            .unwrap_or_default()
+    })
 }
 
 #[inline(always)]
@@ -157,9 +192,14 @@ pub(crate) fn now() -> u64 {
 #[inline(always)]
 pub(crate) fn socket_tag(socket: *mut bpf_sock) -> Option<SocketTag> {
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
-    let stored = unsafe { bpf_sk_storage_get(sockets(), socket.cast(), ptr::null_mut(), 0) }.cast::<SocketTag>();
+    let stored = unsafe { bpf_sk_storage_get(sockets(), socket.cast(), ptr::null_mut(), 0) }
+        .cast::<SocketTag>();
     // SAFETY: not null, so it points to the storage, which lives as long as the socket.
-    if stored.is_null() { None } else { Some(unsafe { *stored }) }
+    if stored.is_null() {
+        None
+    } else {
+        Some(unsafe { *stored })
+    }
 }
 
 #[inline(always)]
@@ -167,7 +207,8 @@ pub(crate) fn keep_socket_tag(socket: *mut bpf_sock, mut tag: SocketTag) {
     let flags = u64::from(BPF_SK_STORAGE_GET_F_CREATE);
     let initial = ptr::from_mut(&mut tag).cast();
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
-    let stored = unsafe { bpf_sk_storage_get(sockets(), socket.cast(), initial, flags) }.cast::<SocketTag>();
+    let stored =
+        unsafe { bpf_sk_storage_get(sockets(), socket.cast(), initial, flags) }.cast::<SocketTag>();
     if !stored.is_null() {
         // SAFETY: not null, so it points to the storage, which lives as long as the socket.
         unsafe { *stored = tag };
@@ -212,10 +253,19 @@ pub(crate) fn count_forger(address: SourceAddress) {
 /// Counts a dropped SYN. Concurrent updates may lose one.
 #[inline(always)]
 pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
-    let first = DenialEntry { count: 1, at: now(), source };
+    let first = DenialEntry {
+        count: 1,
+        at: now(),
+        source,
+    };
     if let Some(entry) = DENIALS.get_ptr_mut(key) {
         // SAFETY: map elements stay writable while the program runs.
-        unsafe { *entry = DenialEntry { count: (*entry).count + 1, ..first } };
+        unsafe {
+            *entry = DenialEntry {
+                count: (*entry).count + 1,
+                ..first
+            }
+        };
     } else {
         let _lost = DENIALS.insert(key, first, 0);
     }

@@ -1,19 +1,23 @@
-//! `sock_ops`: writes the tag into the SYN of a connecting socket, and checks and counts accepted connections.
-//! Established connections cost nothing, since callbacks are enabled only for the handshake and for changes of state.
+//! `sock_ops`: writes the tag into the SYN of a connecting socket, and checks and counts accepted
+//! connections. Established connections cost nothing, since callbacks are enabled only for the
+//! handshake and for changes of state.
 
 use core::ptr;
 
 use aya_ebpf::bindings::{
-    BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_HDR_OPT_LEN_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB,
-    BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB,
-    BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG, BPF_TCP_CLOSE, bpf_sock, bpf_sock_ops,
+    BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_HDR_OPT_LEN_CB,
+    BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG,
+    BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB, BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG,
+    BPF_TCP_CLOSE, bpf_sock, bpf_sock_ops,
 };
 use aya_ebpf::helpers::generated::{
     bpf_load_hdr_opt, bpf_reserve_hdr_opt, bpf_sock_ops_cb_flags_set, bpf_store_hdr_opt,
 };
 use aya_ebpf::macros::sock_ops;
 use aya_ebpf::programs::SockOpsContext;
-use slimfaas_ebpf::contract::{Counter, Identity, OPTION_EXID, OPTION_KIND, OPTION_LEN, SocketTag, SourceAddress};
+use slimfaas_ebpf::contract::{
+    Counter, Identity, OPTION_EXID, OPTION_KIND, OPTION_LEN, SocketTag, SourceAddress,
+};
 use slimfaas_ebpf::policy;
 use slimfaas_ebpf::tag::{self, TagCheck, TagOption};
 
@@ -108,31 +112,60 @@ fn write(ops: *mut bpf_sock_ops) {
     if !is_syn(ops) {
         return;
     }
-    let (Some(identity), Some(keys)) = (own_identity(ops), maps::keys()) else { return };
+    let (Some(identity), Some(keys)) = (own_identity(ops), maps::keys()) else {
+        return;
+    };
     // The initial sequence number, also for a retransmitted SYN.
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
-    // SAFETY: as above. Both fields are read, since the verifier rejects a read at a computed offset of the context.
+    // SAFETY: as above. Both fields are read, since the verifier rejects a read at a computed
+    // offset of the context.
     let (ipv4, ipv6) = unsafe {
-        (ptr::read_volatile(&raw const (*ops).remote_ip4), ptr::read_volatile(&raw const (*ops).remote_ip6[3]))
+        (
+            ptr::read_volatile(&raw const (*ops).remote_ip4),
+            ptr::read_volatile(&raw const (*ops).remote_ip6[3]),
+        )
     };
     // SAFETY: as above.
-    let identity = tag::on_wire(identity, if unsafe { (*ops).family } == AF_INET6 { ipv6 } else { ipv4 });
-    let Some(option) = tag::option_for(identity, isn, keys) else { return };
+    let identity = tag::on_wire(
+        identity,
+        if unsafe { (*ops).family } == AF_INET6 {
+            ipv6
+        } else {
+            ipv4
+        },
+    );
+    let Some(option) = tag::option_for(identity, isn, keys) else {
+        return;
+    };
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
-    maps::count(if stored == 0 { Counter::TagWritten } else { Counter::TagRefused });
+    maps::count(if stored == 0 {
+        Counter::TagWritten
+    } else {
+        Counter::TagRefused
+    });
 }
 
 /// Counts an accepted connection if its pod is counted, and asks for its changes of state.
 #[inline(always)]
 fn count(ops: *mut bpf_sock_ops) {
     let Some(socket) = socket(ops) else { return };
-    // SAFETY: the kernel gives the context, and allows these fields to be read. Only the first is in network byte order.
+    // SAFETY: the kernel gives the context, and allows these fields to be read. Only the first is
+    // in network byte order.
     let (remote, local) = unsafe { (u32::from_be((*ops).remote_port), (*ops).local_port) };
-    if connections::opened(socket, remote_address(ops), (remote << 16 | local).to_be().into()) {
+    if connections::opened(
+        socket,
+        remote_address(ops),
+        (remote << 16 | local).to_be().into(),
+    ) {
         // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
-        unsafe { bpf_sock_ops_cb_flags_set(ops, ((*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG) as i32) };
+        unsafe {
+            bpf_sock_ops_cb_flags_set(
+                ops,
+                ((*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG) as i32,
+            )
+        };
     }
 }
 
@@ -143,7 +176,9 @@ fn check(ops: *mut bpf_sock_ops) {
     if found == TagOption::Nothing {
         return;
     }
-    let (Some(socket), Some(keys)) = (socket(ops), maps::keys()) else { return };
+    let (Some(socket), Some(keys)) = (socket(ops), maps::keys()) else {
+        return;
+    };
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).rcv_nxt }.wrapping_sub(1);
     let checked = tag::verify(found, isn, keys);
@@ -154,7 +189,13 @@ fn check(ops: *mut bpf_sock_ops) {
         maps::count(Counter::TagVerified);
     }
     let stored = checked.store();
-    maps::keep_socket_tag(socket, SocketTag { identity: tag::from_wire(stored.identity), ..stored });
+    maps::keep_socket_tag(
+        socket,
+        SocketTag {
+            identity: tag::from_wire(stored.identity),
+            ..stored
+        },
+    );
 }
 
 #[inline(always)]
@@ -164,7 +205,14 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
     let mut option = [0_u8; OPTION_LEN];
     [option[0], option[1], option[2], option[3]] = [OPTION_KIND, 4, high, low];
     // SAFETY: the context pointer is valid, and the buffer has the given length.
-    let len = unsafe { bpf_load_hdr_opt(ops, option.as_mut_ptr().cast(), OPTION_LEN as u32, BPF_LOAD_HDR_OPT_TCP_SYN) };
+    let len = unsafe {
+        bpf_load_hdr_opt(
+            ops,
+            option.as_mut_ptr().cast(),
+            OPTION_LEN as u32,
+            BPF_LOAD_HDR_OPT_TCP_SYN,
+        )
+    };
     match len {
         16 => TagOption::Option(option),
         NO_SPACE => TagOption::Malformed,
@@ -176,7 +224,8 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
 
 #[inline(always)]
 fn remote_address(ops: *mut bpf_sock_ops) -> SourceAddress {
-    // SAFETY: the kernel gives the context, and allows these fields to be read; each word by itself.
+    // SAFETY: the kernel gives the context, and allows these fields to be read; each word by
+    // itself.
     unsafe {
         if (*ops).family == AF_INET6 {
             let word = |at: usize| ptr::read_volatile(&raw const (*ops).remote_ip6[at]);

@@ -7,12 +7,27 @@ use proptest::prelude::*;
 use super::*;
 
 const KEY: Key = Key::from_secret([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
-const NEXT: Key = Key { k0: 0x1111, k1: 0x2222 };
-const PREVIOUS: Key = Key { k0: 0x3333, k1: 0x4444 };
-const UNKNOWN: Key = Key { k0: 0x5555, k1: 0x6666 };
+const NEXT: Key = Key {
+    k0: 0x1111,
+    k1: 0x2222,
+};
+const PREVIOUS: Key = Key {
+    k0: 0x3333,
+    k1: 0x4444,
+};
+const UNKNOWN: Key = Key {
+    k0: 0x5555,
+    k1: 0x6666,
+};
 
 fn keys(present: u32) -> TagKeys {
-    TagKeys { current: KEY, next: NEXT, previous: PREVIOUS, present, generation: 1 }
+    TagKeys {
+        current: KEY,
+        next: NEXT,
+        previous: PREVIOUS,
+        present,
+        generation: 1,
+    }
 }
 
 /// Returns the padded options and their unpadded length.
@@ -28,12 +43,25 @@ fn header(options: &[&[u8]]) -> ([u8; OPTIONS_ROOM], usize) {
 fn mac_matches_the_published_vector() {
     let tag = Tag::sign(Identity(0x0001_0203), 0x0405_0607, KEY);
     assert_eq!(tag.mac, 0x93f5_f579_9a93_2462);
-    let option = [254, 16, 0x5F, 0xA5, 0, 1, 2, 3, 0x93, 0xF5, 0xF5, 0x79, 0x9A, 0x93, 0x24, 0x62];
+    let option = [
+        254, 16, 0x5F, 0xA5, 0, 1, 2, 3, 0x93, 0xF5, 0xF5, 0x79, 0x9A, 0x93, 0x24, 0x62,
+    ];
     assert_eq!(tag.encode(), option);
     assert_eq!(Tag::decode(&option), Some(tag));
-    assert_eq!(option_for(Identity(0x0001_0203), 0x0405_0607, &keys(TagKeys::HAS_CURRENT)), Some(option));
     assert_eq!(
-        verify(TagOption::Option(option), 0x0405_0607, &keys(TagKeys::HAS_CURRENT)),
+        option_for(
+            Identity(0x0001_0203),
+            0x0405_0607,
+            &keys(TagKeys::HAS_CURRENT)
+        ),
+        Some(option)
+    );
+    assert_eq!(
+        verify(
+            TagOption::Option(option),
+            0x0405_0607,
+            &keys(TagKeys::HAS_CURRENT)
+        ),
         TagCheck::Valid(Identity(0x0001_0203))
     );
 }
@@ -41,7 +69,14 @@ fn mac_matches_the_published_vector() {
 #[test]
 fn signs_only_with_identity_and_current_key() {
     assert_eq!(option_for(Identity::NONE, 1, &keys(7)), None);
-    assert_eq!(option_for(Identity(9), 1, &keys(TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS)), None);
+    assert_eq!(
+        option_for(
+            Identity(9),
+            1,
+            &keys(TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS)
+        ),
+        None
+    );
     assert!(option_for(Identity::NODE, 1, &keys(TagKeys::HAS_CURRENT)).is_some());
 }
 
@@ -52,32 +87,50 @@ fn does_not_decode_other_options() {
         let mut option = good;
         option[at] = value;
         assert_eq!(Tag::decode(&option), None, "byte {at} = {value}");
-        assert_eq!(verify(TagOption::Option(option), 6, &keys(7)), TagCheck::Forged(Identity::NONE));
+        assert_eq!(
+            verify(TagOption::Option(option), 6, &keys(7)),
+            TagCheck::Forged(Identity::NONE)
+        );
     }
 }
 
 #[test]
 fn identity_none_is_forged_even_with_a_valid_key() {
     let option = Tag::sign(Identity::NONE, 6, KEY).encode();
-    assert_eq!(verify(TagOption::Option(option), 6, &keys(7)), TagCheck::Forged(Identity::NONE));
+    assert_eq!(
+        verify(TagOption::Option(option), 6, &keys(7)),
+        TagCheck::Forged(Identity::NONE)
+    );
 }
 
 #[test]
 fn accepts_exactly_the_present_keys() {
     let check = |signed_with: Key, present: u32, expected: Option<KeySlot>| {
         let tag = Tag::sign(Identity(77), 1234, signed_with);
-        assert_eq!(matching_key(tag, 1234, &keys(present)), expected, "present {present:#b}");
+        assert_eq!(
+            matching_key(tag, 1234, &keys(present)),
+            expected,
+            "present {present:#b}"
+        );
         let outcome = match expected {
             Some(_) => TagCheck::Valid(Identity(77)),
             None => TagCheck::Forged(Identity(77)),
         };
-        assert_eq!(verify(TagOption::Option(tag.encode()), 1234, &keys(present)), outcome, "present {present:#b}");
+        assert_eq!(
+            verify(TagOption::Option(tag.encode()), 1234, &keys(present)),
+            outcome,
+            "present {present:#b}"
+        );
     };
     for present in 0..8 {
         let when = |bit, slot| (present & bit != 0).then_some(slot);
         check(KEY, present, when(TagKeys::HAS_CURRENT, KeySlot::Current));
         check(NEXT, present, when(TagKeys::HAS_NEXT, KeySlot::Next));
-        check(PREVIOUS, present, when(TagKeys::HAS_PREVIOUS, KeySlot::Previous));
+        check(
+            PREVIOUS,
+            present,
+            when(TagKeys::HAS_PREVIOUS, KeySlot::Previous),
+        );
         check(UNKNOWN, present, None);
     }
 }
@@ -85,18 +138,41 @@ fn accepts_exactly_the_present_keys() {
 /// Tags are accepted between nodes that have already rotated their keys and nodes that have not.
 #[test]
 fn rotation_has_no_gap() {
-    let before = TagKeys { current: KEY, next: NEXT, previous: UNKNOWN, present: 7, generation: 1 };
-    let after = TagKeys { current: NEXT, next: UNKNOWN, previous: KEY, present: 7, generation: 2 };
-    for (sender, receiver) in [(before, after), (after, before), (before, before), (after, after)] {
+    let before = TagKeys {
+        current: KEY,
+        next: NEXT,
+        previous: UNKNOWN,
+        present: 7,
+        generation: 1,
+    };
+    let after = TagKeys {
+        current: NEXT,
+        next: UNKNOWN,
+        previous: KEY,
+        present: 7,
+        generation: 2,
+    };
+    for (sender, receiver) in [
+        (before, after),
+        (after, before),
+        (before, before),
+        (after, after),
+    ] {
         let option = option_for(Identity(3), 9, &sender).expect("there is a current key");
-        assert_eq!(verify(TagOption::Option(option), 9, &receiver), TagCheck::Valid(Identity(3)));
+        assert_eq!(
+            verify(TagOption::Option(option), 9, &receiver),
+            TagCheck::Valid(Identity(3))
+        );
     }
 }
 
 #[test]
 fn zeroed_keys_verify_nothing() {
     let option = Tag::sign(Identity(3), 9, Key::default()).encode();
-    assert_eq!(verify(TagOption::Option(option), 9, &TagKeys::default()), TagCheck::Forged(Identity(3)));
+    assert_eq!(
+        verify(TagOption::Option(option), 9, &TagKeys::default()),
+        TagCheck::Forged(Identity(3))
+    );
 }
 
 #[test]
@@ -104,7 +180,9 @@ fn finds_the_option_among_others() {
     let ours = Tag::sign(Identity(5), 6, KEY).encode();
     let other_ours = Tag::sign(Identity(8), 6, KEY).encode();
     // The options of a SYN from Linux: MSS, SACK permitted, timestamps, padding, window scale.
-    let linux: &[u8] = &[2, 4, 5, 180, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7];
+    let linux: &[u8] = &[
+        2, 4, 5, 180, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7,
+    ];
     let mptcp: &[u8] = &[30, 4, 1, 1];
     let other_experiment: &[u8] = &[254, 6, 0xF9, 0x89, 0, 0];
     let check = |options: &[&[u8]], expected: TagOption| {
@@ -141,16 +219,29 @@ fn ignores_bytes_past_the_length() {
     assert_eq!(find(&bytes, length - 1, |next| next), TagOption::Malformed);
     assert_eq!(find(&bytes, 3, |next| next), TagOption::Nothing);
     assert_eq!(find(&bytes, 0, |next| next), TagOption::Nothing);
-    assert_eq!(find(&bytes, usize::MAX, |next| next), TagOption::Option(ours));
+    assert_eq!(
+        find(&bytes, usize::MAX, |next| next),
+        TagOption::Option(ours)
+    );
 }
 
 #[test]
 fn check_round_trips_through_socket_storage() {
-    for check in [TagCheck::Untagged, TagCheck::Valid(Identity(7)), TagCheck::Forged(Identity(8))] {
+    for check in [
+        TagCheck::Untagged,
+        TagCheck::Valid(Identity(7)),
+        TagCheck::Forged(Identity(8)),
+    ] {
         assert_eq!(TagCheck::load(check.store()), check);
     }
     assert_eq!(TagCheck::load(SocketTag::default()), TagCheck::Untagged);
-    assert_eq!(TagCheck::load(SocketTag { identity: Identity(9), check: 3 }), TagCheck::Forged(Identity(9)));
+    assert_eq!(
+        TagCheck::load(SocketTag {
+            identity: Identity(9),
+            check: 3
+        }),
+        TagCheck::Forged(Identity(9))
+    );
 }
 
 fn any_key() -> impl Strategy<Value = Key> {
@@ -215,10 +306,16 @@ proptest! {
 
 #[test]
 fn a_nodes_tag_shows_whether_its_destination_was_translated() {
-    let (pod, service) = (u32::from_ne_bytes([10, 244, 0, 10]), u32::from_ne_bytes([10, 96, 0, 10]));
+    let (pod, service) = (
+        u32::from_ne_bytes([10, 244, 0, 10]),
+        u32::from_ne_bytes([10, 96, 0, 10]),
+    );
     assert_eq!(from_wire(on_wire(Identity::NODE, service)), Identity::NODE);
     assert!(is_translated(on_wire(Identity::NODE, service), pod));
     assert!(!is_translated(on_wire(Identity::NODE, pod), pod));
-    assert_eq!((on_wire(Identity(7), service), from_wire(Identity(7))), (Identity(7), Identity(7)));
+    assert_eq!(
+        (on_wire(Identity(7), service), from_wire(Identity(7))),
+        (Identity(7), Identity(7))
+    );
     assert!(!is_translated(Identity(7), pod) && !is_translated(Identity::NODE, pod));
 }

@@ -10,7 +10,8 @@ use slimfaas_table::view::Function;
 
 use super::Api;
 
-/// Returns the role with which a request reads status and metrics. In local mode, the machine's user is a viewer.
+/// Returns the role with which a request reads status and metrics. In local mode, the machine's
+/// user is a viewer.
 pub(super) fn status_access(api: &Api, request: &OwnRequest<'_>) -> Access {
     match api.tokens.access(request.head) {
         Access::None if request.is_from_local_user() => Access::Viewer,
@@ -18,7 +19,8 @@ pub(super) fn status_access(api: &Api, request: &OwnRequest<'_>) -> Access {
     }
 }
 
-/// Returns whether `SlimFaas__HidePrivateFunctions` applies to the request: it is set, and the request has no role.
+/// Returns whether `SlimFaas__HidePrivateFunctions` applies to the request: it is set, and the
+/// request has no role.
 pub(super) fn hides_private(api: &Api, request: &OwnRequest<'_>) -> bool {
     request.hides_private() && status_access(api, request) == Access::None
 }
@@ -33,7 +35,11 @@ pub(super) enum Audience {
 
 impl Audience {
     pub(super) async fn of(api: &Api, request: &OwnRequest<'_>) -> Self {
-        if hides_private(api, request) { Self::Restricted(request.caller().await) } else { Self::Unrestricted }
+        if hides_private(api, request) {
+            Self::Restricted(request.caller().await)
+        } else {
+            Self::Unrestricted
+        }
     }
 
     pub(super) fn sees(&self, function: &Function) -> bool {
@@ -44,7 +50,9 @@ impl Audience {
     pub(super) fn sees_private(&self, function: &Function) -> bool {
         match self {
             Self::Unrestricted => true,
-            Self::Restricted(caller) => visibility::is_internal(caller, &function.id, &function.spec),
+            Self::Restricted(caller) => {
+                visibility::is_internal(caller, &function.id, &function.spec)
+            }
         }
     }
 
@@ -57,8 +65,12 @@ impl Audience {
     }
 }
 
-/// Returns the functions whose private paths the caller may call. If there is none, the route does not exist for it.
-pub(super) async fn internal_functions(api: &Api, request: &OwnRequest<'_>) -> Result<Vec<FunctionId>, Rejection> {
+/// Returns the functions whose private paths the caller may call. If there is none, the route does
+/// not exist for it.
+pub(super) async fn internal_functions(
+    api: &Api,
+    request: &OwnRequest<'_>,
+) -> Result<Vec<FunctionId>, Rejection> {
     let caller = request.caller().await;
     // External callers must not cause a scan of the table.
     if caller.is_external() && caller != Caller::Page {
@@ -66,12 +78,22 @@ pub(super) async fn internal_functions(api: &Api, request: &OwnRequest<'_>) -> R
     }
     request.pages().check_administration(request.head)?;
     let view = api.table.view();
-    let internal = view.iter().filter(|function| visibility::is_internal(&caller, &function.id, &function.spec));
+    let internal = view
+        .iter()
+        .filter(|function| visibility::is_internal(&caller, &function.id, &function.spec));
     let functions: Vec<FunctionId> = internal.map(|function| function.id.clone()).collect();
-    if functions.is_empty() { Err(Rejection::NotFound) } else { Ok(functions) }
+    if functions.is_empty() {
+        Err(Rejection::NotFound)
+    } else {
+        Ok(functions)
+    }
 }
 
 /// Returns the functions that an operator sees.
 pub(super) fn all_functions(api: &Api) -> Vec<FunctionId> {
-    api.table.view().iter().map(|function| function.id.clone()).collect()
+    api.table
+        .view()
+        .iter()
+        .map(|function| function.id.clone())
+        .collect()
 }

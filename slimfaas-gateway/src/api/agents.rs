@@ -1,4 +1,5 @@
-//! Serves `/agent/report`: records the reports of node agents, and tells them which pods may be frozen.
+//! Serves `/agent/report`: records the reports of node agents, and tells them which pods may be
+//! frozen.
 
 use http::Response;
 use slimfaas_model::agent::{Denial, GuardReport, NodeReport, ReportReply};
@@ -16,7 +17,10 @@ use super::{Api, json};
 const REPORT_BYTES_MAX: u64 = 1 << 20;
 
 /// Answers a report if the kernel has authenticated its sender as a node agent.
-pub(super) async fn serve(api: &Api, mut request: OwnRequest<'_>) -> Result<Response<Body>, OwnFailure> {
+pub(super) async fn serve(
+    api: &Api,
+    mut request: OwnRequest<'_>,
+) -> Result<Response<Body>, OwnFailure> {
     let now = Tick::of(clock::now());
     if !request.is_from_agent() {
         // Agents never connect through an ingress.
@@ -25,10 +29,14 @@ pub(super) async fn serve(api: &Api, mut request: OwnRequest<'_>) -> Result<Resp
         }
         return Err(Rejection::NotFound.into());
     }
-    let body = request.read_body(FunctionId::default(), REPORT_BYTES_MAX).await?;
+    let body = request
+        .read_body(FunctionId::default(), REPORT_BYTES_MAX)
+        .await?;
     let mut report: NodeReport = serde_json::from_slice(&body).map_err(|_invalid| {
         api.table.agents.record_rejection(now);
-        Rejection::BadRequest("unreadable report; check that agents and gateways have compatible versions")
+        Rejection::BadRequest(
+            "unreadable report; check that agents and gateways have compatible versions",
+        )
     })?;
     let view = api.table.view();
     // Before the confirmations, on which the leader may act at once.
@@ -40,24 +48,53 @@ pub(super) async fn serve(api: &Api, mut request: OwnRequest<'_>) -> Result<Resp
         }
     }
     api.table.agents.record_report(&report, now);
-    for GuardReport { namespace, function, pod, problem } in report.guards {
+    for GuardReport {
+        namespace,
+        function,
+        pod,
+        problem,
+    } in report.guards
+    {
         if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
             function.live.protection.lock().report(&pod, problem, now);
         }
     }
-    for Denial { namespace, function, caller, reason, count } in report.denials {
+    for Denial {
+        namespace,
+        function,
+        caller,
+        reason,
+        count,
+    } in report.denials
+    {
         if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
             let reason = format!("direct connection dropped: {reason}");
-            function.live.protection.lock().deny(DeniedCaller { caller, reason, count, at: clock::unix_millis() });
+            function.live.protection.lock().deny(DeniedCaller {
+                caller,
+                reason,
+                count,
+                at: clock::unix_millis(),
+            });
         }
     }
-    let may_freeze = report.freezable.into_iter().map(|pod| record_freezable(api, pod, now)).collect();
+    let may_freeze = report
+        .freezable
+        .into_iter()
+        .map(|pod| record_freezable(api, pod, now))
+        .collect();
     Ok(json(&ReportReply { may_freeze }))
 }
 
-/// Records a pod's state. Returns whether it may be frozen or stay so, or `None` if this gateway does not serve it.
+/// Records a pod's state. Returns whether it may be frozen or stay so, or `None` if this gateway
+/// does not serve it.
 fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
-    let PodReport { namespace, function, pod, state, working_set } = report;
+    let PodReport {
+        namespace,
+        function,
+        pod,
+        state,
+        working_set,
+    } = report;
     let view = api.table.view();
     let function = view.function(&FunctionId::new(&namespace, &function))?;
     if !function.pods.iter().any(|known| *known.name == *pod) {

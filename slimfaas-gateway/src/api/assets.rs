@@ -1,5 +1,5 @@
-//! The dashboard's static files, embedded in the binary. Debug builds read them from the source directory on each
-//! request.
+//! The dashboard's static files, embedded in the binary. Debug builds read them from the source
+//! directory on each request.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -40,8 +40,7 @@ const EMBEDDED: &[(&str, &[u8])] = embedded!["dashboard":
 ];
 
 /// Swagger UI, which the browser decompresses: that saves 1.5 MB of the binary.
-const SWAGGER_UI: &[(&str, &[u8])] =
-    embedded!["swagger-ui": "swagger-ui-bundle.js.gz", "swagger-ui.css.gz", "swagger-ui-licenses.txt"];
+const SWAGGER_UI: &[(&str, &[u8])] = embedded!["swagger-ui": "swagger-ui-bundle.js.gz", "swagger-ui.css.gz", "swagger-ui-licenses.txt"];
 
 const MEDIA_TYPES: [(&str, &str); 6] = [
     (".html", "text/html; charset=utf-8"),
@@ -66,23 +65,41 @@ impl DashboardFile {
         }
         let name = path.strip_prefix('/')?;
         let name = if name.is_empty() { "index.html" } else { name };
-        let (_, media_type) = MEDIA_TYPES.iter().find(|(ending, _)| name.ends_with(ending))?;
-        Some(Self { media_type, content: read(name)? })
+        let (_, media_type) = MEDIA_TYPES
+            .iter()
+            .find(|(ending, _)| name.ends_with(ending))?;
+        Some(Self {
+            media_type,
+            content: read(name)?,
+        })
     }
 
     pub(super) fn respond(self, head: &request::Parts) -> Response<Body> {
         let mut hasher = DefaultHasher::new();
         self.content.hash(&mut hasher);
         let tag = format!("\"{:016x}\"", hasher.finish());
-        let is_known = head.headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
-        let mut response = Response::new(if is_known { Body::empty() } else { Body::full(self.content) });
+        let is_known = head
+            .headers
+            .get(header::IF_NONE_MATCH)
+            .is_some_and(|known| known.as_bytes() == tag.as_bytes());
+        let mut response = Response::new(if is_known {
+            Body::empty()
+        } else {
+            Body::full(self.content)
+        });
         if is_known {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         }
         let headers = response.headers_mut();
-        headers.insert(header::ETAG, HeaderValue::try_from(tag).expect("quoted digits are a header's value"));
+        headers.insert(
+            header::ETAG,
+            HeaderValue::try_from(tag).expect("quoted digits are a header's value"),
+        );
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.media_type));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static(self.media_type),
+        );
         response
     }
 }
@@ -93,11 +110,15 @@ fn read(name: &str) -> Option<Bytes> {
     {
         return Some(text);
     }
-    let (_, content) = EMBEDDED.iter().chain(SWAGGER_UI).find(|(known, _)| *known == name)?;
+    let (_, content) = EMBEDDED
+        .iter()
+        .chain(SWAGGER_UI)
+        .find(|(known, _)| *known == name)?;
     Some(Bytes::from_static(content))
 }
 
-/// Reads a file from the source directory, so that edits need no rebuild. Blocking is acceptable in debug builds.
+/// Reads a file from the source directory, so that edits need no rebuild. Blocking is acceptable in
+/// debug builds.
 fn read_source(name: &str) -> Option<Bytes> {
     if name.contains('/') {
         return None;
@@ -112,15 +133,23 @@ mod tests {
 
     use super::*;
 
-    /// Size limit of all files together, so that the dashboard loads quickly even over a slow port-forward.
+    /// Size limit of all files together, so that the dashboard loads quickly even over a slow
+    /// port-forward.
     const BYTES_MAX: usize = 120 << 10;
 
     #[test]
     fn every_file_of_the_dir_is_embedded() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard");
-        let names = std::fs::read_dir(dir).expect("it is there").map(|entry| entry.expect("readable").file_name());
-        let names: BTreeSet<String> = names.map(|name| name.into_string().expect("UTF-8")).collect();
-        let embedded: BTreeSet<String> = EMBEDDED.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let names = std::fs::read_dir(dir)
+            .expect("it is there")
+            .map(|entry| entry.expect("readable").file_name());
+        let names: BTreeSet<String> = names
+            .map(|name| name.into_string().expect("UTF-8"))
+            .collect();
+        let embedded: BTreeSet<String> = EMBEDDED
+            .iter()
+            .map(|(name, _)| (*name).to_owned())
+            .collect();
         assert_eq!(names, embedded, "list all files in {}", file!());
         let total: usize = EMBEDDED.iter().map(|(_, text)| text.len()).sum();
         assert!(total <= BYTES_MAX, "{total} bytes");
@@ -130,7 +159,10 @@ mod tests {
     fn only_files_of_the_dir_are_found() {
         let find = |method, path| DashboardFile::find(&method, path).map(|file| file.media_type);
         assert_eq!(find(Method::GET, "/"), Some("text/html; charset=utf-8"));
-        assert_eq!(find(Method::HEAD, "/index.html"), Some("text/html; charset=utf-8"));
+        assert_eq!(
+            find(Method::HEAD, "/index.html"),
+            Some("text/html; charset=utf-8")
+        );
         for path in [
             "/../src/lib.rs",
             "/../dashboard/index.html",
@@ -149,7 +181,8 @@ mod tests {
         let file = || DashboardFile::find(&Method::GET, "/").expect("it is there");
         let head = |tag: Option<&HeaderValue>| {
             let mut head = http::Request::new(()).into_parts().0;
-            head.headers.extend(tag.map(|tag| (header::IF_NONE_MATCH, tag.clone())));
+            head.headers
+                .extend(tag.map(|tag| (header::IF_NONE_MATCH, tag.clone())));
             head
         };
         let first = file().respond(&head(None));
@@ -157,6 +190,9 @@ mod tests {
             (first.status(), &first.headers()["cache-control"]),
             (StatusCode::OK, &HeaderValue::from_static("no-cache"))
         );
-        assert_eq!(file().respond(&head(first.headers().get("etag"))).status(), StatusCode::NOT_MODIFIED);
+        assert_eq!(
+            file().respond(&head(first.headers().get("etag"))).status(),
+            StatusCode::NOT_MODIFIED
+        );
     }
 }

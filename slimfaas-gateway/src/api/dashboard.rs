@@ -1,11 +1,12 @@
 //! Access control for the dashboard's port.
 //!
-//! On the gateway's port, pages of functions have the gateway's origin, so their scripts could read a token that
-//! another page keeps there. This port serves no page but the dashboard. Everything else needs a header that no link,
-//! form or page of another origin can send.
+//! On the gateway's port, pages of functions have the gateway's origin, so their scripts could read
+//! a token that another page keeps there. This port serves no page but the dashboard. Everything
+//! else needs a header that no link, form or page of another origin can send.
 //!
-//! Functions are called through this port too. Their headers travel under a prefix in both directions, so that they
-//! neither receive the credentials of a sign-on proxy nor instruct that proxy or the browser.
+//! Functions are called through this port too. Their headers travel under a prefix in both
+//! directions, so that they neither receive the credentials of a sign-on proxy nor instruct that
+//! proxy or the browser.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
@@ -21,23 +22,40 @@ use super::assets::DashboardFile;
 use super::router::ApiRoute;
 use super::token::RoleTokens;
 
-/// Header that the dashboard sends with each request. The value `function={name}` confines it to that function.
+/// Header that the dashboard sends with each request. The value `function={name}` confines it to
+/// that function.
 const FROM_DASHBOARD: HeaderName = HeaderName::from_static("slimfaas-dashboard");
 
 /// Prefix of the headers that are meant for a function, or come from one.
 const WRAPPED: &str = "slimfaas-header-";
 
 /// Headers that belong to the connection. A wrapped header never becomes one of them.
-const TRANSPORT: [&str; 7] = ["connection", "content-length", "expect", "host", "te", "transfer-encoding", "upgrade"];
+const TRANSPORT: [&str; 7] = [
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// Other headers that pass between a client and a function without the prefix.
-const HARMLESS: [&str; 6] = ["accept", "content-encoding", "content-type", "origin", "retry-after", "user-agent"];
+const HARMLESS: [&str; 6] = [
+    "accept",
+    "content-encoding",
+    "content-type",
+    "origin",
+    "retry-after",
+    "user-agent",
+];
 
 const DASHBOARD_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; frame-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-/// Policy of Swagger UI's frame: an opaque origin without network access. The hash is that of its inline script.
+/// Policy of Swagger UI's frame: an opaque origin without network access. The hash is that of its
+/// inline script.
 const VIEWER_POLICY: &str = "sandbox allow-scripts allow-forms allow-downloads; default-src 'none'; \
     script-src 'sha256-kFgVEeuinwyFzvzFHnwmSccLdbdLAEhUMRzzQ5ejcv0=' blob:; style-src 'unsafe-inline'; \
     img-src data: blob:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
@@ -49,7 +67,10 @@ const FUNCTION_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'non
 const PROTECTION: [(HeaderName, &str); 3] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
-    (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+    (
+        HeaderName::from_static("cross-origin-opener-policy"),
+        "same-origin",
+    ),
 ];
 
 /// The guard of the dashboard's port.
@@ -75,7 +96,11 @@ impl PortGuard for Dashboard {
         if !is_in_scope(&head.headers, &route) {
             return Err(Rejection::NotFound);
         }
-        let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+        let target = head
+            .uri
+            .path_and_query()
+            .cloned()
+            .unwrap_or_else(|| PathAndQuery::from_static("/"));
         if access < Access::Administrator && needs_administrator(&route, &head.method, &target)? {
             return Err(Rejection::AdministratorRequired);
         }
@@ -99,7 +124,10 @@ impl PortGuard for Dashboard {
             }
             _ => DASHBOARD_POLICY,
         };
-        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
+        headers.insert(
+            header::CONTENT_SECURITY_POLICY,
+            HeaderValue::from_static(policy),
+        );
         for (name, value) in PROTECTION {
             headers.insert(name, HeaderValue::from_static(value));
         }
@@ -119,12 +147,20 @@ impl Dashboard {
                 }
             }
         }
-        if head.headers.contains_key(&FROM_DASHBOARD) { Ok(access) } else { Err(Untrusted::NotDashboard.into()) }
+        if head.headers.contains_key(&FROM_DASHBOARD) {
+            Ok(access)
+        } else {
+            Err(Untrusted::NotDashboard.into())
+        }
     }
 }
 
 /// Returns whether the route is closed to viewers. Fails if there is no such route.
-fn needs_administrator(route: &Route<'_>, method: &Method, target: &PathAndQuery) -> Result<bool, Rejection> {
+fn needs_administrator(
+    route: &Route<'_>,
+    method: &Method,
+    target: &PathAndQuery,
+) -> Result<bool, Rejection> {
     match route {
         Route::Function(_) | Route::Async(_) | Route::Callback(_) | Route::Event(_) => Ok(true),
         Route::Own => ApiRoute::parse(method, target).map(ApiRoute::needs_administrator),
@@ -133,22 +169,35 @@ fn needs_administrator(route: &Route<'_>, method: &Method, target: &PathAndQuery
 
 /// Returns false if the request is confined to a function, and is not a call of it.
 fn is_in_scope(headers: &HeaderMap, route: &Route<'_>) -> bool {
-    let mut scopes = headers.get_all(FROM_DASHBOARD).iter().map(|scope| scope.as_bytes().strip_prefix(b"function="));
-    scopes.all(|name| name.is_none_or(|name| matches!(route, Route::Function(call) if call.name.as_bytes() == name)))
+    let mut scopes = headers
+        .get_all(FROM_DASHBOARD)
+        .iter()
+        .map(|scope| scope.as_bytes().strip_prefix(b"function="));
+    scopes.all(|name| {
+        name.is_none_or(
+            |name| matches!(route, Route::Function(call) if call.name.as_bytes() == name),
+        )
+    })
 }
 
-/// Returns the headers that need no prefix. This is an allowlist, since every proxy has headers of its own.
+/// Returns the headers that need no prefix. This is an allowlist, since every proxy has headers of
+/// its own.
 fn plain_headers(headers: &HeaderMap) -> HeaderMap {
     let is_plain = |name: &str| TRANSPORT.contains(&name) || HARMLESS.contains(&name);
     let plain = headers.iter().filter(|(name, _)| is_plain(name.as_str()));
-    plain.map(|(name, value)| (name.clone(), value.clone())).collect()
+    plain
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
 }
 
 /// Returns the request headers that a function receives.
 fn unwrap_headers(headers: &HeaderMap) -> HeaderMap {
     let mut unwrapped = plain_headers(headers);
     for (name, value) in headers {
-        if let Some(name) = name.as_str().strip_prefix(WRAPPED).filter(|name| !TRANSPORT.contains(name))
+        if let Some(name) = name
+            .as_str()
+            .strip_prefix(WRAPPED)
+            .filter(|name| !TRANSPORT.contains(name))
             && let Ok(name) = HeaderName::try_from(name)
         {
             unwrapped.insert(name, value.clone());
@@ -157,7 +206,8 @@ fn unwrap_headers(headers: &HeaderMap) -> HeaderMap {
     unwrapped
 }
 
-/// Returns a function's response headers in a form that cannot redirect, set cookies or configure the origin.
+/// Returns a function's response headers in a form that cannot redirect, set cookies or configure
+/// the origin.
 fn wrap_headers(headers: &HeaderMap) -> HeaderMap {
     let mut wrapped = plain_headers(headers);
     for (name, value) in headers {
@@ -217,7 +267,11 @@ mod tests {
             let path = PathAndQuery::from_static(target);
             let method = Method::from_bytes(method.as_bytes()).expect("a method");
             let route = router::route(&method, None, &path).expect("a route");
-            assert_eq!(needs_administrator(&route, &method, &path), Ok(for_administrators), "{method} {target}");
+            assert_eq!(
+                needs_administrator(&route, &method, &path),
+                Ok(for_administrators),
+                "{method} {target}"
+            );
         }
     }
 
@@ -235,7 +289,10 @@ mod tests {
             headers.insert(name, HeaderValue::from_static(value));
         }
         let headers = unwrap_headers(&headers);
-        let left: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        let left: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_bytes()))
+            .collect();
         assert_eq!(left, [("authorization", &b"Basic x"[..])]);
     }
 }

@@ -1,4 +1,5 @@
-//! Serves `/status-function/{name}/history`: the state of a function, the reason for it, and past events.
+//! Serves `/status-function/{name}/history`: the state of a function, the reason for it, and past
+//! events.
 
 use http::Response;
 use serde::Serialize;
@@ -40,9 +41,23 @@ struct HistoryView<'a> {
 }
 
 /// Returns the history of a function to a caller that is already authorized.
-pub(super) fn answer(table: &Table, history: &History, id: &FunctionId) -> Result<Response<Body>, Rejection> {
-    let function = table.view().function(id).cloned().ok_or(Rejection::NotFound)?;
-    let Explanation { state, text, since, until, .. } = history.verdict(&function);
+pub(super) fn answer(
+    table: &Table,
+    history: &History,
+    id: &FunctionId,
+) -> Result<Response<Body>, Rejection> {
+    let function = table
+        .view()
+        .function(id)
+        .cloned()
+        .ok_or(Rejection::NotFound)?;
+    let Explanation {
+        state,
+        text,
+        since,
+        until,
+        ..
+    } = history.verdict(&function);
     let protection = function.live.protection.lock().status();
     let denied = function.live.protection.lock().denied(clock::unix_millis());
     Ok(json(&HistoryView {

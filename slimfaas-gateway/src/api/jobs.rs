@@ -73,7 +73,10 @@ pub(super) enum JobAction<'a> {
 }
 
 /// Parses a job route; returns `None` for other paths.
-pub(super) fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Option<Result<JobRoute<'a>, Rejection>> {
+pub(super) fn route<'a>(
+    method: &Method,
+    target: &'a PathAndQuery,
+) -> Option<Result<JobRoute<'a>, Rejection>> {
     let path = target.path();
     let one = |allowed, name, action| allow(method, allowed).map(|()| JobRoute { name, action });
     let read_or_post = |name, read, post| {
@@ -83,7 +86,10 @@ pub(super) fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Option<Res
     if matches!(path, "/jobs/status" | "/status-jobs") {
         return Some(one("GET, HEAD", "", JobAction::StatusAll));
     }
-    let (rest, is_schedule) = match (path.strip_prefix("/job/"), path.strip_prefix("/job-schedules/")) {
+    let (rest, is_schedule) = match (
+        path.strip_prefix("/job/"),
+        path.strip_prefix("/job-schedules/"),
+    ) {
         (Some(rest), _) => (rest, false),
         (_, Some(rest)) => (rest, true),
         (None, None) => return None,
@@ -102,7 +108,8 @@ pub(super) fn route<'a>(method: &Method, target: &'a PathAndQuery) -> Option<Res
 }
 
 impl JobAction<'_> {
-    /// Returns whether the action changes something, or shows logs or the arguments and variables of schedules.
+    /// Returns whether the action changes something, or shows logs or the arguments and variables
+    /// of schedules.
     pub(super) fn needs_administrator(self) -> bool {
         !matches!(self, Self::StatusAll | Self::List)
     }
@@ -138,19 +145,36 @@ pub(super) async fn serve(
         // The body is read only if the job exists and the caller is authorized.
         let jobs = api.jobs.as_ref().ok_or(Rejection::NotFound)?;
         let id = named(jobs, route.name)?;
-        let visibility = permitted(jobs.definitions.find(&id), &id, &caller, is_admin)?.spec.visibility;
+        let visibility = permitted(jobs.definitions.find(&id), &id, &caller, is_admin)?
+            .spec
+            .visibility;
         if visibility == Visibility::Private && !is_admin {
             request.warn_if_forwarded(&caller, &id);
         }
         let key = scoped_key(&request, route, &id, &caller)?;
         let body = request.read_body(id, jobs.limits.request_bytes).await?;
-        (body.clone(), key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body))))
+        (
+            body.clone(),
+            key.map(|key| idempotency_key(&key, &QueuedBody::Inline(body))),
+        )
     } else {
         (Bytes::new(), None)
     };
-    let trace = if route.action == JobAction::Run { request.begin_send(route.name) } else { None };
+    let trace = if route.action == JobAction::Run {
+        request.begin_send(route.name)
+    } else {
+        None
+    };
     let audience = Audience::of(api, &request).await;
-    let call = JobCall { route, caller, audience, is_admin, body, trace, key };
+    let call = JobCall {
+        route,
+        caller,
+        audience,
+        is_admin,
+        body,
+        trace,
+        key,
+    };
     let answer = answer(api.jobs.as_ref(), &api.logs, &api.reads, call).await;
     let response = answer.unwrap_or_else(Rejection::into_response);
     if let Some(StoredRun(run)) = response.extensions().get() {
@@ -167,14 +191,38 @@ fn scoped_key(
     caller: &Caller,
 ) -> Result<Option<ScopedKey>, Rejection> {
     let (head, identity_headers) = (request.head, request.identity_headers());
-    let headers: &Vec<_> = &head.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let CallHeaders { key, delay: None, ordering: None, .. } = CallHeaders::parse(headers, false, clock::utc)? else {
+    let headers: &Vec<_> = &head
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect();
+    let CallHeaders {
+        key,
+        delay: None,
+        ordering: None,
+        ..
+    } = CallHeaders::parse(headers, false, clock::utc)?
+    else {
         let names = "SlimFaas-Delay, SlimFaas-Not-Before and SlimFaas-Ordering-Key";
-        return Err(Rejection::Invalid(format!("{names} apply to asynchronous calls only")));
+        return Err(Rejection::Invalid(format!(
+            "{names} apply to asynchronous calls only"
+        )));
     };
-    let kind = if route.action == JobAction::Run { "run" } else { "schedule" };
+    let kind = if route.action == JobAction::Run {
+        "run"
+    } else {
+        "schedule"
+    };
     let target = &format!("?{}", head.uri.query().unwrap_or_default());
-    let scope = KeyScope { kind, workload, caller, method: "POST", target, headers, identity_headers };
+    let scope = KeyScope {
+        kind,
+        workload,
+        caller,
+        method: "POST",
+        target,
+        headers,
+        identity_headers,
+    };
     Ok(key.map(|key| ScopedKey::new(key, &scope)))
 }
 
@@ -186,7 +234,11 @@ async fn answer(
 ) -> Result<Response<Body>, Rejection> {
     let Some(jobs) = jobs else {
         // Without a runner there are no jobs.
-        return if call.route.action == JobAction::StatusAll { Ok(json(&[(); 0])) } else { Err(Rejection::NotFound) };
+        return if call.route.action == JobAction::StatusAll {
+            Ok(json(&[(); 0]))
+        } else {
+            Err(Rejection::NotFound)
+        };
     };
     // New runs and schedules do not depend on existing ones.
     if !matches!(call.route.action, JobAction::Run | JobAction::Schedule) {
@@ -195,7 +247,13 @@ async fn answer(
     let reader = jobs.clone();
     if call.route.action == JobAction::StatusAll {
         let audience = call.audience;
-        let status = move || Ok(views::status(&reader, &reader.store.jobs().map_err(store_rejection)?, &audience));
+        let status = move || {
+            Ok(views::status(
+                &reader,
+                &reader.store.jobs().map_err(store_rejection)?,
+                &audience,
+            ))
+        };
         return reads.run(status).await.map(|all| json(&all));
     }
     let id = named(jobs, call.route.name)?;
@@ -203,14 +261,20 @@ async fn answer(
     let permitted = || permitted(definition.clone(), &id, &call.caller, call.is_admin);
     match call.route.action {
         JobAction::StatusAll => Err(Rejection::NotFound),
-        JobAction::List if !call.audience.sees_private_jobs(&id.namespace) && permitted().is_err() => {
+        JobAction::List
+            if !call.audience.sees_private_jobs(&id.namespace) && permitted().is_err() =>
+        {
             Err(Rejection::NotFound)
         }
         // Public, like `/jobs/status`.
         JobAction::List => {
             let is_defined = definition.is_some();
-            let is_permitted = permitted().is_ok() || requester(&id, &call.caller, call.is_admin) == Requester::Inside;
-            reads.run(move || views::runs(&reader, &id, is_defined, is_permitted)).await.map(|runs| json(&runs))
+            let is_permitted = permitted().is_ok()
+                || requester(&id, &call.caller, call.is_admin) == Requester::Inside;
+            reads
+                .run(move || views::runs(&reader, &id, is_defined, is_permitted))
+                .await
+                .map(|runs| json(&runs))
         }
         JobAction::Run => run(jobs, &call, &id, &permitted()?).await,
         JobAction::Delete(run) => {
@@ -225,14 +289,18 @@ async fn answer(
         }
         JobAction::Schedules => {
             let definition = permitted()?;
-            let schedules = reads.run(move || views::schedules(&reader, &id, &definition)).await;
+            let schedules = reads
+                .run(move || views::schedules(&reader, &id, &definition))
+                .await;
             schedules.map(|schedules| json(&schedules))
         }
         JobAction::Schedule => schedule(jobs, &call, &id, &permitted()?).await,
         JobAction::Unschedule(schedule) => {
             permitted()?;
             let schedule = ScheduleId::parse(schedule).ok_or(Rejection::NotFound)?;
-            let view = reads.run(move || reader.store.jobs().map_err(store_rejection)).await;
+            let view = reads
+                .run(move || reader.store.jobs().map_err(store_rejection))
+                .await;
             let known = view?.schedules.remove(&schedule);
             // Schedules of a definition cannot be deleted.
             found(known.is_some_and(|known| known.job == id && !known.spec.is_empty()))?;
@@ -247,7 +315,9 @@ fn named(jobs: &Jobs, name: &str) -> Result<FunctionId, Rejection> {
         return Ok(id);
     }
     let name: String = name.chars().take(64).collect();
-    Err(Rejection::Invalid(format!("{name:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'")))
+    Err(Rejection::Invalid(format!(
+        "{name:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'"
+    )))
 }
 
 /// The job's definition, if the caller may start, see and delete runs.
@@ -258,8 +328,9 @@ fn permitted(
     is_admin: bool,
 ) -> Result<Definition, Rejection> {
     let requester = requester(id, caller, is_admin);
-    let is_permitted =
-        |definition: &Definition| definition.spec.visibility == Visibility::Public || requester == Requester::Inside;
+    let is_permitted = |definition: &Definition| {
+        definition.spec.visibility == Visibility::Public || requester == Requester::Inside
+    };
     match definition.filter(is_permitted) {
         Some(definition) => Ok(definition),
         None if *caller == Caller::Page => Err(Untrusted::Origin.into()),
@@ -268,11 +339,19 @@ fn permitted(
 }
 
 fn requester(id: &FunctionId, caller: &Caller, is_admin: bool) -> Requester {
-    if is_admin || is_inside(caller, &id.namespace) { Requester::Inside } else { Requester::Outside }
+    if is_admin || is_inside(caller, &id.namespace) {
+        Requester::Inside
+    } else {
+        Requester::Outside
+    }
 }
 
 fn found(found: bool) -> Result<(), Rejection> {
-    if found { Ok(()) } else { Err(Rejection::NotFound) }
+    if found {
+        Ok(())
+    } else {
+        Err(Rejection::NotFound)
+    }
 }
 
 async fn find_run(
@@ -283,7 +362,11 @@ async fn find_run(
 ) -> Result<(RunId, RunPhase), Rejection> {
     let id = RunId::parse(id).ok_or(Rejection::NotFound)?;
     let store = jobs.store.clone();
-    let run = reads.run(move || store.jobs().map_err(store_rejection)).await?.runs.remove(&id);
+    let run = reads
+        .run(move || store.jobs().map_err(store_rejection))
+        .await?
+        .runs
+        .remove(&id);
     let run = run.filter(|run| run.job == *job && !matches!(run.phase, RunPhase::Deleting { .. }));
     run.map(|run| (id, run.phase)).ok_or(Rejection::NotFound)
 }
@@ -296,8 +379,16 @@ async fn run(
 ) -> Result<Response<Body>, Rejection> {
     let JobRequest { request, ignored } = request::read::<RunRequest>(&call.body)?;
     let spec = checked(jobs, call, id, definition, &request)?;
-    let run =
-        jobs.run(id, spec, requester(id, &call.caller, call.is_admin), call.trace, call.key).await.map_err(refused)?;
+    let run = jobs
+        .run(
+            id,
+            spec,
+            requester(id, &call.caller, call.is_admin),
+            call.trace,
+            call.key,
+        )
+        .await
+        .map_err(refused)?;
     let mut response = accepted(StatusCode::ACCEPTED, run, id, &ignored);
     response.extensions_mut().insert(StoredRun(run.id));
     Ok(response)
@@ -313,8 +404,15 @@ async fn schedule(
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref());
     cron.map_err(|error| Rejection::Invalid(format!("Schedule: {error}")))?;
     checked(jobs, call, id, definition, &request.run)?;
-    let schedule =
-        jobs.schedule(id, &request, requester(id, &call.caller, call.is_admin), call.key).await.map_err(refused)?;
+    let schedule = jobs
+        .schedule(
+            id,
+            &request,
+            requester(id, &call.caller, call.is_admin),
+            call.key,
+        )
+        .await
+        .map_err(refused)?;
     Ok(accepted(StatusCode::CREATED, schedule, id, &ignored))
 }
 
@@ -325,20 +423,39 @@ fn checked(
     definition: &Definition,
     request: &RunRequest,
 ) -> Result<slimfaas_model::job::RunSpec, Rejection> {
-    let spec = resolve(&definition.spec, request, requester(id, &call.caller, call.is_admin));
+    let spec = resolve(
+        &definition.spec,
+        request,
+        requester(id, &call.caller, call.is_admin),
+    );
     let spec = spec.map_err(|refusal| Rejection::Invalid(refusal.to_string()))?;
     jobs.runner.check(id, &spec).map_err(Rejection::Invalid)?;
     Ok(spec)
 }
 
-fn accepted(status: StatusCode, stored: Stored<impl ToString>, job: &FunctionId, ignored: &[String]) -> Response<Body> {
-    let mut response = json(&Id { id: stored.id.to_string() });
+fn accepted(
+    status: StatusCode,
+    stored: Stored<impl ToString>,
+    job: &FunctionId,
+    ignored: &[String],
+) -> Response<Body> {
+    let mut response = json(&Id {
+        id: stored.id.to_string(),
+    });
     *response.status_mut() = status;
-    response.headers_mut().extend(stored.is_replayed.then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))));
+    response.headers_mut().extend(
+        stored
+            .is_replayed
+            .then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))),
+    );
     if !ignored.is_empty() {
         tracing::warn!(%job, fields = ?ignored, "ignoring unknown fields in a job request");
         // Field names may contain any characters.
-        let names: String = ignored.join(", ").chars().filter(|c| c.is_ascii_graphic() || *c == ' ').collect();
+        let names: String = ignored
+            .join(", ")
+            .chars()
+            .filter(|c| c.is_ascii_graphic() || *c == ' ')
+            .collect();
         let value = HeaderValue::from_str(&names).expect("visible ASCII is a header's value");
         response.headers_mut().insert(IGNORED, value);
     }
@@ -356,8 +473,17 @@ async fn read_logs(
     let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", String::new());
     // Queued runs have no logs.
     if phase != RunPhase::Queued {
-        let (runner, run) = (Arc::clone(&jobs.runner), RunName { id, job: job.clone() });
-        match logs.read(async move { Ok(runner.logs(&run, follow).await?) }).await {
+        let (runner, run) = (
+            Arc::clone(&jobs.runner),
+            RunName {
+                id,
+                job: job.clone(),
+            },
+        );
+        match logs
+            .read(async move { Ok(runner.logs(&run, follow).await?) })
+            .await
+        {
             Ok(chunks) => *response.body_mut() = Body::chunks(chunks),
             Err(LogError::Unknown) => {}
             Err(error) => {
@@ -371,7 +497,9 @@ async fn read_logs(
 
 fn refused(error: JobsError) -> Rejection {
     match error {
-        JobsError::Full(limit) => Rejection::QueueFull { limit: Limit::as_str(limit) },
+        JobsError::Full(limit) => Rejection::QueueFull {
+            limit: Limit::as_str(limit),
+        },
         JobsError::TooLarge(limit) => Rejection::BodyTooLarge { limit },
         JobsError::KeyReused => Rejection::KeyReused,
         JobsError::Store(error) => store_rejection(error),

@@ -14,11 +14,25 @@ use super::{Api, parameter, text};
 const LINES: u32 = 1000;
 
 /// Streams the logs of a function to a caller that is already authorized.
-pub(super) async fn answer(api: &Api, name: &str, query: Option<&str>) -> Result<Response<Body>, Rejection> {
-    let function = api.table.view().route(name).ok_or(Rejection::NotFound)?.id.clone();
+pub(super) async fn answer(
+    api: &Api,
+    name: &str,
+    query: Option<&str>,
+) -> Result<Response<Body>, Rejection> {
+    let function = api
+        .table
+        .view()
+        .route(name)
+        .ok_or(Rejection::NotFound)?
+        .id
+        .clone();
     let wanted = parse(query)?;
     let (cluster, id) = (Arc::clone(&api.cluster), function.clone());
-    match api.logs.read(async move { cluster.logs(&id, &wanted).await }).await {
+    match api
+        .logs
+        .read(async move { cluster.logs(&id, &wanted).await })
+        .await
+    {
         Ok(chunks) => {
             let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", String::new());
             *response.body_mut() = Body::chunks(chunks);
@@ -41,7 +55,9 @@ fn parse(query: Option<&str>) -> Result<ReplicaLog, Rejection> {
         container: parameter(query, "container").map(String::from),
         previous: has_flag(query, "previous"),
         follow: has_flag(query, "follow"),
-        tail: Some(tail.map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?),
+        tail: Some(
+            tail.map_err(|_error| Rejection::BadRequest("tail= must be a number of lines"))?,
+        ),
     })
 }
 
@@ -52,7 +68,10 @@ mod tests {
     #[test]
     fn reads_the_query() {
         let parse = |query| parse(Some(query));
-        let all = ReplicaLog { tail: Some(LINES), ..ReplicaLog::default() };
+        let all = ReplicaLog {
+            tail: Some(LINES),
+            ..ReplicaLog::default()
+        };
         assert_eq!(parse(""), Ok(all.clone()));
         let expected = ReplicaLog {
             pod: Some("f-0".to_owned()),
@@ -61,7 +80,10 @@ mod tests {
             follow: true,
             tail: Some(5),
         };
-        assert_eq!(parse("pod=f-0&container=main&previous=true&follow&tail=5"), Ok(expected));
+        assert_eq!(
+            parse("pod=f-0&container=main&previous=true&follow&tail=5"),
+            Ok(expected)
+        );
         assert_eq!(parse("pod=&follow=false&other=1"), Ok(all));
         assert!(parse("tail=many").is_err());
     }

@@ -1,4 +1,5 @@
-//! The public landing page at `/` of the gateway's port. It lists public functions and points to the dashboard.
+//! The public landing page at `/` of the gateway's port. It lists public functions and points to
+//! the dashboard.
 //!
 //! Pages of functions have the same origin, so it neither asks for a token nor needs a script.
 
@@ -15,8 +16,7 @@ use super::{Api, text};
 /// Maximum number of functions on the page, which is rendered for each request.
 const ROWS_MAX: usize = 200;
 
-const POLICY: &str =
-    "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 const HEAD: &str = include_str!("page.html");
 
@@ -24,19 +24,35 @@ const HEAD: &str = include_str!("page.html");
 const REFRESH: HeaderName = HeaderName::from_static("refresh");
 
 /// Shows the page, or wakes the public function that its form posts as `?wake={name}`.
-pub(super) fn answer(api: &Api, method: &Method, query: Option<&str>) -> Result<Response<Body>, Rejection> {
+pub(super) fn answer(
+    api: &Api,
+    method: &Method,
+    query: Option<&str>,
+) -> Result<Response<Body>, Rejection> {
     if !api.has_pages {
         return Err(Rejection::NotFound);
     }
     let view = api.table.view();
-    let wake = query.filter(|_| method == Method::POST).and_then(|query| query.strip_prefix("wake="));
-    let Some(name) = wake else { return Ok(show(&view)) };
-    api.wake_now(view.route(name).filter(|function| is_public(function)).ok_or(Rejection::NotFound)?);
+    let wake = query
+        .filter(|_| method == Method::POST)
+        .and_then(|query| query.strip_prefix("wake="));
+    let Some(name) = wake else {
+        return Ok(show(&view));
+    };
+    api.wake_now(
+        view.route(name)
+            .filter(|function| is_public(function))
+            .ok_or(Rejection::NotFound)?,
+    );
     Ok(reload())
 }
 
 fn show(view: &View) -> Response<Body> {
-    let public = || view.functions().iter().filter(|function| is_public(function));
+    let public = || {
+        view.functions()
+            .iter()
+            .filter(|function| is_public(function))
+    };
     let mut html = HEAD.to_owned();
     for function in public().take(ROWS_MAX) {
         push_row(&mut html, &view.name_of(&function.id), function);
@@ -44,16 +60,23 @@ fn show(view: &View) -> Response<Body> {
     match public().count() {
         0 => html.push_str("<tr><td colspan=4>There are no public functions.\n"),
         total if total > ROWS_MAX => {
-            writeln!(html, "<tr><td colspan=4>And {} more.", total - ROWS_MAX).expect("writing to a String succeeds");
+            writeln!(html, "<tr><td colspan=4>And {} more.", total - ROWS_MAX)
+                .expect("writing to a String succeeds");
         }
         _ => {}
     }
     html.push_str("</table>\n</main>\n");
     let mut response = text(StatusCode::OK, "text/html; charset=utf-8", html);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(POLICY),
+    );
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if public().take(ROWS_MAX).any(|function| state(function) == STARTING) {
+    if public()
+        .take(ROWS_MAX)
+        .any(|function| state(function) == STARTING)
+    {
         headers.insert(REFRESH, HeaderValue::from_static("2"));
     }
     response
@@ -62,7 +85,9 @@ fn show(view: &View) -> Response<Body> {
 /// Redirects the browser back to the page.
 fn reload() -> Response<Body> {
     let mut response = text(StatusCode::SEE_OTHER, "text/plain", String::new());
-    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("./"));
+    response
+        .headers_mut()
+        .insert(header::LOCATION, HeaderValue::from_static("./"));
     response
 }
 
@@ -81,16 +106,27 @@ fn state(function: &Function) -> &'static str {
 }
 
 fn push_row(html: &mut String, name: &str, function: &Function) {
-    let (state, ready, requested) = (state(function), function.replicas_ready(), function.replicas_requested);
+    let (state, ready, requested) = (
+        state(function),
+        function.replicas_ready(),
+        function.replicas_requested,
+    );
     // Names in a fixed list may have any characters; those of Kubernetes need no encoding.
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
     let wake = match state {
-        "Asleep" if is_plain => format!("<form method=post action=\"?wake={name}\"><button>Wake</button></form>"),
+        "Asleep" if is_plain => {
+            format!("<form method=post action=\"?wake={name}\"><button>Wake</button></form>")
+        }
         _ => String::new(),
     };
     let (name, class) = (escaped(name), state.to_ascii_lowercase());
-    writeln!(html, "<tr><th scope=row>{name}<td class={class}>{state}<td>{ready} / {requested}<td>{wake}")
-        .expect("writing to a String succeeds");
+    writeln!(
+        html,
+        "<tr><th scope=row>{name}<td class={class}>{state}<td>{ready} / {requested}<td>{wake}"
+    )
+    .expect("writing to a String succeeds");
 }
 
 fn escaped(text: &str) -> String {
@@ -113,7 +149,10 @@ mod tests {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
             created: 0,
-            spec: Arc::new(FunctionSpec { default_visibility: visibility, ..FunctionSpec::default() }),
+            spec: Arc::new(FunctionSpec {
+                default_visibility: visibility,
+                ..FunctionSpec::default()
+            }),
             problems: Arc::default(),
             image: None,
             replicas_requested,
@@ -125,7 +164,12 @@ mod tests {
     async fn page(table: &Table) -> (Option<HeaderValue>, String) {
         let response = show(&table.view());
         let refresh = response.headers().get(REFRESH).cloned();
-        let body = response.into_body().collect().await.expect("a body in memory").to_bytes();
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .expect("a body in memory")
+            .to_bytes();
         (refresh, String::from_utf8(body.to_vec()).expect("text"))
     }
 
@@ -134,12 +178,23 @@ mod tests {
         let table = Table::new("default");
         put(&table, "secret", Visibility::Private, 1);
         let (refresh, empty) = page(&table).await;
-        assert!(refresh.is_none() && empty.contains("no public functions") && !empty.contains("secret"), "{empty}");
+        assert!(
+            refresh.is_none() && empty.contains("no public functions") && !empty.contains("secret"),
+            "{empty}"
+        );
         put(&table, "catalog", Visibility::Public, 0);
         put(&table, "<b>&", Visibility::Public, 0);
         let (refresh, html) = page(&table).await;
-        assert!(refresh.is_none() && html.contains("action=\"?wake=catalog\"") && !html.contains("secret"), "{html}");
-        assert!(html.contains("&lt;b>&amp;") && !html.contains("<b>"), "{html}");
+        assert!(
+            refresh.is_none()
+                && html.contains("action=\"?wake=catalog\"")
+                && !html.contains("secret"),
+            "{html}"
+        );
+        assert!(
+            html.contains("&lt;b>&amp;") && !html.contains("<b>"),
+            "{html}"
+        );
         put(&table, "catalog", Visibility::Public, 1);
         let (refresh, html) = page(&table).await;
         assert!(refresh.is_some() && html.contains("Starting"), "{html}");
@@ -148,7 +203,8 @@ mod tests {
     #[tokio::test]
     async fn has_a_limit() {
         let table = Table::new("default");
-        (0..ROWS_MAX + 5).for_each(|number| put(&table, &format!("f{number}"), Visibility::Public, 0));
+        (0..ROWS_MAX + 5)
+            .for_each(|number| put(&table, &format!("f{number}"), Visibility::Public, 0));
         let (_, html) = page(&table).await;
         assert_eq!(html.matches("<th scope=row>").count(), ROWS_MAX);
         assert!(html.contains("And 5 more."), "{html}");

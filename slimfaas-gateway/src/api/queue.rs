@@ -14,7 +14,9 @@ use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility;
 use slimfaas_store::state::queue::command::{Command, Reply};
-use slimfaas_store::state::queue::request::{AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase};
+use slimfaas_store::state::queue::request::{
+    AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
+};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{RequestRecord, Store};
 
@@ -81,7 +83,11 @@ struct FoundRequest {
 impl FoundRequest {
     fn of(found: &RequestRecord, queued: QueuedRequestView) -> Self {
         let FunctionId { namespace, name } = &found.function;
-        Self { function: name.to_string(), namespace: namespace.to_string(), queued }
+        Self {
+            function: name.to_string(),
+            namespace: namespace.to_string(),
+            queued,
+        }
     }
 }
 
@@ -125,7 +131,8 @@ struct Changed {
     changed: u64,
 }
 
-/// A request for `/async-functions/{name}/…`, open to callers that may call the function's private paths.
+/// A request for `/async-functions/{name}/…`, open to callers that may call the function's private
+/// paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueueRoute<'a> {
     pub(super) name: &'a str,
@@ -161,7 +168,13 @@ pub(super) fn route<'a>(
 ) -> Result<QueueRoute<'a>, Rejection> {
     let one = |allowed, action| allow(method, allowed).map(|()| action);
     let read_or_delete = |read, delete| {
-        allow(method, "GET, HEAD, DELETE").map(|()| if method == Method::DELETE { delete } else { read })
+        allow(method, "GET, HEAD, DELETE").map(|()| {
+            if method == Method::DELETE {
+                delete
+            } else {
+                read
+            }
+        })
     };
     let action = match *rest {
         ["queue"] => read_or_delete(QueueAction::Depths, QueueAction::Purge),
@@ -169,34 +182,57 @@ pub(super) fn route<'a>(
         ["elements", id] => read_or_delete(QueueAction::QueuedRequest(id), QueueAction::Cancel(id)),
         ["dead-letters"] => read_or_delete(QueueAction::DeadLetters, QueueAction::DeleteAll),
         ["dead-letters", "replay"] => one("POST", QueueAction::ReplayAll),
-        ["dead-letters", id] => read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id)),
+        ["dead-letters", id] => {
+            read_or_delete(QueueAction::DeadLetter(id), QueueAction::Delete(id))
+        }
         ["dead-letters", id, "replay"] => one("POST", QueueAction::Replay(id)),
         ["pause"] => one("POST", QueueAction::Pause),
         ["resume"] => one("POST", QueueAction::Resume),
         _ => Err(Rejection::NotFound),
     }?;
-    Ok(QueueRoute { name, action, query })
+    Ok(QueueRoute {
+        name,
+        action,
+        query,
+    })
 }
 
 impl QueueAction<'_> {
     /// Returns whether the action changes the queue or shows the content of a request.
     pub(super) fn needs_administrator(self) -> bool {
-        !matches!(self, Self::Depths | Self::Deferred | Self::QueuedRequest(_) | Self::DeadLetters)
+        !matches!(
+            self,
+            Self::Depths | Self::Deferred | Self::QueuedRequest(_) | Self::DeadLetters
+        )
     }
 }
 
-/// Checks that the caller may see and change the function's queue. Only operators may once the function is removed.
-/// `NAME~callbacks` is the queue of its callbacks to other servers.
-pub(super) async fn authorize(api: &Api, request: &OwnRequest<'_>, name: &str) -> Result<FunctionId, Rejection> {
+/// Checks that the caller may see and change the function's queue. Only operators may once the
+/// function is removed. `NAME~callbacks` is the queue of its callbacks to other servers.
+pub(super) async fn authorize(
+    api: &Api,
+    request: &OwnRequest<'_>,
+    name: &str,
+) -> Result<FunctionId, Rejection> {
     let suffix = StoredPart::Callbacks.suffix();
     let function = authorize_function(api, request, &name.replacen(suffix, "", 1)).await?;
-    Ok(if name.contains(suffix) { function.part(StoredPart::Callbacks) } else { function })
+    Ok(if name.contains(suffix) {
+        function.part(StoredPart::Callbacks)
+    } else {
+        function
+    })
 }
 
-async fn authorize_function(api: &Api, request: &OwnRequest<'_>, name: &str) -> Result<FunctionId, Rejection> {
+async fn authorize_function(
+    api: &Api,
+    request: &OwnRequest<'_>,
+    name: &str,
+) -> Result<FunctionId, Rejection> {
     let function = api.table.view().route(name).cloned();
     if api.tokens.is_authorized(request.head) {
-        let id = function.map(|function| function.id.clone()).or_else(|| find_queue(api, name));
+        let id = function
+            .map(|function| function.id.clone())
+            .or_else(|| find_queue(api, name));
         return id.ok_or(Rejection::NotFound);
     }
     let caller = request.caller().await;
@@ -209,8 +245,15 @@ async fn authorize_function(api: &Api, request: &OwnRequest<'_>, name: &str) -> 
 /// Finds a stored queue by the name of its function, which may no longer exist.
 fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
     let view = api.table.view();
-    let is_named = |id: &FunctionId| view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name;
-    api.store.as_ref()?.queues().into_iter().map(|queue| queue.id.owner()).find(is_named)
+    let is_named = |id: &FunctionId| {
+        view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name
+    };
+    api.store
+        .as_ref()?
+        .queues()
+        .into_iter()
+        .map(|queue| queue.id.owner())
+        .find(is_named)
 }
 
 /// Answers a caller that is already authorized.
@@ -219,7 +262,14 @@ pub(super) async fn answer(
     function: &FunctionId,
     route: QueueRoute<'_>,
 ) -> Result<Response<Body>, Rejection> {
-    let response = perform(api.store.as_ref(), &api.reads, function, route.action, route.query).await?;
+    let response = perform(
+        api.store.as_ref(),
+        &api.reads,
+        function,
+        route.action,
+        route.query,
+    )
+    .await?;
     record_action(&api.history, function, route.action);
     Ok(response)
 }
@@ -244,7 +294,12 @@ fn record_action(history: &History, id: &FunctionId, action: QueueAction<'_>) {
         }
     };
     tracing::info!(function = %id, request, "{}", text.to_lowercase());
-    history.note(id, HistoryKind::Operator, text.to_owned(), request.map(str::to_owned));
+    history.note(
+        id,
+        HistoryKind::Operator,
+        text.to_owned(),
+        request.map(str::to_owned),
+    );
 }
 
 /// Reads or changes the queue in the store.
@@ -259,31 +314,56 @@ async fn perform(
     super::catch_up(store).await?;
     let (reader, of) = (store.clone(), function.clone());
     match action {
-        QueueAction::Depths => reads.run(move || depths(&reader, &of)).await.map(|depths| json(&depths)),
-        QueueAction::Purge => {
-            all(store, || Command::Purge { function: function.clone(), max: BATCH }).await.map(|n| json(&n))
-        }
+        QueueAction::Depths => reads
+            .run(move || depths(&reader, &of))
+            .await
+            .map(|depths| json(&depths)),
+        QueueAction::Purge => all(store, || Command::Purge {
+            function: function.clone(),
+            max: BATCH,
+        })
+        .await
+        .map(|n| json(&n)),
         QueueAction::QueuedRequest(id) => {
             let id = parsed(id)?;
-            reads.run(move || queued_request(&reader, &of, id)).await.map(|queued| json(&queued))
+            reads
+                .run(move || queued_request(&reader, &of, id))
+                .await
+                .map(|queued| json(&queued))
         }
         QueueAction::Deferred => {
-            let found = reads.run(move || reader.deferred(&of, PAGE).map_err(store_rejection)).await?;
+            let found = reads
+                .run(move || reader.deferred(&of, PAGE).map_err(store_rejection))
+                .await?;
             Ok(json(&found.iter().map(view).collect::<Vec<_>>()))
         }
         QueueAction::Cancel(id) => {
             let id = parsed(id)?;
             let is_dead = reads.run(move || find(&reader, &of, id)).await?.is_dead();
             let is_deleted = is_dead || store.version() < VERSION_DURABLE_CALLS;
-            change_one(store, if is_deleted { Command::Delete(id) } else { Command::Cancel(id) }).await
+            change_one(
+                store,
+                if is_deleted {
+                    Command::Delete(id)
+                } else {
+                    Command::Cancel(id)
+                },
+            )
+            .await
         }
         QueueAction::DeadLetter(id) => {
             let id = parsed(id)?;
-            reads.run(move || dead_letter(&reader, &of, id)).await.map(|queued| json(&queued))
+            reads
+                .run(move || dead_letter(&reader, &of, id))
+                .await
+                .map(|queued| json(&queued))
         }
         QueueAction::DeadLetters => {
             let cursor = cursor(query)?;
-            reads.run(move || dead_letters(&reader, &of, cursor)).await.map(|page| json(&page))
+            reads
+                .run(move || dead_letters(&reader, &of, cursor))
+                .await
+                .map(|page| json(&page))
         }
         QueueAction::Replay(id) => {
             let id = parsed(id)?;
@@ -295,12 +375,18 @@ async fn perform(
             reads.run(move || find_dead(&reader, &of, id)).await?;
             change_one(store, Command::Delete(id)).await
         }
-        QueueAction::ReplayAll => {
-            all(store, || Command::ReplayAll { function: function.clone(), max: BATCH }).await.map(|n| json(&n))
-        }
-        QueueAction::DeleteAll => {
-            all(store, || Command::DeleteDead { function: function.clone(), max: BATCH }).await.map(|n| json(&n))
-        }
+        QueueAction::ReplayAll => all(store, || Command::ReplayAll {
+            function: function.clone(),
+            max: BATCH,
+        })
+        .await
+        .map(|n| json(&n)),
+        QueueAction::DeleteAll => all(store, || Command::DeleteDead {
+            function: function.clone(),
+            max: BATCH,
+        })
+        .await
+        .map(|n| json(&n)),
         QueueAction::Pause => pause(store, function, true).await,
         QueueAction::Resume => pause(store, function, false).await,
     }
@@ -320,7 +406,13 @@ pub(super) async fn find_anywhere(
         Some(found) => Ok(FoundRequest::of(&found, view(&found))),
         None => {
             let ended = reader.ended(id).ok_or(Rejection::NotFound)?;
-            Ok(FoundRequest::of(&ended, QueuedRequestView { state: "Succeeded", ..view(&ended) }))
+            Ok(FoundRequest::of(
+                &ended,
+                QueuedRequestView {
+                    state: "Succeeded",
+                    ..view(&ended)
+                },
+            ))
         }
     };
     reads.run(find).await.map(|found| json(&found))
@@ -355,26 +447,52 @@ pub(super) fn parsed(id: &str) -> Result<RequestId, Rejection> {
 
 fn find(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
     let found = store.queued_request(id).map_err(store_rejection)?;
-    found.filter(|found| found.function == *function).ok_or(Rejection::NotFound)
+    found
+        .filter(|found| found.function == *function)
+        .ok_or(Rejection::NotFound)
 }
 
-pub(super) fn find_dead(store: &Store, function: &FunctionId, id: RequestId) -> Result<RequestRecord, Rejection> {
-    Some(find(store, function, id)?).filter(RequestRecord::is_dead).ok_or(Rejection::NotFound)
+pub(super) fn find_dead(
+    store: &Store,
+    function: &FunctionId,
+    id: RequestId,
+) -> Result<RequestRecord, Rejection> {
+    Some(find(store, function, id)?)
+        .filter(RequestRecord::is_dead)
+        .ok_or(Rejection::NotFound)
 }
 
-fn queued_request(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
+fn queued_request(
+    store: &Store,
+    function: &FunctionId,
+    id: RequestId,
+) -> Result<QueuedRequestView, Rejection> {
     find(store, function, id).map(|found| view(&found))
 }
 
-fn dead_letter(store: &Store, function: &FunctionId, id: RequestId) -> Result<QueuedRequestView, Rejection> {
+fn dead_letter(
+    store: &Store,
+    function: &FunctionId,
+    id: RequestId,
+) -> Result<QueuedRequestView, Rejection> {
     let found = find_dead(store, function, id)?;
-    let request = payload(store, &found)?.map(|stored| request_view(stored, found.queued.is_callback()));
-    Ok(QueuedRequestView { request, ..view(&found) })
+    let request =
+        payload(store, &found)?.map(|stored| request_view(stored, found.queued.is_callback()));
+    Ok(QueuedRequestView {
+        request,
+        ..view(&found)
+    })
 }
 
 /// Reads the HTTP message of a queued request; `None` if it is gone or unreadable.
-pub(super) fn payload(store: &Store, found: &RequestRecord) -> Result<Option<RequestPayload>, Rejection> {
-    let mut stored = store.request(found.id).map_err(store_rejection)?.and_then(|it| RequestPayload::decode(it).ok());
+pub(super) fn payload(
+    store: &Store,
+    found: &RequestRecord,
+) -> Result<Option<RequestPayload>, Rejection> {
+    let mut stored = store
+        .request(found.id)
+        .map_err(store_rejection)?
+        .and_then(|it| RequestPayload::decode(it).ok());
     if let Some(callback) = stored.as_mut().filter(|_| found.queued.is_callback()) {
         callback.path_and_query = redact_callback(&callback.path_and_query);
         callback.headers.retain(|(name, _)| name != "location");
@@ -384,17 +502,28 @@ pub(super) fn payload(store: &Store, found: &RequestRecord) -> Result<Option<Req
 
 /// Parses the pagination cursor `?after=`.
 pub(super) fn cursor(query: Option<&str>) -> Result<u64, Rejection> {
-    let Some(text) = parameter(query, "after") else { return Ok(0) };
-    text.parse().map_err(|_not_a_number| Rejection::BadRequest("after= must be a number that Next gave"))
+    let Some(text) = parameter(query, "after") else {
+        return Ok(0);
+    };
+    text.parse()
+        .map_err(|_not_a_number| Rejection::BadRequest("after= must be a number that Next gave"))
 }
 
 fn dead_letters(store: &Store, function: &FunctionId, cursor: u64) -> Result<Page, Rejection> {
-    let (found, next) = store.dead_letters(function, cursor, PAGE).map_err(store_rejection)?;
-    Ok(Page { dead_letters: found.iter().map(view).collect(), next })
+    let (found, next) = store
+        .dead_letters(function, cursor, PAGE)
+        .map_err(store_rejection)?;
+    Ok(Page {
+        dead_letters: found.iter().map(view).collect(),
+        next,
+    })
 }
 
 async fn command(store: &Store, command: Command) -> Result<Reply, Rejection> {
-    store.propose(command, TIMEOUT).await.map_err(store_rejection)
+    store
+        .propose(command, TIMEOUT)
+        .await
+        .map_err(store_rejection)
 }
 
 /// Changes one queued request, unless another request has just done so.
@@ -421,8 +550,20 @@ async fn all(store: &Store, batch: impl Fn() -> Command) -> Result<Changed, Reje
     }
 }
 
-async fn pause(store: &Store, function: &FunctionId, paused: bool) -> Result<Response<Body>, Rejection> {
-    command(store, Command::Pause { function: function.clone(), paused }).await.map(|_| no_content())
+async fn pause(
+    store: &Store,
+    function: &FunctionId,
+    paused: bool,
+) -> Result<Response<Body>, Rejection> {
+    command(
+        store,
+        Command::Pause {
+            function: function.clone(),
+            paused,
+        },
+    )
+    .await
+    .map(|_| no_content())
 }
 
 pub(super) fn phase_name(phase: RequestPhase) -> &'static str {
@@ -439,7 +580,9 @@ pub(super) fn phase_name(phase: RequestPhase) -> &'static str {
 
 pub(super) fn outcome_name(end: &AttemptEnd) -> &'static str {
     match end {
-        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => "Status",
+        AttemptEnd::Status(_) | AttemptEnd::RetryAfter { .. } | AttemptEnd::Redirected { .. } => {
+            "Status"
+        }
         AttemptEnd::TimedOut => "TimedOut",
         AttemptEnd::Failed(_) => "Failed",
         AttemptEnd::Returned => "Returned",
@@ -499,14 +642,24 @@ fn request_view(stored: RequestPayload, is_callback: bool) -> RequestView {
     let (body_bytes, body) = match &stored.body {
         request::QueuedBody::Inline(bytes) => {
             let start = &bytes[..bytes.len().min(BODY_SHOWN)];
-            (bytes.len() as u64, std::str::from_utf8(start).ok().filter(|_| !is_callback).map(str::to_owned))
+            (
+                bytes.len() as u64,
+                std::str::from_utf8(start)
+                    .ok()
+                    .filter(|_| !is_callback)
+                    .map(str::to_owned),
+            )
         }
         request::QueuedBody::File(file) => (file.bytes, None),
     };
     RequestView {
         method: stored.method,
         path_and_query: redact_query(&stored.path_and_query),
-        headers: stored.headers.iter().map(|(name, value)| (name.clone(), redact_header(name, value))).collect(),
+        headers: stored
+            .headers
+            .iter()
+            .map(|(name, value)| (name.clone(), redact_header(name, value)))
+            .collect(),
         body_bytes,
         body,
     }
@@ -514,6 +667,9 @@ fn request_view(stored: RequestPayload, is_callback: bool) -> RequestView {
 
 /// Formats milliseconds since 1970 as in RFC 3339.
 pub(super) fn time(unix_ms: u64) -> String {
-    let time = i64::try_from(unix_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
-    time.map(|time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)).unwrap_or_default()
+    let time = i64::try_from(unix_ms)
+        .ok()
+        .and_then(chrono::DateTime::from_timestamp_millis);
+    time.map(|time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+        .unwrap_or_default()
 }

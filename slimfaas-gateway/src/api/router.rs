@@ -15,8 +15,8 @@ use super::dead_letters::DeadLetterRoute;
 use super::jobs::JobRoute;
 use super::queue::QueueRoute;
 use super::{
-    Api, access, agents, calls, dead_letters, debug, documents, health, history, jobs, logs, page, queue, status,
-    store, wake,
+    Api, access, agents, calls, dead_letters, debug, documents, health, history, jobs, logs, page,
+    queue, status, store, wake,
 };
 
 /// A route that the gateway answers itself. `name` is a function, as `name` or `name.namespace`.
@@ -67,25 +67,44 @@ impl<'a> ApiRoute<'a> {
             ["store", "backup"] => ("GET", Self::StoreBackup),
             ["debug", "promql", "eval"] => ("POST", Self::DebugQuery),
             ["debug", "store"] => (READ, Self::DebugSamples),
-            ["data", "dead-letters", ref rest @ ..] => return dead_letters::route(method, rest).map(Self::DeadLetters),
+            ["data", "dead-letters", ref rest @ ..] => {
+                return dead_letters::route(method, rest).map(Self::DeadLetters);
+            }
             // Names are never empty.
             [_, "", ..] => return Err(Rejection::NotFound),
             ["status-function", name] => (READ, Self::Status { name }),
             ["status-function", name, "history"] => (READ, Self::History { name }),
             ["status-function", name, "logs"] => (READ, Self::Logs { name }),
             ["wake-function", name] => ("GET, POST", Self::Wake { name }),
-            ["async-calls", call] => ("GET, HEAD, DELETE", Self::Call(CallRoute { call, is_result: false })),
-            ["async-calls", call, "result"] => (READ, Self::Call(CallRoute { call, is_result: true })),
+            ["async-calls", call] => (
+                "GET, HEAD, DELETE",
+                Self::Call(CallRoute {
+                    call,
+                    is_result: false,
+                }),
+            ),
+            ["async-calls", call, "result"] => (
+                READ,
+                Self::Call(CallRoute {
+                    call,
+                    is_result: true,
+                }),
+            ),
             ["async-functions", "-", "elements", id] => (READ, Self::QueuedRequest { id }),
             ["async-functions", name, ref rest @ ..] => {
                 return queue::route(method, name, rest, target.query()).map(Self::Queue);
             }
-            _ => return jobs::route(method, target).ok_or(Rejection::NotFound)?.map(Self::Job),
+            _ => {
+                return jobs::route(method, target)
+                    .ok_or(Rejection::NotFound)?
+                    .map(Self::Job);
+            }
         };
         allow(method, allowed).map(|()| route)
     }
 
-    /// Returns whether the dashboard's viewers are denied: the route changes something, or shows logs or payloads.
+    /// Returns whether the dashboard's viewers are denied: the route changes something, or shows
+    /// logs or payloads.
     pub(super) fn needs_administrator(self) -> bool {
         match self {
             Self::Health
@@ -100,7 +119,11 @@ impl<'a> ApiRoute<'a> {
             | Self::History { .. }
             | Self::QueuedRequest { .. } => false,
             Self::Page | Self::Logs { .. } | Self::WakeAll | Self::Wake { .. } => true,
-            Self::AgentReport | Self::StoreStatus | Self::StoreBackup | Self::DeadLetters(_) | Self::Call(_) => true,
+            Self::AgentReport
+            | Self::StoreStatus
+            | Self::StoreBackup
+            | Self::DeadLetters(_)
+            | Self::Call(_) => true,
             Self::Queue(route) => route.action.needs_administrator(),
             Self::Job(route) => route.action.needs_administrator(),
         }
@@ -108,7 +131,10 @@ impl<'a> ApiRoute<'a> {
 }
 
 impl OwnRoutes for Api {
-    fn serve<'a>(&'a self, request: OwnRequest<'a>) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>> {
+    fn serve<'a>(
+        &'a self,
+        request: OwnRequest<'a>,
+    ) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>> {
         Box::pin(async move {
             let revocation = self.tokens.revocation(request.head);
             let mut response = dispatch(self, request).await?;
@@ -129,8 +155,8 @@ impl OwnRoutes for Api {
     }
 }
 
-/// Calls the handler of a request. Failed routing, admission and authorization return early and count as rejections
-/// in the metrics; an error of the handler itself is an ordinary response.
+/// Calls the handler of a request. Failed routing, admission and authorization return early and
+/// count as rejections in the metrics; an error of the handler itself is an ordinary response.
 async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, OwnFailure> {
     let (head, query) = (request.head, request.target.query());
     // Only the dashboard's port sets this extension.
@@ -144,28 +170,48 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
     }
     let answer = match route {
         ApiRoute::Health => Ok(health::alive()),
-        ApiRoute::Ready => Ok(health::ready(&api.readiness, api.table.agents.kernel_identifies_callers())),
+        ApiRoute::Ready => Ok(health::ready(
+            &api.readiness,
+            api.table.agents.kernel_identifies_callers(),
+        )),
         ApiRoute::Metrics if access::hides_private(api, &request) => {
             return Err(api.tokens.required().into());
         }
         ApiRoute::Metrics => health::metrics(api).await,
         ApiRoute::Page => page::answer(api, &head.method, query),
         ApiRoute::Document => documents::answer(api, &request).await,
-        ApiRoute::StatusAll => Ok(status::all(&api.table, &*api.cluster, &Audience::of(api, &request).await)),
-        ApiRoute::Status { name } => status::one(&api.table, &*api.cluster, &Audience::of(api, &request).await, name),
+        ApiRoute::StatusAll => Ok(status::all(
+            &api.table,
+            &*api.cluster,
+            &Audience::of(api, &request).await,
+        )),
+        ApiRoute::Status { name } => status::one(
+            &api.table,
+            &*api.cluster,
+            &Audience::of(api, &request).await,
+            name,
+        ),
         ApiRoute::StatusStream => {
             let changes = slimfaas_model::percent::has_flag(query, "changes");
-            api.stream.open(request.client(), access::status_access(api, &request), changes)
+            api.stream.open(
+                request.client(),
+                access::status_access(api, &request),
+                changes,
+            )
         }
         ApiRoute::StoreStatus => store::status(store::authorize(api, head)?).await,
         ApiRoute::StoreBackup => store::backup(store::authorize(api, head)?).await,
         ApiRoute::WakeAll => Ok(wake::all(api, &Audience::of(api, &request).await)),
         ApiRoute::Wake { name } => wake::one(api, &Audience::of(api, &request).await, name),
-        ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. } if !api.tokens.is_authorized(head) => {
+        ApiRoute::Logs { .. } | ApiRoute::QueuedRequest { .. }
+            if !api.tokens.is_authorized(head) =>
+        {
             return Err(Rejection::NotFound.into());
         }
         ApiRoute::Logs { name } => logs::answer(api, name, query).await,
-        ApiRoute::QueuedRequest { id } => queue::find_anywhere(api.store.as_ref(), &api.reads, id).await,
+        ApiRoute::QueuedRequest { id } => {
+            queue::find_anywhere(api.store.as_ref(), &api.reads, id).await
+        }
         ApiRoute::History { name } => {
             let function = queue::authorize(api, &request, name).await?;
             history::answer(&api.table, &api.history, &function)
@@ -177,7 +223,9 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         // Boxed to keep the future of other routes small.
         ApiRoute::Call(route) => Box::pin(calls::answer(api, &request, route)).await,
         ApiRoute::Job(route) => return Box::pin(jobs::serve(api, request, route)).await,
-        ApiRoute::DeadLetters(route) => return Box::pin(dead_letters::serve(api, request, route)).await,
+        ApiRoute::DeadLetters(route) => {
+            return Box::pin(dead_letters::serve(api, request, route)).await;
+        }
         ApiRoute::AgentReport => return Box::pin(agents::serve(api, request)).await,
         ApiRoute::DebugQuery => return Box::pin(debug::evaluate(api, request)).await,
         ApiRoute::DebugSamples => return Box::pin(debug::count_samples(api, request)).await,
@@ -185,11 +233,16 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
     Ok(answer.unwrap_or_else(Rejection::into_response))
 }
 
-/// Returns whether no other origin may read the path, even a listed one. Queued requests contain tokens and cookies of
-/// other callers, the history of a function names its callers, and its log may contain anything.
+/// Returns whether no other origin may read the path, even a listed one. Queued requests contain
+/// tokens and cookies of other callers, the history of a function names its callers, and its log
+/// may contain anything.
 fn is_confidential(path: &str) -> bool {
-    ["/async-functions/", "/data/", "/debug/", "/store/"].into_iter().any(|prefix| path.starts_with(prefix))
-        || path.strip_prefix("/status-function/").is_some_and(|rest| rest.contains('/'))
+    ["/async-functions/", "/data/", "/debug/", "/store/"]
+        .into_iter()
+        .any(|prefix| path.starts_with(prefix))
+        || path
+            .strip_prefix("/status-function/")
+            .is_some_and(|rest| rest.contains('/'))
 }
 
 #[cfg(test)]
@@ -198,7 +251,11 @@ mod tests {
 
     #[test]
     fn other_origins_cannot_read_queues_history_or_logs() {
-        for path in ["/async-functions/f/dead-letters", "/status-function/f/history", "/status-function/f/logs"] {
+        for path in [
+            "/async-functions/f/dead-letters",
+            "/status-function/f/history",
+            "/status-function/f/logs",
+        ] {
             assert!(is_confidential(path), "{path}");
         }
         for path in ["/function/f", "/async-function/f", "/status-function/f"] {
@@ -209,14 +266,27 @@ mod tests {
     #[test]
     fn rejects_unknown_paths_and_methods() {
         let check = |target, expected| {
-            assert_eq!(ApiRoute::parse(&Method::GET, &PathAndQuery::from_static(target)), Err(expected), "{target}");
+            assert_eq!(
+                ApiRoute::parse(&Method::GET, &PathAndQuery::from_static(target)),
+                Err(expected),
+                "{target}"
+            );
         };
-        for target in
-            ["/health/", "/status-function//logs", "/async-functions/f", "/async-functions/f/dead-letters/1/replay/x"]
-        {
+        for target in [
+            "/health/",
+            "/status-function//logs",
+            "/async-functions/f",
+            "/async-functions/f/dead-letters/1/replay/x",
+        ] {
             check(target, Rejection::NotFound);
         }
-        check("/async-functions/f/dead-letters/1/replay", Rejection::MethodNotAllowed { allow: "POST" });
-        check("/job/report/1", Rejection::MethodNotAllowed { allow: "DELETE" });
+        check(
+            "/async-functions/f/dead-letters/1/replay",
+            Rejection::MethodNotAllowed { allow: "POST" },
+        );
+        check(
+            "/job/report/1",
+            Rejection::MethodNotAllowed { allow: "DELETE" },
+        );
     }
 }

@@ -18,7 +18,8 @@ use slimfaas_table::view::Function;
 use super::access::Audience;
 use super::json;
 
-/// The five fields of SlimFaas (.NET), in its order and casing. Additional fields follow if they are not empty.
+/// The five fields of SlimFaas (.NET), in its order and casing. Additional fields follow if they
+/// are not empty.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Status<'a> {
@@ -56,7 +57,10 @@ struct Status<'a> {
 impl<'a> Status<'a> {
     /// Builds a function's status. `unmet` lists the dependency problems of all functions.
     fn of(function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
-        let unmet = unmet.iter().filter(|(id, _)| *id == function.id).map(|(_, problem)| problem);
+        let unmet = unmet
+            .iter()
+            .filter(|(id, _)| *id == function.id)
+            .map(|(_, problem)| problem);
         let direct = function.direct_connections();
         Self {
             number_ready: function.replicas_ready(),
@@ -64,8 +68,14 @@ impl<'a> Status<'a> {
             pod_type: function.kind.as_str(),
             visibility: function.spec.default_visibility.as_str(),
             name: &function.id.name,
-            wanted_replicas: function.spec.scales_by_demand().map(|_| function.live.wanted.load(Ordering::Relaxed)),
-            number_frozen: function.spec.freeze_for.map(|_| function.frozen_pods().frozen),
+            wanted_replicas: function
+                .spec
+                .scales_by_demand()
+                .map(|_| function.live.wanted.load(Ordering::Relaxed)),
+            number_frozen: function
+                .spec
+                .freeze_for
+                .map(|_| function.frozen_pods().frozen),
             released_requests: function.resources.released,
             scaled_by: function.autoscaler.as_ref().map(ToString::to_string),
             services: &function.services.all,
@@ -75,9 +85,13 @@ impl<'a> Status<'a> {
         }
     }
 
-    /// Builds the status that `audience` sees. Problems, Services and callers are private, since they name other
-    /// workloads.
-    fn seen_by(audience: &Audience, function: &'a Function, unmet: &'a [(FunctionId, Problem)]) -> Self {
+    /// Builds the status that `audience` sees. Problems, Services and callers are private, since
+    /// they name other workloads.
+    fn seen_by(
+        audience: &Audience,
+        function: &'a Function,
+        unmet: &'a [(FunctionId, Problem)],
+    ) -> Self {
         let mut status = Self::of(function, unmet);
         if !audience.sees_private(function) {
             (status.problems, status.services, status.callers) = Default::default();
@@ -89,8 +103,15 @@ impl<'a> Status<'a> {
 pub(super) fn all(table: &Table, cluster: &dyn Cluster, audience: &Audience) -> Response<Body> {
     let view = table.view();
     let unmet = dependency_problems(view.functions(), cluster);
-    let visible = view.functions().iter().filter(|function| audience.sees(function));
-    json(&visible.map(|function| Status::seen_by(audience, function, &unmet)).collect::<Vec<_>>())
+    let visible = view
+        .functions()
+        .iter()
+        .filter(|function| audience.sees(function));
+    json(
+        &visible
+            .map(|function| Status::seen_by(audience, function, &unmet))
+            .collect::<Vec<_>>(),
+    )
 }
 
 pub(super) fn one(
@@ -100,7 +121,10 @@ pub(super) fn one(
     name: &str,
 ) -> Result<Response<Body>, Rejection> {
     let view = table.view();
-    let function = view.route(name).filter(|function| audience.sees(function)).ok_or(Rejection::NotFound)?;
+    let function = view
+        .route(name)
+        .filter(|function| audience.sees(function))
+        .ok_or(Rejection::NotFound)?;
     let unmet = dependency_problems(view.functions(), cluster);
     Ok(json(&Status::seen_by(audience, function, &unmet)))
 }
@@ -133,7 +157,8 @@ mod tests {
         let table = Table::new("default");
         table.put(report("fibonacci", Vec::new()));
         let view = table.view();
-        let text = serde_json::to_string(&Status::of(view.route("fibonacci").expect("put"), &[])).expect("serializes");
+        let text = serde_json::to_string(&Status::of(view.route("fibonacci").expect("put"), &[]))
+            .expect("serializes");
         assert_eq!(
             text,
             r#"{"NumberReady":0,"NumberRequested":2,"PodType":"Deployment","Visibility":"Public","Name":"fibonacci"}"#
@@ -143,13 +168,23 @@ mod tests {
     #[test]
     fn problems_show() {
         let table = Table::new("default");
-        table.put(report("f", vec![Problem::new("SlimFaas/ReplicasMin", "not a number")]));
+        table.put(report(
+            "f",
+            vec![Problem::new("SlimFaas/ReplicasMin", "not a number")],
+        ));
         let view = table.view();
         let unmet = [
-            (FunctionId::new("default", "f"), Problem::new("SlimFaas/DependsOn", "no such workload")),
-            (FunctionId::new("default", "g"), Problem::new("SlimFaas/DependsOn", "of another function")),
+            (
+                FunctionId::new("default", "f"),
+                Problem::new("SlimFaas/DependsOn", "no such workload"),
+            ),
+            (
+                FunctionId::new("default", "g"),
+                Problem::new("SlimFaas/DependsOn", "of another function"),
+            ),
         ];
-        let status = serde_json::to_value(Status::of(view.route("f").expect("put"), &unmet)).expect("serializes");
+        let status = serde_json::to_value(Status::of(view.route("f").expect("put"), &unmet))
+            .expect("serializes");
         let expected = serde_json::json!([
             {"Key": "SlimFaas/ReplicasMin", "Message": "not a number"},
             {"Key": "SlimFaas/DependsOn", "Message": "no such workload"},

@@ -1,7 +1,7 @@
 //! `/status-functions-stream`: the status of everything, as server-sent events.
 //!
-//! It is read and serialized once for all viewers, and only while there are any. `collect` reads it, `object` has its
-//! format, `diff` finds what has changed, and this file sends it.
+//! It is read and serialized once for all viewers, and only while there are any. `collect` reads
+//! it, `object` has its format, `diff` finds what has changed, and this file sends it.
 
 mod collect;
 mod diff;
@@ -32,19 +32,23 @@ use tokio::sync::mpsc::error::TrySendError;
 pub(crate) use self::collect::StatusSources;
 use self::collect::{StatusCollector, StatusReading};
 use self::diff::{Diff, Entry};
-use self::object::{ChangesObject, FunctionObject, FunctionRow, NodeObject, QueueLength, RemovedObject, StateObject};
+use self::object::{
+    ChangesObject, FunctionObject, FunctionRow, NodeObject, QueueLength, RemovedObject, StateObject,
+};
 use super::text;
 
 /// Messages that wait for a slow viewer. It then gets the whole state instead of further ones.
 const MESSAGES: usize = 16;
 
-/// Channel capacity in chunks. A message has two: a prefix per access level, and a rest that all viewers share.
+/// Channel capacity in chunks. A message has two: a prefix per access level, and a rest that all
+/// viewers share.
 const CHUNKS: usize = 2 * MESSAGES;
 
 /// A comment at this interval keeps proxies from closing a quiet stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Interval for reading request counters without viewers, so that the first viewer sees rates at once.
+/// Interval for reading request counters without viewers, so that the first viewer sees rates at
+/// once.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Browsers reconnect after a second.
@@ -82,12 +86,30 @@ struct Viewer {
     grant: ViewerGrant,
 }
 
-pub(crate) fn channel(sources: StatusSources, options: &DashboardOptions) -> (StatusStream, StatusWorker) {
+pub(crate) fn channel(
+    sources: StatusSources,
+    options: &DashboardOptions,
+) -> (StatusStream, StatusWorker) {
     let (sender, joining) = mpsc::unbounded_channel();
     let viewers = || Budget::new(options.viewers as u64);
-    let broadcast = Box::new(Broadcast { collector: StatusCollector::new(sources), viewers: Vec::new(), last: None });
-    let stream = StatusStream { joining: sender, anonymous: viewers(), known: viewers() };
-    (stream, StatusWorker { joining, interval: options.interval, broadcast })
+    let broadcast = Box::new(Broadcast {
+        collector: StatusCollector::new(sources),
+        viewers: Vec::new(),
+        last: None,
+    });
+    let stream = StatusStream {
+        joining: sender,
+        anonymous: viewers(),
+        known: viewers(),
+    };
+    (
+        stream,
+        StatusWorker {
+            joining,
+            interval: options.interval,
+            broadcast,
+        },
+    )
 }
 
 impl StatusStream {
@@ -96,14 +118,34 @@ impl StatusStream {
         [self.anonymous.state(), self.known.state()]
     }
 
-    pub(super) fn open(&self, client: IpAddr, access: Access, changes: bool) -> Result<Response<Body>, Rejection> {
-        let budget = if access == Access::None { &self.anonymous } else { &self.known };
+    pub(super) fn open(
+        &self,
+        client: IpAddr,
+        access: Access,
+        changes: bool,
+    ) -> Result<Response<Body>, Rejection> {
+        let budget = if access == Access::None {
+            &self.anonymous
+        } else {
+            &self.known
+        };
         let limit = budget.limit();
-        let grant = budget.take(client, (), 1, Arc::default()).map_err(|_full| Rejection::TooManyViewers { limit })?;
+        let grant = budget
+            .take(client, (), 1, Arc::default())
+            .map_err(|_full| Rejection::TooManyViewers { limit })?;
         let (chunks, receiver) = mpsc::channel(CHUNKS);
-        chunks.try_send(Bytes::from_static(GREETING)).expect("the channel is empty");
+        chunks
+            .try_send(Bytes::from_static(GREETING))
+            .expect("the channel is empty");
         let wants_changes = changes && access != Access::None;
-        let viewer = Viewer { chunks, access, wants_changes, is_behind: true, sent: clock::now(), grant };
+        let viewer = Viewer {
+            chunks,
+            access,
+            wants_changes,
+            is_behind: true,
+            sent: clock::now(),
+            grant,
+        };
         // Bounded by the budget. While the process ends, the stream is empty.
         let _is_ending = self.joining.send(viewer).is_err();
         let mut response = text(StatusCode::OK, "text/event-stream", String::new());
@@ -111,7 +153,10 @@ impl StatusStream {
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         // nginx would buffer the events.
-        headers.insert(HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
+        headers.insert(
+            HeaderName::from_static("x-accel-buffering"),
+            HeaderValue::from_static("no"),
+        );
         Ok(response)
     }
 }
@@ -119,7 +164,11 @@ impl StatusStream {
 impl StatusWorker {
     /// Sends until the drain starts, which ends all streams.
     pub(crate) async fn run(self, mut end: drain::Watch) {
-        let Self { mut joining, interval, mut broadcast } = self;
+        let Self {
+            mut joining,
+            interval,
+            mut broadcast,
+        } = self;
         let mut next = clock::now();
         loop {
             let joined = tokio::select! {
@@ -138,10 +187,17 @@ impl StatusWorker {
                 broadcast.step(is_due);
                 broadcast
             });
-            let Some(back) = unless_panicked(step.await) else { return };
+            let Some(back) = unless_panicked(step.await) else {
+                return;
+            };
             broadcast = back;
             if is_due {
-                next = clock::now() + if broadcast.viewers.is_empty() { COUNT_INTERVAL } else { interval };
+                next = clock::now()
+                    + if broadcast.viewers.is_empty() {
+                        COUNT_INTERVAL
+                    } else {
+                        interval
+                    };
             } else {
                 next = next.min(clock::now() + interval);
             }
@@ -164,9 +220,11 @@ struct LastReading {
 }
 
 impl Broadcast {
-    /// Sends updates to viewers. It takes a new reading if `is_due`; otherwise new viewers get the last one.
+    /// Sends updates to viewers. It takes a new reading if `is_due`; otherwise new viewers get the
+    /// last one.
     fn step(&mut self, is_due: bool) {
-        self.viewers.retain(|viewer| !viewer.chunks.is_closed() && !viewer.grant.holding().is_revoked());
+        self.viewers
+            .retain(|viewer| !viewer.chunks.is_closed() && !viewer.grant.holding().is_revoked());
         if self.viewers.is_empty() {
             self.last = None;
             self.collector.follow_requests();
@@ -174,19 +232,28 @@ impl Broadcast {
         }
         let now = clock::now();
         let before = if is_due { self.last.take() } else { None };
-        let last = self.last.get_or_insert_with(|| LastReading::new(self.collector.read()));
+        let last = self
+            .last
+            .get_or_insert_with(|| LastReading::new(self.collector.read()));
         let has_pages = self.collector.has_pages();
-        let changes = before.as_ref().and_then(|before| last.reading.changes_since(&before.reading));
-        let has_anonymous = self.viewers.iter().any(|viewer| viewer.access == Access::None);
-        let is_public_changed =
-            has_anonymous && before.is_some_and(|before| before.public(has_pages) != last.public(has_pages));
+        let changes = before
+            .as_ref()
+            .and_then(|before| last.reading.changes_since(&before.reading));
+        let has_anonymous = self
+            .viewers
+            .iter()
+            .any(|viewer| viewer.access == Access::None);
+        let is_public_changed = has_anonymous
+            && before.is_some_and(|before| before.public(has_pages) != last.public(has_pages));
         for viewer in &mut self.viewers {
             match (viewer.access, &changes) {
                 (Access::None, _) if viewer.is_behind || is_public_changed => {
                     viewer.send("state", last.public(has_pages), now);
                 }
                 (Access::None, _) => {}
-                (_, Some(changes)) if viewer.wants_changes && !viewer.is_behind => viewer.send("changes", changes, now),
+                (_, Some(changes)) if viewer.wants_changes && !viewer.is_behind => {
+                    viewer.send("changes", changes, now)
+                }
                 (_, changes) if viewer.is_behind || changes.is_some() => {
                     viewer.send("state", last.state(has_pages), now)
                 }
@@ -204,7 +271,10 @@ impl Viewer {
             self.is_behind = true;
             return;
         };
-        let begin = format!("event: {event}\ndata: {{\"Access\":\"{}\",", self.access.as_str());
+        let begin = format!(
+            "event: {event}\ndata: {{\"Access\":\"{}\",",
+            self.access.as_str()
+        );
         for (chunk, permit) in [Bytes::from(begin), shared.clone()].into_iter().zip(free) {
             permit.send(chunk);
         }
@@ -223,22 +293,29 @@ impl Viewer {
 
 /// The shared part of a message: the object without its first brace.
 fn shared(object: &impl Serialize) -> Bytes {
-    let mut json = serde_json::to_vec(object).expect("our own types have string keys and finite numbers");
+    let mut json =
+        serde_json::to_vec(object).expect("our own types have string keys and finite numbers");
     json.extend_from_slice(b"\n\n");
     Bytes::from(json).slice(1..)
 }
 
 impl LastReading {
     fn new(reading: StatusReading) -> Self {
-        Self { reading, state: OnceCell::new(), public: OnceCell::new() }
+        Self {
+            reading,
+            state: OnceCell::new(),
+            public: OnceCell::new(),
+        }
     }
 
     fn state(&self, has_pages: bool) -> &Bytes {
-        self.state.get_or_init(|| shared(&self.reading.state(has_pages)))
+        self.state
+            .get_or_init(|| shared(&self.reading.state(has_pages)))
     }
 
     fn public(&self, has_pages: bool) -> &Bytes {
-        self.public.get_or_init(|| shared(&self.reading.public_state(has_pages)))
+        self.public
+            .get_or_init(|| shared(&self.reading.public_state(has_pages)))
     }
 }
 
@@ -246,7 +323,10 @@ impl StatusReading {
     fn state(&self, has_pages: bool) -> StateObject<'_> {
         let queues = self.functions.iter().map(|row| QueueLength {
             name: &row.function.id.name,
-            length: row.queue.as_ref().map_or(0, |queue| queue.ready + queue.running + queue.waiting),
+            length: row
+                .queue
+                .as_ref()
+                .map_or(0, |queue| queue.ready + queue.running + queue.waiting),
         });
         StateObject {
             functions: self.functions.iter().map(FunctionObject::full).collect(),
@@ -266,9 +346,15 @@ impl StatusReading {
 
     /// Returns the part of the state that needs no token.
     fn public_state(&self, has_pages: bool) -> StateObject<'_> {
-        let is_public = |row: &&FunctionRow| row.function.spec.default_visibility == Visibility::Public;
+        let is_public =
+            |row: &&FunctionRow| row.function.spec.default_visibility == Visibility::Public;
         StateObject {
-            functions: self.functions.iter().filter(is_public).map(FunctionObject::public).collect(),
+            functions: self
+                .functions
+                .iter()
+                .filter(is_public)
+                .map(FunctionObject::public)
+                .collect(),
             queues: Vec::new(),
             jobs: &[],
             recent_activity: [],
@@ -286,23 +372,39 @@ impl StatusReading {
     /// The message for viewers that have `before`. `None`: nothing has changed.
     fn changes_since(&self, before: &Self) -> Option<Bytes> {
         let functions = Diff::between(&before.functions, &self.functions);
-        let (jobs, edges) = (Diff::between(&before.jobs, &self.jobs), Diff::between(&before.edges, &self.edges));
+        let (jobs, edges) = (
+            Diff::between(&before.jobs, &self.jobs),
+            Diff::between(&before.edges, &self.edges),
+        );
         let gateways = Diff::between(&before.gateways, &self.gateways);
-        let is_same = functions.is_empty() && jobs.is_empty() && edges.is_empty() && gateways.is_empty();
+        let is_same =
+            functions.is_empty() && jobs.is_empty() && edges.is_empty() && gateways.is_empty();
         if is_same && before.summary == self.summary {
             return None;
         }
         Some(shared(&ChangesObject {
-            functions: functions.changed.into_iter().map(FunctionObject::full).collect(),
+            functions: functions
+                .changed
+                .into_iter()
+                .map(FunctionObject::full)
+                .collect(),
             jobs: jobs.changed,
             edges: edges.changed,
             gateways: gateways.changed,
             summary: &self.summary,
             removed: RemovedObject {
-                functions: functions.removed.iter().map(|row| row.function.id.to_string()).collect(),
+                functions: functions
+                    .removed
+                    .iter()
+                    .map(|row| row.function.id.to_string())
+                    .collect(),
                 jobs: jobs.removed.into_iter().map(|job| job.key()).collect(),
                 edges: edges.removed.into_iter().map(|edge| edge.key()).collect(),
-                gateways: gateways.removed.into_iter().map(|gateway| gateway.key()).collect(),
+                gateways: gateways
+                    .removed
+                    .into_iter()
+                    .map(|gateway| gateway.key())
+                    .collect(),
             },
         }))
     }

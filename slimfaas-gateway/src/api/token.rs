@@ -1,4 +1,5 @@
-//! Bearer tokens, read from files. A request with a token has the permissions of its role, even from outside.
+//! Bearer tokens, read from files. A request with a token has the permissions of its role, even
+//! from outside.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -17,7 +18,8 @@ use slimfaas_runtime::{drain, workers};
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
 
-/// Minimum token length; shorter tokens can be guessed and are ignored. `openssl rand -base64 32` makes 44 characters.
+/// Minimum token length; shorter tokens can be guessed and are ignored. `openssl rand -base64 32`
+/// makes 44 characters.
 const CHARACTERS_MIN: usize = 32;
 
 const FILE_BYTES_MAX: u64 = 4096;
@@ -37,7 +39,10 @@ pub(crate) struct RoleTokens {
 
 impl RoleTokens {
     pub(crate) fn load(config: &Config) -> Self {
-        let load = |role, file: &Option<PathBuf>| file.clone().map(|file| Arc::new(RoleToken::in_file(role, file)));
+        let load = |role, file: &Option<PathBuf>| {
+            file.clone()
+                .map(|file| Arc::new(RoleToken::in_file(role, file)))
+        };
         Self {
             admin: load("administrator", &config.admin_token_file),
             viewer: load("viewer", &config.viewer_token_file),
@@ -50,19 +55,30 @@ impl RoleTokens {
 
     /// Returns the rejection of a request that needs a token and has none.
     pub(super) fn required(&self) -> Rejection {
-        Rejection::TokenRequired { exists: self.iter().any(|token| token.current().is_some()) }
+        Rejection::TokenRequired {
+            exists: self.iter().any(|token| token.current().is_some()),
+        }
     }
 
     /// Returns whether a value of `Authorization` has the token of a role, with any scheme or none.
     pub(super) fn is_token(&self, authorization: &[u8]) -> bool {
-        let sent = authorization.splitn(2, u8::is_ascii_whitespace).last().unwrap_or_default().trim_ascii();
+        let sent = authorization
+            .splitn(2, u8::is_ascii_whitespace)
+            .last()
+            .unwrap_or_default()
+            .trim_ascii();
         self.iter().any(|token| matches(&token.token.load(), sent))
     }
 
-    /// Returns a future that is ready when the token of the request's role changes, or `None` if there is no token.
-    pub(super) fn revocation(&self, head: &request::Parts) -> Option<impl Future<Output = ()> + use<>> {
+    /// Returns a future that is ready when the token of the request's role changes, or `None` if
+    /// there is no token.
+    pub(super) fn revocation(
+        &self,
+        head: &request::Parts,
+    ) -> Option<impl Future<Output = ()> + use<>> {
         // Subscribed before the token is checked, so that no change is missed.
-        let [admin, viewer] = [&self.admin, &self.viewer].map(|token| Some(token.as_ref()?.changes.subscribe()));
+        let [admin, viewer] =
+            [&self.admin, &self.viewer].map(|token| Some(token.as_ref()?.changes.subscribe()));
         let mut changes = match self.access(head) {
             Access::Administrator => admin?,
             Access::Viewer => viewer?,
@@ -75,11 +91,18 @@ impl RoleTokens {
 
     /// Returns the role of a request. The dashboard's port has replaced the token by an extension.
     pub(super) fn access(&self, head: &request::Parts) -> Access {
-        head.extensions.get().copied().unwrap_or_else(|| self.access_by_token(&head.headers))
+        head.extensions
+            .get()
+            .copied()
+            .unwrap_or_else(|| self.access_by_token(&head.headers))
     }
 
     pub(super) fn access_by_token(&self, headers: &HeaderMap) -> Access {
-        let has = |token: &Option<Arc<RoleToken>>| token.as_ref().is_some_and(|token| token.authorizes(headers));
+        let has = |token: &Option<Arc<RoleToken>>| {
+            token
+                .as_ref()
+                .is_some_and(|token| token.authorizes(headers))
+        };
         if has(&self.admin) {
             Access::Administrator
         } else if has(&self.viewer) {
@@ -89,10 +112,11 @@ impl RoleTokens {
         }
     }
 
-    /// Returns whether the request may use every queue and job. That includes viewers on the dashboard's port, which
-    /// lets them reach only read-only routes.
+    /// Returns whether the request may use every queue and job. That includes viewers on the
+    /// dashboard's port, which lets them reach only read-only routes.
     pub(super) fn is_authorized(&self, head: &request::Parts) -> bool {
-        head.extensions.get::<Access>().is_some() || self.access_by_token(&head.headers) == Access::Administrator
+        head.extensions.get::<Access>().is_some()
+            || self.access_by_token(&head.headers) == Access::Administrator
     }
 }
 
@@ -108,14 +132,22 @@ pub(crate) struct RoleToken {
 
 impl RoleToken {
     pub(crate) fn in_file(role: &'static str, file: PathBuf) -> Self {
-        let token = Self { role, file, token: ArcSwap::default(), changes: watch::Sender::new(()) };
+        let token = Self {
+            role,
+            file,
+            token: ArcSwap::default(),
+            changes: watch::Sender::new(()),
+        };
         token.refresh();
         token
     }
 
     /// Reloads the file until `end`, so that a changed Secret applies without a restart.
     pub(crate) async fn follow(self: Arc<Self>, mut end: drain::Watch) {
-        while tokio::time::timeout(READ_EVERY, end.signaled()).await.is_err() {
+        while tokio::time::timeout(READ_EVERY, end.signaled())
+            .await
+            .is_err()
+        {
             let token = Arc::clone(&self);
             tokio::select! {
                 () = end.signaled() => return,
@@ -147,7 +179,9 @@ impl RoleToken {
 
     fn read(&self) -> io::Result<String> {
         let mut text = String::new();
-        File::open(&self.file)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+        File::open(&self.file)?
+            .take(FILE_BYTES_MAX)
+            .read_to_string(&mut text)?;
         Ok(text.lines().next().unwrap_or_default().trim().to_owned())
     }
 
@@ -167,7 +201,12 @@ pub(crate) fn create_file(file: &Path) -> io::Result<()> {
     let mut random = [0; RANDOM_BYTES];
     rand::rngs::OsRng.fill_bytes(&mut random);
     let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(file) {
+    match OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(file)
+    {
         Ok(mut created) => writeln!(created, "{token}"),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
@@ -175,7 +214,11 @@ pub(crate) fn create_file(file: &Path) -> io::Result<()> {
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let (scheme, token) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
@@ -200,7 +243,11 @@ mod tests {
             (&TOKEN[..31], &TOKEN[..31], false),
             ("", "", false),
         ] {
-            assert_eq!(matches(token, sent.as_bytes()), expected, "{token:?} {sent:?}");
+            assert_eq!(
+                matches(token, sent.as_bytes()),
+                expected,
+                "{token:?} {sent:?}"
+            );
         }
     }
 
@@ -209,12 +256,21 @@ mod tests {
         let file = std::env::temp_dir().join(format!("slimfaas-admin-{}", std::process::id()));
         let token = RoleToken::in_file("administrator", file.clone());
         let authorizes = |value: &str| {
-            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().expect("a header's value"))]);
+            let headers = HeaderMap::from_iter([(
+                header::AUTHORIZATION,
+                value.parse().expect("a header's value"),
+            )]);
             token.authorizes(&headers)
         };
-        assert!(!authorizes(&format!("Bearer {TOKEN}")), "there is no file yet");
+        assert!(
+            !authorizes(&format!("Bearer {TOKEN}")),
+            "there is no file yet"
+        );
         std::fs::write(&file, format!("{TOKEN}\n")).expect("it can be written");
-        assert!(!authorizes(&format!("Bearer {TOKEN}")), "requests do not read the file");
+        assert!(
+            !authorizes(&format!("Bearer {TOKEN}")),
+            "requests do not read the file"
+        );
         token.refresh();
         for (value, expected) in [
             (format!("Bearer {TOKEN}"), true),

@@ -9,11 +9,20 @@ use super::{Api, no_content};
 
 pub(super) fn all(api: &Api, audience: &Audience) -> Response<Body> {
     let view = api.table.view();
-    view.functions().iter().filter(|function| audience.sees(function)).for_each(|function| api.wake_now(function));
+    view.functions()
+        .iter()
+        .filter(|function| audience.sees(function))
+        .for_each(|function| api.wake_now(function));
     no_content()
 }
 
 pub(super) fn one(api: &Api, audience: &Audience, name: &str) -> Result<Response<Body>, Rejection> {
-    api.wake_now(api.table.view().route(name).filter(|function| audience.sees(function)).ok_or(Rejection::NotFound)?);
+    api.wake_now(
+        api.table
+            .view()
+            .route(name)
+            .filter(|function| audience.sees(function))
+            .ok_or(Rejection::NotFound)?,
+    );
     Ok(no_content())
 }

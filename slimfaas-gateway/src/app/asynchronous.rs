@@ -41,7 +41,8 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// Maximum wait at shutdown for peers to fetch body files from this gateway.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Maximum wait at startup to restrict the permissions of the store's directory, as the disk may hang.
+/// Maximum wait at startup to restrict the permissions of the store's directory, as the disk may
+/// hang.
 const RESTRICT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Subdirectory of the store's directory for body files.
@@ -59,7 +60,9 @@ pub enum AsynchronousError {
         source: io::Error,
     },
     /// Another process has locked the directory with this path.
-    #[error("{0} is in use by another process: stop it, or set SlimFaas__Store__Directory to another directory")]
+    #[error(
+        "{0} is in use by another process: stop it, or set SlimFaas__Store__Directory to another directory"
+    )]
     InUse(PathBuf),
 }
 
@@ -67,7 +70,10 @@ impl AsynchronousError {
     fn of(dir: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::WouldBlock => Self::InUse(dir.to_owned()),
-            _ => Self::Directory { dir: dir.to_owned(), source },
+            _ => Self::Directory {
+                dir: dir.to_owned(),
+                source,
+            },
         }
     }
 }
@@ -108,17 +114,24 @@ impl Asynchronous {
         let node = channel.map(Channel::node);
         let peers = channel.map_or_else(|| always(Arc::from([])), Channel::membership);
         let desired = channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired);
-        let volume = Volume { dir: dir.clone(), limit: config.store_volume_bytes };
+        let volume = Volume {
+            dir: dir.clone(),
+            limit: config.store_volume_bytes,
+        };
         let volume_bytes = volume.size().map_err(unusable)?;
         let budgets = Budgets::new(config, Some(volume_bytes));
         let mut options = StoreOptions {
             peers: peers.clone(),
             desired,
-            // A laptop's gateway is stopped for the night, and its clock is right long before it starts.
+            // A laptop's gateway is stopped for the night, and its clock is right long before it
+            // starts.
             trusts_clock_at_start: config.cluster == ClusterSource::Local,
             budget: budgets.store,
             quota: Some(budgets.queue),
-            version_max: config.store_version_max.unwrap_or(VERSION_MAX).min(VERSION_MAX),
+            version_max: config
+                .store_version_max
+                .unwrap_or(VERSION_MAX)
+                .min(VERSION_MAX),
             ..StoreOptions::alone(&config.pod_name, Storage::Volume(volume))
         };
         if let Some(node) = node {
@@ -147,7 +160,8 @@ impl Asynchronous {
         slimfaas_store::metrics::register(instruments, &store, &bodies);
         let stats = Arc::new(AsyncStats::new(instruments));
         let readiness_worker = ReadinessWorker::new(store.clone(), channel);
-        let documents = ApiDocuments::new(config, Arc::clone(table), store.clone(), budgets.process);
+        let documents =
+            ApiDocuments::new(config, Arc::clone(table), store.clone(), budgets.process);
         Ok(Self {
             admin: StoreAdmin::new(store.clone(), bodies.clone()).map_err(unusable)?,
             store,
@@ -169,12 +183,23 @@ impl Asynchronous {
 
     /// Creates the intake for queued requests. `memory_bytes` is the limit of all bodies in memory.
     pub(super) fn intake(&self, memory_bytes: u64) -> QueueIntake {
-        let (store, bodies, stats) = (self.store.clone(), self.bodies.clone(), Arc::clone(&self.stats));
-        QueueIntake::new(store, bodies, self.budgets.queue, self.body_bytes, memory_bytes, stats)
+        let (store, bodies, stats) = (
+            self.store.clone(),
+            self.bodies.clone(),
+            Arc::clone(&self.stats),
+        );
+        QueueIntake::new(
+            store,
+            bodies,
+            self.budgets.queue,
+            self.body_bytes,
+            memory_bytes,
+            stats,
+        )
     }
 
-    /// Stores and delivers until `end`. `leaving` is the end of the traffic; `blocker` keeps the gateway unready at
-    /// first.
+    /// Stores and delivers until `end`. `leaving` is the end of the traffic; `blocker` keeps the
+    /// gateway unready at first.
     pub(super) async fn run(
         self,
         gateway: Arc<Gateway>,
@@ -184,7 +209,17 @@ impl Asynchronous {
         leaving: drain::Watch,
         end: drain::Watch,
     ) {
-        let Self { store, stats, bodies, documents, store_worker, bodies_worker, effects, listed, .. } = self;
+        let Self {
+            store,
+            stats,
+            bodies,
+            documents,
+            store_worker,
+            bodies_worker,
+            effects,
+            listed,
+            ..
+        } = self;
         let (table, memory) = (Arc::clone(&gateway.table), Arc::clone(&gateway.body_memory));
         let (stop, stopped) = watch::channel(false);
 
@@ -197,7 +232,10 @@ impl Asynchronous {
             tasks.spawn_on(documents.collect(), &self.control),
             tasks.spawn(evictions::run(store.clone())),
             tasks.spawn(removed::run(store.clone(), Arc::clone(&table))),
-            tasks.spawn_on(cron::run(store.clone(), Arc::clone(&table), Arc::clone(&stats)), &self.control),
+            tasks.spawn_on(
+                cron::run(store.clone(), Arc::clone(&table), Arc::clone(&stats)),
+                &self.control,
+            ),
             tasks.spawn(log_unreached(self.unreached)),
             tasks.spawn(self.readiness_worker.run(readiness, blocker)),
         ];
@@ -223,12 +261,23 @@ impl Asynchronous {
 /// # Errors
 ///
 /// Fails if the directory is unusable or in use.
-pub async fn open_offline_store(config: &Config, dir: PathBuf) -> Result<StoreAdmin, AsynchronousError> {
-    let opened = Asynchronous::open(config, dir, &Table::new(&config.namespace), None, &Instruments::default()).await?;
+pub async fn open_offline_store(
+    config: &Config,
+    dir: PathBuf,
+) -> Result<StoreAdmin, AsynchronousError> {
+    let opened = Asynchronous::open(
+        config,
+        dir,
+        &Table::new(&config.namespace),
+        None,
+        &Instruments::default(),
+    )
+    .await?;
     Ok(opened.admin.offline(opened.store_worker))
 }
 
-/// Creates the store's directory, or restricts an existing one. Only a missing directory prevents the start.
+/// Creates the store's directory, or restricts an existing one. Only a missing directory prevents
+/// the start.
 async fn prepare_directory(dir: &Path) -> io::Result<()> {
     if !dir.is_dir() {
         return private::create_dir(dir);
@@ -243,7 +292,9 @@ async fn prepare_directory(dir: &Path) -> io::Result<()> {
 
 /// Logs each gateway that becomes unreachable while it runs.
 async fn log_unreached(unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
-    let Some(mut unreached) = unreached else { return };
+    let Some(mut unreached) = unreached else {
+        return;
+    };
     let mut before: Arc<[Arc<str>]> = Arc::from([]);
     loop {
         let now = unreached.borrow_and_update().clone();
@@ -276,7 +327,11 @@ async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
 }
 
 /// Runs the store once the peers are known: before that, it would bootstrap a cluster of its own.
-async fn run_store(worker: StoreWorker, listed: Option<watch::Receiver<bool>>, stopped: watch::Receiver<bool>) {
+async fn run_store(
+    worker: StoreWorker,
+    listed: Option<watch::Receiver<bool>>,
+    stopped: watch::Receiver<bool>,
+) {
     if let Some(mut listed) = listed {
         tokio::select! {
             biased;
@@ -299,7 +354,11 @@ mod tests {
     #[tokio::test]
     async fn reads_for_metrics_give_up_while_the_disk_hangs() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, ..) = Store::new(StoreOptions::alone("a", Storage::Volume(Volume::at(dir.path())))).unwrap();
+        let (store, ..) = Store::new(StoreOptions::alone(
+            "a",
+            Storage::Volume(Volume::at(dir.path())),
+        ))
+        .unwrap();
         let (_disk, hanging) = std::sync::mpsc::channel::<()>();
         let read = tokio::task::spawn_blocking(move || store.try_read(move |_| Ok(hanging.recv())));
         assert_eq!(read.await.unwrap(), None);

@@ -1,5 +1,5 @@
-//! Handles the work that is still stored at shutdown: delivers it if the last copy is about to be deleted, and logs
-//! what is left.
+//! Handles the work that is still stored at shutdown: delivers it if the last copy is about to be
+//! deleted, and logs what is left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +43,14 @@ struct RemainingWork {
 }
 
 impl StoreBacklog {
-    /// Prepares the shutdown, and warns of an ephemeral volume. `grace_period` is the time from SIGTERM to SIGKILL.
-    pub(super) fn new(config: &Config, grace_period: Option<Duration>, store: Store, table: &Arc<Table>) -> Self {
+    /// Prepares the shutdown, and warns of an ephemeral volume. `grace_period` is the time from
+    /// SIGTERM to SIGKILL.
+    pub(super) fn new(
+        config: &Config,
+        grace_period: Option<Duration>,
+        store: Store,
+        table: &Arc<Table>,
+    ) -> Self {
         if config.store_is_ephemeral {
             tracing::warn!(
                 "the store is on ephemeral storage: acknowledged requests and job runs are lost when the last gateway \
@@ -52,14 +58,21 @@ impl StoreBacklog {
             );
         }
         let reserved = config.drain_delay + SHUTDOWN_MARGIN;
-        let limit = grace_period.map_or(config.drain_timeout, |grace| grace.saturating_sub(reserved));
-        Self { store, table: Arc::clone(table), is_ephemeral: config.store_is_ephemeral, limit }
+        let limit =
+            grace_period.map_or(config.drain_timeout, |grace| grace.saturating_sub(reserved));
+        Self {
+            store,
+            table: Arc::clone(table),
+            is_ephemeral: config.store_is_ephemeral,
+            limit,
+        }
     }
 
-    /// Delays the shutdown while there is work that would be lost with the volume, and can be delivered.
+    /// Delays the shutdown while there is work that would be lost with the volume, and can be
+    /// delivered.
     ///
-    /// The gateway must stay ready meanwhile: a Service without other endpoints then still routes callbacks to it
-    /// (KEP-1669).
+    /// The gateway must stay ready meanwhile: a Service without other endpoints then still routes
+    /// callbacks to it (KEP-1669).
     pub(super) async fn deliver_last_copy(&self) {
         if !self.is_ephemeral {
             return;
@@ -67,7 +80,12 @@ impl StoreBacklog {
         self.store.announce_volume_loss();
         let deliver = async {
             // The delay also lets pending proposals commit.
-            sleep(if self.store.voters().len() > 1 { ANNOUNCE_DELAY } else { POLL_INTERVAL }).await;
+            sleep(if self.store.voters().len() > 1 {
+                ANNOUNCE_DELAY
+            } else {
+                POLL_INTERVAL
+            })
+            .await;
             if self.store.is_ending() {
                 tracing::warn!(
                     requests = self.store.totals().0,
@@ -87,18 +105,23 @@ impl StoreBacklog {
             return false;
         }
         let is_deliverable = |queue: &FunctionQueue| {
-            let has_receiver =
-                queue.id.is_part(StoredPart::Callbacks) || self.table.view().function(&queue.id).is_some();
+            let has_receiver = queue.id.is_part(StoredPart::Callbacks)
+                || self.table.view().function(&queue.id).is_some();
             queue.pending() > 0 && !queue.paused && has_receiver
         };
-        self.store.queues().iter().any(is_deliverable) || self.jobs().await.runs.values().any(is_only_stored)
+        self.store.queues().iter().any(is_deliverable)
+            || self.jobs().await.runs.values().any(is_only_stored)
     }
 
     /// Logs the remaining work of each function and job, and whether it is lost.
     pub(super) async fn log(&self) {
         let JobsView { runs, schedules } = self.jobs().await;
         let mut left: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
-        for queue in self.store.queues().into_iter().filter(|queue| queue.pending() + queue.deferred() + queue.dead > 0)
+        for queue in self
+            .store
+            .queues()
+            .into_iter()
+            .filter(|queue| queue.pending() + queue.deferred() + queue.dead > 0)
         {
             let work = left.entry(queue.id.clone()).or_default();
             (work.requests, work.dead_letters) = (queue.pending() + queue.deferred(), queue.dead);
@@ -107,11 +130,23 @@ impl StoreBacklog {
             left.entry(run.job).or_default().job_runs += 1;
         }
         // The schedules of definitions are created again.
-        for schedule in schedules.into_values().filter(|schedule| !schedule.spec.is_empty()) {
+        for schedule in schedules
+            .into_values()
+            .filter(|schedule| !schedule.spec.is_empty())
+        {
             left.entry(schedule.job).or_default().schedules += 1;
         }
         let is_lost = self.store.is_ending();
-        for (function, RemainingWork { requests, dead_letters, job_runs, schedules }) in left {
+        for (
+            function,
+            RemainingWork {
+                requests,
+                dead_letters,
+                job_runs,
+                schedules,
+            },
+        ) in left
+        {
             if is_lost {
                 tracing::error!(
                     %function, requests, dead_letters, job_runs, schedules,
@@ -130,7 +165,15 @@ impl StoreBacklog {
     }
 }
 
-/// Returns whether a run does not exist in the cluster yet. The others continue, and a new store adopts them.
+/// Returns whether a run does not exist in the cluster yet. The others continue, and a new store
+/// adopts them.
 fn is_only_stored(run: &JobRun) -> bool {
-    matches!(run.phase, RunPhase::Queued | RunPhase::Started { is_created: false, .. })
+    matches!(
+        run.phase,
+        RunPhase::Queued
+            | RunPhase::Started {
+                is_created: false,
+                ..
+            }
+    )
 }

@@ -1,4 +1,5 @@
-//! Combines the budgets that follow from the memory limit and the volume with the options, which take precedence.
+//! Combines the budgets that follow from the memory limit and the volume with the options, which
+//! take precedence.
 
 use slimfaas_config::{Config, QueueLimits};
 use slimfaas_runtime::resources::{MEMORY_BYTES_MIN, ProcessBudget, ProcessResources};
@@ -21,18 +22,40 @@ pub(super) struct Budgets {
 impl Budgets {
     pub(super) fn new(config: &Config, volume: Option<u64>) -> Self {
         let resources = ProcessResources::of_process();
-        let (size, memory) = (volume.unwrap_or(u64::MAX), config.limits.memory_bytes.or(resources.memory));
-        let (mut process, mut store) = (ProcessBudget::new(size, memory), StoreBudget::new(size, memory));
-        process.connections = config.limits.connections.unwrap_or(process.connections).min(resources.connections());
+        let (size, memory) = (
+            volume.unwrap_or(u64::MAX),
+            config.limits.memory_bytes.or(resources.memory),
+        );
+        let (mut process, mut store) = (
+            ProcessBudget::new(size, memory),
+            StoreBudget::new(size, memory),
+        );
+        process.connections = config
+            .limits
+            .connections
+            .unwrap_or(process.connections)
+            .min(resources.connections());
         process.body_memory = config.limits.buffered_bytes.unwrap_or(process.body_memory);
         process.event_files = config.events.file_bytes.unwrap_or(process.event_files);
         store.reserve = config.queue.disk_reserve.unwrap_or(store.reserve);
-        Self { memory, volume, process, store, queue: quota(&config.queue, &store) }
+        Self {
+            memory,
+            volume,
+            process,
+            store,
+            queue: quota(&config.queue, &store),
+        }
     }
 
     /// Logs the budgets, and warns of those that do not fit.
     pub(super) fn log(&self) {
-        let Self { memory, volume, process, store, queue } = *self;
+        let Self {
+            memory,
+            volume,
+            process,
+            store,
+            queue,
+        } = *self;
         tracing::info!(memory, volume, ?process, ?store, ?queue, "derived budgets");
         for warning in self.warnings() {
             tracing::warn!(memory, volume, "{warning}");
@@ -40,7 +63,10 @@ impl Budgets {
     }
 
     fn warnings(&self) -> impl Iterator<Item = &'static str> {
-        let (memory, volume) = (self.memory.unwrap_or(u64::MAX), self.volume.unwrap_or(u64::MAX));
+        let (memory, volume) = (
+            self.memory.unwrap_or(u64::MAX),
+            self.volume.unwrap_or(u64::MAX),
+        );
         [
             (memory < MEMORY_BYTES_MIN, "the gateway may run out of memory: raise its limit to at least 60Mi"),
             (volume < VOLUME_BYTES_MIN, "the store may overflow its volume: enlarge it to at least 8Mi"),
@@ -75,18 +101,37 @@ mod tests {
 
     #[test]
     fn limits_default_to_parts_of_the_volume() {
-        /// All sizes are in MiB. `expected`: the queue, one function, its dead letters, and the reserve.
+        /// All sizes are in MiB. `expected`: the queue, one function, its dead letters, and the
+        /// reserve.
         #[track_caller]
         fn check(volume: u64, options: &[(&str, u64)], expected: [u64; 4], warnings: usize) {
-            let options = options.iter().map(|(name, mib)| (format!("SlimFaas__Queue__{name}"), format!("{mib}MiB")));
-            let budgets = Budgets::new(&slimfaas_config::env::load(options).unwrap().config, Some(volume << 20));
+            let options = options
+                .iter()
+                .map(|(name, mib)| (format!("SlimFaas__Queue__{name}"), format!("{mib}MiB")));
+            let budgets = Budgets::new(
+                &slimfaas_config::env::load(options).unwrap().config,
+                Some(volume << 20),
+            );
             let Budgets { queue, store, .. } = budgets;
-            let found = [queue.total_bytes, queue.function_bytes, queue.dead_bytes, store.reserve];
-            assert_eq!((found.map(|bytes| bytes >> 20), budgets.warnings().count()), (expected, warnings));
+            let found = [
+                queue.total_bytes,
+                queue.function_bytes,
+                queue.dead_bytes,
+                store.reserve,
+            ];
+            assert_eq!(
+                (found.map(|bytes| bytes >> 20), budgets.warnings().count()),
+                (expected, warnings)
+            );
         }
         check(2048, &[], [256, 128, 128, 128], 0);
         check(1 << 20, &[], [8192, 4096, 4096, 256], 0);
-        check(2048, &[("BytesPerFunction", 8), ("DiskReserveBytes", 1)], [256, 8, 8, 1], 0);
+        check(
+            2048,
+            &[("BytesPerFunction", 8), ("DiskReserveBytes", 1)],
+            [256, 8, 8, 1],
+            0,
+        );
         check(2048, &[("Bytes", 512)], [512, 256, 256, 128], 1);
         check(4, &[], [0; 4], 1);
     }

@@ -35,7 +35,12 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
     let listener = match config.dashboard.port {
         Some(port) => bind(port)?,
         // Functions must be served even if another process uses the default port.
-        None => bind(if config.cluster == ClusterSource::Local { LOCAL_PORT } else { PORT }).or_else(|error| {
+        None => bind(if config.cluster == ClusterSource::Local {
+            LOCAL_PORT
+        } else {
+            PORT
+        })
+        .or_else(|error| {
             tracing::warn!(%error, "the dashboard uses another port");
             bind(0)
         })?,
@@ -48,7 +53,10 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
 
 /// Creates the access control for the dashboard's port.
 pub(super) fn guard(config: &Config, tokens: &RoleTokens) -> Box<dyn PortGuard> {
-    Box::new(Dashboard { access: config.dashboard.access, tokens: tokens.clone() })
+    Box::new(Dashboard {
+        access: config.dashboard.access,
+        tokens: tokens.clone(),
+    })
 }
 
 /// The status stream, and the worker that feeds it.
@@ -75,7 +83,12 @@ pub(super) fn status(
             ClusterSource::Fixed(_) => "none",
             ClusterSource::Kubernetes => "address",
         },
-        port: config.listen.ports.first().copied().filter(|_| config.cluster != ClusterSource::Kubernetes),
+        port: config
+            .listen
+            .ports
+            .first()
+            .copied()
+            .filter(|_| config.cluster != ClusterSource::Kubernetes),
         volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };
@@ -92,7 +105,10 @@ pub(super) fn link(address: SocketAddr, admin: Option<&RoleToken>) -> String {
         ip if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
         _ => address.ip().to_string(),
     };
-    let token = admin.and_then(RoleToken::current).map(|token| format!("#token={token}")).unwrap_or_default();
+    let token = admin
+        .and_then(RoleToken::current)
+        .map(|token| format!("#token={token}"))
+        .unwrap_or_default();
     format!("http://{host}:{}/{token}", address.port())
 }
 
@@ -108,7 +124,10 @@ mod tests {
         let token = RoleToken::in_file("administrator", file);
         let secret = token.current().expect("it is valid");
         let link = |address: &str, token| link(address.parse().expect("an address"), token);
-        assert_eq!(link("127.0.0.1:30019", Some(&token)), format!("http://localhost:30019/#token={secret}"));
+        assert_eq!(
+            link("127.0.0.1:30019", Some(&token)),
+            format!("http://localhost:30019/#token={secret}")
+        );
         assert_eq!(link("[::]:5001", None), "http://localhost:5001/");
         assert_eq!(link("192.0.2.7:5001", None), "http://192.0.2.7:5001/");
     }

@@ -23,7 +23,9 @@ pub(super) fn open(
     let configured = config.jobs_configuration.clone();
     let (Some(runner), Some(asynchronous)) = (&source.jobs, asynchronous) else {
         if !configured.jobs.is_empty() {
-            tracing::warn!("jobs are not supported by this cluster type or need a store; ignoring their configuration");
+            tracing::warn!(
+                "jobs are not supported by this cluster type or need a store; ignoring their configuration"
+            );
         }
         return None;
     };

@@ -20,7 +20,8 @@ use crate::concurrency_limit::{ConcurrencyLimiter, PeerPermitTransport};
 pub(super) struct Channel {
     peers: Peers,
     node: PeerNetwork,
-    /// Exchanges call activity with peers; `None` if all gateways are in this process and share their table.
+    /// Exchanges call activity with peers; `None` if all gateways are in this process and share
+    /// their table.
     activity: Option<Activity>,
     concurrency_limit: Option<ConcurrencyLimiter>,
 }
@@ -40,21 +41,39 @@ impl Channel {
             keys: peers.keys.clone(),
         })?;
         node.stats().register(instruments);
-        let activity =
-            || Activity::new(&node, Arc::clone(table), peers.membership.clone(), move |function| wake.notify(function));
+        let activity = || {
+            Activity::new(
+                &node,
+                Arc::clone(table),
+                peers.membership.clone(),
+                move |function| wake.notify(function),
+            )
+        };
         let activity = (!peers.share_table).then(activity);
-        let port = || PeerPermitTransport { client: node.client(), membership: peers.membership.clone() };
-        let concurrency_limit = || ConcurrencyLimiter::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
+        let port = || PeerPermitTransport {
+            client: node.client(),
+            membership: peers.membership.clone(),
+        };
+        let concurrency_limit =
+            || ConcurrencyLimiter::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
         let concurrency_limit = (!peers.share_table).then(concurrency_limit);
         if let Some(concurrency_limit) = &concurrency_limit {
             node.register(CallKind::Permits, concurrency_limit.service());
         }
-        Ok(Self { peers: peers.clone(), node, activity, concurrency_limit })
+        Ok(Self {
+            peers: peers.clone(),
+            node,
+            activity,
+            concurrency_limit,
+        })
     }
 
     /// Returns this gateway's authority to scale functions.
     pub(super) fn authority(&self) -> Authority {
-        let knows_all = self.activity.as_ref().map_or_else(|| self.peers.knows_all.clone(), Activity::is_complete);
+        let knows_all = self
+            .activity
+            .as_ref()
+            .map_or_else(|| self.peers.knows_all.clone(), Activity::is_complete);
         Authority::new(self.peers.leads.clone(), knows_all)
     }
 
@@ -64,10 +83,14 @@ impl Channel {
 
     /// Running gateways that cannot be reached, if the cluster knows which ones run.
     pub(super) fn unreached(&self) -> Option<watch::Receiver<Arc<[Arc<str>]>>> {
-        self.activity.as_ref().filter(|_| self.peers.lists_only_running).map(Activity::unreached)
+        self.activity
+            .as_ref()
+            .filter(|_| self.peers.lists_only_running)
+            .map(Activity::unreached)
     }
 
-    /// Returns the time since each peer was last heard from; `None` if all gateways are in this process.
+    /// Returns the time since each peer was last heard from; `None` if all gateways are in this
+    /// process.
     pub(super) fn silence(&self) -> Option<PeerSilence> {
         self.activity.as_ref().map(Activity::silence)
     }
@@ -93,13 +116,22 @@ impl Channel {
             }
             Ok(())
         };
-        let (membership, listed, limiter_end) = (self.peers.membership.clone(), self.peers.listed, end.clone());
+        let (membership, listed, limiter_end) = (
+            self.peers.membership.clone(),
+            self.peers.listed,
+            end.clone(),
+        );
         let transfer_permits = async move {
             if let Some(concurrency_limit) = self.concurrency_limit {
                 concurrency_limit.run(membership, listed, limiter_end).await;
             }
             Ok(())
         };
-        tokio::try_join!(self.node.run(self.peers.membership, end), share_activity, transfer_permits).map(drop)
+        tokio::try_join!(
+            self.node.run(self.peers.membership, end),
+            share_activity,
+            transfer_permits
+        )
+        .map(drop)
     }
 }

@@ -12,7 +12,9 @@ use futures::future::BoxFuture;
 use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
 use slimfaas_cluster::kube::{ConnectError, KubeCluster, KubeOptions};
 use slimfaas_cluster::local::manifest::Manifest;
-use slimfaas_cluster::local::{LocalCluster, LocalOptions, ManifestReload, Output, StateDirectory, StateError};
+use slimfaas_cluster::local::{
+    LocalCluster, LocalOptions, ManifestReload, Output, StateDirectory, StateError,
+};
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
 use slimfaas_model::caller::Caller;
@@ -28,7 +30,8 @@ use tokio::sync::watch;
 
 use crate::api::token;
 
-/// Token file in the state directory of local mode, which keeps the dashboard link valid across restarts.
+/// Token file in the state directory of local mode, which keeps the dashboard link valid across
+/// restarts.
 const DASHBOARD_TOKEN: &str = "dashboard-token";
 
 /// A cluster with everything that depends on its type.
@@ -48,8 +51,8 @@ pub struct FunctionSource {
     pub(crate) led_store: Option<watch::Sender<Option<StoreRecord>>>,
     /// Time from SIGTERM to SIGKILL, if known.
     pub(crate) grace_period: Option<Duration>,
-    /// Runs until the signal, then stops what the cluster started. The process is not ready until the functions are
-    /// known.
+    /// Runs until the signal, then stops what the cluster started. The process is not ready until
+    /// the functions are known.
     pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> ClusterFuture<'static, ()> + Send>,
 }
 
@@ -72,8 +75,8 @@ pub(crate) struct Peers {
     pub(crate) share_table: bool,
 }
 
-/// Runs functions as child processes. Returns the configuration and the cluster of each gateway in the manifest; the
-/// first one leads.
+/// Runs functions as child processes. Returns the configuration and the cluster of each gateway in
+/// the manifest; the first one leads.
 ///
 /// # Errors
 ///
@@ -88,16 +91,31 @@ pub fn local(
     let mut config = config.clone();
     if config.admin_token_file.is_none() {
         let path = state.path().join(DASHBOARD_TOKEN);
-        token::create_file(&path).map_err(|source| StateError::Io { path: path.clone(), source })?;
+        token::create_file(&path).map_err(|source| StateError::Io {
+            path: path.clone(),
+            source,
+        })?;
         config.admin_token_file = Some(path);
     }
     config.store_is_ephemeral |= !manifest.state.persistent && config.store_directory.is_none();
-    let mut configs: Vec<Config> = (0..manifest.nodes).map(|node| local_node(node, &manifest, &config)).collect();
+    let mut configs: Vec<Config> = (0..manifest.nodes)
+        .map(|node| local_node(node, &manifest, &config))
+        .collect();
     let table = Table::with_hosts(&config.namespace, configs[0].host_rules());
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
-    let options = LocalOptions { output: Output::to_stdout(config.log.no_color), wrapper, reload };
-    let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), &config.namespace, options);
+    let options = LocalOptions {
+        output: Output::to_stdout(config.log.no_color),
+        wrapper,
+        reload,
+    };
+    let cluster = LocalCluster::new(
+        manifest,
+        state,
+        Arc::clone(&table),
+        &config.namespace,
+        options,
+    );
     for node in &mut configs {
         if let CorsOrigins::Listed(listed) = &mut node.cors {
             listed.extend(cluster.process_origins());
@@ -106,11 +124,16 @@ pub fn local(
     let keys = KeySource::Fixed(Keys::random());
     let source = |node: usize| {
         let running = Arc::clone(&cluster);
-        let run = move |_readiness: Readiness, mut end: drain::Watch| -> ClusterFuture<'static, ()> {
-            Box::pin(async move {
-                if node == 0 { running.run(async { end.signaled().await }).await } else { end.signaled().await }
-            })
-        };
+        let run =
+            move |_readiness: Readiness, mut end: drain::Watch| -> ClusterFuture<'static, ()> {
+                Box::pin(async move {
+                    if node == 0 {
+                        running.run(async { end.signaled().await }).await
+                    } else {
+                        end.signaled().await
+                    }
+                })
+            };
         FunctionSource {
             table: Arc::clone(&table),
             callers: cluster.callers(),
@@ -138,14 +161,20 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     } else {
         config.dashboard.is_enabled = false;
     }
-    config.allowed_hosts.extend(manifest.allowed_hosts.iter().cloned());
+    config
+        .allowed_hosts
+        .extend(manifest.allowed_hosts.iter().cloned());
     // In addition to origins from the environment.
     match (&mut config.cors, &manifest.allowed_origins) {
-        (CorsOrigins::Listed(listed), Some(CorsOrigins::Listed(more))) => listed.extend(more.iter().cloned()),
+        (CorsOrigins::Listed(listed), Some(CorsOrigins::Listed(more))) => {
+            listed.extend(more.iter().cloned())
+        }
         (cors, Some(CorsOrigins::Any)) => *cors = CorsOrigins::Any,
         _ => {}
     }
-    let store = config.store_directory.unwrap_or_else(|| manifest.state.directory.join("store"));
+    let store = config
+        .store_directory
+        .unwrap_or_else(|| manifest.state.directory.join("store"));
     if manifest.nodes == 1 {
         config.store_directory = Some(store);
     } else {
@@ -158,7 +187,10 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
 
 /// The peers of one of several nodes in this process.
 fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
-    let others = configs.iter().enumerate().filter(|(other, _)| *other != node);
+    let others = configs
+        .iter()
+        .enumerate()
+        .filter(|(other, _)| *other != node);
     let peer = |(_, config): (usize, &Config)| Peer {
         name: config.pod_name.as_str().into(),
         address: SocketAddr::new(config.listen.address, config.peer.port),
@@ -176,15 +208,17 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
     }
 }
 
-/// Serves the fixed function list of `MOCK_KUBERNETES_FUNCTIONS`. Also returns warnings about ignored fields.
+/// Serves the fixed function list of `MOCK_KUBERNETES_FUNCTIONS`. Also returns warnings about
+/// ignored fields.
 ///
 /// # Errors
 ///
 /// Returns the problems of an invalid list or URL template.
 pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem>), Vec<Problem>> {
     let table = Table::with_hosts(&config.namespace, config.host_rules());
-    let templates =
-        config.url_templates().map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
+    let templates = config
+        .url_templates()
+        .map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
     let functions = fixed_functions::parse(text, &templates, &config.namespace)?;
     let nodes = FixedPeers::new(&config.peer.nodes, &config.pod_name);
     let peers = |key_file: &PathBuf| Peers {
@@ -192,7 +226,13 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         // A fixed list is not scaled.
         leads: always(true),
         membership: nodes.peers(),
-        desired: always(DesiredNodes::named(config.peer.nodes.iter().map(|node| node.name.as_str().into()))),
+        desired: always(DesiredNodes::named(
+            config
+                .peer
+                .nodes
+                .iter()
+                .map(|node| node.name.as_str().into()),
+        )),
         listed: always(true),
         knows_all: always(false),
         lists_only_running: false,
@@ -200,13 +240,22 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     };
     let source = FunctionSource {
         table: Arc::clone(&table),
-        cluster: Arc::new(FixedCluster::new(functions.functions, &config.namespace, &table)),
+        cluster: Arc::new(FixedCluster::new(
+            functions.functions,
+            &config.namespace,
+            &table,
+        )),
         callers: Arc::new(NoCallers),
         jobs: None,
         identities: None,
         dependency_changes: None,
         // The configuration requires a key for nodes.
-        peers: config.peer.key_file.as_ref().filter(|_| !config.peer.nodes.is_empty()).map(peers),
+        peers: config
+            .peer
+            .key_file
+            .as_ref()
+            .filter(|_| !config.peer.nodes.is_empty())
+            .map(peers),
         led_store: None,
         grace_period: None,
         worker: Box::new(|_readiness, mut end| {
@@ -222,13 +271,22 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
     Ok((source, functions.warnings))
 }
 
-/// Creates the default store directory of a fixed list. If that fails, as on a read-only file system, the gateway runs
-/// without a store.
+/// Creates the default store directory of a fixed list. If that fails, as on a read-only file
+/// system, the gateway runs without a store.
 pub fn create_temporary_store(config: &mut Config) {
     const REMEDY: &str = "mount a volume and set SlimFaas__Store__Directory";
-    let Some(dir) = config.store_directory.as_ref().filter(|_| config.store_is_temporary) else { return };
+    let Some(dir) = config
+        .store_directory
+        .as_ref()
+        .filter(|_| config.store_is_temporary)
+    else {
+        return;
+    };
     match create_private_directory(dir) {
-        Ok(()) => tracing::warn!(?dir, "storing queued requests in a temporary directory; {REMEDY}"),
+        Ok(()) => tracing::warn!(
+            ?dir,
+            "storing queued requests in a temporary directory; {REMEDY}"
+        ),
         Err(error) => {
             tracing::warn!(?dir, %error, "failed to create the store, so asynchronous calls get 503; {REMEDY}");
             config.store_directory = None;
@@ -246,11 +304,17 @@ pub fn create_private_directory(dir: &Path) -> io::Result<()> {
     // The name is predictable, so another user may have created it first.
     let found = dir.symlink_metadata()?;
     let is_own = found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
-    if is_own { Ok(()) } else { Err(io::Error::other("it is a symbolic link, or belongs to another user")) }
+    if is_own {
+        Ok(())
+    } else {
+        Err(io::Error::other(
+            "it is a symbolic link, or belongs to another user",
+        ))
+    }
 }
 
-/// Connects to the Kubernetes API, whose workloads are the functions. Completes `config` with the size and the lifetime
-/// of the store's volume, from the pod's own spec.
+/// Connects to the Kubernetes API, whose workloads are the functions. Completes `config` with the
+/// size and the lifetime of the store's volume, from the pod's own spec.
 ///
 /// # Errors
 ///
@@ -273,7 +337,11 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         None => None,
     };
     if let Some(pod) = pod {
-        config.store_volume_bytes = config.store_volume_bytes.into_iter().chain(pod.volume_bytes).min();
+        config.store_volume_bytes = config
+            .store_volume_bytes
+            .into_iter()
+            .chain(pod.volume_bytes)
+            .min();
         config.store_is_ephemeral |= pod.is_ephemeral;
     }
     let running = Arc::clone(&cluster);
@@ -300,7 +368,8 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         grace_period: pod.and_then(|pod| pod.grace_period),
         worker: Box::new(move |readiness, end| {
             // Before the first poll, so that the process is never ready too early.
-            let listed = readiness.block("the first list of functions and pods from the API server");
+            let listed =
+                readiness.block("the first list of functions and pods from the API server");
             Box::pin(running.run(listed, end))
         }),
         cluster,

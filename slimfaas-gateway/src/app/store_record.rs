@@ -11,8 +11,15 @@ use tokio::sync::watch;
 /// Interval between checks. Watching the role instead would wake the task for every log entry.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(store: Store, led: watch::Sender<Option<StoreRecord>>, mut end: drain::Watch) {
-    while tokio::time::timeout(POLL_INTERVAL, end.signaled()).await.is_err() {
+pub(super) async fn run(
+    store: Store,
+    led: watch::Sender<Option<StoreRecord>>,
+    mut end: drain::Watch,
+) {
+    while tokio::time::timeout(POLL_INTERVAL, end.signaled())
+        .await
+        .is_err()
+    {
         let record = led_by(&store);
         led.send_if_modified(|known| std::mem::replace(known, record) != *known);
     }
@@ -22,6 +29,11 @@ pub(super) async fn run(store: Store, led: watch::Sender<Option<StoreRecord>>, m
 fn led_by(store: &Store) -> Option<StoreRecord> {
     let (me, voters) = (store.status(), store.voters());
     let leads = me.leader.as_ref() == Some(&me.name) && voters.contains_key(&me.node);
-    let is_contested = [Opening, SplitBrain, Replaced].into_iter().any(|kind| me.has(kind));
-    (leads && !is_contested).then(|| StoreRecord { cluster: me.cluster, voters: voters.into_values().collect() })
+    let is_contested = [Opening, SplitBrain, Replaced]
+        .into_iter()
+        .any(|kind| me.has(kind));
+    (leads && !is_contested).then(|| StoreRecord {
+        cluster: me.cluster,
+        voters: voters.into_values().collect(),
+    })
 }

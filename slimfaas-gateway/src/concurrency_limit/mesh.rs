@@ -1,8 +1,8 @@
 //! Routes permit RPCs around failed links, and decides which gateways share the limits.
 //!
-//! Each peer is probed directly and then through every other peer, like the indirect probes of SWIM (Das et al., 2002).
-//! RPCs take the route that answered. So a failed link does not change the set of gateways, and to the transfer
-//! protocol it is only a delay.
+//! Each peer is probed directly and then through every other peer, like the indirect probes of SWIM
+//! (Das et al., 2002). RPCs take the route that answered. So a failed link does not change the set
+//! of gateways, and to the transfer protocol it is only a delay.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use super::wire::{PermitsReply, PermitsRequest};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum age of a reported connection refusal: the peer client repeats its last error while it backs off.
+/// Maximum age of a reported connection refusal: the peer client repeats its last error while it
+/// backs off.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Time without contact on any route after which a peer's permits are taken over.
@@ -104,7 +105,8 @@ impl Mesh {
             peers.retain(|peer| peer.address != NOWHERE && peer.name != self.own);
             let is_listed = |name: &Arc<str>| peers.iter().any(|peer| peer.name == *name);
             self.heard.lock().retain(|name, _| is_listed(name));
-            self.routes.send_modify(|routes| routes.retain(|name, _| is_listed(name)));
+            self.routes
+                .send_modify(|routes| routes.retain(|name, _| is_listed(name)));
             self.publish(&peers);
             tokio::select! {
                 biased; // the probes depend on the membership
@@ -116,7 +118,8 @@ impl Mesh {
 
     fn publish(&self, peers: &[Peer]) {
         let gateways = decide_gateways(&self.own, peers, &self.routes.borrow());
-        self.gateways.send_if_modified(|known| std::mem::replace(known, gateways.clone()) != gateways);
+        self.gateways
+            .send_if_modified(|known| std::mem::replace(known, gateways.clone()) != gateways);
     }
 
     /// Probes one peer periodically; never returns.
@@ -125,10 +128,13 @@ impl Mesh {
             let route = self.probe(peer, peers).await;
             if route != self.route(peer) {
                 tracing::info!(%peer, ?route, "changed the route for permits of concurrency limits");
-                self.routes.send_modify(|routes| drop(routes.insert(Arc::clone(peer), route)));
+                self.routes
+                    .send_modify(|routes| drop(routes.insert(Arc::clone(peer), route)));
                 self.publish(peers);
             }
-            let _is_early = tokio::time::timeout(PROBE_INTERVAL, self.probe_due.notified()).await.is_ok();
+            let _is_early = tokio::time::timeout(PROBE_INTERVAL, self.probe_due.notified())
+                .await
+                .is_ok();
         }
     }
 
@@ -142,14 +148,23 @@ impl Mesh {
         // Also after a refusal, which may come from a firewall.
         let relays: Vec<&Peer> = peers.iter().filter(|relay| relay.name != *peer).collect();
         let ping = PermitsRequest::Ping.relayed_to(peer);
-        let replies = join_all(relays.iter().map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT))).await;
-        if let Some(at) = replies.iter().position(|reply| *reply == PermitsReply::Pong) {
+        let replies = join_all(
+            relays
+                .iter()
+                .map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT)),
+        )
+        .await;
+        if let Some(at) = replies
+            .iter()
+            .position(|reply| *reply == PermitsReply::Pong)
+        {
             self.note_heard(peer);
             return PeerRoute::Via(Arc::clone(&relays[at].name));
         }
         let (former, mut heard) = (self.route(peer), self.heard.lock());
         let last = heard.get(peer).copied();
-        let is_refused = direct == PermitsReply::NotRunning || replies.contains(&PermitsReply::TargetStopped);
+        let is_refused =
+            direct == PermitsReply::NotRunning || replies.contains(&PermitsReply::TargetStopped);
         if is_refused && last.is_none_or(|last| last + REFUSAL_AGE_MAX <= began) {
             heard.remove(peer);
             return PeerRoute::Stopped;
@@ -158,20 +173,32 @@ impl Mesh {
         let was_gone = matches!(former, PeerRoute::Stopped | PeerRoute::Lost);
         let is_gone = last.is_none() && (was_gone || replies.contains(&PermitsReply::TargetLost));
         let is_late = last.unwrap_or(self.started) + LOST_AFTER <= began;
-        if is_gone || is_late { PeerRoute::Lost } else { PeerRoute::Silent }
+        if is_gone || is_late {
+            PeerRoute::Lost
+        } else {
+            PeerRoute::Silent
+        }
     }
 
     fn route(&self, peer: &str) -> PeerRoute {
         route_in(&self.routes.borrow(), peer)
     }
 
-    /// Sends an RPC on the peer's current route. It fails at once if there is none, or when the route changes.
-    pub(super) async fn call(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
+    /// Sends an RPC on the peer's current route. It fails at once if there is none, or when the
+    /// route changes.
+    pub(super) async fn call(
+        &self,
+        peer: &str,
+        request: &PermitsRequest,
+        timeout: Duration,
+    ) -> PermitsReply {
         let (mut routes, route) = (self.routes.subscribe(), self.route(peer));
         let (next_hop, request) = match &route {
             PeerRoute::Direct => (peer, request.clone()),
             PeerRoute::Via(relay) => (&**relay, request.relayed_to(peer)),
-            PeerRoute::Silent | PeerRoute::Lost | PeerRoute::Stopped => return PermitsReply::NoReply,
+            PeerRoute::Silent | PeerRoute::Lost | PeerRoute::Stopped => {
+                return PermitsReply::NoReply;
+            }
         };
         tokio::select! {
             biased; // a reply counts on any route
@@ -181,10 +208,24 @@ impl Mesh {
     }
 
     /// Forwards an encoded request of the peer `from` to the peer `to`.
-    pub(super) async fn relay(&self, from: &str, to: &str, request: Bytes, timeout: Duration) -> PermitsReply {
+    pub(super) async fn relay(
+        &self,
+        from: &str,
+        to: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> PermitsReply {
         match self.route(to) {
             PeerRoute::Direct => {
-                self.send(to, &PermitsRequest::Relayed { from: from.to_owned(), request }, timeout).await
+                self.send(
+                    to,
+                    &PermitsRequest::Relayed {
+                        from: from.to_owned(),
+                        request,
+                    },
+                    timeout,
+                )
+                .await
             }
             PeerRoute::Via(_) | PeerRoute::Silent => PermitsReply::NoReply,
             PeerRoute::Lost => PermitsReply::TargetLost,
@@ -193,10 +234,16 @@ impl Mesh {
     }
 
     async fn send(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
-        match self.transport.call(peer, request.to_row().into(), timeout).await {
+        match self
+            .transport
+            .call(peer, request.to_row().into(), timeout)
+            .await
+        {
             Ok(reply) => PermitsReply::from_row(reply).unwrap_or(PermitsReply::Refused),
             // The peer runs an earlier version, which enforces limits locally.
-            Err(CallError::NotDone(NotDone::NoService)) => PermitsReply::Returned { used: Vec::new() },
+            Err(CallError::NotDone(NotDone::NoService)) => {
+                PermitsReply::Returned { used: Vec::new() }
+            }
             Err(CallError::Failed(_) | CallError::NotDone(NotDone::Busy)) => PermitsReply::Refused,
             Err(CallError::NotDone(NotDone::NotRunning)) => PermitsReply::NotRunning,
             Err(error) => {
@@ -211,8 +258,8 @@ fn route_in(routes: &PeerRoutes, peer: &str) -> PeerRoute {
     routes.get(peer).cloned().unwrap_or_default()
 }
 
-/// Returns the gateways that share the limits, or `None` if this gateway reaches no majority of those that may be
-/// serving. Between two halves, the one with the first name wins.
+/// Returns the gateways that share the limits, or `None` if this gateway reaches no majority of
+/// those that may be serving. Between two halves, the one with the first name wins.
 fn decide_gateways(own: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Option<Gateways> {
     let (mut reached, mut unreached, mut sharing) = (vec![own], Vec::new(), Vec::new());
     for peer in peers {
@@ -225,7 +272,8 @@ fn decide_gateways(own: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Optio
         }
         sharing.extend((route != PeerRoute::Lost).then(|| Arc::clone(&peer.name)));
     }
-    let wins_tie = reached.len() == unreached.len() && reached.iter().min() < unreached.iter().min();
+    let wins_tie =
+        reached.len() == unreached.len() && reached.iter().min() < unreached.iter().min();
     (reached.len() > unreached.len() || wins_tie).then(|| Gateways::new(own, sharing))
 }
 
@@ -236,9 +284,18 @@ mod tests {
 
     /// Checks the decision of gateway `b`, given its routes to `a` and `c`.
     fn check(routes: [PeerRoute; 2], ready: bool, expected: Option<&str>) {
-        let peers = ["a", "c"].map(|name| Peer { name: name.into(), address: NOWHERE, ready });
-        let routes: PeerRoutes = peers.iter().map(|peer| Arc::clone(&peer.name)).zip(routes).collect();
-        let names = decide_gateways(&"b".into(), &peers, &routes).map(|gateways| gateways.names().join(""));
+        let peers = ["a", "c"].map(|name| Peer {
+            name: name.into(),
+            address: NOWHERE,
+            ready,
+        });
+        let routes: PeerRoutes = peers
+            .iter()
+            .map(|peer| Arc::clone(&peer.name))
+            .zip(routes)
+            .collect();
+        let names =
+            decide_gateways(&"b".into(), &peers, &routes).map(|gateways| gateways.names().join(""));
         assert_eq!(names.as_deref(), expected, "{routes:?}");
     }
 

@@ -23,7 +23,10 @@ tagged! {
 impl PermitsRequest {
     /// Wraps this request for a relay.
     pub(super) fn relayed_to(&self, gateway: &str) -> Self {
-        Self::Relay { to: gateway.to_owned(), request: self.to_row().into() }
+        Self::Relay {
+            to: gateway.to_owned(),
+            request: self.to_row().into(),
+        }
     }
 }
 
@@ -51,10 +54,11 @@ record! {
     pub(super) struct ReturnRequest {
         pub(super) gateways: String,
         pub(super) functions: Vec<FunctionId>,
-        /// Numbers of the receiver's borrow requests that the sender has not answered yet. The receiver must discard
-        /// replies to any other request.
+        /// Numbers of the receiver's borrow requests that the sender has not answered yet. The
+        /// receiver must discard replies to any other request.
         pub(super) unanswered: Vec<u64>,
-        /// Requests are waiting on the sender: the receiver must release the permits, and reply once they are unused.
+        /// Requests are waiting on the sender: the receiver must release the permits, and reply
+        /// once they are unused.
         pub(super) waits: bool,
     }
 }
@@ -64,7 +68,8 @@ tagged! {
     pub(super) enum PermitsReply {
         /// No permit is available, or the gateways disagree on the set that shares limits.
         Refused = 0,
-        /// One permit is transferred. `pod` names the pod if the permit counts against a per-pod limit.
+        /// One permit is transferred. `pod` names the pod if the permit counts against a per-pod
+        /// limit.
         Transferred { pod: Option<String> } = 1,
         /// The sender's permits are unused, except those of the functions in `used`.
         Returned { used: Vec<FunctionId> } = 2,

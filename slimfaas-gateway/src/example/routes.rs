@@ -50,20 +50,36 @@ GET  /crash                          exits the process
 GET  /health                         200; gRPC health checks are supported too
 ";
 
-pub(super) async fn serve(request: Request<Incoming>, name: &str, is_loading: bool) -> ExampleResponse {
+pub(super) async fn serve(
+    request: Request<Incoming>,
+    name: &str,
+    is_loading: bool,
+) -> ExampleResponse {
     let path = request.uri().path();
     if is_loading && !matches!(path, "/health" | "/redirect") {
-        return text(StatusCode::INTERNAL_SERVER_ERROR, format!("{name} is loading\n"));
+        return text(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("{name} is loading\n"),
+        );
     }
     if let Some(guest) = path.strip_prefix("/hello/") {
         return text(
             StatusCode::OK,
-            format!("Hello {} from {name}\n", percent_encoding::percent_decode_str(guest).decode_utf8_lossy()),
+            format!(
+                "Hello {} from {name}\n",
+                percent_encoding::percent_decode_str(guest).decode_utf8_lossy()
+            ),
         );
     }
     if let Some(code) = path.strip_prefix("/status/") {
-        return match code.parse().ok().and_then(|code| StatusCode::from_u16(code).ok()) {
-            Some(status) if status.as_u16() >= 200 => text(status, format!("{}\n", status.as_u16())),
+        return match code
+            .parse()
+            .ok()
+            .and_then(|code| StatusCode::from_u16(code).ok())
+        {
+            Some(status) if status.as_u16() >= 200 => {
+                text(status, format!("{}\n", status.as_u16()))
+            }
             _ => bad_request("the status must be a number from 200 to 999"),
         };
     }
@@ -82,20 +98,29 @@ pub(super) async fn serve(request: Request<Incoming>, name: &str, is_loading: bo
         (&Method::GET, "/download") => download(&request),
         (&Method::GET, "/headers") => headers(&request),
         (&Method::GET | &Method::POST, "/call") => call(&request).await,
-        (&Method::GET, "/openapi.json") => with_type("application/json", include_str!("openapi.json")),
+        (&Method::GET, "/openapi.json") => {
+            with_type("application/json", include_str!("openapi.json"))
+        }
         (&Method::GET, "/redirect") => redirect(),
         (&Method::GET, "/crash") => crash(),
-        _ => text(StatusCode::NOT_FOUND, "unknown path; GET / lists the routes\n"),
+        _ => text(
+            StatusCode::NOT_FOUND,
+            "unknown path; GET / lists the routes\n",
+        ),
     }
 }
 
 fn body(bytes: impl Into<Bytes>) -> UnsyncBoxBody<Bytes, hyper::Error> {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 fn with_type(content_type: &'static str, content: impl Into<Bytes>) -> ExampleResponse {
     let mut response = Response::new(body(content));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -111,7 +136,9 @@ fn json(content: &serde_json::Value) -> ExampleResponse {
 
 fn redirect() -> ExampleResponse {
     let mut response = text(StatusCode::FOUND, "");
-    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("./"));
+    response
+        .headers_mut()
+        .insert(header::LOCATION, HeaderValue::from_static("./"));
     response
 }
 
@@ -125,7 +152,9 @@ fn parameter(request: &Request<Incoming>, name: &str) -> Option<String> {
 }
 
 fn number(request: &Request<Incoming>, name: &str, default: u64) -> u64 {
-    parameter(request, name).and_then(|text| text.parse().ok()).unwrap_or(default)
+    parameter(request, name)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 async fn fibonacci(input: Incoming) -> ExampleResponse {
@@ -157,7 +186,10 @@ fn stream(request: &Request<Incoming>) -> ExampleResponse {
         if next > 0 {
             sleep(delay).await;
         }
-        Some((Ok(Frame::data(Bytes::from(format!("chunk {next}\n")))), next + 1))
+        Some((
+            Ok(Frame::data(Bytes::from(format!("chunk {next}\n")))),
+            next + 1,
+        ))
     });
     streamed("text/plain; charset=utf-8", lines)
 }
@@ -167,7 +199,9 @@ fn streamed(
     frames: impl Stream<Item = Result<Frame<Bytes>, hyper::Error>> + Send + 'static,
 ) -> ExampleResponse {
     let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -175,8 +209,14 @@ fn streamed(
 fn grpc_health() -> ExampleResponse {
     /// An uncompressed gRPC message of two bytes, whose field 1 is 1.
     const SERVING: &[u8] = &[0, 0, 0, 0, 2, 0x08, 1];
-    let succeeded = (HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
-    let frames = [Frame::data(Bytes::from_static(SERVING)), Frame::trailers([succeeded].into_iter().collect())];
+    let succeeded = (
+        HeaderName::from_static("grpc-status"),
+        HeaderValue::from_static("0"),
+    );
+    let frames = [
+        Frame::data(Bytes::from_static(SERVING)),
+        Frame::trailers([succeeded].into_iter().collect()),
+    ];
     streamed("application/grpc", stream::iter(frames.map(Ok)))
 }
 
@@ -189,7 +229,13 @@ fn load(request: &Request<Incoming>) -> ExampleResponse {
 }
 
 fn metrics() -> ExampleResponse {
-    text(StatusCode::OK, format!("# TYPE example_load gauge\nexample_load {}\n", LOAD.load(Ordering::Relaxed)))
+    text(
+        StatusCode::OK,
+        format!(
+            "# TYPE example_load gauge\nexample_load {}\n",
+            LOAD.load(Ordering::Relaxed)
+        ),
+    )
 }
 
 async fn slow(request: &Request<Incoming>) -> ExampleResponse {
@@ -201,7 +247,9 @@ async fn slow(request: &Request<Incoming>) -> ExampleResponse {
 
 /// Consumes `time` of CPU time.
 fn compute(time: Duration) {
-    let Ok(time) = Timespec::try_from(time) else { return };
+    let Ok(time) = Timespec::try_from(time) else {
+        return;
+    };
     let used = || clock_gettime(ClockId::ThreadCPUTime);
     let end = used() + time;
     while used() < end {}
@@ -211,7 +259,9 @@ fn echo(request: Request<Incoming>) -> ExampleResponse {
     let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
     let mut response = Response::new(request.into_body().boxed_unsync());
     if let Some(content_type) = content_type {
-        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, content_type);
     }
     response
 }
@@ -229,13 +279,29 @@ async fn upload(mut input: Incoming) -> ExampleResponse {
 
 /// Receives an event: a CloudEvent in either mode, or a plain request.
 async fn event(request: Request<Incoming>) -> ExampleResponse {
-    let in_head = request.headers().get("ce-type").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let Ok(content) = Limited::new(request.into_body(), EVENT_BYTES_MAX).collect().await else {
+    let in_head = request
+        .headers()
+        .get("ce-type")
+        .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let Ok(content) = Limited::new(request.into_body(), EVENT_BYTES_MAX)
+        .collect()
+        .await
+    else {
         return bad_request("the event is too long or ended early");
     };
-    let content: serde_json::Value = serde_json::from_slice(&content.to_bytes()).unwrap_or_default();
+    let content: serde_json::Value =
+        serde_json::from_slice(&content.to_bytes()).unwrap_or_default();
     let in_body = content["type"].as_str().map(str::to_owned);
-    text(StatusCode::OK, format!("{}\n", in_head.or(in_body).as_deref().unwrap_or("an event without a type")))
+    text(
+        StatusCode::OK,
+        format!(
+            "{}\n",
+            in_head
+                .or(in_body)
+                .as_deref()
+                .unwrap_or("an event without a type")
+        ),
+    )
 }
 
 fn download(request: &Request<Incoming>) -> ExampleResponse {
@@ -243,10 +309,17 @@ fn download(request: &Request<Incoming>) -> ExampleResponse {
     let bytes = number(request, "bytes", 1_000_000);
     let zeros = stream::unfold(bytes, |left| async move {
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
-        (length > 0).then(|| (Ok(Frame::data(Bytes::from_static(&ZEROS[..length]))), left - length as u64))
+        (length > 0).then(|| {
+            (
+                Ok(Frame::data(Bytes::from_static(&ZEROS[..length]))),
+                left - length as u64,
+            )
+        })
     });
     let mut response = streamed("application/octet-stream", zeros);
-    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(bytes));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_LENGTH, HeaderValue::from(bytes));
     response
 }
 
@@ -255,8 +328,14 @@ fn headers(request: &Request<Incoming>) -> ExampleResponse {
     let mut all = serde_json::Map::new();
     for name in request.headers().keys() {
         let values = request.headers().get_all(name).iter();
-        let values: Vec<String> = values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect();
-        let value = if let [only] = &values[..] { json!(only) } else { json!(values) };
+        let values: Vec<String> = values
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+            .collect();
+        let value = if let [only] = &values[..] {
+            json!(only)
+        } else {
+            json!(values)
+        };
         all.insert(name.to_string(), value);
     }
     json(&serde_json::Value::Object(all))
@@ -267,20 +346,33 @@ async fn call(request: &Request<Incoming>) -> ExampleResponse {
     let Some(url) = parameter(request, "url") else {
         return bad_request("a URL is required: /call?url=http://host:port/path");
     };
-    let Some((address, uri)) = target(&url) else { return bad_request("only absolute http URLs can be called") };
+    let Some((address, uri)) = target(&url) else {
+        return bad_request("only absolute http URLs can be called");
+    };
     let method = parameter(request, "method").unwrap_or_else(|| "GET".to_owned());
-    let Ok(method) = method.parse::<Method>() else { return bad_request("the method is invalid") };
+    let Ok(method) = method.parse::<Method>() else {
+        return bad_request("the method is invalid");
+    };
     match timeout(CALL_TIMEOUT, send(method, &address, &uri)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => text(StatusCode::BAD_GATEWAY, format!("{url}: {error}\n")),
-        Err(_elapsed) => text(StatusCode::GATEWAY_TIMEOUT, format!("{url}: no response in time\n")),
+        Err(_elapsed) => text(
+            StatusCode::GATEWAY_TIMEOUT,
+            format!("{url}: no response in time\n"),
+        ),
     }
 }
 
 fn target(url: &str) -> Option<(Address, http::Uri)> {
-    let uri: http::Uri = url.parse().ok().filter(|uri: &http::Uri| uri.scheme_str() == Some("http"))?;
+    let uri: http::Uri = url
+        .parse()
+        .ok()
+        .filter(|uri: &http::Uri| uri.scheme_str() == Some("http"))?;
     let host = uri.host()?.trim_start_matches('[').trim_end_matches(']');
-    Some((Address::Host(host.into(), uri.port_u16().unwrap_or(80)), uri))
+    Some((
+        Address::Host(host.into(), uri.port_u16().unwrap_or(80)),
+        uri,
+    ))
 }
 
 async fn send(
@@ -291,8 +383,18 @@ async fn send(
     let stream = net::connect(address, CALL_TIMEOUT).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let host = uri.authority().map_or("", |authority| authority.as_str());
-    let request = Request::builder().method(method).uri(path).header(header::HOST, host).body(Full::default())?;
-    let mut called = client::open(stream, UpstreamProtocol::Http1, client::BUFFER_BYTES, request).await?;
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(header::HOST, host)
+        .body(Full::default())?;
+    let mut called = client::open(
+        stream,
+        UpstreamProtocol::Http1,
+        client::BUFFER_BYTES,
+        request,
+    )
+    .await?;
     let mut response = text(called.status, called.bytes(CALL_BYTES_MAX).await?);
     if let Some(kind) = called.headers.remove(header::CONTENT_TYPE) {
         response.headers_mut().insert(header::CONTENT_TYPE, kind);

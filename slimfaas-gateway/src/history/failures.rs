@@ -15,8 +15,14 @@ use super::record::Seen;
 impl History {
     /// Updates the function's failure, and whether its calls are rejected.
     pub(super) fn diagnose(&self, function: &Function, cluster: &dyn Cluster) {
-        let causes = [self.scaling_failure(function, cluster), cluster.start_failure(&function.id)];
-        let cause = causes.into_iter().flatten().max_by_key(|cause| cause.severity);
+        let causes = [
+            self.scaling_failure(function, cluster),
+            cluster.start_failure(&function.id),
+        ];
+        let cause = causes
+            .into_iter()
+            .flatten()
+            .max_by_key(|cause| cause.severity);
         let now = clock::unix_millis();
         self.records.lock().change(&function.id, |record| {
             record.follow_failure(cause, now);
@@ -24,28 +30,48 @@ impl History {
         });
     }
 
-    /// Returns why a function is not started or thawed: the scale request is denied, or a dependency does not start.
+    /// Returns why a function is not started or thawed: the scale request is denied, or a
+    /// dependency does not start.
     fn scaling_failure(&self, function: &Function, cluster: &dyn Cluster) -> Option<StartFailure> {
-        let seen = self.last_seen(&function.id).filter(|_| !function.is_serving)?;
+        let seen = self
+            .last_seen(&function.id)
+            .filter(|_| !function.is_serving)?;
         let Reason::BlockedByDependency(blocker) = &seen.decision.reason else {
-            let denial = seen.refused.as_ref().filter(|_| seen.is_denied && function.replicas_requested == 0)?;
-            return Some(StartFailure::new(FailureSeverity::Broken, "ScaleDenied", denial));
+            let denial = seen
+                .refused
+                .as_ref()
+                .filter(|_| seen.is_denied && function.replicas_requested == 0)?;
+            return Some(StartFailure::new(
+                FailureSeverity::Broken,
+                "ScaleDenied",
+                denial,
+            ));
         };
         if function.replicas_ready() < function.replicas_requested {
             // A replica is starting in spite of the dependency.
             return None;
         }
         if blocker.kind == BlockerKind::Unknown {
-            return Some(StartFailure::new(FailureSeverity::Broken, "DependencyNotFound", &blocker.to_string()));
+            return Some(StartFailure::new(
+                FailureSeverity::Broken,
+                "DependencyNotFound",
+                &blocker.to_string(),
+            ));
         }
         let (Dependency::Workload(name) | Dependency::Process(name)) = &blocker.dependency;
         let dependency = FunctionId::new(&function.id.namespace, name);
         let cause = match blocker.kind {
             BlockerKind::Function => self.last_seen(&dependency)?.failure?.cause,
-            _ if matches!(blocker.dependency, Dependency::Process(_)) => cluster.process_failure(name)?,
+            _ if matches!(blocker.dependency, Dependency::Process(_)) => {
+                cluster.process_failure(name)?
+            }
             _ => cluster.start_failure(&dependency)?,
         };
-        Some(StartFailure::new(cause.severity, "DependencyNotReady", &format!("{name}: {cause}")))
+        Some(StartFailure::new(
+            cause.severity,
+            "DependencyNotReady",
+            &format!("{name}: {cause}"),
+        ))
     }
 
     fn last_seen(&self, id: &FunctionId) -> Option<Seen> {

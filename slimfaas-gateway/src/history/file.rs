@@ -31,13 +31,27 @@ struct StoredFunction {
 
 /// Reads the saved history. Returns `None` if there is no file yet.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<(FunctionId, FunctionRecord)>>> {
-    let Some(file) = private::if_exists(File::open(path))? else { return Ok(None) };
+    let Some(file) = private::if_exists(File::open(path))? else {
+        return Ok(None);
+    };
     let read: HistoryFile = serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))?;
     if read.version != VERSION {
-        return Err(io::Error::other(format!("unsupported version {}, expected {VERSION}", read.version)));
+        return Err(io::Error::other(format!(
+            "unsupported version {}, expected {VERSION}",
+            read.version
+        )));
     }
     let functions = read.functions.into_iter();
-    Ok(Some(functions.map(|stored| (FunctionId::new(&stored.namespace, &stored.name), stored.record)).collect()))
+    Ok(Some(
+        functions
+            .map(|stored| {
+                (
+                    FunctionId::new(&stored.namespace, &stored.name),
+                    stored.record,
+                )
+            })
+            .collect(),
+    ))
 }
 
 /// Replaces the file via a temporary one, so that a full disk leaves the previous version intact.
@@ -47,7 +61,10 @@ pub(super) fn write(path: &Path, functions: Vec<(FunctionId, FunctionRecord)>) -
         name: id.name.to_string(),
         record,
     };
-    let file = HistoryFile { version: VERSION, functions: functions.into_iter().map(stored).collect() };
+    let file = HistoryFile {
+        version: VERSION,
+        functions: functions.into_iter().map(stored).collect(),
+    };
     let new = path.with_extension("new");
     let mut writer = BufWriter::new(File::create(&new)?);
     serde_json::to_writer(&mut writer, &file)?;
@@ -66,7 +83,13 @@ mod tests {
         let path = dir.path().join("history");
         assert!(read(&path).unwrap().is_none());
         let mut record = FunctionRecord::default();
-        record.add(1000, HistoryKind::Errors, "Answered with 5xx".to_owned(), None, 3);
+        record.add(
+            1000,
+            HistoryKind::Errors,
+            "Answered with 5xx".to_owned(),
+            None,
+            3,
+        );
         let functions = vec![(FunctionId::new("shop", "catalog"), record)];
         write(&path, functions.clone()).unwrap();
         let restored = read(&path).unwrap().unwrap();

@@ -84,19 +84,30 @@ impl History {
         self.write(file, &mut writing).await;
     }
 
-    /// Records the changes since the last scan. `scanned` is the id of the store's node then, if its files were open.
+    /// Records the changes since the last scan. `scanned` is the id of the store's node then, if
+    /// its files were open.
     fn follow_queues(&self, store: &Store, scanned: &mut Option<u64>) {
         let is_open = store.applied().borrow().is_some();
         let node = is_open.then(|| store.me().node);
         if std::mem::replace(scanned, node) != node {
-            self.records.lock().functions.values_mut().for_each(FunctionRecord::forget_queue);
+            self.records
+                .lock()
+                .functions
+                .values_mut()
+                .for_each(FunctionRecord::forget_queue);
         }
-        let queues: BTreeMap<_, _> = store.queues().into_iter().map(|queue| (queue.id.clone(), queue)).collect();
+        let queues: BTreeMap<_, _> = store
+            .queues()
+            .into_iter()
+            .map(|queue| (queue.id.clone(), queue))
+            .collect();
         let now = clock::unix_millis();
         let view = Arc::clone(&self.table.view());
         let mut records = self.records.lock();
         for function in view.iter() {
-            records.change(&function.id, |record| record.follow_queue(queues.get(&function.id), now));
+            records.change(&function.id, |record| {
+                record.follow_queue(queues.get(&function.id), now)
+            });
         }
     }
 
@@ -109,31 +120,53 @@ impl History {
         for function in view.iter() {
             let pods = function.spec.is_guarded().then_some(&function.pods[..]);
             let change = function.live.protection.lock().update(pods, agents, now);
-            let Some(ProtectionStatus { state, message }) = change else { continue };
+            let Some(ProtectionStatus { state, message }) = change else {
+                continue;
+            };
             let is_guarded = state == ProtectionState::Guarded;
             if sends_events {
                 cluster.report_protection(&function.id, is_guarded, &message);
             }
-            let text = if is_guarded { "Protected" } else { "Unprotected" };
-            self.note(&function.id, HistoryKind::Replica, text.to_owned(), Some(message));
+            let text = if is_guarded {
+                "Protected"
+            } else {
+                "Unprotected"
+            };
+            self.note(
+                &function.id,
+                HistoryKind::Replica,
+                text.to_owned(),
+                Some(message),
+            );
         }
     }
 
-    /// Diagnoses failed starts, and reports each new reason for attention once. Only the leader sends reports.
+    /// Diagnoses failed starts, and reports each new reason for attention once. Only the leader
+    /// sends reports.
     fn report_attention(&self, cluster: &dyn Cluster) {
         let view = Arc::clone(&self.table.view());
-        let concerned = |record: &FunctionRecord| record.is_reported() || record.may_need_attention();
+        let concerned =
+            |record: &FunctionRecord| record.is_reported() || record.may_need_attention();
         let records = self.records.lock();
         let leads = records.leads;
-        let functions = records.functions.iter().filter(|(_, record)| concerned(record));
+        let functions = records
+            .functions
+            .iter()
+            .filter(|(_, record)| concerned(record));
         let functions: Vec<_> = functions.filter_map(|(id, _)| view.function(id)).collect();
         drop(records);
         for function in functions {
             self.diagnose(function, cluster);
             let verdict = self.verdict(function);
             // Problems with annotations have Events of their own.
-            let concern = verdict.concern.filter(|concern| leads && *concern != Concern::Annotation);
-            if self.records.lock().change(&function.id, |record| record.set_reported(concern)) {
+            let concern = verdict
+                .concern
+                .filter(|concern| leads && *concern != Concern::Annotation);
+            if self
+                .records
+                .lock()
+                .change(&function.id, |record| record.set_reported(concern))
+            {
                 cluster.report_attention(&function.id, &verdict.text);
             }
         }
@@ -142,7 +175,11 @@ impl History {
     async fn read(&self, file: Option<PathBuf>) {
         let Some(path) = file else { return };
         let shown = path.display().to_string();
-        let read = timeout(FILE_TIMEOUT, tokio::task::spawn_blocking(move || file::read(&path))).await;
+        let read = timeout(
+            FILE_TIMEOUT,
+            tokio::task::spawn_blocking(move || file::read(&path)),
+        )
+        .await;
         match read.unwrap_or_else(|elapsed| Ok(Err(elapsed.into()))) {
             Ok(Ok(functions)) => self.restore(functions.unwrap_or_default()),
             Ok(Err(error)) => {
@@ -156,8 +193,16 @@ impl History {
     /// Saves the history, unless `writing` still has an earlier write.
     async fn write(&self, file: Option<PathBuf>, writing: &mut JoinSet<io::Result<()>>) {
         let _ended_late = writing.try_join_next();
-        let Some(path) = file.filter(|_| writing.is_empty()) else { return };
-        let functions = self.records.lock().functions.iter().map(|(id, record)| (id.clone(), record.clone())).collect();
+        let Some(path) = file.filter(|_| writing.is_empty()) else {
+            return;
+        };
+        let functions = self
+            .records
+            .lock()
+            .functions
+            .iter()
+            .map(|(id, record)| (id.clone(), record.clone()))
+            .collect();
         let shown = path.display().to_string();
         writing.spawn_blocking(move || file::write(&path, functions));
         let error = match timeout(FILE_TIMEOUT, writing.join_next()).await {

@@ -1,4 +1,5 @@
-//! The defined jobs: those of the cluster, and those of the configuration. A job of the cluster takes precedence.
+//! The defined jobs: those of the cluster, and those of the configuration. A job of the cluster
+//! takes precedence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,22 +20,38 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// Combines both sources. Configured jobs and unqualified names belong to `namespace`, the gateway's own.
-    pub fn new(configured: JobsConfiguration, cluster: watch::Receiver<Arc<ClusterJobs>>, namespace: &str) -> Self {
-        Self { configured: Arc::new(configured), cluster, namespace: namespace.into() }
+    /// Combines both sources. Configured jobs and unqualified names belong to `namespace`, the
+    /// gateway's own.
+    pub fn new(
+        configured: JobsConfiguration,
+        cluster: watch::Receiver<Arc<ClusterJobs>>,
+        namespace: &str,
+    ) -> Self {
+        Self {
+            configured: Arc::new(configured),
+            cluster,
+            namespace: namespace.into(),
+        }
     }
 
     /// Parses `name` or `name.namespace`. The job need not exist.
     pub fn id(&self, name: &str) -> FunctionId {
         match name.split_once('.') {
             Some((name, namespace)) => FunctionId::new(namespace, &name.to_ascii_lowercase()),
-            None => FunctionId { namespace: Arc::clone(&self.namespace), name: name.to_ascii_lowercase().into() },
+            None => FunctionId {
+                namespace: Arc::clone(&self.namespace),
+                name: name.to_ascii_lowercase().into(),
+            },
         }
     }
 
     /// The reverse of [`Self::id`].
     pub fn shown(&self, id: &FunctionId) -> String {
-        if id.namespace == self.namespace { id.name.to_string() } else { format!("{}.{}", id.name, id.namespace) }
+        if id.namespace == self.namespace {
+            id.name.to_string()
+        } else {
+            format!("{}.{}", id.name, id.namespace)
+        }
     }
 
     /// Returns the definition of a job, falling back to the dynamic one in the gateway's namespace.
@@ -45,18 +62,42 @@ impl Definitions {
         if id.namespace != self.namespace || &*id.name == DEFAULT_JOB {
             return None;
         }
-        let spec = self.configured.jobs.get(&*id.name).or(self.configured.dynamic.as_ref())?;
-        Some(ClusterJob { spec: Arc::clone(spec), problems: Vec::new() })
+        let spec = self
+            .configured
+            .jobs
+            .get(&*id.name)
+            .or(self.configured.dynamic.as_ref())?;
+        Some(ClusterJob {
+            spec: Arc::clone(spec),
+            problems: Vec::new(),
+        })
     }
 
     /// All jobs except dynamic ones.
     pub fn all(&self) -> BTreeMap<FunctionId, ClusterJob> {
-        let id = |name: &String| FunctionId { namespace: Arc::clone(&self.namespace), name: name.as_str().into() };
+        let id = |name: &String| FunctionId {
+            namespace: Arc::clone(&self.namespace),
+            name: name.as_str().into(),
+        };
         let configured = self.configured.jobs.iter();
         let mut all: BTreeMap<FunctionId, ClusterJob> = configured
-            .map(|(name, spec)| (id(name), ClusterJob { spec: Arc::clone(spec), problems: Vec::new() }))
+            .map(|(name, spec)| {
+                (
+                    id(name),
+                    ClusterJob {
+                        spec: Arc::clone(spec),
+                        problems: Vec::new(),
+                    },
+                )
+            })
             .collect();
-        all.extend(self.cluster.borrow().jobs.iter().map(|(id, job)| (id.clone(), job.clone())));
+        all.extend(
+            self.cluster
+                .borrow()
+                .jobs
+                .iter()
+                .map(|(id, job)| (id.clone(), job.clone())),
+        );
         all
     }
 
@@ -79,26 +120,55 @@ mod tests {
 
     #[test]
     fn cluster_jobs_take_precedence_and_dynamic_jobs_are_in_the_own_namespace() {
-        let spec = |parallel| Arc::new(JobSpec { concurrency: parallel, ..JobSpec::default() });
-        let job = |parallel| ClusterJob { spec: spec(parallel), problems: Vec::new() };
-        let shown = |definitions: &Definitions, name: &str| {
-            definitions.find(&definitions.id(name)).map(|definition| definition.spec.concurrency)
+        let spec = |parallel| {
+            Arc::new(JobSpec {
+                concurrency: parallel,
+                ..JobSpec::default()
+            })
         };
-        let jobs =
-            BTreeMap::from([(FunctionId::new("own", "both"), job(2)), (FunctionId::new("other", "far"), job(3))]);
+        let job = |parallel| ClusterJob {
+            spec: spec(parallel),
+            problems: Vec::new(),
+        };
+        let shown = |definitions: &Definitions, name: &str| {
+            definitions
+                .find(&definitions.id(name))
+                .map(|definition| definition.spec.concurrency)
+        };
+        let jobs = BTreeMap::from([
+            (FunctionId::new("own", "both"), job(2)),
+            (FunctionId::new("other", "far"), job(3)),
+        ]);
         let cluster = watch::Sender::new(Arc::new(ClusterJobs { listed: true, jobs }));
         let named = BTreeMap::from([("both".to_owned(), spec(1)), ("file".to_owned(), spec(4))]);
-        let fixed = JobsConfiguration { jobs: named, dynamic: None };
+        let fixed = JobsConfiguration {
+            jobs: named,
+            dynamic: None,
+        };
         let definitions = Definitions::new(fixed.clone(), cluster.subscribe(), "own");
         let all = |definitions: &Definitions| {
-            ["both", "FILE", "far", "far.other", "none", "default"].map(|name| shown(definitions, name))
+            ["both", "FILE", "far", "far.other", "none", "default"]
+                .map(|name| shown(definitions, name))
         };
-        assert_eq!(all(&definitions), [Some(2), Some(4), None, Some(3), None, None]);
-        let names: Vec<String> = definitions.all().keys().map(|id| definitions.shown(id)).collect();
+        assert_eq!(
+            all(&definitions),
+            [Some(2), Some(4), None, Some(3), None, None]
+        );
+        let names: Vec<String> = definitions
+            .all()
+            .keys()
+            .map(|id| definitions.shown(id))
+            .collect();
         assert_eq!(names, ["far.other", "both", "file"]);
-        let dynamic = JobsConfiguration { dynamic: Some(spec(9)), ..fixed };
+        let dynamic = JobsConfiguration {
+            dynamic: Some(spec(9)),
+            ..fixed
+        };
         let definitions = Definitions::new(dynamic, cluster.subscribe(), "own");
-        assert_eq!(all(&definitions), [Some(2), Some(4), Some(9), Some(3), Some(9), None]);
+        assert_eq!(
+            all(&definitions),
+            [Some(2), Some(4), Some(9), Some(3), Some(9), None]
+        );
         assert_eq!(shown(&definitions, "none.other"), None);
     }
 }

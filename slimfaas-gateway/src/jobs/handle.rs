@@ -83,12 +83,16 @@ pub struct Stored<T> {
 
 impl<T> Stored<T> {
     fn of(new: T, earlier: Option<T>) -> Self {
-        Self { is_replayed: earlier.is_some(), id: earlier.unwrap_or(new) }
+        Self {
+            is_replayed: earlier.is_some(),
+            id: earlier.unwrap_or(new),
+        }
     }
 }
 
 impl Jobs {
-    /// Stores a run, and returns its id once a majority has it on its disks. `sender`: the trace of the request.
+    /// Stores a run, and returns its id once a majority has it on its disks. `sender`: the trace of
+    /// the request.
     ///
     /// # Errors
     ///
@@ -104,7 +108,11 @@ impl Jobs {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
         let stored = self.store_once(JobCommand::Run(run), key).await;
-        let counter = if stored.is_ok() { &self.stats.asked } else { &self.stats.refused };
+        let counter = if stored.is_ok() {
+            &self.stats.asked
+        } else {
+            &self.stats.refused
+        };
         counter.add(1, &[]);
         stored.map(|earlier| Stored::of(id, earlier.map(RunId)))
     }
@@ -115,7 +123,10 @@ impl Jobs {
     ///
     /// Fails if the proposal fails.
     pub async fn delete(&self, id: RunId) -> Result<bool, JobsError> {
-        Ok(self.propose(Command::Job(JobCommand::Delete { id })).await? == Reply::Done)
+        Ok(self
+            .propose(Command::Job(JobCommand::Delete { id }))
+            .await?
+            == Reply::Done)
     }
 
     /// Stores a schedule, and returns its id once a majority has it on its disks.
@@ -130,16 +141,35 @@ impl Jobs {
         requester: Requester,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
-        let (id, spec) = (ScheduleId::new(clock::unix_millis(), random()), self.encoded(request)?);
+        let (id, spec) = (
+            ScheduleId::new(clock::unix_millis(), random()),
+            self.encoded(request)?,
+        );
         let job_max = requester.share(self.limits.schedules_per_job);
-        let total_max = requester.share(self.limits.schedules.min(fitting(&spec, self.spec_bytes / 4)));
-        let earlier = self.store_once(JobCommand::Schedule { id, job: job.clone(), spec, job_max, total_max }, key);
+        let total_max = requester.share(
+            self.limits
+                .schedules
+                .min(fitting(&spec, self.spec_bytes / 4)),
+        );
+        let earlier = self.store_once(
+            JobCommand::Schedule {
+                id,
+                job: job.clone(),
+                spec,
+                job_max,
+                total_max,
+            },
+            key,
+        );
         Ok(Stored::of(id, earlier.await?.map(ScheduleId)))
     }
 
     /// Deletes a schedule, and returns whether it existed.
     pub(crate) async fn unschedule(&self, id: ScheduleId) -> Result<bool, JobsError> {
-        Ok(self.propose(Command::Job(JobCommand::Unschedule { id })).await? == Reply::Done)
+        Ok(self
+            .propose(Command::Job(JobCommand::Unschedule { id }))
+            .await?
+            == Reply::Done)
     }
 
     pub(super) fn new_run(
@@ -165,25 +195,42 @@ impl Jobs {
     }
 
     fn encoded(&self, value: &impl serde::Serialize) -> Result<Bytes, JobsError> {
-        let text = serde_json::to_vec(value).expect("our own types have string keys and finite numbers");
+        let text =
+            serde_json::to_vec(value).expect("our own types have string keys and finite numbers");
         // The definition adds to the request.
         let limit = self.limits.request_bytes.saturating_mul(2);
-        if text.len() as u64 > limit { Err(JobsError::TooLarge(limit)) } else { Ok(text.into()) }
+        if text.len() as u64 > limit {
+            Err(JobsError::TooLarge(limit))
+        } else {
+            Ok(text.into())
+        }
     }
 
-    /// Stores a run or a schedule. Returns the id of an earlier one with this key, which is ignored during an upgrade.
+    /// Stores a run or a schedule. Returns the id of an earlier one with this key, which is ignored
+    /// during an upgrade.
     async fn store_once(
         &self,
         command: JobCommand,
         key: Option<IdempotencyKey>,
     ) -> Result<Option<[u8; 16]>, JobsError> {
         let command = match key {
-            Some(key) if self.store.reaches_version(VERSION_DURABLE_CALLS, TIMEOUT).await? => {
+            Some(key)
+                if self
+                    .store
+                    .reaches_version(VERSION_DURABLE_CALLS, TIMEOUT)
+                    .await? =>
+            {
                 Command::KeyedJob { key, command }
             }
             _ => Command::Job(command),
         };
-        Ok(if let Reply::Duplicate { id, .. } = self.propose(command).await? { Some(id) } else { None })
+        Ok(
+            if let Reply::Duplicate { id, .. } = self.propose(command).await? {
+                Some(id)
+            } else {
+                None
+            },
+        )
     }
 
     async fn propose(&self, command: Command) -> Result<Reply, JobsError> {
@@ -196,8 +243,8 @@ impl Jobs {
 }
 
 impl Requester {
-    /// The part of a limit that requests of this origin may fill. A quarter is reserved for callers from inside, so
-    /// that callers from outside cannot lock them out.
+    /// The part of a limit that requests of this origin may fill. A quarter is reserved for callers
+    /// from inside, so that callers from outside cannot lock them out.
     fn share(self, limit: u32) -> u32 {
         match self {
             Self::Inside => limit,
@@ -206,10 +253,12 @@ impl Requester {
     }
 }
 
-/// Returns how many specs of this size fit `bytes`, and at least one. As the limit in a command, it lets the n-th spec
-/// take `bytes / n` at most, which bounds the total on all nodes alike.
+/// Returns how many specs of this size fit `bytes`, and at least one. As the limit in a command, it
+/// lets the n-th spec take `bytes / n` at most, which bounds the total on all nodes alike.
 fn fitting(spec: &[u8], bytes: u64) -> u32 {
-    u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES)).unwrap_or(u32::MAX).max(1)
+    u32::try_from(bytes / (spec.len() as u64 + ROW_BYTES))
+        .unwrap_or(u32::MAX)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -218,13 +267,22 @@ mod tests {
 
     #[test]
     fn fewer_large_specs_fit_than_small_ones() {
-        assert_eq!([256, 4864, 30_000].map(|bytes| fitting(&vec![0; bytes], 20 << 10)), [40, 4, 1]);
+        assert_eq!(
+            [256, 4864, 30_000].map(|bytes| fitting(&vec![0; bytes], 20 << 10)),
+            [40, 4, 1]
+        );
     }
 
     #[test]
     fn reserves_a_quarter_for_callers_from_inside() {
         for (limit, outside) in [(1000, 750), (4, 3), (3, 3), (1, 1)] {
-            assert_eq!((Requester::Inside.share(limit), Requester::Outside.share(limit)), (limit, outside));
+            assert_eq!(
+                (
+                    Requester::Inside.share(limit),
+                    Requester::Outside.share(limit)
+                ),
+                (limit, outside)
+            );
         }
     }
 }

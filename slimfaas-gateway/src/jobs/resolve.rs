@@ -1,16 +1,19 @@
 //! Combines a job's definition and a request into the spec of a run. Pure.
 //!
-//! Callers from inside may change whatever the definition allows them to. Callers from outside may not choose what
-//! runs, with which permissions, or what it waits for: they set arguments, and those variables that the job's owner
-//! lists. Variables such as `LD_PRELOAD` or `NODE_OPTIONS` are code; no list of the dangerous ones would ever be
-//! complete.
+//! Callers from inside may change whatever the definition allows them to. Callers from outside may
+//! not choose what runs, with which permissions, or what it waits for: they set arguments, and
+//! those variables that the job's owner lists. Variables such as `LD_PRELOAD` or `NODE_OPTIONS` are
+//! code; no list of the dangerous ones would ever be complete.
 
 use std::collections::BTreeMap;
 
-use slimfaas_model::job::{ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec};
+use slimfaas_model::job::{
+    ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources, RunRequest, RunSpec,
+};
 use slimfaas_model::quantity;
 
-/// Maximum number of arguments, variables or dependencies of one run; their total size has a separate limit.
+/// Maximum number of arguments, variables or dependencies of one run; their total size has a
+/// separate limit.
 pub(crate) const ENTRIES_MAX: usize = 1000;
 
 /// Origin of a request for a run.
@@ -33,7 +36,9 @@ pub(crate) enum RunRefusal {
         "Environments: {0:?} must have a name and exactly one of Value, SecretRef, ConfigMapRef, FieldRef and ResourceFieldRef"
     )]
     Variable(String),
-    #[error("Environments: {0:?} is a reference, which only callers from inside the cluster may use")]
+    #[error(
+        "Environments: {0:?} is a reference, which only callers from inside the cluster may use"
+    )]
     Reference(String),
     #[error(
         "Environments: {0:?} cannot be set by callers from outside, unless the job's owner lists it in the annotation \
@@ -51,7 +56,11 @@ pub(crate) enum RunRefusal {
     TooMany,
 }
 
-pub(crate) fn resolve(job: &JobSpec, request: &RunRequest, requester: Requester) -> Result<RunSpec, RunRefusal> {
+pub(crate) fn resolve(
+    job: &JobSpec,
+    request: &RunRequest,
+    requester: Requester,
+) -> Result<RunSpec, RunRefusal> {
     let image = request.image.as_deref().map_or("", str::trim);
     let image = match image {
         "" => job.image.clone(),
@@ -61,7 +70,11 @@ pub(crate) fn resolve(job: &JobSpec, request: &RunRequest, requester: Requester)
     let asked = request.environments.as_deref().unwrap_or_default();
     check_variables(job, asked, requester)?;
     let depends_on = request.depends_on.as_ref().unwrap_or(&job.depends_on);
-    let counts = [request.args.as_ref().map_or(0, Vec::len), asked.len(), depends_on.len()];
+    let counts = [
+        request.args.as_ref().map_or(0, Vec::len),
+        asked.len(),
+        depends_on.len(),
+    ];
     if counts.into_iter().any(|count| count > ENTRIES_MAX) {
         return Err(RunRefusal::TooMany);
     }
@@ -103,12 +116,18 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
     }
 }
 
-/// Resolves a schedule of the job's definition, which may also set backoff limit, time to live and restart policy.
-pub(crate) fn resolve_configured(job: &JobSpec, request: &RunRequest) -> Result<RunSpec, RunRefusal> {
+/// Resolves a schedule of the job's definition, which may also set backoff limit, time to live and
+/// restart policy.
+pub(crate) fn resolve_configured(
+    job: &JobSpec,
+    request: &RunRequest,
+) -> Result<RunSpec, RunRefusal> {
     let run = resolve(job, request, Requester::Inside)?;
     Ok(RunSpec {
         backoff_limit: request.backoff_limit.unwrap_or(run.backoff_limit),
-        ttl_seconds: request.ttl_seconds_after_finished.unwrap_or(run.ttl_seconds),
+        ttl_seconds: request
+            .ttl_seconds_after_finished
+            .unwrap_or(run.ttl_seconds),
         restart_policy: request.restart_policy.unwrap_or(run.restart_policy),
         ..run
     })
@@ -116,23 +135,37 @@ pub(crate) fn resolve_configured(job: &JobSpec, request: &RunRequest) -> Result<
 
 /// The job's own image is always allowed.
 fn may_run(job: &JobSpec, image: &str) -> bool {
-    image == job.image || job.images_whitelist.iter().any(|pattern| matches(pattern.trim(), image))
+    image == job.image
+        || job
+            .images_whitelist
+            .iter()
+            .any(|pattern| matches(pattern.trim(), image))
 }
 
 /// Returns whether `pattern`, in which `*` stands for any characters, matches the whole of `text`.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = text.strip_prefix(first) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    let Some(mut rest) = text.strip_prefix(first) else {
+        return false;
+    };
+    let Some(last) = parts.next_back() else {
+        return rest.is_empty();
+    };
     for part in parts {
-        let Some(at) = rest.find(part) else { return false };
+        let Some(at) = rest.find(part) else {
+            return false;
+        };
         rest = &rest[at + part.len()..];
     }
     rest.ends_with(last)
 }
 
-fn check_variables(job: &JobSpec, variables: &[EnvVar], requester: Requester) -> Result<(), RunRefusal> {
+fn check_variables(
+    job: &JobSpec,
+    variables: &[EnvVar],
+    requester: Requester,
+) -> Result<(), RunRefusal> {
     for variable in variables {
         let name: String = variable.name.chars().take(64).collect();
         let is_name = !variable.name.is_empty() && !variable.name.contains(['=', '\0']);
@@ -154,14 +187,21 @@ fn check_variables(job: &JobSpec, variables: &[EnvVar], requester: Requester) ->
 
 /// Merges variables by name; the request takes precedence.
 fn merged(own: &[EnvVar], asked: &[EnvVar]) -> Vec<EnvVar> {
-    let kept = own.iter().filter(|own| !asked.iter().any(|asked| asked.name == own.name));
+    let kept = own
+        .iter()
+        .filter(|own| !asked.iter().any(|asked| asked.name == own.name));
     kept.chain(asked).cloned().collect()
 }
 
 /// The requested quantities, capped at those of the job.
 fn capped(own: &Resources, asked: Option<&Resources>) -> Result<Resources, RunRefusal> {
-    let Some(asked) = asked else { return Ok(own.clone()) };
-    Ok(Resources { requests: cap(&own.requests, &asked.requests)?, limits: cap(&own.limits, &asked.limits)? })
+    let Some(asked) = asked else {
+        return Ok(own.clone());
+    };
+    Ok(Resources {
+        requests: cap(&own.requests, &asked.requests)?,
+        limits: cap(&own.limits, &asked.limits)?,
+    })
 }
 
 fn cap(
@@ -188,19 +228,33 @@ mod tests {
     use super::*;
 
     fn job(image: &str, whitelist: &[&str]) -> JobSpec {
-        let images_whitelist = whitelist.iter().map(|pattern| (*pattern).to_owned()).collect();
-        JobSpec { image: image.to_owned(), images_whitelist, ..JobSpec::default() }
+        let images_whitelist = whitelist
+            .iter()
+            .map(|pattern| (*pattern).to_owned())
+            .collect();
+        JobSpec {
+            image: image.to_owned(),
+            images_whitelist,
+            ..JobSpec::default()
+        }
     }
 
     fn named(image: &str) -> RunRequest {
-        RunRequest { image: Some(image.to_owned()), ..RunRequest::default() }
+        RunRequest {
+            image: Some(image.to_owned()),
+            ..RunRequest::default()
+        }
     }
 
     #[test]
     fn accepts_the_jobs_image_and_its_whitelist() {
         let check = |job: &JobSpec, image: &str, expected: Option<&str>| {
             let run = resolve(job, &named(image), Requester::Inside);
-            assert_eq!(run.as_ref().ok().map(|run| run.image.as_str()), expected, "{image}: {run:?}");
+            assert_eq!(
+                run.as_ref().ok().map(|run| run.image.as_str()),
+                expected,
+                "{image}: {run:?}"
+            );
         };
         let own = job("repo/fib:1", &[]);
         check(&own, "", Some("repo/fib:1"));
@@ -220,7 +274,9 @@ mod tests {
     #[test]
     fn caps_resources_at_those_of_the_job() {
         let quantities = |list: &[(&str, &str)]| -> BTreeMap<String, String> {
-            list.iter().map(|(name, quantity)| ((*name).to_owned(), (*quantity).to_owned())).collect()
+            list.iter()
+                .map(|(name, quantity)| ((*name).to_owned(), (*quantity).to_owned()))
+                .collect()
         };
         let job = JobSpec {
             resources: Resources {
@@ -233,13 +289,35 @@ mod tests {
             requests: quantities(&[("cpu", "200m"), ("memory", "1Gi"), ("nvidia.com/gpu", "1")]),
             limits: quantities(&[("cpu", "1000m")]),
         };
-        let request = RunRequest { resources: Some(asked), ..RunRequest::default() };
+        let request = RunRequest {
+            resources: Some(asked),
+            ..RunRequest::default()
+        };
         let run = resolve(&job, &request, Requester::Inside).unwrap();
-        assert_eq!(run.resources.requests, quantities(&[("cpu", "200m"), ("memory", "400Mi")]));
+        assert_eq!(
+            run.resources.requests,
+            quantities(&[("cpu", "200m"), ("memory", "400Mi")])
+        );
         assert_eq!(run.resources.limits, quantities(&[("cpu", "1000m")]));
-        let bad = Resources { requests: quantities(&[("cpu", "lots")]), ..Resources::default() };
-        let refused = resolve(&job, &RunRequest { resources: Some(bad), ..RunRequest::default() }, Requester::Inside);
-        assert_eq!(refused, Err(RunRefusal::Quantity { name: "cpu".to_owned(), quantity: "lots".to_owned() }));
+        let bad = Resources {
+            requests: quantities(&[("cpu", "lots")]),
+            ..Resources::default()
+        };
+        let refused = resolve(
+            &job,
+            &RunRequest {
+                resources: Some(bad),
+                ..RunRequest::default()
+            },
+            Requester::Inside,
+        );
+        assert_eq!(
+            refused,
+            Err(RunRefusal::Quantity {
+                name: "cpu".to_owned(),
+                quantity: "lots".to_owned()
+            })
+        );
     }
 
     #[test]
@@ -250,22 +328,53 @@ mod tests {
             value: Some(value.to_owned()),
             ..EnvVar::default()
         };
-        let job = JobSpec { environments: vec![value("A", "own"), value("B", "own")], ..JobSpec::default() };
-        let asking =
-            |environments: Vec<EnvVar>| RunRequest { environments: Some(environments), ..RunRequest::default() };
-        let run = resolve(&job, &asking(vec![value("B", "asked"), value("C", "")]), Inside).unwrap();
-        assert_eq!(run.environments, [value("A", "own"), value("B", "asked"), value("C", "")]);
+        let job = JobSpec {
+            environments: vec![value("A", "own"), value("B", "own")],
+            ..JobSpec::default()
+        };
+        let asking = |environments: Vec<EnvVar>| RunRequest {
+            environments: Some(environments),
+            ..RunRequest::default()
+        };
+        let run = resolve(
+            &job,
+            &asking(vec![value("B", "asked"), value("C", "")]),
+            Inside,
+        )
+        .unwrap();
+        assert_eq!(
+            run.environments,
+            [value("A", "own"), value("B", "asked"), value("C", "")]
+        );
         let secret = EnvVar {
             name: "S".to_owned(),
-            secret_ref: Some(slimfaas_model::job::KeyRef { name: "s".to_owned(), key: "k".to_owned() }),
+            secret_ref: Some(slimfaas_model::job::KeyRef {
+                name: "s".to_owned(),
+                key: "k".to_owned(),
+            }),
             ..EnvVar::default()
         };
-        assert_eq!(resolve(&job, &asking(vec![secret.clone()]), Outside), Err(RunRefusal::Reference("S".to_owned())));
+        assert_eq!(
+            resolve(&job, &asking(vec![secret.clone()]), Outside),
+            Err(RunRefusal::Reference("S".to_owned()))
+        );
         assert!(resolve(&job, &asking(vec![secret.clone()]), Inside).is_ok());
-        let both = EnvVar { value: Some(String::new()), ..secret };
-        assert_eq!(resolve(&job, &asking(vec![both]), Inside), Err(RunRefusal::Variable("S".to_owned())));
-        assert_eq!(resolve(&job, &asking(vec![value("a=b", "")]), Inside), Err(RunRefusal::Variable("a=b".to_owned())));
-        let many = RunRequest { args: Some(vec![String::new(); ENTRIES_MAX + 1]), ..RunRequest::default() };
+        let both = EnvVar {
+            value: Some(String::new()),
+            ..secret
+        };
+        assert_eq!(
+            resolve(&job, &asking(vec![both]), Inside),
+            Err(RunRefusal::Variable("S".to_owned()))
+        );
+        assert_eq!(
+            resolve(&job, &asking(vec![value("a=b", "")]), Inside),
+            Err(RunRefusal::Variable("a=b".to_owned()))
+        );
+        let many = RunRequest {
+            args: Some(vec![String::new(); ENTRIES_MAX + 1]),
+            ..RunRequest::default()
+        };
         assert_eq!(resolve(&job, &many, Inside), Err(RunRefusal::TooMany));
     }
 
@@ -280,13 +389,25 @@ mod tests {
         let run = resolve(&JobSpec::default(), &request, Requester::Inside).unwrap();
         assert_eq!((run.backoff_limit, run.ttl_seconds), (1, 60));
         let run = resolve_configured(&JobSpec::default(), &request).unwrap();
-        assert_eq!((run.backoff_limit, run.ttl_seconds, run.restart_policy.as_str()), (7, 8, "OnFailure"));
+        assert_eq!(
+            (
+                run.backoff_limit,
+                run.ttl_seconds,
+                run.restart_policy.as_str()
+            ),
+            (7, 8, "OnFailure")
+        );
     }
 
     #[test]
     fn callers_from_outside_set_only_arguments_and_listed_variables() {
-        let texts = |list: &[&str]| -> Vec<String> { list.iter().map(|text| (*text).to_owned()).collect() };
-        let own = EnvVar { name: "TOKEN".to_owned(), value: Some("secret".to_owned()), ..EnvVar::default() };
+        let texts =
+            |list: &[&str]| -> Vec<String> { list.iter().map(|text| (*text).to_owned()).collect() };
+        let own = EnvVar {
+            name: "TOKEN".to_owned(),
+            value: Some("secret".to_owned()),
+            ..EnvVar::default()
+        };
         let job = JobSpec {
             image: "repo/report:1".to_owned(),
             images_whitelist: texts(&["*"]),
@@ -297,29 +418,60 @@ mod tests {
         };
         let check = |body: &str, expected: Result<(), RunRefusal>| {
             let request: RunRequest = serde_json::from_str(body).expect("a request");
-            assert_eq!(resolve(&job, &request, Requester::Outside).map(drop), expected, "{body}");
+            assert_eq!(
+                resolve(&job, &request, Requester::Outside).map(drop),
+                expected,
+                "{body}"
+            );
             assert!(resolve(&job, &request, Requester::Inside).is_ok(), "{body}");
         };
         let unlisted = |name: &str| Err(RunRefusal::UnlistedVariable(name.to_owned()));
-        let variable = |name: &str| format!(r#"{{"Environments": [{{"Name": "{name}", "Value": "x"}}]}}"#);
+        let variable =
+            |name: &str| format!(r#"{{"Environments": [{{"Name": "{name}", "Value": "x"}}]}}"#);
         check("{}", Ok(()));
         check(r#"{"Args": ["--month", "6"]}"#, Ok(()));
         check(&variable("MONTH"), Ok(()));
-        for name in ["LD_PRELOAD", "NODE_OPTIONS", "BASH_FUNC_echo%%", "PATH", "TOKEN", "month", "MONTH "] {
+        for name in [
+            "LD_PRELOAD",
+            "NODE_OPTIONS",
+            "BASH_FUNC_echo%%",
+            "PATH",
+            "TOKEN",
+            "month",
+            "MONTH ",
+        ] {
             check(&variable(name), unlisted(name));
         }
-        check(r#"{"Image": "repo/report:1", "DependsOn": ["database"]}"#, Ok(()));
-        check(r#"{"Image": "repo/report:2"}"#, Err(RunRefusal::InsideOnly("Image")));
-        check(r#"{"DependsOn": ["database", "private"]}"#, Err(RunRefusal::InsideOnly("DependsOn")));
-        check(r#"{"DependsOn": []}"#, Err(RunRefusal::InsideOnly("DependsOn")));
+        check(
+            r#"{"Image": "repo/report:1", "DependsOn": ["database"]}"#,
+            Ok(()),
+        );
+        check(
+            r#"{"Image": "repo/report:2"}"#,
+            Err(RunRefusal::InsideOnly("Image")),
+        );
+        check(
+            r#"{"DependsOn": ["database", "private"]}"#,
+            Err(RunRefusal::InsideOnly("DependsOn")),
+        );
+        check(
+            r#"{"DependsOn": []}"#,
+            Err(RunRefusal::InsideOnly("DependsOn")),
+        );
         // Higher quantities are capped before the check.
         check(r#"{"Resources": {"Requests": {"cpu": "100"}}}"#, Ok(()));
-        check(r#"{"Resources": {"Limits": {"cpu": "1m"}}}"#, Err(RunRefusal::InsideOnly("Resources")));
+        check(
+            r#"{"Resources": {"Limits": {"cpu": "1m"}}}"#,
+            Err(RunRefusal::InsideOnly("Resources")),
+        );
     }
 
     #[test]
     fn rejects_arguments_from_outside_that_a_shell_would_run() {
-        let job = JobSpec { last_option: Some("-c".to_owned()), ..JobSpec::default() };
+        let job = JobSpec {
+            last_option: Some("-c".to_owned()),
+            ..JobSpec::default()
+        };
         let asking = |args: &[&str]| RunRequest {
             args: Some(args.iter().map(|arg| (*arg).to_owned()).collect()),
             ..RunRequest::default()

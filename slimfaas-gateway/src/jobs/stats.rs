@@ -55,13 +55,21 @@ pub(super) fn outcome(name: &'static str) -> KeyValue {
 /// Declares the number of runs in each state, for each job that has runs.
 pub fn register_runs(instruments: &Instruments, store: &Store) {
     let help = "Runs of jobs, by state; `started` ones count against the limit.";
-    instruments.per_workload().observe(store.clone()).amount("slimfaas_job_runs", help, runs);
+    instruments
+        .per_workload()
+        .observe(store.clone())
+        .amount("slimfaas_job_runs", help, runs);
 }
 
 fn runs(store: &Store, series: &Series<'_>) {
     let mut of_jobs: BTreeMap<FunctionId, [u64; 3]> = BTreeMap::new();
     // Failures of the store are reported elsewhere.
-    for run in store.try_read(Store::jobs).unwrap_or_default().runs.into_values() {
+    for run in store
+        .try_read(Store::jobs)
+        .unwrap_or_default()
+        .runs
+        .into_values()
+    {
         let [queued, started, finished] = of_jobs.entry(run.job).or_default();
         match run.phase {
             RunPhase::Queued => *queued += 1,
@@ -72,8 +80,11 @@ fn runs(store: &Store, series: &Series<'_>) {
     for (job, counts) in of_jobs {
         for (state, count) in ["queued", "started", "finished"].into_iter().zip(counts) {
             let (name, namespace) = (Arc::clone(&job.name), Arc::clone(&job.namespace));
-            let labels =
-                [KeyValue::new("job", name), KeyValue::new("namespace", namespace), KeyValue::new("state", state)];
+            let labels = [
+                KeyValue::new("job", name),
+                KeyValue::new("namespace", namespace),
+                KeyValue::new("state", state),
+            ];
             series.observe(&labels, count);
         }
     }

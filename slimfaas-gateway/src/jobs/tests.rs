@@ -64,13 +64,25 @@ impl Fixture {
         let (manifest, _) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
         let state = StateDirectory::open(&manifest, false).unwrap();
         let table = Table::new("default");
-        let options = LocalOptions { output: Output::new(std::io::sink(), false), wrapper: None, reload: None };
+        let options = LocalOptions {
+            output: Output::new(std::io::sink(), false),
+            wrapper: None,
+            reload: None,
+        };
         let processes = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
         let mut running = JoinSet::new();
         running.spawn(Arc::clone(&processes).run(std::future::pending()));
         let stores = StoreCluster::of(&NODES).await;
         let (end, _dir) = (drain::channel(), dir);
-        let mut fixture = Self { stores, processes, table, workers: BTreeMap::new(), running, _end: end, _dir };
+        let mut fixture = Self {
+            stores,
+            processes,
+            table,
+            workers: BTreeMap::new(),
+            running,
+            _end: end,
+            _dir,
+        };
         for node in NODES {
             fixture.start_worker(node);
         }
@@ -78,16 +90,40 @@ impl Fixture {
     }
 
     fn jobs(&self, node: &str) -> Jobs {
-        let limits =
-            JobLimits { request_bytes: 1000, waiting_per_job: 10, waiting: 20, schedules_per_job: 5, schedules: 5 };
-        let definitions = Definitions::new(JobsConfiguration::default(), self.processes.jobs(), "default");
+        let limits = JobLimits {
+            request_bytes: 1000,
+            waiting_per_job: 10,
+            waiting: 20,
+            schedules_per_job: 5,
+            schedules: 5,
+        };
+        let definitions = Definitions::new(
+            JobsConfiguration::default(),
+            self.processes.jobs(),
+            "default",
+        );
         let runner: Arc<dyn JobRunner> = Arc::<LocalCluster>::clone(&self.processes);
         let (store, stats) = (
             self.stores.store(node),
-            Arc::new(super::stats::JobStats::new(&slimfaas_runtime::metrics::Instruments::default())),
+            Arc::new(super::stats::JobStats::new(
+                &slimfaas_runtime::metrics::Instruments::default(),
+            )),
         );
-        let (table, cluster) = (Arc::clone(&self.table), Arc::<LocalCluster>::clone(&self.processes));
-        Jobs { store, definitions, runner, table, cluster, limits, spec_bytes: u64::MAX, stats, tracer: None }
+        let (table, cluster) = (
+            Arc::clone(&self.table),
+            Arc::<LocalCluster>::clone(&self.processes),
+        );
+        Jobs {
+            store,
+            definitions,
+            runner,
+            table,
+            cluster,
+            limits,
+            spec_bytes: u64::MAX,
+            stats,
+            tracer: None,
+        }
     }
 
     fn start_worker(&mut self, node: &'static str) {
@@ -96,7 +132,10 @@ impl Fixture {
 
     /// Replaces the running worker.
     fn start_worker_with(&mut self, node: &'static str, runner: Arc<dyn JobRunner>) {
-        let jobs = Jobs { runner, ..self.jobs(node) };
+        let jobs = Jobs {
+            runner,
+            ..self.jobs(node)
+        };
         let worker = JobsWorker::new(jobs, Arc::new(NothingToWake));
         let mut tasks = JoinSet::new();
         tasks.spawn(worker.run(self._end.1.clone()));
@@ -112,7 +151,13 @@ impl Fixture {
     }
 
     fn survivor(&self) -> Store {
-        let name = self.stores.nodes.keys().next().expect("two are left").clone();
+        let name = self
+            .stores
+            .nodes
+            .keys()
+            .next()
+            .expect("two are left")
+            .clone();
         self.stores.store(&name)
     }
 }
@@ -137,11 +182,18 @@ impl JobRunner for PanicsOnce {
     }
 
     fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>> {
-        assert!(self.has_panicked.swap(true, Ordering::Relaxed), "the first time");
+        assert!(
+            self.has_panicked.swap(true, Ordering::Relaxed),
+            "the first time"
+        );
         self.processes.create(run)
     }
 
-    fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn unsuspend<'a>(
+        &'a self,
+        run: &'a RunName,
+        held: &'a str,
+    ) -> ClusterFuture<'a, Result<(), JobError>> {
         self.processes.unsuspend(run, held)
     }
 
@@ -153,7 +205,11 @@ impl JobRunner for PanicsOnce {
         self.processes.delete(run)
     }
 
-    fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+    fn logs<'a>(
+        &'a self,
+        run: &'a RunName,
+        follow: bool,
+    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
         self.processes.logs(run, follow)
     }
 }
@@ -164,7 +220,10 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(WAIT, looking).await.is_ok(), "timed out waiting until {what}");
+    assert!(
+        tokio::time::timeout(WAIT, looking).await.is_ok(),
+        "timed out waiting until {what}"
+    );
 }
 
 fn at(text: &str) -> DateTime<Utc> {
@@ -181,8 +240,8 @@ const JOB: &str = "  report:\n    command: [/bin/true]\n    ttlSecondsAfterFinis
                    SlimFaas/Job: \"true\"\n      SlimFaas/NumberParallelJob: \"4\"\n      SlimFaas/Schedules: \
                    '[{\"Schedule\": \"30 2 * * *\", \"TimeZone\": \"Europe/Paris\"}]'\n";
 
-/// A configured schedule and a requested one are due at `planned`, and the leader is killed `kill_after_ms` later. Each
-/// must fire once for that instant.
+/// A configured schedule and a requested one are due at `planned`, and the leader is killed
+/// `kill_after_ms` later. Each must fire once for that instant.
 async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     clock::simulate_utc(clock::now(), planned - chrono::TimeDelta::minutes(10));
     let mut fixture = Fixture::new(JOB).await;
@@ -193,20 +252,35 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
         time_zone: Some("Europe/Paris".to_owned()),
         ..ScheduleRequest::default()
     };
-    fixture.jobs(&leader).schedule(&job, &asked, Requester::Inside, None).await.unwrap();
+    fixture
+        .jobs(&leader)
+        .schedule(&job, &asked, Requester::Inside, None)
+        .await
+        .unwrap();
     let store = fixture.stores.store(&leader);
-    until("both schedules are known", || store.jobs().unwrap().schedules.len() == 2).await;
+    until("both schedules are known", || {
+        store.jobs().unwrap().schedules.len() == 2
+    })
+    .await;
     // The worker sleeps until the firing according to the old clock, and must notice the new one.
     let begin = planned - chrono::TimeDelta::milliseconds(1500);
-    // The wall clock is held at `begin` until the log has accepted the jump, however long that takes.
+    // The wall clock is held at `begin` until the log has accepted the jump, however long that
+    // takes.
     let has_jumped = || {
         clock::simulate_utc(clock::now(), begin);
         store.time_ms() >= millis(begin)
     };
     until("the log time follows the wall clock", has_jumped).await;
     // Any change wakes the worker; here a schedule that does not fire.
-    let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
-    fixture.jobs(&leader).schedule(&job, &far, Requester::Inside, None).await.unwrap();
+    let far = ScheduleRequest {
+        schedule: "0 0 1 7 *".to_owned(),
+        ..ScheduleRequest::default()
+    };
+    fixture
+        .jobs(&leader)
+        .schedule(&job, &far, Requester::Inside, None)
+        .await
+        .unwrap();
     let wait = planned + chrono::TimeDelta::milliseconds(kill_after_ms) - clock::utc();
     tokio::time::sleep(wait.to_std().unwrap_or_default()).await;
     fixture.kill(&leader).await;
@@ -214,19 +288,51 @@ async fn fires_once(planned: DateTime<Utc>, kill_after_ms: i64) {
     let store = fixture.survivor();
     let done = || {
         let view = store.jobs().unwrap();
-        view.runs.values().filter(|run| matches!(run.phase, RunPhase::Finished { end: RunEnd::Succeeded, .. })).count()
+        view.runs
+            .values()
+            .filter(|run| {
+                matches!(
+                    run.phase,
+                    RunPhase::Finished {
+                        end: RunEnd::Succeeded,
+                        ..
+                    }
+                )
+            })
+            .count()
             >= 2
     };
     until("both have fired and run", done).await;
     // Time for a wrong second firing.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let view = store.jobs().unwrap();
-    assert_eq!(view.runs.len(), 2, "killed {kill_after_ms} ms after: {view:#?}");
-    let last: Vec<u64> = view.schedules.values().map(|schedule| schedule.last_ms).collect();
-    assert_eq!(last.iter().filter(|last| **last == millis(planned)).count(), 2, "{view:#?}");
-    let seen = fixture.processes.runs().borrow().clone().unwrap_or_default();
+    assert_eq!(
+        view.runs.len(),
+        2,
+        "killed {kill_after_ms} ms after: {view:#?}"
+    );
+    let last: Vec<u64> = view
+        .schedules
+        .values()
+        .map(|schedule| schedule.last_ms)
+        .collect();
+    assert_eq!(
+        last.iter().filter(|last| **last == millis(planned)).count(),
+        2,
+        "{view:#?}"
+    );
+    let seen = fixture
+        .processes
+        .runs()
+        .borrow()
+        .clone()
+        .unwrap_or_default();
     let of_processes: Vec<RunId> = seen.keys().copied().collect();
-    assert_eq!(of_processes, view.runs.keys().copied().collect::<Vec<_>>(), "each was one process");
+    assert_eq!(
+        of_processes,
+        view.runs.keys().copied().collect::<Vec<_>>(),
+        "each was one process"
+    );
     fixture.running.shutdown().await;
 }
 
@@ -239,7 +345,10 @@ fn schedules_fire_once_across_daylight_saving_and_a_killed_leader() {
             for kill_after_ms in [-20, 0, 15, 40, 150] {
                 // Each case has its own thread, because the simulated clock is thread-local.
                 scope.spawn(move || {
-                    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                    let runtime = tokio::runtime::Builder::new_current_thread()
+                        .enable_all()
+                        .build()
+                        .unwrap();
                     runtime.block_on(fires_once(planned, kill_after_ms));
                 });
             }
@@ -250,12 +359,29 @@ fn schedules_fire_once_across_daylight_saving_and_a_killed_leader() {
 #[tokio::test]
 async fn limits_concurrent_log_streams() {
     let script = "echo begun; exec sleep 600";
-    let fixture = Fixture::new(&format!("  report:\n    command: [/bin/sh, -c, '{script}']\n{ANNOTATIONS}")).await;
+    let fixture = Fixture::new(&format!(
+        "  report:\n    command: [/bin/sh, -c, '{script}']\n{ANNOTATIONS}"
+    ))
+    .await;
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
-    let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
-    let id = jobs.run(&job, spec, Requester::Inside, None, None).await.unwrap().id;
-    let is_running = || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id));
+    let spec = RunSpec {
+        image: "none".to_owned(),
+        ..RunSpec::default()
+    };
+    let id = jobs
+        .run(&job, spec, Requester::Inside, None, None)
+        .await
+        .unwrap()
+        .id;
+    let is_running = || {
+        fixture
+            .processes
+            .runs()
+            .borrow()
+            .as_ref()
+            .is_some_and(|runs| runs.contains_key(&id))
+    };
     until("it runs", is_running).await;
     let (logs, streamer) = logs::channel();
     let mut tasks = JoinSet::new();
@@ -279,15 +405,24 @@ async fn limits_concurrent_log_streams() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(WAIT, room).await.is_ok(), "a closed stream releases its permit");
-    let unknown_run = RunName { id: RunId([1; 16]), job: run.job };
+    assert!(
+        tokio::time::timeout(WAIT, room).await.is_ok(),
+        "a closed stream releases its permit"
+    );
+    let unknown_run = RunName {
+        id: RunId([1; 16]),
+        job: run.job,
+    };
     drop(readers);
     let unknown = async {
         while read(&unknown_run).await.err() != Some(LogError::Unknown) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(WAIT, unknown).await.is_ok(), "an unknown run has no log");
+    assert!(
+        tokio::time::timeout(WAIT, unknown).await.is_ok(),
+        "an unknown run has no log"
+    );
 }
 
 #[tokio::test]
@@ -295,32 +430,75 @@ async fn missed_instants_fire_once() {
     clock::simulate_utc(clock::now(), at("2026-01-01T00:00:00Z"));
     let fixture = Fixture::new(JOB).await;
     let store = fixture.survivor();
-    until("the schedule is known", || store.jobs().unwrap().schedules.len() == 1).await;
+    until("the schedule is known", || {
+        store.jobs().unwrap().schedules.len() == 1
+    })
+    .await;
     // Four days later, and a change that wakes the worker.
     clock::simulate_utc(clock::now(), at("2026-01-05T12:00:00Z"));
-    let far = ScheduleRequest { schedule: "0 0 1 7 *".to_owned(), ..ScheduleRequest::default() };
+    let far = ScheduleRequest {
+        schedule: "0 0 1 7 *".to_owned(),
+        ..ScheduleRequest::default()
+    };
     let leader = fixture.stores.leader().await;
-    fixture.jobs(&leader).schedule(&FunctionId::new("default", "report"), &far, Requester::Inside, None).await.unwrap();
+    fixture
+        .jobs(&leader)
+        .schedule(
+            &FunctionId::new("default", "report"),
+            &far,
+            Requester::Inside,
+            None,
+        )
+        .await
+        .unwrap();
     until("it has fired", || store.jobs().unwrap().runs.len() == 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = store.jobs().unwrap();
     assert_eq!(view.runs.len(), 1, "{view:#?}");
-    let last = view.schedules.values().map(|schedule| schedule.last_ms).min();
-    assert_eq!(last, Some(millis(at("2026-01-05T01:30:00Z"))), "the last of those that were missed");
+    let last = view
+        .schedules
+        .values()
+        .map(|schedule| schedule.last_ms)
+        .min();
+    assert_eq!(
+        last,
+        Some(millis(at("2026-01-05T01:30:00Z"))),
+        "the last of those that were missed"
+    );
 }
 
 #[tokio::test]
 async fn a_run_starts_after_a_panic_of_the_first_attempt() {
-    let mut fixture = Fixture::new(&format!("  report:\n    command: [/bin/true]\n{ANNOTATIONS}")).await;
-    let runner =
-        Arc::new(PanicsOnce { processes: Arc::clone(&fixture.processes), has_panicked: AtomicBool::new(false) });
+    let mut fixture = Fixture::new(&format!(
+        "  report:\n    command: [/bin/true]\n{ANNOTATIONS}"
+    ))
+    .await;
+    let runner = Arc::new(PanicsOnce {
+        processes: Arc::clone(&fixture.processes),
+        has_panicked: AtomicBool::new(false),
+    });
     for node in NODES {
         fixture.start_worker_with(node, Arc::<PanicsOnce>::clone(&runner));
     }
     let jobs = fixture.jobs(&fixture.stores.leader().await);
     let job = FunctionId::new("default", "report");
-    let spec = RunSpec { image: "none".to_owned(), ..RunSpec::default() };
-    let id = jobs.run(&job, spec, Requester::Inside, None, None).await.unwrap().id;
-    until("it has run", || fixture.processes.runs().borrow().as_ref().is_some_and(|runs| runs.contains_key(&id))).await;
+    let spec = RunSpec {
+        image: "none".to_owned(),
+        ..RunSpec::default()
+    };
+    let id = jobs
+        .run(&job, spec, Requester::Inside, None, None)
+        .await
+        .unwrap()
+        .id;
+    until("it has run", || {
+        fixture
+            .processes
+            .runs()
+            .borrow()
+            .as_ref()
+            .is_some_and(|runs| runs.contains_key(&id))
+    })
+    .await;
     assert!(runner.has_panicked.load(Ordering::Relaxed));
 }

@@ -1,7 +1,8 @@
-//! The trace of a run. Its context is stored in the run's environment, so that any node can report the run's end.
+//! The trace of a run. Its context is stored in the run's environment, so that any node can report
+//! the run's end.
 //!
-//! The stored variable names the span that asked for the run, or the run's own span if a schedule did. The process of
-//! the run gets the run's own one.
+//! The stored variable names the span that asked for the run, or the run's own span if a schedule
+//! did. The process of the run gets the run's own one.
 
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{EnvVar, RunSpec};
@@ -16,24 +17,44 @@ pub(super) fn span_of(run: RunId) -> SpanId {
 }
 
 pub(super) fn read(spec: &RunSpec) -> Option<TraceContext> {
-    let variable = spec.environments.iter().find(|variable| variable.name == VARIABLE)?;
+    let variable = spec
+        .environments
+        .iter()
+        .find(|variable| variable.name == VARIABLE)?;
     TraceContext::parse(variable.value.as_ref()?.as_bytes())
 }
 
 /// Sets the context of a new run, unless its definition or its caller has set one.
 pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
-    if !spec.environments.iter().any(|variable| variable.name == VARIABLE) {
+    if !spec
+        .environments
+        .iter()
+        .any(|variable| variable.name == VARIABLE)
+    {
         let value = Some(context.header());
-        spec.environments.push(EnvVar { name: VARIABLE.to_owned(), value, ..EnvVar::default() });
+        spec.environments.push(EnvVar {
+            name: VARIABLE.to_owned(),
+            value,
+            ..EnvVar::default()
+        });
     }
 }
 
 /// Spans of the run's process become children of the run's own span.
 pub(super) fn hand_over(run: RunId, spec: &mut RunSpec) {
     let context = read(spec).filter(|context| context.is_sampled);
-    let variable = spec.environments.iter_mut().find(|variable| variable.name == VARIABLE);
+    let variable = spec
+        .environments
+        .iter_mut()
+        .find(|variable| variable.name == VARIABLE);
     if let (Some(context), Some(variable)) = (context, variable) {
-        variable.value = Some(TraceContext { span: span_of(run), ..context }.header());
+        variable.value = Some(
+            TraceContext {
+                span: span_of(run),
+                ..context
+            }
+            .header(),
+        );
     }
 }
 
@@ -44,7 +65,10 @@ mod tests {
     #[test]
     fn keeps_the_context_that_was_set_first() {
         let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").expect("an id");
-        let context = |span| TraceContext { span, ..TraceContext::parse(HEADER.as_bytes()).expect("valid") };
+        let context = |span| TraceContext {
+            span,
+            ..TraceContext::parse(HEADER.as_bytes()).expect("valid")
+        };
         let mut spec = RunSpec::default();
         assert_eq!(read(&spec), None);
         store(&mut spec, &context(span_of(id)));

@@ -31,8 +31,10 @@ const SCHEMA_FIELDS: [&str; 17] = [
 ];
 
 /// Reference prefixes of components in Swagger 2, with their OpenAPI 3 equivalents.
-const REFERENCE_PREFIXES: [(&str, &str); 2] =
-    [("#/definitions/", "#/components/schemas/"), ("#/responses/", "#/components/responses/")];
+const REFERENCE_PREFIXES: [(&str, &str); 2] = [
+    ("#/definitions/", "#/components/schemas/"),
+    ("#/responses/", "#/components/responses/"),
+];
 
 /// Converts a Swagger 2 document to OpenAPI 3.0.
 pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
@@ -43,7 +45,12 @@ pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
         budget,
     };
     let mut paths = old["paths"].take();
-    for item in paths.as_object_mut().into_iter().flat_map(Object::values_mut).filter_map(Value::as_object_mut) {
+    for item in paths
+        .as_object_mut()
+        .into_iter()
+        .flat_map(Object::values_mut)
+        .filter_map(Value::as_object_mut)
+    {
         let common = shared.parameters(item.remove("parameters"));
         for method in METHODS {
             if let Some(Value::Object(operation)) = item.get_mut(method) {
@@ -52,24 +59,44 @@ pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
         }
     }
     let mut responses = old["responses"].take();
-    for response in responses.as_object_mut().into_iter().flat_map(Object::values_mut) {
+    for response in responses
+        .as_object_mut()
+        .into_iter()
+        .flat_map(Object::values_mut)
+    {
         shared.convert_response(response, &shared.produces);
     }
     let mut schemes = old["securityDefinitions"].take();
-    let all_schemes = schemes.as_object_mut().into_iter().flat_map(Object::values_mut);
-    all_schemes.take_while(|_| budget.spend(3 * OBJECT_BYTES)).for_each(convert_security);
+    let all_schemes = schemes
+        .as_object_mut()
+        .into_iter()
+        .flat_map(Object::values_mut);
+    all_schemes
+        .take_while(|_| budget.spend(3 * OBJECT_BYTES))
+        .for_each(convert_security);
     let mut schemas = old["definitions"].take();
-    schemas.as_object_mut().into_iter().flat_map(Object::values_mut).for_each(convert_schema);
+    schemas
+        .as_object_mut()
+        .into_iter()
+        .flat_map(Object::values_mut)
+        .for_each(convert_schema);
     // `json!` would copy these values.
     Value::from_iter([
         ("openapi", Value::from("3.0.3")),
         ("info", old["info"].take()),
-        ("servers", json!([{"url": old["basePath"].as_str().unwrap_or("/")}])),
+        (
+            "servers",
+            json!([{"url": old["basePath"].as_str().unwrap_or("/")}]),
+        ),
         ("security", old["security"].take()),
         ("paths", paths),
         (
             "components",
-            Value::from_iter([("schemas", schemas), ("responses", responses), ("securitySchemes", schemes)]),
+            Value::from_iter([
+                ("schemas", schemas),
+                ("responses", responses),
+                ("securitySchemes", schemes),
+            ]),
         ),
     ])
 }
@@ -85,10 +112,15 @@ struct Shared<'a> {
 impl Shared<'_> {
     /// Returns a parameter list with its references inlined.
     fn parameters(&self, list: Option<Value>) -> Vec<Value> {
-        let Some(Value::Array(list)) = list else { return Vec::new() };
+        let Some(Value::Array(list)) = list else {
+            return Vec::new();
+        };
         let full = list.into_iter().map(|parameter| {
-            let name = parameter["$ref"].as_str().and_then(|name| name.strip_prefix("#/parameters/"));
-            name.map(|name| self.budget.copy(&self.parameters[name])).unwrap_or(parameter)
+            let name = parameter["$ref"]
+                .as_str()
+                .and_then(|name| name.strip_prefix("#/parameters/"));
+            name.map(|name| self.budget.copy(&self.parameters[name]))
+                .unwrap_or(parameter)
         });
         full.filter(Value::is_object).collect()
     }
@@ -97,11 +129,18 @@ impl Shared<'_> {
         let mut parameters = self.parameters(operation.remove("parameters"));
         let id = |parameter: &Value| [&parameter["in"], &parameter["name"]].map(Value::to_string);
         let own: BTreeSet<_> = parameters.iter().map(id).collect();
-        let common = common.iter().filter(|parameter| !own.contains(&id(parameter)));
+        let common = common
+            .iter()
+            .filter(|parameter| !own.contains(&id(parameter)));
         parameters.splice(0..0, common.map(|parameter| self.budget.copy(parameter)));
-        let consumes = operation.remove("consumes").unwrap_or_else(|| self.budget.copy(&self.consumes));
+        let consumes = operation
+            .remove("consumes")
+            .unwrap_or_else(|| self.budget.copy(&self.consumes));
         let (mut kept, mut form) = (Vec::new(), Vec::new());
-        for mut parameter in parameters.into_iter().take_while(|_| self.budget.spend(OBJECT_BYTES)) {
+        for mut parameter in parameters
+            .into_iter()
+            .take_while(|_| self.budget.spend(OBJECT_BYTES))
+        {
             match parameter["in"].as_str() {
                 Some("body") => {
                     let mut schema = parameter["schema"].take();
@@ -127,16 +166,22 @@ impl Shared<'_> {
         if !kept.is_empty() {
             operation.insert("parameters".to_owned(), kept.into());
         }
-        let produces = operation.remove("produces").unwrap_or_else(|| self.budget.copy(&self.produces));
+        let produces = operation
+            .remove("produces")
+            .unwrap_or_else(|| self.budget.copy(&self.produces));
         operation.remove("schemes");
-        let responses = operation.get_mut("responses").and_then(Value::as_object_mut);
+        let responses = operation
+            .get_mut("responses")
+            .and_then(Value::as_object_mut);
         for response in responses.into_iter().flat_map(Object::values_mut) {
             self.convert_response(response, &produces);
         }
     }
 
     fn convert_response(&self, response: &mut Value, produces: &Value) {
-        let Value::Object(response) = response else { return };
+        let Value::Object(response) = response else {
+            return;
+        };
         if let Some(Value::String(reference)) = response.get_mut("$ref") {
             *reference = convert_reference(reference);
             return;
@@ -148,25 +193,44 @@ impl Shared<'_> {
         }
         let headers = response.get_mut("headers").and_then(Value::as_object_mut);
         let headers = headers.into_iter().flat_map(Object::values_mut);
-        headers.take_while(|_| self.budget.spend(OBJECT_BYTES)).for_each(move_schema);
+        headers
+            .take_while(|_| self.budget.spend(OBJECT_BYTES))
+            .for_each(move_schema);
     }
 
     /// Builds a `content` object with a copy of `schema` for each media type.
     fn content(&self, types: &Value, schema: &Value) -> Value {
         let types = self.budget.copy(types);
-        let mut types: Vec<&str> = types.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let mut types: Vec<&str> = types
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .collect();
         if types.is_empty() {
             types.push("application/json");
         }
-        let types = types.into_iter().take_while(|_| self.budget.spend(2 * OBJECT_BYTES));
-        types.map(|name| (name, Value::from_iter([("schema", self.budget.copy(schema))]))).collect()
+        let types = types
+            .into_iter()
+            .take_while(|_| self.budget.spend(2 * OBJECT_BYTES));
+        types
+            .map(|name| {
+                (
+                    name,
+                    Value::from_iter([("schema", self.budget.copy(schema))]),
+                )
+            })
+            .collect()
     }
 }
 
 fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
     let has_file = fields.iter().any(|field| field["type"] == "file");
-    let required: Vec<Value> =
-        fields.iter().filter(|field| field["required"] == true).map(|field| field["name"].clone()).collect();
+    let required: Vec<Value> = fields
+        .iter()
+        .filter(|field| field["required"] == true)
+        .map(|field| field["name"].clone())
+        .collect();
     let properties = fields.into_iter().filter_map(|mut field| {
         let name = field["name"].as_str()?.to_owned();
         move_schema(&mut field);
@@ -181,9 +245,15 @@ fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
     if !required.is_empty() {
         schema["required"] = required.into();
     }
-    let is_multipart =
-        has_file || consumes.as_array().is_some_and(|types| types.contains(&"multipart/form-data".into()));
-    let media_type = if is_multipart { "multipart/form-data" } else { "application/x-www-form-urlencoded" };
+    let is_multipart = has_file
+        || consumes
+            .as_array()
+            .is_some_and(|types| types.contains(&"multipart/form-data".into()));
+    let media_type = if is_multipart {
+        "multipart/form-data"
+    } else {
+        "application/x-www-form-urlencoded"
+    };
     let mut body = json!({});
     body["content"][media_type]["schema"] = schema;
     body
@@ -191,17 +261,31 @@ fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
 
 /// Moves the type and constraints of a parameter, header or form field into its schema.
 fn move_schema(parameter: &mut Value) {
-    let Value::Object(parameter) = parameter else { return };
-    let mut schema: Value =
-        SCHEMA_FIELDS.iter().filter_map(|field| parameter.remove_entry(*field)).collect::<Object>().into();
+    let Value::Object(parameter) = parameter else {
+        return;
+    };
+    let mut schema: Value = SCHEMA_FIELDS
+        .iter()
+        .filter_map(|field| parameter.remove_entry(*field))
+        .collect::<Object>()
+        .into();
     convert_schema(&mut schema);
     parameter.insert("schema".to_owned(), schema);
-    let (style, explode) = match parameter.remove("collectionFormat").as_ref().and_then(Value::as_str) {
+    let (style, explode) = match parameter
+        .remove("collectionFormat")
+        .as_ref()
+        .and_then(Value::as_str)
+    {
         Some("multi") => ("form", true),
         Some("ssv") => ("spaceDelimited", false),
         Some("pipes") => ("pipeDelimited", false),
         // Lists in queries are separated by commas, unlike in OpenAPI 3.
-        _ if parameter.get("in").is_some_and(|location| location == "query") => ("form", false),
+        _ if parameter
+            .get("in")
+            .is_some_and(|location| location == "query") =>
+        {
+            ("form", false)
+        }
         _ => return,
     };
     if parameter["schema"]["type"] == "array" {
@@ -211,8 +295,13 @@ fn move_schema(parameter: &mut Value) {
 }
 
 fn convert_reference(reference: &str) -> String {
-    let matched = REFERENCE_PREFIXES.iter().find_map(|(old, new)| Some((reference.strip_prefix(old)?, new)));
-    matched.map_or_else(|| reference.to_owned(), |(name, new)| format!("{new}{name}"))
+    let matched = REFERENCE_PREFIXES
+        .iter()
+        .find_map(|(old, new)| Some((reference.strip_prefix(old)?, new)));
+    matched.map_or_else(
+        || reference.to_owned(),
+        |(name, new)| format!("{new}{name}"),
+    )
 }
 
 fn convert_schema(schema: &mut Value) {
@@ -247,7 +336,12 @@ fn convert_security(scheme: &mut Value) {
         Some("password") => "password",
         _ => "implicit",
     };
-    let mut details = Value::from_iter([("scopes", scheme.get_mut("scopes").map_or_else(|| json!({}), Value::take))]);
+    let mut details = Value::from_iter([(
+        "scopes",
+        scheme
+            .get_mut("scopes")
+            .map_or_else(|| json!({}), Value::take),
+    )]);
     for field in ["authorizationUrl", "tokenUrl"] {
         if let Some(url) = scheme.get_mut(field) {
             details[field] = url.take();
@@ -264,7 +358,10 @@ pub(super) fn upgrade_schema(schema: &mut Object) {
     {
         *kind = json!([kind.take(), "null"]);
     }
-    for (limit, exclusive) in [("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum")] {
+    for (limit, exclusive) in [
+        ("minimum", "exclusiveMinimum"),
+        ("maximum", "exclusiveMaximum"),
+    ] {
         if schema.get(exclusive).is_some_and(Value::is_boolean)
             && schema.remove(exclusive) == Some(true.into())
             && let Some(value) = schema.remove(limit)

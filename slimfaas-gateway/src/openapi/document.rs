@@ -18,14 +18,18 @@ pub(super) enum InvalidDocument {
     NotJson,
     #[error("the document is neither OpenAPI 3 nor Swagger 2")]
     UnknownVersion,
-    #[error("the document is too complex or too deeply nested: simplify it, or give the gateways more memory")]
+    #[error(
+        "the document is too complex or too deeply nested: simplify it, or give the gateways more memory"
+    )]
     TooComplex,
 }
 
-/// Maximum length of a path in bytes, since each is compared with every path rule. Longer paths are omitted.
+/// Maximum length of a path in bytes, since each is compared with every path rule. Longer paths are
+/// omitted.
 const PATH_BYTES_MAX: usize = 2048;
 
-/// Maximum nesting depth. Some JSON parsers accept only 64 levels, and would reject the merged document.
+/// Maximum nesting depth. Some JSON parsers accept only 64 levels, and would reject the merged
+/// document.
 const DEPTH_MAX: usize = 56;
 
 /// Maximum length of a server's base path in bytes, since it is prepended to every path.
@@ -52,7 +56,8 @@ impl Dialect {
 pub(super) struct ApiDocument {
     pub(super) dialect: Dialect,
     pub(super) title: String,
-    /// Path items, keyed by the path that the function receives. Only operations, parameters and descriptions remain.
+    /// Path items, keyed by the path that the function receives. Only operations, parameters and
+    /// descriptions remain.
     pub(super) paths: Object,
     pub(super) components: Object,
     /// The function keeps results, so its operations are described as asynchronous calls too.
@@ -60,9 +65,12 @@ pub(super) struct ApiDocument {
 }
 
 impl ApiDocument {
-    /// Parses and normalizes a document that may take `memory` bytes. A typical one takes 25 times its text.
+    /// Parses and normalizes a document that may take `memory` bytes. A typical one takes 25 times
+    /// its text.
     pub(super) fn read(text: &[u8], memory: usize) -> Result<Self, InvalidDocument> {
-        let spare = memory.checked_sub(tree_bytes(text)).ok_or(InvalidDocument::TooComplex)?;
+        let spare = memory
+            .checked_sub(tree_bytes(text))
+            .ok_or(InvalidDocument::TooComplex)?;
         let document = serde_json::from_slice(text).map_err(|_error| InvalidDocument::NotJson)?;
         if depth(&document) > DEPTH_MAX {
             return Err(InvalidDocument::TooComplex);
@@ -73,7 +81,8 @@ impl ApiDocument {
 
     /// Serializes the normal form, which does not grow when it is read again.
     pub(super) fn into_text(self) -> String {
-        let mut document = json!({"openapi": self.dialect.version(), "info": {"title": self.title}});
+        let mut document =
+            json!({"openapi": self.dialect.version(), "info": {"title": self.title}});
         document["paths"] = self.paths.into();
         document["components"] = self.components.into();
         document.to_string()
@@ -88,9 +97,16 @@ impl ApiDocument {
             Some(version) if version.starts_with("3.") => Dialect::V3_1,
             _ => return Err(InvalidDocument::UnknownVersion),
         };
-        let title = document["info"]["title"].as_str().unwrap_or_default().chars().take(100).collect();
+        let title = document["info"]["title"]
+            .as_str()
+            .unwrap_or_default()
+            .chars()
+            .take(100)
+            .collect();
         let mut components = object(document["components"].take());
-        components.retain(|name, section| SECTIONS.iter().any(|(known, _)| known == name) && section.is_object());
+        components.retain(|name, section| {
+            SECTIONS.iter().any(|(known, _)| known == name) && section.is_object()
+        });
         for (name, section) in &mut components {
             // Placeholders for scalars would take a multiple of their memory.
             if let Value::Object(section) = section {
@@ -102,18 +118,31 @@ impl ApiDocument {
         for (path, item) in object(document["paths"].take()) {
             let full = format!("{base}{path}");
             // A document must not describe paths of other functions.
-            let is_valid = path.starts_with('/') && full.len() <= PATH_BYTES_MAX && !path::climbs_above(0, &full);
+            let is_valid = path.starts_with('/')
+                && full.len() <= PATH_BYTES_MAX
+                && !path::climbs_above(0, &full);
             if is_valid && budget.spend(base.len()) {
-                paths.insert(full, path_item(item, &components, &document["security"], budget));
+                paths.insert(
+                    full,
+                    path_item(item, &components, &document["security"], budget),
+                );
             }
         }
-        let mut document = Self { dialect, title, paths, components, has_results: false };
+        let mut document = Self {
+            dialect,
+            title,
+            paths,
+            components,
+            has_results: false,
+        };
         document.name_subtypes(budget);
         document.resolve(budget);
         if budget.is_exhausted() {
             return Err(InvalidDocument::TooComplex);
         }
-        document.paths.retain(|_, item| METHODS.iter().any(|method| item.get(method).is_some()));
+        document
+            .paths
+            .retain(|_, item| METHODS.iter().any(|method| item.get(method).is_some()));
         Ok(document)
     }
 
@@ -133,7 +162,9 @@ impl ApiDocument {
 
     /// Adds an explicit mapping to each discriminator that relies on the names of its subtypes.
     fn name_subtypes(&mut self, budget: &GrowthBudget) {
-        let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else { return };
+        let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else {
+            return;
+        };
         let mut subtypes: BTreeMap<String, Object> = BTreeMap::new();
         for (name, schema) in schemas.iter() {
             for base in schema["allOf"].as_array().into_iter().flatten() {
@@ -141,31 +172,51 @@ impl ApiDocument {
                     // The name is copied, and escaping can triple it in the reference.
                     && budget.spend(OBJECT_BYTES + 4 * name.len())
                 {
-                    subtypes.entry(base.name).or_default().insert(name.clone(), schema_reference(name));
+                    subtypes
+                        .entry(base.name)
+                        .or_default()
+                        .insert(name.clone(), schema_reference(name));
                 }
             }
         }
         for (name, mapping) in subtypes {
             let schema = schemas.get_mut(&name).filter(|schema| !is_composed(schema));
-            if let Some(Value::Object(discriminator)) = schema.and_then(|schema| schema.get_mut("discriminator")) {
-                discriminator.entry("mapping").or_insert(Value::Object(mapping));
+            if let Some(Value::Object(discriminator)) =
+                schema.and_then(|schema| schema.get_mut("discriminator"))
+            {
+                discriminator
+                    .entry("mapping")
+                    .or_insert(Value::Object(mapping));
             }
         }
     }
 
     /// Replaces dangling and external references; other files and hosts are never read.
     fn resolve(&mut self, budget: &GrowthBudget) {
-        let names = |section: &Value| section.as_object().into_iter().flat_map(Object::keys).cloned().collect();
-        let known = self.components.iter().map(|(section, content)| (section.clone(), names(content)));
+        let names = |section: &Value| {
+            section
+                .as_object()
+                .into_iter()
+                .flat_map(Object::keys)
+                .cloned()
+                .collect()
+        };
+        let known = self
+            .components
+            .iter()
+            .map(|(section, content)| (section.clone(), names(content)));
         let known: BTreeMap<String, BTreeSet<String>> = known.collect();
         self.walk(&mut |object, part| repair(object, part, &known, budget));
     }
 
     /// Calls `visit` for each part, and removes those for which it returns false.
     pub(super) fn walk(&mut self, visit: &mut dyn FnMut(&mut Object, Part) -> bool) {
-        self.paths.retain(|_, item| walk(item, Part::PathItem, visit));
+        self.paths
+            .retain(|_, item| walk(item, Part::PathItem, visit));
         for (section, part) in SECTIONS {
-            let Some(Value::Object(components)) = self.components.get_mut(section) else { continue };
+            let Some(Value::Object(components)) = self.components.get_mut(section) else {
+                continue;
+            };
             for (name, component) in components {
                 if !walk(component, part, visit) {
                     *component = placeholder(name, part);
@@ -197,11 +248,20 @@ fn placeholder(name: &str, part: Part) -> Value {
 }
 
 fn object(value: Value) -> Object {
-    if let Value::Object(object) = value { object } else { Object::new() }
+    if let Value::Object(object) = value {
+        object
+    } else {
+        Object::new()
+    }
 }
 
 fn schema_reference(name: &str) -> Value {
-    ComponentId { section: "schemas", name: name.to_owned() }.reference().into()
+    ComponentId {
+        section: "schemas",
+        name: name.to_owned(),
+    }
+    .reference()
+    .into()
 }
 
 fn is_composed(schema: &Value) -> bool {
@@ -212,9 +272,19 @@ fn is_composed(schema: &Value) -> bool {
 fn base_path(servers: &Value) -> String {
     let server = &servers[0];
     let is_short = |text: &&str| text.len() <= BASE_PATH_BYTES_MAX;
-    let mut url = server["url"].as_str().filter(is_short).unwrap_or_default().to_owned();
+    let mut url = server["url"]
+        .as_str()
+        .filter(is_short)
+        .unwrap_or_default()
+        .to_owned();
     for (name, variable) in server["variables"].as_object().into_iter().flatten() {
-        url = url.replace(&format!("{{{name}}}"), variable["default"].as_str().filter(is_short).unwrap_or_default());
+        url = url.replace(
+            &format!("{{{name}}}"),
+            variable["default"]
+                .as_str()
+                .filter(is_short)
+                .unwrap_or_default(),
+        );
         if !is_short(&&*url) {
             return String::new();
         }
@@ -223,23 +293,46 @@ fn base_path(servers: &Value) -> String {
         Some((_scheme, rest)) => rest.find('/').map_or("", |start| &rest[start..]),
         None => &url,
     };
-    let path = path.split(['?', '#']).next().unwrap_or_default().trim_matches('/');
-    if path.is_empty() || path == "." { String::new() } else { format!("/{path}") }
+    let path = path
+        .split(['?', '#'])
+        .next()
+        .unwrap_or_default()
+        .trim_matches('/');
+    if path.is_empty() || path == "." {
+        String::new()
+    } else {
+        format!("/{path}")
+    }
 }
 
-/// Normalizes a path item: removes servers, and adds the document's security requirements to operations without any.
-fn path_item(mut item: Value, components: &Object, security: &Value, budget: &GrowthBudget) -> Value {
-    if let Some(component) = item["$ref"].as_str().and_then(|target| ComponentId::parse(target, Part::PathItem)) {
-        let target = components.get("pathItems").and_then(|items| items.get(&component.name));
+/// Normalizes a path item: removes servers, and adds the document's security requirements to
+/// operations without any.
+fn path_item(
+    mut item: Value,
+    components: &Object,
+    security: &Value,
+    budget: &GrowthBudget,
+) -> Value {
+    if let Some(component) = item["$ref"]
+        .as_str()
+        .and_then(|target| ComponentId::parse(target, Part::PathItem))
+    {
+        let target = components
+            .get("pathItems")
+            .and_then(|items| items.get(&component.name));
         item = target.map(|item| budget.copy(item)).unwrap_or_default();
     }
     let mut item = object(item);
-    item.retain(|field, _| METHODS.contains(&&**field) || matches!(&**field, "parameters" | "summary" | "description"));
+    item.retain(|field, _| {
+        METHODS.contains(&&**field) || matches!(&**field, "parameters" | "summary" | "description")
+    });
     for method in METHODS {
         if let Some(Value::Object(operation)) = item.get_mut(method) {
             operation.remove("servers");
             if !security.is_null() {
-                operation.entry("security").or_insert_with(|| budget.copy(security));
+                operation
+                    .entry("security")
+                    .or_insert_with(|| budget.copy(security));
             }
         }
     }
@@ -250,16 +343,26 @@ fn path_item(mut item: Value, components: &Object, security: &Value, budget: &Gr
 fn has_reference(value: &Value) -> bool {
     match value {
         Value::Array(list) => list.iter().any(has_reference),
-        Value::Object(object) => object.get("$ref").is_some_and(Value::is_string) || object.values().any(has_reference),
+        Value::Object(object) => {
+            object.get("$ref").is_some_and(Value::is_string) || object.values().any(has_reference)
+        }
         _ => false,
     }
 }
 
-/// Removes references to unknown components from one object. Returns false if the object must be dropped.
-fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<String>>, budget: &GrowthBudget) -> bool {
-    let has = |section: &str, name: &str| known.get(section).is_some_and(|names| names.contains(name));
+/// Removes references to unknown components from one object. Returns false if the object must be
+/// dropped.
+fn repair(
+    object: &mut Object,
+    part: Part,
+    known: &BTreeMap<String, BTreeSet<String>>,
+    budget: &GrowthBudget,
+) -> bool {
+    let has =
+        |section: &str, name: &str| known.get(section).is_some_and(|names| names.contains(name));
     let resolves = |reference: &str| {
-        ComponentId::parse(reference, part).is_some_and(|component| has(component.section, &component.name))
+        ComponentId::parse(reference, part)
+            .is_some_and(|component| has(component.section, &component.name))
     };
     if let Some(reference) = object.get("$ref") {
         if reference.as_str().is_some_and(resolves) {
@@ -271,11 +374,19 @@ fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<Str
     object.retain(|field, value| part.is_known(field) || !has_reference(value));
     match part {
         Part::Schema => {
-            let variants = ["oneOf", "anyOf"].iter().filter_map(|field| object.get(*field)?.as_array()).flatten();
-            let variants = variants.filter_map(|variant| ComponentId::parse(variant["$ref"].as_str()?, Part::Schema));
-            let implied: Object = variants.map(|id| (id.name.clone(), id.reference().into())).collect();
+            let variants = ["oneOf", "anyOf"]
+                .iter()
+                .filter_map(|field| object.get(*field)?.as_array())
+                .flatten();
+            let variants = variants
+                .filter_map(|variant| ComponentId::parse(variant["$ref"].as_str()?, Part::Schema));
+            let implied: Object = variants
+                .map(|id| (id.name.clone(), id.reference().into()))
+                .collect();
             if let Some(Value::Object(discriminator)) = object.get_mut("discriminator") {
-                let mapping = discriminator.entry("mapping").or_insert(Value::Object(implied));
+                let mapping = discriminator
+                    .entry("mapping")
+                    .or_insert(Value::Object(implied));
                 if let Value::Object(mapping) = mapping {
                     mapping.retain(|_, target| {
                         // A mapping may also contain plain names.
@@ -292,13 +403,19 @@ fn repair(object: &mut Object, part: Part, known: &BTreeMap<String, BTreeSet<Str
         }
         Part::Operation => {
             let responses = object.entry("responses").or_insert_with(|| json!({}));
-            if responses.as_object().is_none_or(Object::is_empty) && budget.spend(2 * (OBJECT_BYTES + VALUE_BYTES)) {
+            if responses.as_object().is_none_or(Object::is_empty)
+                && budget.spend(2 * (OBJECT_BYTES + VALUE_BYTES))
+            {
                 *responses = json!({"default": {"description": ""}});
             }
             if let Some(security) = object.get_mut("security") {
-                let Value::Array(requirements) = security else { return object.remove("security").is_some() };
+                let Value::Array(requirements) = security else {
+                    return object.remove("security").is_some();
+                };
                 requirements.retain(|requirement| {
-                    requirement.as_object().is_some_and(|names| names.keys().all(|name| has("securitySchemes", name)))
+                    requirement
+                        .as_object()
+                        .is_some_and(|names| names.keys().all(|name| has("securitySchemes", name)))
                 });
             }
         }

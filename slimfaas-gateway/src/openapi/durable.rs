@@ -13,21 +13,34 @@ pub(super) const TAG: &str = "async-calls";
 const SHARED: &str = include_str!("durable.json");
 
 /// Components of the request headers that steer a call.
-const OPTIONS: [&str; 6] = ["IdempotencyKey", "IdempotencyTtl", "Delay", "NotBefore", "OrderingKey", "CallbackUrl"];
+const OPTIONS: [&str; 6] = [
+    "IdempotencyKey",
+    "IdempotencyTtl",
+    "Delay",
+    "NotBefore",
+    "OrderingKey",
+    "CallbackUrl",
+];
 
 /// Returns the path item that queues the operations of `item`.
 pub(super) fn queued(item: &Value) -> Value {
     let mut item = item.clone();
     let members = item.as_object_mut().into_iter().flatten();
-    for (_, operation) in members.filter(|(name, operation)| METHODS.contains(&name.as_str()) && operation.is_object())
+    for (_, operation) in members
+        .filter(|(name, operation)| METHODS.contains(&name.as_str()) && operation.is_object())
     {
         if let Some(Value::String(id)) = operation.get_mut("operationId") {
             id.insert_str(0, "async_");
         }
-        let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+        let mut parameters = operation["parameters"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         let is_key = |name: &str| name.eq_ignore_ascii_case("idempotency-key");
         parameters.retain(|own| own["in"] != "header" || !own["name"].as_str().is_some_and(is_key));
-        parameters.extend(OPTIONS.map(|name| json!({"$ref": format!("#/components/parameters/SlimFaas{name}")})));
+        parameters.extend(
+            OPTIONS.map(|name| json!({"$ref": format!("#/components/parameters/SlimFaas{name}")})),
+        );
         operation["parameters"] = parameters.into();
         operation["responses"] = json!({
             "202": {"$ref": "#/components/responses/SlimFaasStored"},

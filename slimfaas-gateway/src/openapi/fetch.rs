@@ -24,13 +24,22 @@ const DOCUMENT_BYTES_MAX: usize = 2 << 20;
 pub(super) static PARSING: Mutex<()> = Mutex::new(());
 
 /// Default document paths of FastAPI, ASP.NET Core, Swashbuckle, springdoc, NestJS and others.
-const USUAL_PATHS: [&str; 6] =
-    ["/openapi.json", "/openapi/v1.json", "/swagger/v1/swagger.json", "/v3/api-docs", "/swagger.json", "/api-json"];
+const USUAL_PATHS: [&str; 6] = [
+    "/openapi.json",
+    "/openapi/v1.json",
+    "/swagger/v1/swagger.json",
+    "/v3/api-docs",
+    "/swagger.json",
+    "/api-json",
+];
 
-/// Reason for a missing document. Every caller of the function can see it, so it contains no address.
+/// Reason for a missing document. Every caller of the function can see it, so it contains no
+/// address.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
-    #[error("the function has no document at the usual paths: set SlimFaas/OpenApi to its path, or to none")]
+    #[error(
+        "the function has no document at the usual paths: set SlimFaas/OpenApi to its path, or to none"
+    )]
     NotFound,
     #[error("the path in SlimFaas/OpenApi returned status {}", .0.as_u16())]
     Status(StatusCode),
@@ -48,15 +57,17 @@ pub(super) enum FetchError {
     InvalidDocument(#[from] InvalidDocument),
 }
 
-/// Fetches a function's document and normalizes it. The request neither takes a slot nor keeps the function awake.
-/// The parsed document may take `memory` bytes. Parsing blocks the thread.
+/// Fetches a function's document and normalizes it. The request neither takes a slot nor keeps the
+/// function awake. The parsed document may take `memory` bytes. Parsing blocks the thread.
 pub(super) async fn fetch(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
     path: &ApiDocumentPath,
     memory: usize,
 ) -> Result<Vec<u8>, FetchError> {
-    timeout(TIMEOUT, fetch_any(connector, endpoint, path, memory)).await.unwrap_or(Err(FetchError::Timeout))
+    timeout(TIMEOUT, fetch_any(connector, endpoint, path, memory))
+        .await
+        .unwrap_or(Err(FetchError::Timeout))
 }
 
 async fn fetch_any(
@@ -90,8 +101,8 @@ async fn fetch_any(
     Err(problem)
 }
 
-/// Returns the normal form. Storing that form charges a document for its expanded size, so that the budget of stored
-/// documents also limits the work of a merge.
+/// Returns the normal form. Storing that form charges a document for its expanded size, so that the
+/// budget of stored documents also limits the work of a merge.
 fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, InvalidDocument> {
     let _parsing = PARSING.lock();
     let normal = ApiDocument::read(text, memory)?.into_text().into_bytes();
@@ -101,27 +112,53 @@ fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, In
     ApiDocument::read(&normal, memory).map(|_readable| normal)
 }
 
-/// Sends a GET request on a dedicated connection. The returned body is empty unless the status is 200.
+/// Sends a GET request on a dedicated connection. The returned body is empty unless the status
+/// is 200.
 async fn get(
     connector: &UpstreamConnector,
     endpoint: &Endpoint,
     path: &str,
     bytes_max: usize,
 ) -> Result<(StatusCode, Bytes), FetchError> {
-    let stream = connector.connect(&endpoint.url, endpoint.protocol, TIMEOUT).await.map_err(FetchError::Connection)?;
+    let stream = connector
+        .connect(&endpoint.url, endpoint.protocol, TIMEOUT)
+        .await
+        .map_err(FetchError::Connection)?;
     let path = format!("{}{path}", endpoint.url.path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
-        UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, endpoint.authority.clone()),
+        UpstreamProtocol::Http1 => {
+            Request::get(path).header(header::HOST, endpoint.authority.clone())
+        }
         UpstreamProtocol::H2c => Request::get(format!("{}{path}", endpoint.url.origin())),
     };
-    let request = request.header(header::ACCEPT, "application/json").header(header::USER_AGENT, "slimfaas-openapi");
-    let request = request.body(Full::default()).map_err(|_not_a_uri| FetchError::NotFound)?;
+    let request = request
+        .header(header::ACCEPT, "application/json")
+        .header(header::USER_AGENT, "slimfaas-openapi");
+    let request = request
+        .body(Full::default())
+        .map_err(|_not_a_uri| FetchError::NotFound)?;
     let mut response = match endpoint.protocol {
-        protocol @ UpstreamProtocol::Http1 => client::open(stream, protocol, BUFFER_BYTES, request).await?,
-        protocol => client::open(LimitedHttp2::to_function(stream), protocol, BUFFER_BYTES, request).await?,
+        protocol @ UpstreamProtocol::Http1 => {
+            client::open(stream, protocol, BUFFER_BYTES, request).await?
+        }
+        protocol => {
+            client::open(
+                LimitedHttp2::to_function(stream),
+                protocol,
+                BUFFER_BYTES,
+                request,
+            )
+            .await?
+        }
     };
     if response.status != StatusCode::OK {
         return Ok((response.status, Bytes::new()));
     }
-    Ok((response.status, response.bytes(bytes_max).await.map_err(|_error| FetchError::Body(bytes_max))?))
+    Ok((
+        response.status,
+        response
+            .bytes(bytes_max)
+            .await
+            .map_err(|_error| FetchError::Body(bytes_max))?,
+    ))
 }

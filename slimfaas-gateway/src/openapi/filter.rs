@@ -16,19 +16,36 @@ pub(super) fn retain(document: &mut ApiDocument, allows: impl Fn(&str) -> bool) 
     let needed = reachable(&mut document.paths, &mut document.components);
     for (section, _) in SECTIONS {
         if let Some(Value::Object(components)) = document.components.get_mut(section) {
-            components.retain(|name, _| needed.contains(&ComponentId { section, name: name.clone() }));
+            components.retain(|name, _| {
+                needed.contains(&ComponentId {
+                    section,
+                    name: name.clone(),
+                })
+            });
         }
     }
-    document.components.retain(|_, section| section.as_object().is_some_and(|section| !section.is_empty()));
+    document.components.retain(|_, section| {
+        section
+            .as_object()
+            .is_some_and(|section| !section.is_empty())
+    });
 }
 
 /// Removes links to missing operations.
 fn remove_links(document: &mut ApiDocument) {
-    let operations = document.paths.values().flat_map(|item| METHODS.iter().filter_map(|method| item.get(*method)));
-    let ids: BTreeSet<String> =
-        operations.filter_map(|operation| operation["operationId"].as_str()).map(str::to_owned).collect();
+    let operations = document
+        .paths
+        .values()
+        .flat_map(|item| METHODS.iter().filter_map(|method| item.get(*method)));
+    let ids: BTreeSet<String> = operations
+        .filter_map(|operation| operation["operationId"].as_str())
+        .map(str::to_owned)
+        .collect();
     document.walk(&mut |object, part| {
-        let target = object.get("operationId").and_then(Value::as_str).filter(|_| part == Part::Link);
+        let target = object
+            .get("operationId")
+            .and_then(Value::as_str)
+            .filter(|_| part == Part::Link);
         target.is_none_or(|target| ids.contains(target))
     });
 }

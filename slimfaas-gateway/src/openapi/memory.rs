@@ -7,10 +7,12 @@ use serde_json::Value;
 /// Minimum size of a parsed object in bytes: one node of a B-tree.
 pub(super) const OBJECT_BYTES: usize = 640;
 
-/// Size of a parsed value in bytes, with the spare capacity of its container and the allocation of a short string.
+/// Size of a parsed value in bytes, with the spare capacity of its container and the allocation of
+/// a short string.
 pub(super) const VALUE_BYTES: usize = 96;
 
-/// Estimates the memory of a text once it is parsed, in bytes. Every key and value follows a punctuation mark.
+/// Estimates the memory of a text once it is parsed, in bytes. Every key and value follows a
+/// punctuation mark.
 pub(super) fn tree_bytes(text: &[u8]) -> usize {
     let cost = |byte: &u8| match byte {
         b'{' => OBJECT_BYTES,
@@ -21,8 +23,8 @@ pub(super) fn tree_bytes(text: &[u8]) -> usize {
     text.iter().map(cost).sum()
 }
 
-/// Budget in bytes for what normalization adds to a document. Nothing is refunded, so it limits the work too.
-/// Exhaustion is final, and makes the document unusable.
+/// Budget in bytes for what normalization adds to a document. Nothing is refunded, so it limits the
+/// work too. Exhaustion is final, and makes the document unusable.
 pub(super) struct GrowthBudget(Cell<usize>);
 
 impl GrowthBudget {
@@ -38,7 +40,8 @@ impl GrowthBudget {
 
     /// Copies `value`. Returns `Null` if the budget is exhausted.
     pub(super) fn copy(&self, value: &Value) -> Value {
-        let fits = !self.is_exhausted() && self.spend(VALUE_BYTES + tree_bytes(value.to_string().as_bytes()));
+        let fits = !self.is_exhausted()
+            && self.spend(VALUE_BYTES + tree_bytes(value.to_string().as_bytes()));
         if fits { value.clone() } else { Value::Null }
     }
 

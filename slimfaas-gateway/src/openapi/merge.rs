@@ -12,9 +12,9 @@ use super::parts::{Object, Part, references};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 
-/// Returns the merged document as JSON. `read` returns a function's document, or the reason why it has none. Documents
-/// are read one at a time, so that only one parsed tree is in memory. While operations and components exceed
-/// `bytes_max`, the function with the most is listed as missing.
+/// Returns the merged document as JSON. `read` returns a function's document, or the reason why it
+/// has none. Documents are read one at a time, so that only one parsed tree is in memory. While
+/// operations and components exceed `bytes_max`, the function with the most is listed as missing.
 pub(super) fn merge<E>(
     functions: &[&str],
     bytes_max: usize,
@@ -58,7 +58,13 @@ struct Contribution {
 
 impl Merged {
     fn new(dialect: Dialect) -> Self {
-        Self { dialect, functions: Vec::new(), missing: Object::new(), has_results: false, bytes: 0 }
+        Self {
+            dialect,
+            functions: Vec::new(),
+            missing: Object::new(),
+            has_results: false,
+            bytes: 0,
+        }
     }
 
     /// Adds a function's operations under its route on the gateway.
@@ -70,22 +76,45 @@ impl Merged {
         self.has_results |= document.has_results;
         // One at a time, since the parsed document may take all the memory that it is allowed.
         let paths = document.paths.into_iter().map(|(path, item)| {
-            let queued =
-                document.has_results.then(|| (format!("/async-function/{name}{path}"), durable::queued(&item)));
-            members(queued.into_iter().chain([(format!("/function/{name}{path}"), item)]).collect::<Object>())
+            let queued = document.has_results.then(|| {
+                (
+                    format!("/async-function/{name}{path}"),
+                    durable::queued(&item),
+                )
+            });
+            members(
+                queued
+                    .into_iter()
+                    .chain([(format!("/function/{name}{path}"), item)])
+                    .collect::<Object>(),
+            )
         });
         let paths = paths.collect::<Vec<_>>().join(",");
-        let components = document.components.into_iter().filter_map(|(section, content)| {
-            let Value::Object(content) = content else { return None };
-            let named = content.into_iter().map(|(component, value)| (component_name(name, &component), value));
-            Some((section, members(named.collect::<Object>())))
-        });
+        let components = document
+            .components
+            .into_iter()
+            .filter_map(|(section, content)| {
+                let Value::Object(content) = content else {
+                    return None;
+                };
+                let named = content
+                    .into_iter()
+                    .map(|(component, value)| (component_name(name, &component), value));
+                Some((section, members(named.collect::<Object>())))
+            });
         let components: BTreeMap<String, String> = components.collect();
         let bytes = paths.len() + components.values().map(String::len).sum::<usize>();
         self.bytes += bytes;
-        self.functions.push(Contribution { name: name.to_owned(), title: document.title, paths, components, bytes });
+        self.functions.push(Contribution {
+            name: name.to_owned(),
+            title: document.title,
+            paths,
+            components,
+            bytes,
+        });
         if self.bytes > bytes_max
-            && let Some(largest) = (0..self.functions.len()).max_by_key(|at| self.functions[*at].bytes)
+            && let Some(largest) =
+                (0..self.functions.len()).max_by_key(|at| self.functions[*at].bytes)
         {
             let largest = self.functions.remove(largest);
             self.bytes -= largest.bytes;
@@ -100,11 +129,26 @@ impl Merged {
     fn into_text(mut self) -> String {
         if self.has_results {
             let (paths, sections) = durable::shared();
-            let components = sections.into_iter().map(|(section, content)| (section, members(content))).collect();
-            let (name, title) = (durable::TAG.to_owned(), "Status and results of asynchronous calls".to_owned());
-            self.functions.push(Contribution { name, title, paths: members(paths), components, bytes: 0 });
+            let components = sections
+                .into_iter()
+                .map(|(section, content)| (section, members(content)))
+                .collect();
+            let (name, title) = (
+                durable::TAG.to_owned(),
+                "Status and results of asynchronous calls".to_owned(),
+            );
+            self.functions.push(Contribution {
+                name,
+                title,
+                paths: members(paths),
+                components,
+                bytes: 0,
+            });
         }
-        let tags = self.functions.iter().map(|function| json!({"name": function.name, "description": function.title}));
+        let tags = self
+            .functions
+            .iter()
+            .map(|function| json!({"name": function.name, "description": function.title}));
         let mut rest = json!({
             "info": {"title": "Functions", "version": env!("CARGO_PKG_VERSION")},
             "servers": [{"url": "/"}],
@@ -113,15 +157,33 @@ impl Merged {
         if !self.missing.is_empty() {
             rest["x-slimfaas-missing"] = self.missing.into();
         }
-        let head = format!("{{\"openapi\":\"{}\",{},", self.dialect.version(), members(rest));
+        let head = format!(
+            "{{\"openapi\":\"{}\",{},",
+            self.dialect.version(),
+            members(rest)
+        );
         // The pieces are borrowed, so that the text is allocated once.
         let mut pieces = vec![head.as_str()];
-        push_object(&mut pieces, "paths", self.functions.iter().map(|function| &function.paths));
+        push_object(
+            &mut pieces,
+            "paths",
+            self.functions.iter().map(|function| &function.paths),
+        );
         pieces.push(",\"components\":{");
-        let sections: BTreeSet<_> = self.functions.iter().flat_map(|function| function.components.keys()).collect();
+        let sections: BTreeSet<_> = self
+            .functions
+            .iter()
+            .flat_map(|function| function.components.keys())
+            .collect();
         for (at, section) in sections.into_iter().enumerate() {
             pieces.extend((at > 0).then_some(","));
-            push_object(&mut pieces, section, self.functions.iter().filter_map(|one| one.components.get(section)));
+            push_object(
+                &mut pieces,
+                section,
+                self.functions
+                    .iter()
+                    .filter_map(|one| one.components.get(section)),
+            );
         }
         pieces.push("}}");
         pieces.concat()
@@ -129,7 +191,11 @@ impl Merged {
 }
 
 /// Appends the pieces of `"name":{members}`.
-fn push_object<'a>(pieces: &mut Vec<&'a str>, name: &'a str, members: impl Iterator<Item = &'a String>) {
+fn push_object<'a>(
+    pieces: &mut Vec<&'a str>,
+    name: &'a str,
+    members: impl Iterator<Item = &'a String>,
+) {
     pieces.extend(["\"", name, "\":{"]);
     pieces.extend(members.flat_map(|members| [",", members.as_str()]).skip(1));
     pieces.push("}");
@@ -148,12 +214,17 @@ fn members(object: impl Into<Value>) -> String {
 fn rename(function: &str, document: &mut ApiDocument) {
     let mut operations = BTreeSet::new();
     document.walk(&mut |object, part| {
-        references(object, part, &mut |component| component.name = component_name(function, &component.name));
+        references(object, part, &mut |component| {
+            component.name = component_name(function, &component.name)
+        });
         if part == Part::Operation {
             object.insert("tags".to_owned(), json!([function]));
         }
         if matches!(part, Part::Operation | Part::Link)
-            && let Some(id) = object.remove("operationId").as_ref().and_then(Value::as_str)
+            && let Some(id) = object
+                .remove("operationId")
+                .as_ref()
+                .and_then(Value::as_str)
         {
             let id = format!("{function}_{id}");
             // A duplicate operation ID would make the whole document invalid.
@@ -165,9 +236,14 @@ fn rename(function: &str, document: &mut ApiDocument) {
     });
 }
 
-/// Prefixes a component name with its function. Kubernetes names contain no underscore, so prefixes are unambiguous.
+/// Prefixes a component name with its function. Kubernetes names contain no underscore, so prefixes
+/// are unambiguous.
 fn component_name(function: &str, component: &str) -> String {
-    let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '.' | '-' | '_');
-    let component: String = component.chars().map(|one| if is_allowed(one) { one } else { '_' }).collect();
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || matches!(character, '.' | '-' | '_');
+    let component: String = component
+        .chars()
+        .map(|one| if is_allowed(one) { one } else { '_' })
+        .collect();
     format!("{function}_{component}")
 }

@@ -36,13 +36,15 @@ enum Shape {
 }
 
 use Part::{
-    Callback, Encoding, Example, Header, Link, MediaType, Operation, Parameter, PathItem, RequestBody, Response,
-    Schema, SecurityScheme,
+    Callback, Encoding, Example, Header, Link, MediaType, Operation, Parameter, PathItem,
+    RequestBody, Response, Schema, SecurityScheme,
 };
 use Shape::{List, Named, One};
 
 /// The fields of a path item that are operations.
-pub(super) const METHODS: [&str; 8] = ["get", "put", "post", "delete", "options", "head", "patch", "trace"];
+pub(super) const METHODS: [&str; 8] = [
+    "get", "put", "post", "delete", "options", "head", "patch", "trace",
+];
 
 /// The fields of `components`, and what each contains.
 pub(super) const SECTIONS: [(&str, Part); 10] = [
@@ -79,12 +81,22 @@ impl Part {
                 ("responses", Named, Response),
                 ("callbacks", Named, Callback),
             ],
-            Parameter | Header => {
-                &[("schema", One, Schema), ("content", Named, MediaType), ("examples", Named, Example)]
-            }
+            Parameter | Header => &[
+                ("schema", One, Schema),
+                ("content", Named, MediaType),
+                ("examples", Named, Example),
+            ],
             RequestBody => &[("content", Named, MediaType)],
-            Response => &[("headers", Named, Header), ("content", Named, MediaType), ("links", Named, Link)],
-            MediaType => &[("schema", One, Schema), ("examples", Named, Example), ("encoding", Named, Encoding)],
+            Response => &[
+                ("headers", Named, Header),
+                ("content", Named, MediaType),
+                ("links", Named, Link),
+            ],
+            MediaType => &[
+                ("schema", One, Schema),
+                ("examples", Named, Example),
+                ("encoding", Named, Encoding),
+            ],
             Encoding => &[("headers", Named, Header)],
             Schema => &[
                 ("properties", Named, Schema),
@@ -115,19 +127,31 @@ impl Part {
     /// Returns whether a field holds either parts, which are traversed, or arbitrary literal data.
     pub(super) fn is_known(self, field: &str) -> bool {
         self == Callback
-            || matches!(field, "example" | "examples" | "default" | "enum" | "const" | "value")
+            || matches!(
+                field,
+                "example" | "examples" | "default" | "enum" | "const" | "value"
+            )
             || self.fields().iter().any(|(known, ..)| *known == field)
     }
 
     fn section(self) -> Option<&'static str> {
-        SECTIONS.iter().find(|(_, part)| *part == self).map(|(section, _)| *section)
+        SECTIONS
+            .iter()
+            .find(|(_, part)| *part == self)
+            .map(|(section, _)| *section)
     }
 }
 
-/// Visits `value` and its descendant parts in pre-order. Removes parts that `visit` rejects, and values of the wrong
-/// type. Returns whether to keep `value` itself.
-pub(super) fn walk(value: &mut Value, part: Part, visit: &mut dyn FnMut(&mut Object, Part) -> bool) -> bool {
-    let Value::Object(object) = value else { return part == Schema && value.is_boolean() };
+/// Visits `value` and its descendant parts in pre-order. Removes parts that `visit` rejects, and
+/// values of the wrong type. Returns whether to keep `value` itself.
+pub(super) fn walk(
+    value: &mut Value,
+    part: Part,
+    visit: &mut dyn FnMut(&mut Object, Part) -> bool,
+) -> bool {
+    let Value::Object(object) = value else {
+        return part == Schema && value.is_boolean();
+    };
     if !visit(object, part) {
         return false;
     }
@@ -135,7 +159,9 @@ pub(super) fn walk(value: &mut Value, part: Part, visit: &mut dyn FnMut(&mut Obj
         object.retain(|name, value| !name.starts_with("x-") && walk(value, PathItem, visit));
     }
     for (field, shape, child) in part.fields() {
-        let Some(value) = object.get_mut(*field) else { continue };
+        let Some(value) = object.get_mut(*field) else {
+            continue;
+        };
         let is_kept = match (shape, &mut *value) {
             (One, value) => walk(value, *child, visit),
             (List, Value::Array(list)) => {
@@ -167,22 +193,42 @@ impl ComponentId {
     /// Parses a reference. Returns `None` unless it names a component of the kind `part`.
     pub(super) fn parse(reference: &str, part: Part) -> Option<Self> {
         let section = part.section()?;
-        let name = reference.strip_prefix("#/components/")?.strip_prefix(section)?.strip_prefix('/')?;
-        (!name.contains('/')).then(|| Self { section, name: unescape(name) })
+        let name = reference
+            .strip_prefix("#/components/")?
+            .strip_prefix(section)?
+            .strip_prefix('/')?;
+        (!name.contains('/')).then(|| Self {
+            section,
+            name: unescape(name),
+        })
     }
 
     pub(super) fn reference(&self) -> String {
-        format!("#/components/{}/{}", self.section, self.name.replace('%', "%25").replace('~', "~0").replace('/', "~1"))
+        format!(
+            "#/components/{}/{}",
+            self.section,
+            self.name
+                .replace('%', "%25")
+                .replace('~', "~0")
+                .replace('/', "~1")
+        )
     }
 }
 
 /// Decodes one segment of a JSON pointer in a URL fragment.
 fn unescape(segment: &str) -> String {
-    percent::decode(segment).unwrap_or_else(|| segment.to_owned()).replace("~1", "/").replace("~0", "~")
+    percent::decode(segment)
+        .unwrap_or_else(|| segment.to_owned())
+        .replace("~1", "/")
+        .replace("~0", "~")
 }
 
 /// Calls `change` with each reference to a component that this object itself contains.
-pub(super) fn references(object: &mut Object, part: Part, change: &mut dyn FnMut(&mut ComponentId)) {
+pub(super) fn references(
+    object: &mut Object,
+    part: Part,
+    change: &mut dyn FnMut(&mut ComponentId),
+) {
     let mut replace = |text: &mut String| {
         if let Some(mut component) = ComponentId::parse(text, part) {
             change(&mut component);
@@ -193,7 +239,9 @@ pub(super) fn references(object: &mut Object, part: Part, change: &mut dyn FnMut
         replace(reference);
     }
     if part == Schema
-        && let Some(Value::Object(mapping)) = object.get_mut("discriminator").and_then(|found| found.get_mut("mapping"))
+        && let Some(Value::Object(mapping)) = object
+            .get_mut("discriminator")
+            .and_then(|found| found.get_mut("mapping"))
     {
         mapping.values_mut().for_each(|target| {
             if let Value::String(target) = target {
@@ -205,11 +253,16 @@ pub(super) fn references(object: &mut Object, part: Part, change: &mut dyn FnMut
         && let Some(Value::Array(requirements)) = object.get_mut("security")
     {
         for requirement in requirements.iter_mut().filter_map(Value::as_object_mut) {
-            let renamed = std::mem::take(requirement).into_iter().map(|(name, scopes)| {
-                let mut scheme = ComponentId { section: "securitySchemes", name };
-                change(&mut scheme);
-                (scheme.name, scopes)
-            });
+            let renamed = std::mem::take(requirement)
+                .into_iter()
+                .map(|(name, scopes)| {
+                    let mut scheme = ComponentId {
+                        section: "securitySchemes",
+                        name,
+                    };
+                    change(&mut scheme);
+                    (scheme.name, scopes)
+                });
             *requirement = renamed.collect();
         }
     }
@@ -219,11 +272,18 @@ pub(super) fn references(object: &mut Object, part: Part, change: &mut dyn FnMut
 pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet<ComponentId> {
     let mut found = BTreeSet::new();
     let mut pending = Vec::new();
-    paths.values_mut().for_each(|item| collect(item, PathItem, &mut pending));
+    paths
+        .values_mut()
+        .for_each(|item| collect(item, PathItem, &mut pending));
     while let Some(id) = pending.pop() {
         if !found.contains(&id) {
-            let part = SECTIONS.iter().find(|(section, _)| *section == id.section).map(|(_, part)| *part);
-            let component = components.get_mut(id.section).and_then(|section| section.get_mut(&id.name));
+            let part = SECTIONS
+                .iter()
+                .find(|(section, _)| *section == id.section)
+                .map(|(_, part)| *part);
+            let component = components
+                .get_mut(id.section)
+                .and_then(|section| section.get_mut(&id.name));
             if let (Some(component), Some(part)) = (component, part) {
                 collect(component, part, &mut pending);
             }
@@ -235,7 +295,9 @@ pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet
 
 fn collect(value: &mut Value, part: Part, pending: &mut Vec<ComponentId>) {
     walk(value, part, &mut |object, part| {
-        references(object, part, &mut |component| pending.push(component.clone()));
+        references(object, part, &mut |component| {
+            pending.push(component.clone())
+        });
         true
     });
 }

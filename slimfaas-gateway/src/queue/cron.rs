@@ -1,5 +1,6 @@
-//! Stores the calls of functions' cron schedules, while this node leads the store. The schedules are rows of the state
-//! of jobs, which lets each fire once for an instant, whichever leader proposes it.
+//! Stores the calls of functions' cron schedules, while this node leads the store. The schedules
+//! are rows of the state of jobs, which lets each fire once for an instant, whichever leader
+//! proposes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +54,11 @@ pub(crate) async fn run(store: Store, table: Arc<Table>, stats: Arc<AsyncStats>)
 }
 
 /// Adds, removes and fires schedules. Returns the time until the next pass.
-async fn reconcile(store: &Store, table: &Table, stats: &AsyncStats) -> Result<Duration, StoreError> {
+async fn reconcile(
+    store: &Store,
+    table: &Table,
+    stats: &AsyncStats,
+) -> Result<Duration, StoreError> {
     if store.version() < VERSION_DURABLE_CALLS || !store.is_time_settled() {
         return Ok(PASS_SPACING);
     }
@@ -63,34 +68,63 @@ async fn reconcile(store: &Store, table: &Table, stats: &AsyncStats) -> Result<D
     let mut configured = BTreeMap::new();
     for function in view.iter() {
         let id = |call| ScheduleId(schedule_id(&function.id.to_string(), call));
-        configured.extend(function.spec.durable.schedules.iter().map(|call| (id(call), (function, call))));
+        configured.extend(
+            function
+                .spec
+                .durable
+                .schedules
+                .iter()
+                .map(|call| (id(call), (function, call))),
+        );
     }
     let removed = known.keys().filter(|id| !configured.contains_key(id));
-    let mut commands: Vec<_> = removed.map(|id| Command::Job(JobCommand::Unschedule { id: *id })).collect();
+    let mut commands: Vec<_> = removed
+        .map(|id| Command::Job(JobCommand::Unschedule { id: *id }))
+        .collect();
     let mut sleep = SLEEP_MAX;
     for (id, (function, call)) in configured {
         let Some(schedule) = known.get(&id) else {
-            commands.push(Command::Job(JobCommand::See { id, job: function.id.part(StoredPart::Schedules) }));
+            commands.push(Command::Job(JobCommand::See {
+                id,
+                job: function.id.part(StoredPart::Schedules),
+            }));
             sleep = sleep.min(PASS_SPACING);
             continue;
         };
-        let (due, next) = instants(&call.schedule, call.time_zone.as_deref(), schedule.last_ms, now);
+        let (due, next) = instants(
+            &call.schedule,
+            call.time_zone.as_deref(),
+            schedule.last_ms,
+            now,
+        );
         commands.extend(due.map(|planned_ms| tick(id, planned_ms, function, call)));
         sleep = sleep.min(next.map_or(SLEEP_MAX, |next| (next - now).to_std().unwrap_or_default()));
     }
     let proposals = futures::stream::iter(commands).map(|command| propose(store, stats, command));
-    let is_done = proposals.buffer_unordered(PROPOSALS_MAX).fold(true, async |all, one| all && one).await;
+    let is_done = proposals
+        .buffer_unordered(PROPOSALS_MAX)
+        .fold(true, async |all, one| all && one)
+        .await;
     let spent = (schedule_time(store) - now).to_std().unwrap_or_default();
-    Ok(if is_done { sleep.saturating_sub(spent).max(Duration::from_millis(1)) } else { sleep.min(TIMEOUT) })
+    Ok(if is_done {
+        sleep.saturating_sub(spent).max(Duration::from_millis(1))
+    } else {
+        sleep.min(TIMEOUT)
+    })
 }
 
 /// Returns false if the command must be proposed again.
 async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> bool {
     let function = match &command {
-        Command::Tick { work: ScheduledWork::Call(call), .. } => Some(call.function.clone()),
+        Command::Tick {
+            work: ScheduledWork::Call(call),
+            ..
+        } => Some(call.function.clone()),
         _ => None,
     };
-    let Ok(reply) = store.propose(command, TIMEOUT).await else { return false };
+    let Ok(reply) = store.propose(command, TIMEOUT).await else {
+        return false;
+    };
     match (function, reply) {
         (Some(_), Reply::Done) => stats.count_scheduled("stored"),
         (Some(function), Reply::Skipped) => {
@@ -107,23 +141,48 @@ async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> bool {
     true
 }
 
-/// Returns the command that stores the call of one instant. The function's owner has written it, so it is internal.
-fn tick(schedule: ScheduleId, planned_ms: u64, function: &Function, call: &ScheduledCall) -> Command {
+/// Returns the command that stores the call of one instant. The function's owner has written it, so
+/// it is internal.
+fn tick(
+    schedule: ScheduleId,
+    planned_ms: u64,
+    function: &Function,
+    call: &ScheduledCall,
+) -> Command {
     let planned: DateTime<Utc> = DateTime::UNIX_EPOCH + Duration::from_millis(planned_ms);
     let planned = planned.to_rfc3339_opts(SecondsFormat::Secs, true);
     let body = call.body.clone().unwrap_or_default();
     let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(&body).is_ok();
-    let guessed = (!body.is_empty()).then(|| if is_json() { "application/json" } else { "text/plain; charset=utf-8" });
+    let guessed = (!body.is_empty()).then(|| {
+        if is_json() {
+            "application/json"
+        } else {
+            "text/plain; charset=utf-8"
+        }
+    });
     let length = body.len().to_string();
-    let mut headers = vec![("slimfaas-scheduled-at", planned.as_bytes()), ("content-length", length.as_bytes())];
-    headers.extend(call.content_type.as_deref().or(guessed).map(|kind| ("content-type", kind.as_bytes())));
-    let head =
-        PayloadHead::new(call.method.as_deref().unwrap_or("POST"), call.path.as_deref().unwrap_or("/"), &headers);
+    let mut headers = vec![
+        ("slimfaas-scheduled-at", planned.as_bytes()),
+        ("content-length", length.as_bytes()),
+    ];
+    headers.extend(
+        call.content_type
+            .as_deref()
+            .or(guessed)
+            .map(|kind| ("content-type", kind.as_bytes())),
+    );
+    let head = PayloadHead::new(
+        call.method.as_deref().unwrap_or("POST"),
+        call.path.as_deref().unwrap_or("/"),
+        &headers,
+    );
     let work = ScheduledWork::Call(Enqueue {
         id: new_id(),
         function: function.id.clone(),
         policy: policy(&function.spec.async_calls),
-        request: head.internal(true).with_body(&QueuedBody::Inline(body.into())),
+        request: head
+            .internal(true)
+            .with_body(&QueuedBody::Inline(body.into())),
         position: LogPosition::default(),
         body_file: None,
     });

@@ -25,7 +25,10 @@ pub(crate) async fn run(store: Store) {
         let before = std::mem::replace(&mut reported, totals(&store));
         for (function, &total) in &reported {
             // A queue that was removed and created again counts from zero.
-            let count = before.get(function).and_then(|before| total.checked_sub(*before)).unwrap_or(total);
+            let count = before
+                .get(function)
+                .and_then(|before| total.checked_sub(*before))
+                .unwrap_or(total);
             if count > 0 {
                 tracing::warn!(
                     %function, count,
@@ -39,5 +42,9 @@ pub(crate) async fn run(store: Store) {
 
 /// Returns the number of evicted dead letters by function.
 fn totals(store: &Store) -> BTreeMap<FunctionId, u64> {
-    store.queues().into_iter().map(|queue| (queue.id, queue.totals.dead_dropped)).collect()
+    store
+        .queues()
+        .into_iter()
+        .map(|queue| (queue.id, queue.totals.dead_dropped))
+        .collect()
 }

@@ -1,8 +1,9 @@
 //! Accepts asynchronous requests and stores them through the replicated log.
 //!
-//! Admission is stricter than the limits in the log, which all nodes apply alike: a function may store no more than it
-//! leaves free, and uploads may only use space that queued requests do not need. Requests that are being proposed
-//! count as stored, since one that the state machine rejects has used the log all the same.
+//! Admission is stricter than the limits in the log, which all nodes apply alike: a function may
+//! store no more than it leaves free, and uploads may only use space that queued requests do not
+//! need. Requests that are being proposed count as stored, since one that the state machine rejects
+//! has used the log all the same.
 
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
@@ -39,8 +40,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the latest keys to become readable while the queue is full.
 const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always has room for fewer,
-/// so that a revoked upload leaves room for another one.
+/// The share of an upload in the memory for bodies. `bodies` accepts 64 uploads; the memory always
+/// has room for fewer, so that a revoked upload leaves room for another one.
 const UPLOAD_MEMORY_BYTES: u64 = 1 << 20;
 const UPLOADS_IN_MEMORY: u64 = 48;
 
@@ -145,40 +146,83 @@ impl IntakeShared {
     fn quota(&self) -> QueueQuota {
         let agreed = self.store.quota();
         let total_bytes = self.limits.total_bytes.min(agreed.total_bytes);
-        let function_bytes = self.limits.function_bytes.min(agreed.function_bytes).min(total_bytes);
-        QueueQuota { total_bytes, function_bytes, ..self.limits }
+        let function_bytes = self
+            .limits
+            .function_bytes
+            .min(agreed.function_bytes)
+            .min(total_bytes);
+        QueueQuota {
+            total_bytes,
+            function_bytes,
+            ..self.limits
+        }
     }
 
-    /// Returns the size of the largest body that an empty queue has room for, beside a head of `head_bytes`.
+    /// Returns the size of the largest body that an empty queue has room for, beside a head of
+    /// `head_bytes`.
     fn body_bytes_max(&self, head_bytes: u64) -> u64 {
-        self.body_bytes.min(self.quota().function_bytes.saturating_sub(head_bytes + REQUEST_OVERHEAD_BYTES))
+        self.body_bytes.min(
+            self.quota()
+                .function_bytes
+                .saturating_sub(head_bytes + REQUEST_OVERHEAD_BYTES),
+        )
     }
 
     /// Checks that a body of `bytes` can be admitted, of which `written` are already on the disk.
     fn has_room(&self, function: &FunctionId, bytes: u64, written: u64) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
-        self.check_limits(&self.proposing.lock(), function, bytes.saturating_add(REQUEST_OVERHEAD_BYTES))?;
-        if self.store.has_room(bytes.saturating_sub(written)) { Ok(()) } else { Err(Rejection::StorageFull) }
+        self.check_limits(
+            &self.proposing.lock(),
+            function,
+            bytes.saturating_add(REQUEST_OVERHEAD_BYTES),
+        )?;
+        if self.store.has_room(bytes.saturating_sub(written)) {
+            Ok(())
+        } else {
+            Err(Rejection::StorageFull)
+        }
     }
 
-    fn check_limits(&self, proposing: &ProposedBytes, function: &FunctionId, bytes: u64) -> Result<(), Rejection> {
+    fn check_limits(
+        &self,
+        proposing: &ProposedBytes,
+        function: &FunctionId,
+        bytes: u64,
+    ) -> Result<(), Rejection> {
         if proposing.total > self.memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
-        let mut own = self.store.queue(function).map_or_else(FunctionUsage::default, |queue| FunctionUsage {
-            pending: queue.pending(),
-            requests: queue.pending() + queue.deferred() + queue.dead,
-            bytes: queue.bytes,
-        });
+        let mut own = self
+            .store
+            .queue(function)
+            .map_or_else(FunctionUsage::default, |queue| FunctionUsage {
+                pending: queue.pending(),
+                requests: queue.pending() + queue.deferred() + queue.dead,
+                bytes: queue.bytes,
+            });
         own.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
         let (requests, stored) = self.store.totals();
-        let full = limit_reached(&self.quota(), (requests, stored + proposing.total), own, bytes);
-        full.map_or(Ok(()), |limit| Err(Rejection::QueueFull { limit: limit.as_str() }))
+        let full = limit_reached(
+            &self.quota(),
+            (requests, stored + proposing.total),
+            own,
+            bytes,
+        );
+        full.map_or(Ok(()), |limit| {
+            Err(Rejection::QueueFull {
+                limit: limit.as_str(),
+            })
+        })
     }
 
-    /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of the result exists,
-    /// as in the store's queue of proposals after the client has disconnected.
-    fn admit(self: &Arc<Self>, function: FunctionId, head: PayloadHead, body: &QueuedBody) -> Result<Bytes, Rejection> {
+    /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of
+    /// the result exists, as in the store's queue of proposals after the client has disconnected.
+    fn admit(
+        self: &Arc<Self>,
+        function: FunctionId,
+        head: PayloadHead,
+        body: &QueuedBody,
+    ) -> Result<Bytes, Rejection> {
         let (inline_bytes, file_bytes) = match body {
             QueuedBody::Inline(bytes) => (bytes.len() as u64, 0),
             QueuedBody::File(file) => (0, file.bytes),
@@ -197,17 +241,26 @@ impl IntakeShared {
         proposing.total += bytes;
         *proposing.by_function.entry(function.clone()).or_default() += bytes;
         drop(proposing);
-        Ok(Bytes::from_owner(ProposedRequest { intake: Arc::clone(self), function, encoded }))
+        Ok(Bytes::from_owner(ProposedRequest {
+            intake: Arc::clone(self),
+            function,
+            encoded,
+        }))
     }
 
     /// Limits uploads to the space that queued requests do not need.
     fn limit_uploads(&self) {
         let (_, stored) = self.store.totals();
-        self.uploading.set_limit(self.quota().total_bytes.saturating_sub(stored));
+        self.uploading
+            .set_limit(self.quota().total_bytes.saturating_sub(stored));
     }
 
     /// Checks the limits of a durable call that are known before it is proposed.
-    fn check_retained(&self, function: &FunctionId, options: &CallOptions) -> Result<(), Rejection> {
+    fn check_retained(
+        &self,
+        function: &FunctionId,
+        options: &CallOptions,
+    ) -> Result<(), Rejection> {
         let (queue, quota) = (self.store.queue(function).unwrap_or_default(), self.quota());
         let is_delayed = options.start != Start::Now;
         let is_full = |kind| queue.retained_room(kind, &quota, self.store.totals().1) < KEY_BYTES;
@@ -219,21 +272,35 @@ impl IntakeShared {
             let callbacks = options.callback.as_ref().map(|callback| &callback.queue);
             return callbacks.map_or(Ok(()), |queue| self.has_room(queue, 0, 0));
         };
-        Err(Rejection::QueueFull { limit: limit.as_str() })
+        Err(Rejection::QueueFull {
+            limit: limit.as_str(),
+        })
     }
 
-    /// Returns the options that the cluster supports. During an upgrade a key is only forwarded, as older gateways do.
-    async fn supported(&self, options: Box<CallOptions>) -> Result<Option<Box<CallOptions>>, Rejection> {
+    /// Returns the options that the cluster supports. During an upgrade a key is only forwarded, as
+    /// older gateways do.
+    async fn supported(
+        &self,
+        options: Box<CallOptions>,
+    ) -> Result<Option<Box<CallOptions>>, Rejection> {
         if self.store.version() >= VERSION_DURABLE_CALLS {
             return Ok(Some(options));
         }
         self.store.check_accepting().map_err(store_rejection)?;
-        if self.store.reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT).await.map_err(store_rejection)? {
+        if self
+            .store
+            .reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT)
+            .await
+            .map_err(store_rejection)?
+        {
             return Ok(Some(options));
         }
-        (CallOptions { key: None, ..*options } == CallOptions::default())
-            .then_some(None)
-            .ok_or(Rejection::UpgradePending)
+        (CallOptions {
+            key: None,
+            ..*options
+        } == CallOptions::default())
+        .then_some(None)
+        .ok_or(Rejection::UpgradePending)
     }
 
     /// Stores a request, unless one with its idempotency key was stored before.
@@ -243,57 +310,110 @@ impl IntakeShared {
         request: Accepted,
         file: Option<BodyFile>,
     ) -> Result<Receipt, NotStored> {
-        let rejected = |rejection| NotStored { rejection, is_certain: true };
-        let Accepted { function, head, body, options } = request;
+        let rejected = |rejection| NotStored {
+            rejection,
+            is_certain: true,
+        };
+        let Accepted {
+            function,
+            head,
+            body,
+            options,
+        } = request;
         let body = file.map_or(QueuedBody::Inline(body), QueuedBody::File);
         let options = match options::of_call(&self.store, &function, options, &body).await {
             Some(options) => self.supported(options).await.map_err(rejected)?,
             None => None,
         };
         let (function, policy) = (function.id.clone(), policy(&function.spec.async_calls));
-        let (key, result) = options.as_ref().map(|options| (options.key, options.result)).unwrap_or_default();
-        let retained = options.as_ref().map_or(Ok(()), |options| self.check_retained(&function, options));
+        let (key, result) = options
+            .as_ref()
+            .map(|options| (options.key, options.result))
+            .unwrap_or_default();
+        let retained = options
+            .as_ref()
+            .map_or(Ok(()), |options| self.check_retained(&function, options));
         let admitted = retained.and_then(|()| self.admit(function.clone(), head, &body));
         drop(body);
         let began = clock::now();
         let reply = match (admitted, key) {
             (Ok(request), _) => {
                 let _counted = request.clone();
-                let enqueue =
-                    Enqueue { id, function, policy, request, position: LogPosition::default(), body_file: file };
+                let enqueue = Enqueue {
+                    id,
+                    function,
+                    policy,
+                    request,
+                    position: LogPosition::default(),
+                    body_file: file,
+                };
                 let command = match options {
                     Some(options) => Command::Submit { enqueue, options },
                     None => Command::Enqueue(enqueue),
                 };
-                let failed =
-                    |error| NotStored { is_certain: error != StoreError::Unknown, rejection: store_rejection(error) };
-                self.store.propose(command, STORE_TIMEOUT).await.map_err(failed)?
+                let failed = |error| NotStored {
+                    is_certain: error != StoreError::Unknown,
+                    rejection: store_rejection(error),
+                };
+                self.store
+                    .propose(command, STORE_TIMEOUT)
+                    .await
+                    .map_err(failed)?
             }
             (Err(rejection), None) => return Err(rejected(rejection)),
             // A 429 would tell the caller that its call is not stored.
             (Err(rejection), Some(key)) => {
-                let _stale = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable()).await.is_err();
-                let known = self.store.read_async(move |store| store.known_key(&key)).await;
+                let _stale = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable())
+                    .await
+                    .is_err();
+                let known = self
+                    .store
+                    .read_async(move |store| store.known_key(&key))
+                    .await;
                 known.ok().flatten().ok_or(rejected(rejection))?
             }
         };
         match reply {
-            Reply::Refused(limit) => Err(rejected(Rejection::QueueFull { limit: limit.as_str() })),
+            Reply::Refused(limit) => Err(rejected(Rejection::QueueFull {
+                limit: limit.as_str(),
+            })),
             Reply::KeyReused => Err(rejected(Rejection::KeyReused)),
-            Reply::Duplicate { id, secret } => Ok(Receipt { id: RequestId(id), secret, is_replayed: true }),
+            Reply::Duplicate { id, secret } => Ok(Receipt {
+                id: RequestId(id),
+                secret,
+                is_replayed: true,
+            }),
             Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => {
-                self.stats.stored.record(clock::now().saturating_duration_since(began).as_secs_f64(), &[]);
-                Ok(Receipt { id, secret: result.map(|result| result.secret), is_replayed: false })
+                self.stats.stored.record(
+                    clock::now().saturating_duration_since(began).as_secs_f64(),
+                    &[],
+                );
+                Ok(Receipt {
+                    id,
+                    secret: result.map(|result| result.secret),
+                    is_replayed: false,
+                })
             }
         }
     }
 
-    /// Stores a callback if the request belongs to `function`. That never changes, so the check still holds on apply.
-    async fn call_back(&self, function: &FunctionId, id: RequestId, succeeded: bool) -> Result<(), StoreError> {
+    /// Stores a callback if the request belongs to `function`. That never changes, so the check
+    /// still holds on apply.
+    async fn call_back(
+        &self,
+        function: &FunctionId,
+        id: RequestId,
+        succeeded: bool,
+    ) -> Result<(), StoreError> {
         self.store.catch_up(STORE_TIMEOUT).await?;
-        let found = self.store.read_async(move |store| store.queued_request(id)).await?;
+        let found = self
+            .store
+            .read_async(move |store| store.queued_request(id))
+            .await?;
         if found.is_some_and(|found| found.function == *function) {
-            self.store.propose(Command::Callback { id, succeeded }, STORE_TIMEOUT).await?;
+            self.store
+                .propose(Command::Callback { id, succeeded }, STORE_TIMEOUT)
+                .await?;
         }
         Ok(())
     }
@@ -309,9 +429,12 @@ impl Intake for QueueIntake {
     }
 
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt> {
-        Box::pin(
-            async move { self.0.propose(self.0.next_id(), request, None).await.map_err(|failure| failure.rejection) },
-        )
+        Box::pin(async move {
+            self.0
+                .propose(self.0.next_id(), request, None)
+                .await
+                .map_err(|failure| failure.rejection)
+        })
     }
 
     fn upload(
@@ -324,24 +447,47 @@ impl Intake for QueueIntake {
             let intake = &self.0;
             buffer.reserve(upload_memory(intake.memory_bytes)).await?;
             intake.limit_uploads();
-            let grant = buffer.share_of(&intake.uploading, UPLOAD_STEP_BYTES).map_err(exhausted)?;
+            let grant = buffer
+                .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
+                .map_err(exhausted)?;
             let id = intake.next_id();
-            let upload = intake.bodies.upload(id, declared).await.map_err(rejection)?;
+            let upload = intake
+                .bodies
+                .upload(id, declared)
+                .await
+                .map_err(rejection)?;
             let intake = Arc::clone(intake);
-            let upload: Box<dyn BodyUpload> =
-                Box::new(Uploading { intake, id, function, written: 0, upload, grant, _buffer: buffer });
+            let upload: Box<dyn BodyUpload> = Box::new(Uploading {
+                intake,
+                id,
+                function,
+                written: 0,
+                upload,
+                grant,
+                _buffer: buffer,
+            });
             Ok(upload)
         })
     }
 
-    fn called_back<'a>(&'a self, function: &'a FunctionId, id: &'a str, succeeded: bool) -> IntakeFuture<'a, ()> {
+    fn called_back<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        id: &'a str,
+        succeeded: bool,
+    ) -> IntakeFuture<'a, ()> {
         Box::pin(async move {
             // An invalid id belongs to no request.
-            let Some(id) = RequestId::parse(id) else { return Ok(()) };
-            self.0.call_back(function, id, succeeded).await.map_err(|error| {
-                tracing::warn!(%error, request = %id, "failed to store a callback");
-                store_rejection(error)
-            })
+            let Some(id) = RequestId::parse(id) else {
+                return Ok(());
+            };
+            self.0
+                .call_back(function, id, succeeded)
+                .await
+                .map_err(|error| {
+                    tracing::warn!(%error, request = %id, "failed to store a callback");
+                    store_rejection(error)
+                })
         })
     }
 }
@@ -372,11 +518,20 @@ impl BodyUpload for Uploading {
         Box::pin(async move {
             self.grant.holding().received(data.len());
             self.written += data.len() as u64;
-            if let Some(more) = self.written.checked_sub(self.grant.amount()).filter(|more| *more > 0) {
+            if let Some(more) = self
+                .written
+                .checked_sub(self.grant.amount())
+                .filter(|more| *more > 0)
+            {
                 // Other requests may have been stored meanwhile.
-                self.intake.has_room(&self.function, self.written, self.written)?;
+                self.intake
+                    .has_room(&self.function, self.written, self.written)?;
                 self.intake.limit_uploads();
-                let step = UPLOAD_STEP_BYTES.min(self.intake.body_bytes_max(0).saturating_sub(self.grant.amount()));
+                let step = UPLOAD_STEP_BYTES.min(
+                    self.intake
+                        .body_bytes_max(0)
+                        .saturating_sub(self.grant.amount()),
+                );
                 self.grant.grow(more.max(step)).map_err(exhausted)?;
             }
             self.upload.write(data).await.map_err(rejection)
@@ -385,7 +540,14 @@ impl BodyUpload for Uploading {
 
     fn finish(self: Box<Self>, request: Accepted) -> IntakeFuture<'static, Receipt> {
         Box::pin(async move {
-            let Self { intake, id, upload, grant, _buffer, .. } = *self;
+            let Self {
+                intake,
+                id,
+                upload,
+                grant,
+                _buffer,
+                ..
+            } = *self;
             grant.holding().hand_on();
             let stored: StoredBody = upload.finish().await.map_err(rejection)?;
             match intake.propose(id, request, Some(stored.file)).await {
@@ -397,7 +559,10 @@ impl BodyUpload for Uploading {
                     }
                     Ok(receipt)
                 }
-                Err(NotStored { rejection, is_certain }) => {
+                Err(NotStored {
+                    rejection,
+                    is_certain,
+                }) => {
                     // If the outcome is unknown, a request may name the body.
                     if is_certain {
                         stored.discard();
@@ -420,13 +585,26 @@ struct FunctionUsage {
     bytes: u64,
 }
 
-/// The limit that another request of this size would exceed. `total`: requests and bytes of all functions.
-fn limit_reached(limits: &QueueQuota, total: (u64, u64), own: FunctionUsage, bytes: u64) -> Option<Limit> {
+/// The limit that another request of this size would exceed. `total`: requests and bytes of all
+/// functions.
+fn limit_reached(
+    limits: &QueueQuota,
+    total: (u64, u64),
+    own: FunctionUsage,
+    bytes: u64,
+) -> Option<Limit> {
     let bytes = own.bytes.saturating_add(bytes);
-    let free = (limits.total_requests.saturating_sub(total.0), limits.total_bytes.saturating_sub(total.1));
-    // A function never uses more than it leaves free, so flooded functions cannot take the room of others.
+    let free = (
+        limits.total_requests.saturating_sub(total.0),
+        limits.total_bytes.saturating_sub(total.1),
+    );
+    // A function never uses more than it leaves free, so flooded functions cannot take the room of
+    // others.
     [
-        (own.pending >= limits.function_requests, Limit::FunctionRequests),
+        (
+            own.pending >= limits.function_requests,
+            Limit::FunctionRequests,
+        ),
         (bytes > limits.function_bytes, Limit::FunctionBytes),
         (own.requests >= free.0, Limit::TotalRequests),
         (bytes > free.1, Limit::TotalBytes),
@@ -436,13 +614,17 @@ fn limit_reached(limits: &QueueQuota, total: (u64, u64), own: FunctionUsage, byt
 }
 
 fn exhausted(_error: Exhausted) -> Rejection {
-    Rejection::QueueFull { limit: "bytes being uploaded" }
+    Rejection::QueueFull {
+        limit: "bytes being uploaded",
+    }
 }
 
 fn rejection(error: UploadError) -> Rejection {
     match error {
         UploadError::Busy => Rejection::QueueFull { limit: "uploads" },
-        UploadError::OverQuota => Rejection::QueueFull { limit: "bytes of body files" },
+        UploadError::OverQuota => Rejection::QueueFull {
+            limit: "bytes of body files",
+        },
         UploadError::Full => Rejection::StorageFull,
         UploadError::NoMajority | UploadError::Failed => Rejection::QueueUnavailable,
     }
@@ -462,18 +644,45 @@ mod tests {
             ..QueueQuota::default()
         };
         #[track_caller]
-        fn check(limits: &QueueQuota, total: (u64, u64), own: (u64, u64, u64), bytes: u64, expected: Option<Limit>) {
-            let own = FunctionUsage { pending: own.0, requests: own.1, bytes: own.2 };
-            assert_eq!(limit_reached(limits, total, own, bytes), expected, "{total:?} {own:?} {bytes}");
+        fn check(
+            limits: &QueueQuota,
+            total: (u64, u64),
+            own: (u64, u64, u64),
+            bytes: u64,
+            expected: Option<Limit>,
+        ) {
+            let own = FunctionUsage {
+                pending: own.0,
+                requests: own.1,
+                bytes: own.2,
+            };
+            assert_eq!(
+                limit_reached(limits, total, own, bytes),
+                expected,
+                "{total:?} {own:?} {bytes}"
+            );
         }
         check(&limits, (0, 0), (0, 0, 0), 300, None);
         check(&limits, (0, 0), (0, 0, 0), 301, Some(Limit::FunctionBytes));
         check(&limits, (29, 29), (29, 29, 29), 1, None);
-        check(&limits, (30, 30), (30, 30, 30), 1, Some(Limit::FunctionRequests));
-        // With three functions at their limits, the fourth gets the rest, and a fifth still has room.
+        check(
+            &limits,
+            (30, 30),
+            (30, 30, 30),
+            1,
+            Some(Limit::FunctionRequests),
+        );
+        // With three functions at their limits, the fourth gets the rest, and a fifth still has
+        // room.
         check(&limits, (90, 900), (0, 0, 0), 100, None);
         check(&limits, (90, 900), (0, 0, 0), 101, Some(Limit::TotalBytes));
-        check(&limits, (95, 950), (5, 5, 50), 1, Some(Limit::TotalRequests));
+        check(
+            &limits,
+            (95, 950),
+            (5, 5, 50),
+            1,
+            Some(Limit::TotalRequests),
+        );
         check(&limits, (50, 950), (5, 5, 50), 1, Some(Limit::TotalBytes));
         check(&limits, (95, 950), (0, 0, 0), 50, None);
         // Dead letters count only in the total.

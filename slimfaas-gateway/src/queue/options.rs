@@ -12,7 +12,9 @@ use slimfaas_proxy::callback::CallbackReceiver;
 use slimfaas_proxy::enqueue::RequestedOptions;
 use slimfaas_proxy::enqueue::options::{Delay, ScopedKey};
 use slimfaas_runtime::clock;
-use slimfaas_store::state::queue::call::{CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start};
+use slimfaas_store::state::queue::call::{
+    CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start,
+};
 use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
 use slimfaas_store::{Entropy, Store};
 use slimfaas_table::view::Function;
@@ -21,7 +23,9 @@ use slimfaas_table::view::Function;
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delays before its retries, in seconds: about four hours in all.
-const CALLBACK_RETRY_SECS: [u64; 14] = [1, 2, 4, 8, 15, 30, 60, 120, 300, 600, 1800, 3600, 3600, 3600];
+const CALLBACK_RETRY_SECS: [u64; 14] = [
+    1, 2, 4, 8, 15, 30, 60, 120, 300, 600, 1800, 3600, 3600, 3600,
+];
 
 const CALLBACK_RETRY_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 
@@ -47,8 +51,19 @@ fn millis(time: Duration) -> u64 {
 pub(super) fn policy(calls: &CallPolicy) -> Policy {
     Policy {
         timeout_ms: millis(calls.http_timeout),
-        retry_delays_ms: calls.retry_delays.iter().take(RETRIES_MAX).copied().map(millis).collect(),
-        retry_statuses: calls.retry_statuses.iter().take(RETRIES_MAX).copied().collect(),
+        retry_delays_ms: calls
+            .retry_delays
+            .iter()
+            .take(RETRIES_MAX)
+            .copied()
+            .map(millis)
+            .collect(),
+        retry_statuses: calls
+            .retry_statuses
+            .iter()
+            .take(RETRIES_MAX)
+            .copied()
+            .collect(),
     }
 }
 
@@ -58,7 +73,11 @@ pub(crate) fn idempotency_key(key: &ScopedKey, body: &QueuedBody) -> Idempotency
         QueuedBody::Inline(bytes) => key.fingerprint(bytes),
         QueuedBody::File(file) => key.fingerprint_of_digest(&file.digest),
     };
-    IdempotencyKey { digest: key.digest, fingerprint, retention_ms: millis(key.retention) }
+    IdempotencyKey {
+        digest: key.digest,
+        fingerprint,
+        retention_ms: millis(key.retention),
+    }
 }
 
 /// Returns the options of a call, or `None` if it has none.
@@ -69,22 +88,37 @@ pub(super) async fn of_call(
     body: &QueuedBody,
 ) -> Option<Box<CallOptions>> {
     let ttl_ms = millis(function.spec.durable.result_ttl);
-    let RequestedOptions { key, delay, ordering, callback, traceparent } = *asked.or((ttl_ms > 0).then(Box::default))?;
+    let RequestedOptions {
+        key,
+        delay,
+        ordering,
+        callback,
+        traceparent,
+    } = *asked.or((ttl_ms > 0).then(Box::default))?;
     Some(Box::new(CallOptions {
         key: key.map(|key| idempotency_key(&key, body)),
         // One more millisecond, since the log truncates its times.
         start: match delay {
             None | Some(Delay::For(Duration::ZERO)) => Start::Now,
             Some(Delay::For(delay)) => start_after(store, millis(delay) + 1).await,
-            Some(Delay::Until(time)) => Start::At(time.timestamp_millis().try_into().unwrap_or(0) + 1),
+            Some(Delay::Until(time)) => {
+                Start::At(time.timestamp_millis().try_into().unwrap_or(0) + 1)
+            }
         },
         ordering,
-        result: (ttl_ms > 0).then(|| ResultRetention { secret: CallSecret { bytes: random() }, ttl_ms }),
-        callback: callback.map(|receiver| CallbackTarget { traceparent, ..callback_target(&function.id, receiver) }),
+        result: (ttl_ms > 0).then(|| ResultRetention {
+            secret: CallSecret { bytes: random() },
+            ttl_ms,
+        }),
+        callback: callback.map(|receiver| CallbackTarget {
+            traceparent,
+            ..callback_target(&function.id, receiver)
+        }),
     }))
 }
 
-/// After a start, the log time may be about to jump over the downtime, which would shorten a relative delay.
+/// After a start, the log time may be about to jump over the downtime, which would shorten a
+/// relative delay.
 async fn start_after(store: &Store, delay_ms: u64) -> Start {
     let deadline = clock::now() + SETTLE_TIMEOUT;
     while !store.is_time_settled() && clock::now() < deadline {
@@ -99,9 +133,16 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
 
 fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackTarget {
     let (queue, target, policy, is_internal) = match receiver {
-        CallbackReceiver::Function { function, target, is_internal } => {
-            (function.id.clone(), target, policy(&function.spec.async_calls), is_internal)
-        }
+        CallbackReceiver::Function {
+            function,
+            target,
+            is_internal,
+        } => (
+            function.id.clone(),
+            target,
+            policy(&function.spec.async_calls),
+            is_internal,
+        ),
         CallbackReceiver::Server(url) => {
             let policy = Policy {
                 timeout_ms: millis(CALLBACK_TIMEOUT),
@@ -111,7 +152,14 @@ fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackT
             (caller.part(StoredPart::Callbacks), url, policy, false)
         }
     };
-    CallbackTarget { id: new_id(), queue, target, policy, is_internal, traceparent: None }
+    CallbackTarget {
+        id: new_id(),
+        queue,
+        target,
+        policy,
+        is_internal,
+        traceparent: None,
+    }
 }
 
 #[cfg(test)]
@@ -125,7 +173,11 @@ mod tests {
             retry_delays: vec![Duration::from_secs(2), Duration::from_millis(500)],
             retry_statuses: vec![500],
         };
-        let expected = Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 500], retry_statuses: vec![500] };
+        let expected = Policy {
+            timeout_ms: 120_000,
+            retry_delays_ms: vec![2000, 500],
+            retry_statuses: vec![500],
+        };
         assert_eq!(policy(&calls), expected);
     }
 }

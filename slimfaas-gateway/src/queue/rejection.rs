@@ -8,8 +8,12 @@ use slimfaas_store::status::ProblemKind;
 /// Returns the rejection for `error`, and logs the causes that neither it nor the store reports.
 pub(crate) fn store_rejection(error: StoreError) -> Rejection {
     match error {
-        StoreError::TooLarge => Rejection::BodyTooLarge { limit: LOGGED_BODY_BYTES_MAX as u64 },
-        StoreError::Busy => Rejection::QueueFull { limit: "requests being stored" },
+        StoreError::TooLarge => Rejection::BodyTooLarge {
+            limit: LOGGED_BODY_BYTES_MAX as u64,
+        },
+        StoreError::Busy => Rejection::QueueFull {
+            limit: "requests being stored",
+        },
         StoreError::Divided => Rejection::GatewayUnreached,
         StoreError::Unavailable(ProblemKind::DiskFull) => Rejection::StorageFull,
         StoreError::Unavailable(_) | StoreError::Stopped => Rejection::QueueUnavailable,
@@ -26,8 +30,12 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_507_and_other_problems_are_503() {
-        for (problem, status) in [(ProblemKind::DiskFull, 507), (ProblemKind::DiskStalled, 503)] {
-            let response = store_rejection(StoreError::Unavailable(problem)).into_response::<bytes::Bytes>();
+        for (problem, status) in [
+            (ProblemKind::DiskFull, 507),
+            (ProblemKind::DiskStalled, 503),
+        ] {
+            let response =
+                store_rejection(StoreError::Unavailable(problem)).into_response::<bytes::Bytes>();
             assert_eq!(response.status().as_u16(), status);
             assert!(String::from_utf8_lossy(response.body()).contains("slimfaas store status"));
         }

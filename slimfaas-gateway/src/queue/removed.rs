@@ -1,5 +1,5 @@
-//! Turns the queued requests of removed functions into dead letters, which have an age limit. Otherwise they would use
-//! the space of other functions forever.
+//! Turns the queued requests of removed functions into dead letters, which have an age limit.
+//! Otherwise they would use the space of other functions forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_table::Table;
 
-/// Grace period in which a redeployed function still gets its requests. Runs of removed jobs are kept as long.
+/// Grace period in which a redeployed function still gets its requests. Runs of removed jobs are
+/// kept as long.
 const EXPIRE_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -41,16 +42,26 @@ pub(crate) async fn run(store: Store, table: Arc<Table>) {
 /// Returns the functions that have queued requests but do not exist.
 fn removed(store: &Store, table: &Table) -> BTreeSet<FunctionId> {
     let view = table.view();
-    let queues =
-        store.queues().into_iter().filter(|queue| queue.pending() > 0 && !queue.id.is_part(StoredPart::Callbacks));
-    queues.map(|queue| queue.id).filter(|id| view.function(id).is_none()).collect()
+    let queues = store
+        .queues()
+        .into_iter()
+        .filter(|queue| queue.pending() > 0 && !queue.id.is_part(StoredPart::Callbacks));
+    queues
+        .map(|queue| queue.id)
+        .filter(|id| view.function(id).is_none())
+        .collect()
 }
 
 /// Returns the `removed` functions that were passed in every call for at least [`EXPIRE_AFTER`].
-fn expired(since: &mut BTreeMap<FunctionId, Instant>, removed: BTreeSet<FunctionId>, now: Instant) -> Vec<FunctionId> {
+fn expired(
+    since: &mut BTreeMap<FunctionId, Instant>,
+    removed: BTreeSet<FunctionId>,
+    now: Instant,
+) -> Vec<FunctionId> {
     since.retain(|id, _| removed.contains(id));
-    let is_expired =
-        |id: &FunctionId| now.saturating_duration_since(*since.entry(id.clone()).or_insert(now)) >= EXPIRE_AFTER;
+    let is_expired = |id: &FunctionId| {
+        now.saturating_duration_since(*since.entry(id.clone()).or_insert(now)) >= EXPIRE_AFTER
+    };
     removed.into_iter().filter(is_expired).collect()
 }
 
@@ -68,8 +79,13 @@ async fn expire(store: &Store, function: &FunctionId) {
 async fn expire_all(store: &Store, function: &FunctionId) -> Result<u64, StoreError> {
     let mut calls = 0;
     loop {
-        let command = Command::Expire { function: function.clone(), max: BATCH };
-        let Reply::Changed { count, more } = store.propose(command, PROPOSE_TIMEOUT).await? else { return Ok(calls) };
+        let command = Command::Expire {
+            function: function.clone(),
+            max: BATCH,
+        };
+        let Reply::Changed { count, more } = store.propose(command, PROPOSE_TIMEOUT).await? else {
+            return Ok(calls);
+        };
         calls += u64::from(count);
         if !more {
             return Ok(calls);
@@ -85,7 +101,12 @@ mod tests {
     fn functions_expire_a_day_after_their_removal() {
         let (mut since, begin) = (BTreeMap::new(), clock::now());
         let mut check = |hours: u64, removed: &[&str], expected: &[&str]| {
-            let ids = |names: &[&str]| names.iter().map(|name| FunctionId::new("demo", name)).collect::<Vec<_>>();
+            let ids = |names: &[&str]| {
+                names
+                    .iter()
+                    .map(|name| FunctionId::new("demo", name))
+                    .collect::<Vec<_>>()
+            };
             let now = begin + Duration::from_secs(hours * 3600);
             let found = expired(&mut since, ids(removed).into_iter().collect(), now);
             assert_eq!(found, ids(expected), "after {hours} h");

@@ -1,5 +1,5 @@
-//! Keeps the response of an attempt for the call's result or callback: in memory if it is small, and otherwise in body
-//! files on a majority. A body that cannot be kept never fails the attempt.
+//! Keeps the response of an attempt for the call's result or callback: in memory if it is small,
+//! and otherwise in body files on a majority. A body that cannot be kept never fails the attempt.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -57,10 +57,16 @@ impl Recorder {
                 ResponsePart::Data(data) => start.extend_from_slice(&data),
             }
             if start.len() > INLINE_RESPONSE_BYTES_MAX {
-                return Recording { headers, body: self.upload(function, receivers, start.into(), parts).await };
+                return Recording {
+                    headers,
+                    body: self.upload(function, receivers, start.into(), parts).await,
+                };
             }
         }
-        Recording { headers, body: Ok(RecordedBody::Inline(start)) }
+        Recording {
+            headers,
+            body: Ok(RecordedBody::Inline(start)),
+        }
     }
 
     async fn upload(
@@ -72,9 +78,18 @@ impl Recorder {
     ) -> Result<RecordedBody, DropReason> {
         let queue = self.store.queue(function).unwrap_or_default();
         let room = queue.retained_room(Retention::Bulk, &self.store.quota(), self.store.totals().1);
-        let buffer = self.memory.buffer(Ipv4Addr::UNSPECIFIED.into(), Purpose::Call(function.clone())).await;
+        let buffer = self
+            .memory
+            .buffer(
+                Ipv4Addr::UNSPECIFIED.into(),
+                Purpose::Call(function.clone()),
+            )
+            .await;
         let mut buffer = buffer.map_err(not_stored)?;
-        buffer.reserve(receivers as u64 * upload_memory(self.memory.limit())).await.map_err(not_stored)?;
+        buffer
+            .reserve(receivers as u64 * upload_memory(self.memory.limit()))
+            .await
+            .map_err(not_stored)?;
         let writing = async {
             let mut uploads = Vec::new();
             for id in std::iter::repeat_with(new_id).take(receivers) {
@@ -85,7 +100,11 @@ impl Recorder {
                 buffer.arrival().received(data.len());
                 bytes += data.len() as u64;
                 if bytes > room.min(RESPONSE_BYTES_MAX) {
-                    return Err(if bytes > RESPONSE_BYTES_MAX { DropReason::TooLarge } else { DropReason::Quota });
+                    return Err(if bytes > RESPONSE_BYTES_MAX {
+                        DropReason::TooLarge
+                    } else {
+                        DropReason::Quota
+                    });
                 }
                 for (_, upload) in &mut uploads {
                     upload.write(data.clone()).await.map_err(not_stored)?;
@@ -94,14 +113,19 @@ impl Recorder {
             }
             Ok(uploads)
         };
-        let uploads = buffer.arrival().unless_revoked(writing).await.map_err(not_stored)??;
+        let uploads = buffer
+            .arrival()
+            .unless_revoked(writing)
+            .await
+            .map_err(not_stored)??;
         buffer.arrival().hand_on();
         Ok(RecordedBody::Uploads(uploads, buffer))
     }
 }
 
 impl Recording {
-    /// Completes the recording of a whole response. Returns it with its files, which are on a majority.
+    /// Completes the recording of a whole response. Returns it with its files, which are on a
+    /// majority.
     pub(super) async fn finish(self, status: u16) -> (CallResponse, Vec<StoredBody>) {
         let mut stored = Vec::new();
         let body = match self.body {
@@ -109,10 +133,16 @@ impl Recording {
             Ok(RecordedBody::Uploads(uploads, _buffer)) => {
                 let (ids, uploads): (Vec<_>, Vec<_>) = uploads.into_iter().unzip();
                 stored.extend(
-                    futures::future::join_all(uploads.into_iter().map(Upload::finish)).await.into_iter().flatten(),
+                    futures::future::join_all(uploads.into_iter().map(Upload::finish))
+                        .await
+                        .into_iter()
+                        .flatten(),
                 );
                 if let Some(first) = stored.first().filter(|_| stored.len() == ids.len()) {
-                    ResponseContent::Files { ids, file: first.file }
+                    ResponseContent::Files {
+                        ids,
+                        file: first.file,
+                    }
                 } else {
                     stored.drain(..).for_each(StoredBody::discard);
                     ResponseContent::Dropped(DropReason::NotStored)
@@ -120,7 +150,14 @@ impl Recording {
             }
             Err(reason) => ResponseContent::Dropped(reason),
         };
-        (CallResponse { status, headers: self.headers, body }, stored)
+        (
+            CallResponse {
+                status,
+                headers: self.headers,
+                body,
+            },
+            stored,
+        )
     }
 }
 

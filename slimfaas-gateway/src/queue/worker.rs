@@ -1,4 +1,5 @@
-//! Delivers the queued requests that the log assigns to this node, and reports the outcome to the log.
+//! Delivers the queued requests that the log assigns to this node, and reports the outcome to the
+//! log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,27 +36,32 @@ use super::stats::AsyncStats;
 /// Timeout of one proposal, which is retried until its outcome is known.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum wait at shutdown to report the last attempts. When all nodes stop, the last ones have no majority.
+/// Maximum wait at shutdown to report the last attempts. When all nodes stop, the last ones have no
+/// majority.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a proposal is retried.
 const PROPOSE_RETRY: Duration = Duration::from_millis(100);
 
-/// Delay before an unsent request is returned to the queue: this node's view may lag behind the leader's.
+/// Delay before an unsent request is returned to the queue: this node's view may lag behind the
+/// leader's.
 const RETURN_AFTER: Duration = Duration::from_millis(50);
 
-/// Time for verifying or fetching a body that does not count towards the function's timeout. Shorter than the grace
-/// period of an attempt's lease.
+/// Time for verifying or fetching a body that does not count towards the function's timeout.
+/// Shorter than the grace period of an attempt's lease.
 const PREPARE_FREE: Duration = Duration::from_secs(10);
 
-/// Delay before a request is returned to the queue because its body is unavailable, or does not fit the memory.
+/// Delay before a request is returned to the queue because its body is unavailable, or does not fit
+/// the memory.
 const WITHOUT_BODY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Minimum time between two updates of the functions' demand; a busy log changes thousands of times a second.
+/// Minimum time between two updates of the functions' demand; a busy log changes thousands of times
+/// a second.
 const UPDATE_SPACING: Duration = Duration::from_millis(2);
 
-/// Functions with queued requests are marked as called this often. Peers learn of calls without the log, so the gateway
-/// that scales keeps these functions awake even if its own store is unavailable.
+/// Functions with queued requests are marked as called this often. Peers learn of calls without the
+/// log, so the gateway that scales keeps these functions awake even if its own store is
+/// unavailable.
 const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
@@ -85,8 +91,8 @@ pub struct QueueWorker {
 }
 
 impl QueueWorker {
-    /// Creates a worker that distributes deliveries over `cores` round-robin. Large responses are stored within
-    /// `memory`.
+    /// Creates a worker that distributes deliveries over `cores` round-robin. Large responses are
+    /// stored within `memory`.
     pub fn new(
         store: Store,
         bodies: Bodies,
@@ -97,7 +103,11 @@ impl QueueWorker {
         stats: Arc<AsyncStats>,
     ) -> Self {
         Self {
-            recorder: Recorder { store: store.clone(), bodies: bodies.clone(), memory },
+            recorder: Recorder {
+                store: store.clone(),
+                bodies: bodies.clone(),
+                memory,
+            },
             store,
             bodies,
             table,
@@ -116,10 +126,14 @@ impl QueueWorker {
         }
     }
 
-    /// Delivers until `end`, then waits for running attempts and reports them. `leaving` comes first: from then on
-    /// other nodes get new deliveries.
+    /// Delivers until `end`, then waits for running attempts and reports them. `leaving` comes
+    /// first: from then on other nodes get new deliveries.
     pub async fn run(mut self, mut effects: Effects, leaving: drain::Watch, mut end: drain::Watch) {
-        let (mut applied, mut role, mut views) = (self.store.applied(), self.store.role(), self.table.changes());
+        let (mut applied, mut role, mut views) = (
+            self.store.applied(),
+            self.store.role(),
+            self.table.changes(),
+        );
         let mut leaving = Some(leaving);
         let mut updated = clock::now();
         let mut outdated = true;
@@ -163,7 +177,10 @@ impl QueueWorker {
             }
         }
         let reported = async { while self.attempts.join_next().await.is_some() {} };
-        if tokio::time::timeout(REPORT_TIMEOUT, reported).await.is_err() {
+        if tokio::time::timeout(REPORT_TIMEOUT, reported)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "no majority of gateways left to store the outcome of the last attempts; they will be delivered again"
             );
@@ -188,7 +205,9 @@ impl QueueWorker {
                 }
             }
             Effect::RevokeAll => {
-                std::mem::take(&mut self.running).values().for_each(AbortHandle::abort);
+                std::mem::take(&mut self.running)
+                    .values()
+                    .for_each(AbortHandle::abort);
                 // The state may be another one now.
                 self.bodies.request_repair();
             }
@@ -196,7 +215,13 @@ impl QueueWorker {
         }
     }
 
-    fn deliver(&mut self, AssignedRequest { assignment, request }: AssignedRequest) {
+    fn deliver(
+        &mut self,
+        AssignedRequest {
+            assignment,
+            request,
+        }: AssignedRequest,
+    ) {
         let (id, attempt) = (assignment.id, assignment.attempt);
         self.next_core = (self.next_core + 1) % self.cores.len().max(1);
         let core = self.cores.get(self.next_core);
@@ -206,26 +231,39 @@ impl QueueWorker {
         let call = stored.and_then(|stored| head_and_body(stored, &assignment));
         if assignment.try_number == 1 {
             let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
-            self.stats.waited.record(Duration::from_millis(waited).as_secs_f64(), &[]);
+            self.stats
+                .waited
+                .record(Duration::from_millis(waited).as_secs_f64(), &[]);
         }
         let store = self.store.clone();
         let Some((head, body)) = call else {
             // No retry could help.
             let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-            let task = self.attempts.spawn(async move { conclude(&store, id, attempt, end).await });
+            let task = self
+                .attempts
+                .spawn(async move { conclude(&store, id, attempt, end).await });
             return drop(self.running.insert((id, attempt), task));
         };
         let (report, reported) = oneshot::channel();
         let (response, parts) = (assignment.receivers > 0).then(|| mpsc::channel(1)).unzip();
         let (core, function) = (core.cloned(), assignment.function.clone());
         let send = move |body, timeout| {
-            let call = Delivery { function, head, body, is_internal, timeout, response, report };
+            let call = Delivery {
+                function,
+                head,
+                body,
+                is_internal,
+                timeout,
+                response,
+                report,
+            };
             if core.is_none_or(|core| core.send(call).is_err()) {
                 tracing::debug!("shutting down; another node delivers this call");
             }
         };
         let unsent = match body {
-            // Sent before the task is spawned, so that calls begin in the order in which the log assigned them.
+            // Sent before the task is spawned, so that calls begin in the order in which the log
+            // assigned them.
             QueuedBody::Inline(body) => {
                 send(Content::Whole(body), timeout);
                 None
@@ -246,7 +284,15 @@ impl QueueWorker {
             match parts {
                 None => conclude(&store, id, attempt, ended(&stats, reported).await).await,
                 // Boxed to keep the future of other calls small.
-                Some(parts) => Box::pin(finish(&recorder, &assignment, parts, ended(&stats, reported))).await,
+                Some(parts) => {
+                    Box::pin(finish(
+                        &recorder,
+                        &assignment,
+                        parts,
+                        ended(&stats, reported),
+                    ))
+                    .await
+                }
             }
         });
         self.running.insert((id, attempt), task);
@@ -255,10 +301,12 @@ impl QueueWorker {
     /// Proposes that no more requests are assigned to this process.
     fn leave(&mut self) {
         let (store, me) = (self.store.clone(), self.store.me());
-        self.proposals.spawn(async move { propose(&store, Command::PeerDraining(me)).await });
+        self.proposals
+            .spawn(async move { propose(&store, Command::PeerDraining(me)).await });
     }
 
-    /// Updates the demand of functions whose queue or replicas have changed, and on the leader their slots.
+    /// Updates the demand of functions whose queue or replicas have changed, and on the leader
+    /// their slots.
     fn update(&mut self) {
         let leads = self.store.role().borrow().leads;
         let leads_anew = leads && !self.leads;
@@ -268,7 +316,9 @@ impl QueueWorker {
         let view = Arc::clone(&self.table.view());
         let mut changed = std::mem::take(&mut self.unsettled);
         match (queues, functions) {
-            (Some(queues), Some(functions)) if !leads_anew => changed.extend(queues.into_iter().chain(functions)),
+            (Some(queues), Some(functions)) if !leads_anew => {
+                changed.extend(queues.into_iter().chain(functions))
+            }
             _ => {
                 changed.extend(self.store.queues().into_iter().map(|queue| queue.id));
                 changed.extend(view.iter().map(|function| function.id.clone()));
@@ -279,29 +329,51 @@ impl QueueWorker {
             let (function, queue) = (view.function(&id), self.store.queue(&id));
             if let Some(function) = function {
                 let queue = queue.as_ref().filter(|queue| !queue.paused);
-                self.pending.extend(queue.filter(|queue| queue.pending() > 0).map(|queue| queue.id.clone()));
+                self.pending.extend(
+                    queue
+                        .filter(|queue| queue.pending() > 0)
+                        .map(|queue| queue.id.clone()),
+                );
                 self.update_demand(function, queue.filter(|_| is_current));
             }
-            let wanted = function.filter(|function| function.is_serving).map_or(0, |function| slots(function));
+            let wanted = function
+                .filter(|function| function.is_serving)
+                .map_or(0, |function| slots(function));
             if leads && wanted != queue.map_or(0, |queue| queue.slots) {
                 self.propose_slots(id, wanted);
             }
         }
     }
 
-    /// Returns whether the peers go on without this node, whose queues may then show requests that were delivered.
+    /// Returns whether the peers go on without this node, whose queues may then show requests that
+    /// were delivered.
     fn is_left_behind(&self) -> bool {
         let has_problem = !self.store.problems().borrow().is_empty();
         let has_leader = self.store.role().borrow().leader.is_some();
-        has_problem && !has_leader && self.store.peer_statuses().iter().any(MemberStatus::can_store)
+        has_problem
+            && !has_leader
+            && self
+                .store
+                .peer_statuses()
+                .iter()
+                .any(MemberStatus::can_store)
     }
 
     fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let counts = &function.live.queue;
-        counts.ready.store(narrow(queue.map_or(0, |queue| queue.ready)), Ordering::Relaxed);
-        counts.running.store(narrow(queue.map_or(0, |queue| queue.running)), Ordering::Relaxed);
-        counts.waiting.store(narrow(queue.map_or(0, |queue| queue.waiting)), Ordering::Relaxed);
+        counts.ready.store(
+            narrow(queue.map_or(0, |queue| queue.ready)),
+            Ordering::Relaxed,
+        );
+        counts.running.store(
+            narrow(queue.map_or(0, |queue| queue.running)),
+            Ordering::Relaxed,
+        );
+        counts.waiting.store(
+            narrow(queue.map_or(0, |queue| queue.waiting)),
+            Ordering::Relaxed,
+        );
         let pending = narrow(queue.map_or(0, FunctionQueue::pending));
         let former = function.live.queued.swap(pending, Ordering::SeqCst);
         if pending > 0 && (former == 0 || !function.is_serving) {
@@ -320,7 +392,14 @@ impl QueueWorker {
         }
         let (store, of) = (self.store.clone(), function.clone());
         let proposal = self.proposals.spawn(async move {
-            propose_once(&store, Command::Budget { function: of, slots }).await;
+            propose_once(
+                &store,
+                Command::Budget {
+                    function: of,
+                    slots,
+                },
+            )
+            .await;
         });
         self.asked.insert(function, (slots, proposal));
     }
@@ -329,15 +408,32 @@ impl QueueWorker {
 /// Records the response of an attempt, and reports both.
 async fn finish(
     recorder: &Recorder,
-    Assignment { id, attempt, function, receivers, .. }: &Assignment,
+    Assignment {
+        id,
+        attempt,
+        function,
+        receivers,
+        ..
+    }: &Assignment,
     parts: mpsc::Receiver<ResponsePart>,
     ended: impl Future<Output = AttemptEnd>,
 ) -> (RequestId, u32) {
     let (id, attempt) = (*id, *attempt);
     let (end, recording) = tokio::join!(ended, recorder.record(function, *receivers, parts));
-    let Some(status) = end.status() else { return conclude(&recorder.store, id, attempt, end).await };
+    let Some(status) = end.status() else {
+        return conclude(&recorder.store, id, attempt, end).await;
+    };
     let (response, files) = recording.finish(status).await;
-    propose(&recorder.store, Command::Finish { id, attempt, end, response }).await;
+    propose(
+        &recorder.store,
+        Command::Finish {
+            id,
+            attempt,
+            end,
+            response,
+        },
+    )
+    .await;
     // The log releases those that it does not need.
     files.into_iter().for_each(StoredBody::keep);
     (id, attempt)
@@ -353,9 +449,18 @@ async fn open(
     let began = clock::now();
     let failure = match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
         Ok(Ok(opened)) => {
-            // The log waits for an attempt a little longer than its timeout, which leaves the function its full time.
-            let late = clock::now().saturating_duration_since(began).saturating_sub(PREPARE_FREE);
-            return Ok((Content::File { file: opened, bytes: file.bytes }, timeout.saturating_sub(late)));
+            // The log waits for an attempt a little longer than its timeout, which leaves the
+            // function its full time.
+            let late = clock::now()
+                .saturating_duration_since(began)
+                .saturating_sub(PREPARE_FREE);
+            return Ok((
+                Content::File {
+                    file: opened,
+                    bytes: file.bytes,
+                },
+                timeout.saturating_sub(late),
+            ));
         }
         Ok(Err(Missing::Nowhere)) => {
             tracing::error!(request = %id, "request body lost: no gateway has it; the request failed");
@@ -372,7 +477,11 @@ async fn open(
 async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> AttemptEnd {
     let began = clock::now();
     let reported = reported.await;
-    count(stats, clock::now().saturating_duration_since(began), reported.as_ref().ok());
+    count(
+        stats,
+        clock::now().saturating_duration_since(began),
+        reported.as_ref().ok(),
+    );
     match reported {
         Ok(Delivered::Response(response)) => response.into(),
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
@@ -409,8 +518,14 @@ fn count(stats: &AsyncStats, took: Duration, end: Option<&Delivered>) {
 
 /// Returns the concurrency limit for a function's asynchronous requests.
 fn slots(function: &Function) -> u32 {
-    let ConcurrencyLimits { per_function, per_pod, .. } = function.spec.concurrency;
-    let by_pods = function.replicas_ready().saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
+    let ConcurrencyLimits {
+        per_function,
+        per_pod,
+        ..
+    } = function.spec.concurrency;
+    let by_pods = function
+        .replicas_ready()
+        .saturating_mul(per_pod.unwrap_or(CONCURRENCY_DEFAULT));
     per_function.unwrap_or(CONCURRENCY_DEFAULT).min(by_pods)
 }
 
@@ -433,16 +548,33 @@ async fn propose_once(store: &Store, command: Command) {
 }
 
 /// The request as it is sent; `None` if the stored one is not valid.
-fn head_and_body(stored: RequestPayload, assignment: &Assignment) -> Option<(request::Parts, QueuedBody)> {
-    let mut request = Request::builder().method(stored.method.as_str()).uri(stored.path_and_query).body(()).ok()?;
+fn head_and_body(
+    stored: RequestPayload,
+    assignment: &Assignment,
+) -> Option<(request::Parts, QueuedBody)> {
+    let mut request = Request::builder()
+        .method(stored.method.as_str())
+        .uri(stored.path_and_query)
+        .body(())
+        .ok()?;
     let headers = request.headers_mut();
     for (name, value) in stored.headers {
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         headers.append(HeaderName::try_from(name).ok()?, value);
     }
-    headers.insert(ELEMENT_ID, HeaderValue::try_from(assignment.id.to_string()).ok()?);
+    headers.insert(
+        ELEMENT_ID,
+        HeaderValue::try_from(assignment.id.to_string()).ok()?,
+    );
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
-    headers.insert(LAST_TRY, HeaderValue::from_static(if assignment.is_last_try { "true" } else { "false" }));
+    headers.insert(
+        LAST_TRY,
+        HeaderValue::from_static(if assignment.is_last_try {
+            "true"
+        } else {
+            "false"
+        }),
+    );
     Some((request.into_parts().0, stored.body))
 }
 
@@ -460,7 +592,10 @@ mod tests {
     #[tokio::test]
     async fn queued_requests_count_as_calls_while_the_log_is_idle() {
         let cluster = BodiesCluster::of(&["a"]).await;
-        let (store, bodies) = (cluster.nodes["a"].store.clone(), cluster.bodies("a").clone());
+        let (store, bodies) = (
+            cluster.nodes["a"].store.clone(),
+            cluster.bodies("a").clone(),
+        );
         store.propose(enqueue(1, "f"), WAIT).await.unwrap();
         let table = Table::new("demo");
         table.put(FunctionReport {
@@ -476,8 +611,18 @@ mod tests {
         });
         let live = Arc::clone(&table.view().function(&function("f")).unwrap().live);
         let wake = Arc::new(WakeHandle::default());
-        let stats = Arc::new(AsyncStats::new(&slimfaas_runtime::metrics::Instruments::default()));
-        let worker = QueueWorker::new(store, bodies, Arc::new(BodyMemory::new(0)), table, wake, Vec::new(), stats);
+        let stats = Arc::new(AsyncStats::new(
+            &slimfaas_runtime::metrics::Instruments::default(),
+        ));
+        let worker = QueueWorker::new(
+            store,
+            bodies,
+            Arc::new(BodyMemory::new(0)),
+            table,
+            wake,
+            Vec::new(),
+            stats,
+        );
         let ((_effects, effects), (_trigger, end)) = (mpsc::unbounded_channel(), drain::channel());
         let mut running = JoinSet::new();
         running.spawn(worker.run(effects, end.clone(), end));
@@ -487,6 +632,8 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(WAIT, called).await.expect("the function is marked as called again");
+        tokio::time::timeout(WAIT, called)
+            .await
+            .expect("the function is marked as called again");
     }
 }

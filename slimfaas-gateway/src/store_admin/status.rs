@@ -8,10 +8,12 @@ use slimfaas_store::ClusterStatus;
 use slimfaas_store::status::MemberStatus;
 
 const COLUMNS: [&str; 12] = [
-    "NAME", "ROLE", "CLUSTER", "TERM", "LOG", "APPLIED", "REQUESTS", "QUEUED", "FREE", "RELEASE", "VERSION", "PROBLEMS",
+    "NAME", "ROLE", "CLUSTER", "TERM", "LOG", "APPLIED", "REQUESTS", "QUEUED", "FREE", "RELEASE",
+    "VERSION", "PROBLEMS",
 ];
 
-/// The output of `slimfaas store status`. `Display` formats it as a table, followed by the problems.
+/// The output of `slimfaas store status`. `Display` formats it as a table, followed by the
+/// problems.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct StoreStatusView {
@@ -46,7 +48,11 @@ impl StoreStatusView {
     pub(crate) fn of(status: &ClusterStatus) -> Self {
         let mut members: Vec<_> = status.members().map(StoreMemberView::of).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        Self { healthy: status.is_healthy(), members, unreachable: status.silent.clone() }
+        Self {
+            healthy: status.is_healthy(),
+            members,
+            unreachable: status.silent.clone(),
+        }
     }
 }
 
@@ -56,12 +62,21 @@ impl StoreMemberView {
         let role = match member {
             MemberStatus { node: 0, .. } => "closed",
             MemberStatus { has_log: false, .. } => "empty",
-            MemberStatus { leader: Some(leader), name, .. } if leader == name => "leader",
+            MemberStatus {
+                leader: Some(leader),
+                name,
+                ..
+            } if leader == name => "leader",
             MemberStatus { votes: false, .. } => "learner",
-            MemberStatus { leader: Some(_), .. } => "follower",
+            MemberStatus {
+                leader: Some(_), ..
+            } => "follower",
             MemberStatus { leader: None, .. } => "leaderless",
         };
-        let problems = member.problems.iter().map(|problem| (problem.kind.as_str().into(), problem.message.clone()));
+        let problems = member
+            .problems
+            .iter()
+            .map(|problem| (problem.kind.as_str().into(), problem.message.clone()));
         Self {
             name: member.name.clone(),
             role: role.to_owned(),
@@ -82,7 +97,13 @@ impl StoreMemberView {
 
     fn cells(&self) -> Vec<String> {
         // Zeros would suggest that closed files are empty.
-        let if_open = |text: String| if self.node.is_some() { text } else { "?".to_owned() };
+        let if_open = |text: String| {
+            if self.node.is_some() {
+                text
+            } else {
+                "?".to_owned()
+            }
+        };
         vec![
             self.name.clone(),
             self.role.clone(),
@@ -104,25 +125,52 @@ impl fmt::Display for StoreStatusView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
         rows.extend(self.members.iter().map(StoreMemberView::cells));
-        rows.extend(self.unreachable.iter().map(|name| vec![name.clone(), "unreachable".to_owned()]));
+        rows.extend(
+            self.unreachable
+                .iter()
+                .map(|name| vec![name.clone(), "unreachable".to_owned()]),
+        );
         let padded = |(column, cell): (usize, &String)| {
-            let width = rows.iter().filter_map(|row| row.get(column)).map(String::len).max().unwrap_or(0);
-            format!("{:width$}  ", if cell.is_empty() { "-" } else { cell.as_str() })
+            let width = rows
+                .iter()
+                .filter_map(|row| row.get(column))
+                .map(String::len)
+                .max()
+                .unwrap_or(0);
+            format!(
+                "{:width$}  ",
+                if cell.is_empty() { "-" } else { cell.as_str() }
+            )
         };
         for row in &rows {
-            writeln!(f, "{}", row.iter().enumerate().map(padded).collect::<String>().trim_end())?;
+            writeln!(
+                f,
+                "{}",
+                row.iter()
+                    .enumerate()
+                    .map(padded)
+                    .collect::<String>()
+                    .trim_end()
+            )?;
         }
         for StoreMemberView { name, problems, .. } in &self.members {
-            problems.iter().try_for_each(|(kind, message)| writeln!(f, "\n{name} ({kind}): {message}"))?;
+            problems
+                .iter()
+                .try_for_each(|(kind, message)| writeln!(f, "\n{name} ({kind}): {message}"))?;
         }
         let advice = "no answer: check that it runs, and is reachable on the peer port";
-        self.unreachable.iter().try_for_each(|name| writeln!(f, "\n{name}: {advice}"))
+        self.unreachable
+            .iter()
+            .try_for_each(|name| writeln!(f, "\n{name}: {advice}"))
     }
 }
 
 /// Formats a size for people, such as `1.5 MiB`.
 pub fn format_bytes(bytes: u64) -> String {
-    match [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")].into_iter().find(|(unit, _)| bytes >= *unit) {
+    match [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")]
+        .into_iter()
+        .find(|(unit, _)| bytes >= *unit)
+    {
         Some((unit, name)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
         None => format!("{bytes} B"),
     }
@@ -136,12 +184,31 @@ mod tests {
 
     #[test]
     fn shows_closed_and_unreachable_members_with_their_next_step() {
-        let member = |name: &str| MemberStatus { name: name.to_owned(), has_log: true, ..MemberStatus::default() };
-        let me =
-            MemberStatus { node: 1, cluster: 10, leader: Some("a".to_owned()), request_bytes: 1536, ..member("a") };
-        let problems = vec![StoreProblem { kind: ProblemKind::LogConflict, message: "recover it".to_owned() }];
-        let peers = vec![MemberStatus { problems, ..member("b") }];
-        let view = StoreStatusView::of(&ClusterStatus { me, peers, silent: ["c".to_owned()].into() });
+        let member = |name: &str| MemberStatus {
+            name: name.to_owned(),
+            has_log: true,
+            ..MemberStatus::default()
+        };
+        let me = MemberStatus {
+            node: 1,
+            cluster: 10,
+            leader: Some("a".to_owned()),
+            request_bytes: 1536,
+            ..member("a")
+        };
+        let problems = vec![StoreProblem {
+            kind: ProblemKind::LogConflict,
+            message: "recover it".to_owned(),
+        }];
+        let peers = vec![MemberStatus {
+            problems,
+            ..member("b")
+        }];
+        let view = StoreStatusView::of(&ClusterStatus {
+            me,
+            peers,
+            silent: ["c".to_owned()].into(),
+        });
         let expected = "\
 NAME  ROLE         CLUSTER           TERM  LOG  APPLIED  REQUESTS  QUEUED   FREE  RELEASE  VERSION  PROBLEMS
 a     leader       000000000000000a  0     0    0        0         1.5 KiB  -     -        0/0      -

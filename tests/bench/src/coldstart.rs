@@ -1,7 +1,8 @@
 //! `bench coldstart`: what the gateway adds to a function's own start.
 //!
-//! Calls a function without replicas and subtracts the time that the same command needs to listen when it is started
-//! directly. The rest is the gateway's: starting the process, detecting that it listens, forwarding the call.
+//! Calls a function without replicas and subtracts the time that the same command needs to listen
+//! when it is started directly. The rest is the gateway's: starting the process, detecting that it
+//! listens, forwarding the call.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -26,7 +27,8 @@ pub(crate) struct ColdstartOptions {
     /// Number of cold starts
     #[arg(long, default_value_t = 20)]
     calls: usize,
-    /// The function's command; `{slimfaas}` is the gateway's binary, and `{port}` the port to listen on, as is PORT
+    /// The function's command; `{slimfaas}` is the gateway's binary, and `{port}` the port to
+    /// listen on, as is PORT
     #[arg(long, default_value = "{slimfaas} example-function")]
     function: String,
     /// A path of the function that returns 200
@@ -47,13 +49,21 @@ pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
     let (mut calls, mut starts) = (Vec::new(), Vec::new());
     for number in 1..=options.calls {
         gateway.wait_until(|| {
-            let status: Value = serde_json::from_str(&request(port, "GET", "/status-function/cold", "")?.body)?;
-            Ok(["NumberReady", "NumberRequested"].iter().all(|field| status[*field] == 0))
+            let status: Value =
+                serde_json::from_str(&request(port, "GET", "/status-function/cold", "")?.body)?;
+            Ok(["NumberReady", "NumberRequested"]
+                .iter()
+                .all(|field| status[*field] == 0))
         })?;
         starts.push(start_directly(&words)?);
         let start = Instant::now();
         let answer = request(port, "GET", &format!("/function/cold{}", options.path), "")?;
-        ensure!(answer.status == 200, "the function returned {}: {}", answer.status, answer.body);
+        ensure!(
+            answer.status == 200,
+            "the function returned {}: {}",
+            answer.status,
+            answer.body
+        );
         let millis = answer.first_byte.duration_since(start).as_secs_f64() * 1e3;
         progress(&format!("call {number}: {millis:.2} ms"));
         calls.push(millis);
@@ -69,7 +79,11 @@ pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
         row("function's own start", &starts),
         row("added by the gateway (call - median start)", &added),
     ];
-    print_table(&format!("Cold start, {} calls", options.calls), &["", "p50 ms", "p99 ms", "max ms"], &rows);
+    print_table(
+        &format!("Cold start, {} calls", options.calls),
+        &["", "p50 ms", "p99 ms", "max ms"],
+        &rows,
+    );
     Ok(())
 }
 
@@ -77,18 +91,31 @@ pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
 fn start_directly(words: &[String]) -> Result<f64> {
     interrupts::check()?;
     let port = free_port()?;
-    let words: Vec<String> = words.iter().map(|word| word.replace("{port}", &port.to_string())).collect();
+    let words: Vec<String> = words
+        .iter()
+        .map(|word| word.replace("{port}", &port.to_string()))
+        .collect();
     let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).env("PORT", port.to_string()).stdin(Stdio::null()).stdout(Stdio::null());
+    command
+        .args(&words[1..])
+        .env("PORT", port.to_string())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
     let start = Instant::now();
-    let mut child = command.stderr(Stdio::null()).spawn().context("cannot start the function")?;
+    let mut child = command
+        .stderr(Stdio::null())
+        .spawn()
+        .context("cannot start the function")?;
     while TcpStream::connect(loopback(port)).is_err() && start.elapsed() < TIMEOUT {
         std::thread::sleep(POLL);
     }
     let took = start.elapsed();
     child.kill()?;
     child.wait()?;
-    ensure!(took < TIMEOUT, "the function does not listen on port {port}");
+    ensure!(
+        took < TIMEOUT,
+        "the function does not listen on port {port}"
+    );
     Ok(took.as_secs_f64() * 1e3)
 }
 
@@ -111,7 +138,10 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
     let file = dir.join("slimfaas.local.yaml");
     std::fs::write(&file, manifest.to_string())?;
     let mut command = BenchProcess::command(binary);
-    command.args(["local", "up", "-f"]).arg(&file).current_dir(dir);
+    command
+        .args(["local", "up", "-f"])
+        .arg(&file)
+        .current_dir(dir);
     let mut gateway = BenchProcess::start("gateway", dir, &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", "/health", "")?.status == 200))?;
     Ok(gateway)

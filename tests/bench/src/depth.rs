@@ -1,5 +1,5 @@
-//! `bench depth`: stores a million calls for a paused function, then delivers them. Memory and latency must not
-//! depend on the length of the queue.
+//! `bench depth`: stores a million calls for a paused function, then delivers them. Memory and
+//! latency must not depend on the length of the queue.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -50,13 +50,27 @@ pub(crate) struct DepthOptions {
 }
 
 pub(crate) fn run(options: &DepthOptions) -> Result<()> {
-    let DepthOptions { nodes, elements, callers, slots, json } = options;
-    ensure!(*elements > 0 && elements.is_multiple_of(STEP), "--elements must be a multiple of {STEP}");
+    let DepthOptions {
+        nodes,
+        elements,
+        callers,
+        slots,
+        json,
+    } = options;
+    ensure!(
+        *elements > 0 && elements.is_multiple_of(STEP),
+        "--elements must be a multiple of {STEP}"
+    );
     let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;
     let disk = disk_syncs(scratch.path())?;
     let (_function, port) = start_function(scratch.path())?;
-    let gateways = BenchGateways::start(&binary, scratch.path(), *nodes, &function(NAME, port, *slots))?;
+    let gateways = BenchGateways::start(
+        &binary,
+        scratch.path(),
+        *nodes,
+        &function(NAME, port, *slots),
+    )?;
     gateways.set_paused(NAME, true)?;
     let mut stages = vec![stage("before the first call", &gateways, scratch.path())?];
     let load = BenchLoad {
@@ -77,24 +91,56 @@ pub(crate) fn run(options: &DepthOptions) -> Result<()> {
     let mut samples = Vec::new();
     for step in 1..=elements / STEP {
         let sample = measure(&load, &gateways.processes)?;
-        progress(&format!("{:>8} stored: {:>6.0}/s", step * STEP, sample.requests_per_second));
+        progress(&format!(
+            "{:>8} stored: {:>6.0}/s",
+            step * STEP,
+            sample.requests_per_second
+        ));
         samples.push(sample);
     }
     std::thread::sleep(SETTLE);
     stages.push(stage("all stored", &gateways, scratch.path())?);
     gateways.set_paused(NAME, false)?;
     let (delivered, highest) = drain(&gateways)?;
-    stages.push(vec!["highest while draining".to_owned(), each(&highest), String::new()]);
+    stages.push(vec![
+        "highest while draining".to_owned(),
+        each(&highest),
+        String::new(),
+    ]);
     std::thread::sleep(SETTLE);
     stages.push(stage("all delivered", &gateways, scratch.path())?);
 
-    let rows: Vec<_> = samples.iter().zip(1..).map(|(sample, step)| step_row(step * STEP, sample)).collect();
+    let rows: Vec<_> = samples
+        .iter()
+        .zip(1..)
+        .map(|(sample, step)| step_row(step * STEP, sample))
+        .collect();
     let title = format!("{nodes} node(s), {callers} callers, {BODY_BYTES} bytes each");
-    print_table(&title, &["stored", "req/s", "p50 ms", "p99 ms", "RSS MiB of each node"], &rows);
-    print_table("Nodes", &["", "RSS MiB of each", "files of all, MiB"], &stages);
+    print_table(
+        &title,
+        &[
+            "stored",
+            "req/s",
+            "p50 ms",
+            "p99 ms",
+            "RSS MiB of each node",
+        ],
+        &rows,
+    );
+    print_table(
+        "Nodes",
+        &["", "RSS MiB of each", "files of all, MiB"],
+        &stages,
+    );
     show_delivered(&delivered, *slots);
-    line(&format!("\nthis disk, 4 KiB and fdatasync: p50 {:.2} ms", quantile(disk, 0.5)));
-    write_json(json.as_deref(), &json!({ "steps": samples, "stages": stages, "delivered": delivered }))
+    line(&format!(
+        "\nthis disk, 4 KiB and fdatasync: p50 {:.2} ms",
+        quantile(disk, 0.5)
+    ));
+    write_json(
+        json.as_deref(),
+        &json!({ "steps": samples, "stages": stages, "delivered": delivered }),
+    )
 }
 
 fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
@@ -109,14 +155,22 @@ fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
 
 /// Memory of each node, and the size of all files.
 fn stage(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
-    let memory = gateways.processes.iter().map(memory).collect::<Result<Vec<_>>>()?;
+    let memory = gateways
+        .processes
+        .iter()
+        .map(memory)
+        .collect::<Result<Vec<_>>>()?;
     let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(dir))?;
     let size = sizes.split_whitespace().next().unwrap_or_default();
     Ok(vec![name.to_owned(), each(&memory), size.to_owned()])
 }
 
 fn each(mebibytes: &[f64]) -> String {
-    mebibytes.iter().map(|value| format!("{value:.0}")).collect::<Vec<_>>().join(", ")
+    mebibytes
+        .iter()
+        .map(|value| format!("{value:.0}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Waits until all queued requests are delivered. Returns each node's highest memory too.
@@ -138,7 +192,10 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
             progress(&format!("{done:>8} of {stored} delivered"));
             (last, deadline) = (done, Instant::now() + STEP_TIMEOUT);
         }
-        ensure!(Instant::now() < deadline, "deliveries stalled at {done} of {stored}");
+        ensure!(
+            Instant::now() < deadline,
+            "deliveries stalled at {done} of {stored}"
+        );
     }
     Ok((delivered, highest))
 }
@@ -146,11 +203,23 @@ fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
 /// Prints the rate of each quarter of the calls.
 fn show_delivered(delivered: &[(f64, u64)], slots: u32) {
     let all = delivered.last().map_or(0, |(_, count)| *count);
-    let reached =
-        |quarter: u64| delivered.iter().find(|(_, count)| *count >= all * quarter / 4).copied().unwrap_or_default();
+    let reached = |quarter: u64| {
+        delivered
+            .iter()
+            .find(|(_, count)| *count >= all * quarter / 4)
+            .copied()
+            .unwrap_or_default()
+    };
     let rows = (1..=4).map(|quarter| {
         let (from, to) = (reached(quarter - 1), reached(quarter));
-        vec![format!("quarter {quarter}"), format!("{:.0}", (to.1 - from.1) as f64 / (to.0 - from.0))]
+        vec![
+            format!("quarter {quarter}"),
+            format!("{:.0}", (to.1 - from.1) as f64 / (to.0 - from.0)),
+        ]
     });
-    print_table(&format!("Delivered to a function with {slots} slots"), &["", "calls/s"], &rows.collect::<Vec<_>>());
+    print_table(
+        &format!("Delivered to a function with {slots} slots"),
+        &["", "calls/s"],
+        &rows.collect::<Vec<_>>(),
+    );
 }

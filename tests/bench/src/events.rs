@@ -1,4 +1,5 @@
-//! `bench events`: latency of event fan-out to many subscribers, with and without one that never responds.
+//! `bench events`: latency of event fan-out to many subscribers, with and without one that never
+//! responds.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -13,8 +14,8 @@ use xtask::terminal::progress;
 use crate::measure::{print_table, quantile};
 use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 
-/// Interval between events, and the publisher's maximum wait. Both cases use the same interval, since processes that
-/// have been idle respond more slowly.
+/// Interval between events, and the publisher's maximum wait. Both cases use the same interval,
+/// since processes that have been idle respond more slowly.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
@@ -30,17 +31,31 @@ pub(crate) struct FanOutOptions {
 pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
     let mut command = BenchProcess::command(gateway_binary(Build::Dist)?);
     let scratch = tempfile::tempdir()?;
-    let responsive = (0..options.subscribers).map(|_| start_function(scratch.path())).collect::<Result<Vec<_>>>()?;
+    let responsive = (0..options.subscribers)
+        .map(|_| start_function(scratch.path()))
+        .collect::<Result<Vec<_>>>()?;
     // The kernel accepts its connections, and nothing reads them.
     let silent = TcpListener::bind(loopback(0))?;
     let mut functions = vec![subscriber(silent.local_addr()?.port(), "hanging")];
-    functions.extend(responsive.iter().map(|(_, port)| subscriber(*port, "baseline,hanging")));
+    functions.extend(
+        responsive
+            .iter()
+            .map(|(_, port)| subscriber(*port, "baseline,hanging")),
+    );
     let port = free_port()?;
-    command.arg("gateway").env("SlimFaas__Store__Directory", "none");
-    command.env("MOCK_KUBERNETES_FUNCTIONS", json!({ "Functions": functions }).to_string());
-    command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__DrainTimeoutSeconds", "0");
+    command
+        .arg("gateway")
+        .env("SlimFaas__Store__Directory", "none");
+    command.env(
+        "MOCK_KUBERNETES_FUNCTIONS",
+        json!({ "Functions": functions }).to_string(),
+    );
+    command
+        .env("SLIMFAAS_PORTS", port.to_string())
+        .env("SlimFaas__DrainTimeoutSeconds", "0");
     let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
-    gateway.wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;
+    gateway
+        .wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;
 
     let mut rows = Vec::new();
     for (event, case) in [("baseline", "all respond"), ("hanging", "one more hangs")] {
@@ -55,7 +70,10 @@ pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
         let at = |part| format!("{:.2}", quantile(millis.iter().copied(), part));
         rows.push(vec![case.to_owned(), at(0.5), at(0.99), at(1.0)]);
     }
-    let title = format!("Delivery of {} events to {} subscribers", options.events, options.subscribers);
+    let title = format!(
+        "Delivery of {} events to {} subscribers",
+        options.events, options.subscribers
+    );
     print_table(&title, &["", "p50 ms", "p99 ms", "max ms"], &rows);
     Ok(())
 }
@@ -71,12 +89,24 @@ fn subscriber(port: u16, events: &str) -> Value {
 
 /// Publishes one event and returns the latency of each successful delivery, in milliseconds.
 fn publish(port: u16, event: &str, expected: usize) -> Result<Vec<f64>> {
-    let prefer = format!("prefer: return=representation, wait={}\r\n", INTERVAL.as_secs());
+    let prefer = format!(
+        "prefer: return=representation, wait={}\r\n",
+        INTERVAL.as_secs()
+    );
     let response = request(port, "POST", &format!("/publish-event/{event}"), &prefer)?;
     let report: Value = serde_json::from_str(&response.body)?;
-    let deliveries = report["Deliveries"].as_array().context("the report lists no deliveries")?;
-    let delivered = deliveries.iter().filter(|delivery| delivery["Outcome"] == "delivered");
-    let millis: Vec<f64> = delivered.filter_map(|delivery| delivery["Milliseconds"].as_f64()).collect();
-    ensure!(millis.len() == expected, "expected {expected} successful deliveries: {report}");
+    let deliveries = report["Deliveries"]
+        .as_array()
+        .context("the report lists no deliveries")?;
+    let delivered = deliveries
+        .iter()
+        .filter(|delivery| delivery["Outcome"] == "delivered");
+    let millis: Vec<f64> = delivered
+        .filter_map(|delivery| delivery["Milliseconds"].as_f64())
+        .collect();
+    ensure!(
+        millis.len() == expected,
+        "expected {expected} successful deliveries: {report}"
+    );
     Ok(millis)
 }

@@ -1,5 +1,6 @@
-//! The function that benchmarks call. A path that ends in a number is answered with as many bytes, whatever the method
-//! and the body; in chunks below `/chunked`. One thread for each connection, and next to no work.
+//! The function that benchmarks call. A path that ends in a number is answered with as many bytes,
+//! whatever the method and the body; in chunks below `/chunked`. One thread for each connection,
+//! and next to no work.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -39,7 +40,9 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
         }
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut request = httparse::Request::new(&mut headers);
-        let httparse::Status::Complete(head) = request.parse(&buffer[..filled])? else { continue };
+        let httparse::Status::Complete(head) = request.parse(&buffer[..filled])? else {
+            continue;
+        };
         let end = head + head_length(request.headers)?.unwrap_or(0);
         if filled < end {
             // Telemetry comes in larger messages.
@@ -47,7 +50,12 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
             continue;
         }
         let path = request.path.unwrap_or_default();
-        let bytes = path.rsplit('/').next().unwrap_or_default().parse().unwrap_or(0);
+        let bytes = path
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .parse()
+            .unwrap_or(0);
         let is_chunked = path.starts_with("/chunked/");
         on_call(Instant::now());
         filled = 0;
@@ -64,7 +72,10 @@ fn response(bytes: usize, is_chunked: bool) -> Vec<u8> {
     const START: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n";
     let body = "x".repeat(bytes);
     match is_chunked {
-        true => format!("{START}transfer-encoding: chunked\r\n\r\n{bytes:x}\r\n{body}\r\n0\r\n\r\n").into_bytes(),
+        true => {
+            format!("{START}transfer-encoding: chunked\r\n\r\n{bytes:x}\r\n{body}\r\n0\r\n\r\n")
+                .into_bytes()
+        }
         false => format!("{START}content-length: {bytes}\r\n\r\n{body}").into_bytes(),
     }
 }

@@ -1,4 +1,5 @@
-//! The frames with which the load generator speaks HTTP/2 (RFC 9113): GET requests, and responses with status 200.
+//! The frames with which the load generator speaks HTTP/2 (RFC 9113): GET requests, and responses
+//! with status 200.
 
 use anyhow::{Result, bail, ensure};
 
@@ -21,14 +22,21 @@ const AUTHORITY: u8 = 1;
 const PATH: u8 = 4;
 
 fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("the frame is small").to_be_bytes();
+    let length = u32::try_from(payload.len())
+        .expect("the frame is small")
+        .to_be_bytes();
     [&length[1..], &[kind, flags, 0, 0, 0, 0], payload].concat()
 }
 
 /// Returns the start of a connection, with a window that no measurement uses up.
 pub(crate) fn preface() -> Vec<u8> {
     let window = frame(WINDOW_UPDATE, 0, &(2_000_000_000_u32).to_be_bytes());
-    [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, &[]), &window].concat()
+    [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+        &frame(SETTINGS, 0, &[]),
+        &window,
+    ]
+    .concat()
 }
 
 /// Returns the answer to the server's settings.
@@ -36,17 +44,30 @@ pub(crate) fn settings_ack() -> Vec<u8> {
     frame(SETTINGS, ACK, &[])
 }
 
-/// Returns a request that needs [`next_stream`] before each use. Both texts must be shorter than 127 bytes.
+/// Returns a request that needs [`next_stream`] before each use. Both texts must be shorter than
+/// 127 bytes.
 pub(crate) fn request(authority: &str, path: &str) -> Vec<u8> {
-    let literal =
-        |name, value: &str| [&[name, u8::try_from(value.len()).expect("it is short")], value.as_bytes()].concat();
-    let block = [vec![METHOD_GET, SCHEME_HTTP], literal(PATH, path), literal(AUTHORITY, authority)].concat();
+    let literal = |name, value: &str| {
+        [
+            &[name, u8::try_from(value.len()).expect("it is short")],
+            value.as_bytes(),
+        ]
+        .concat()
+    };
+    let block = [
+        vec![METHOD_GET, SCHEME_HTTP],
+        literal(PATH, path),
+        literal(AUTHORITY, authority),
+    ]
+    .concat();
     frame(HEADERS, END_STREAM | END_HEADERS, &block)
 }
 
 /// Gives a request the next odd stream id.
 pub(crate) fn next_stream(request: &mut [u8]) {
-    let id: &mut [u8; 4] = (&mut request[5..HEADER_BYTES]).try_into().expect("an id has four bytes");
+    let id: &mut [u8; 4] = (&mut request[5..HEADER_BYTES])
+        .try_into()
+        .expect("an id has four bytes");
     *id = ((u32::from_be_bytes(*id) + 1) | 1).to_be_bytes();
 }
 
@@ -58,17 +79,25 @@ pub(crate) enum ServerFrame {
     Other,
 }
 
-/// Returns the first frame with its length, or `None` while it is incomplete. Fails for an unsuccessful response.
+/// Returns the first frame with its length, or `None` while it is incomplete. Fails for an
+/// unsuccessful response.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(usize, ServerFrame)>> {
-    let Some((&[high, middle, low, kind, flags, ..], rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+    let Some((&[high, middle, low, kind, flags, ..], rest)) =
+        bytes.split_first_chunk::<HEADER_BYTES>()
+    else {
         return Ok(None);
     };
-    let Some(payload) = rest.get(..u32::from_be_bytes([0, high, middle, low]) as usize) else { return Ok(None) };
+    let Some(payload) = rest.get(..u32::from_be_bytes([0, high, middle, low]) as usize) else {
+        return Ok(None);
+    };
     let frame = match kind {
         SETTINGS if flags & ACK == 0 => ServerFrame::Settings,
         DATA => ServerFrame::Data(payload.len(), flags & END_STREAM != 0),
         HEADERS => {
-            ensure!(payload.first() == Some(&STATUS_200), "expected status 200, received {payload:?}");
+            ensure!(
+                payload.first() == Some(&STATUS_200),
+                "expected status 200, received {payload:?}"
+            );
             ServerFrame::Other
         }
         RST_STREAM | GOAWAY => bail!("the server ended a stream or the connection: {payload:?}"),

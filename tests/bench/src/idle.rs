@@ -37,12 +37,19 @@ pub(crate) fn run(options: &IdleOptions) -> Result<()> {
         write!(connection, "GET {PATH} HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
         let mut response = [0; 1024];
         let length = connection.read(&mut response)?;
-        ensure!(response[..length].starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response[..length]));
+        ensure!(
+            response[..length].starts_with(b"HTTP/1.1 200"),
+            "{}",
+            String::from_utf8_lossy(&response[..length])
+        );
         connections.push(connection);
     }
     std::thread::sleep(Duration::from_secs(1));
     let after = memory(&gateway)?;
     let each = (after - before) * 1024.0 / options.connections as f64;
-    line(&format!("{} idle connections: {after:.0} MiB, {before:.0} without, {each:.1} KiB each", connections.len()));
+    line(&format!(
+        "{} idle connections: {after:.0} MiB, {before:.0} without, {each:.1} KiB each",
+        connections.len()
+    ));
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! `bench instructions`: instructions of the gateway's own code for one synchronous call. The count is stable within
-//! 1 % on any machine of an architecture, so it reveals regressions that timings would hide.
+//! `bench instructions`: instructions of the gateway's own code for one synchronous call. The count
+//! is stable within 1 % on any machine of an architecture, so it reveals regressions that timings
+//! would hide.
 
 use std::process::Command;
 use std::time::Duration;
@@ -27,12 +28,19 @@ pub(crate) struct InstructionOptions {
 }
 
 pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
-    ensure!(packages::find("valgrind").is_some(), "valgrind is not installed");
+    ensure!(
+        packages::find("valgrind").is_some(),
+        "valgrind is not installed"
+    );
     let scratch = tempfile::tempdir()?;
     let (_function, function_port) = start_function(scratch.path())?;
     let port = free_port()?;
     let mut command = BenchProcess::command("valgrind");
-    command.args(["--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null"]);
+    command.args([
+        "--tool=callgrind",
+        "--instr-atstart=no",
+        "--callgrind-out-file=/dev/null",
+    ]);
     command.arg(gateway_binary(Build::Release)?);
     gateway_settings(&mut command, port, function_port, 1);
     let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
@@ -53,8 +61,14 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
         requests: CALLS,
     };
     let count = |state: &str| -> Result<()> {
-        let done = Command::new("callgrind_control").args(["-i", state, &gateway.id().to_string()]).output()?;
-        ensure!(done.status.success(), "callgrind_control: {}", String::from_utf8_lossy(&done.stderr));
+        let done = Command::new("callgrind_control")
+            .args(["-i", state, &gateway.id().to_string()])
+            .output()?;
+        ensure!(
+            done.status.success(),
+            "callgrind_control: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         Ok(())
     };
     let calls = load.run(|| count("on"))?.histogram.len();
@@ -62,9 +76,17 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
     drop(gateway);
     let log = std::fs::read_to_string(scratch.path().join("gateway.log"))?;
     let collected = log.lines().find_map(|line| line.split_once("Collected : "));
-    let instructions: u64 = collected.context("valgrind has counted nothing")?.1.trim().parse()?;
+    let instructions: u64 = collected
+        .context("valgrind has counted nothing")?
+        .1
+        .trim()
+        .parse()?;
     let each = instructions / calls;
     line(&format!("a call takes {each} instructions"));
-    ensure!(options.at_most.is_none_or(|most| each <= most), "more than {:?}: see docs/benchmarks.md", options.at_most);
+    ensure!(
+        options.at_most.is_none_or(|most| each <= most),
+        "more than {:?}: see docs/benchmarks.md",
+        options.at_most
+    );
     Ok(())
 }

@@ -1,9 +1,12 @@
-//! `cargo xtask bench`: what the gateway costs on this machine, beside other software in the same minutes. Not part of
-//! any test. `docs/benchmarks.md` explains the figures.
+//! `cargo xtask bench`: what the gateway costs on this machine, beside other software in the same
+//! minutes. Not part of any test. `docs/benchmarks.md` explains the figures.
 //!
-//! `load.rs` is the client, `process.rs` starts what is measured, `measure.rs` combines them; the other files are one
-//! benchmark each.
-#![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
+//! `load.rs` is the client, `process.rs` starts what is measured, `measure.rs` combines them; the
+//! other files are one benchmark each.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "development tools read the environment and the clock directly"
+)]
 
 mod coldstart;
 mod delays;
@@ -30,7 +33,11 @@ use xtask::packages::run as run_command;
 use xtask::terminal::exit_code;
 
 #[derive(Parser)]
-#[command(bin_name = "cargo xtask bench", about = "Benchmarks of the gateway", disable_help_subcommand = true)]
+#[command(
+    bin_name = "cargo xtask bench",
+    about = "Benchmarks of the gateway",
+    disable_help_subcommand = true
+)]
 struct BenchArguments {
     #[command(subcommand)]
     benchmark: Benchmark,
@@ -52,7 +59,8 @@ enum Benchmark {
     Queue(queue::QueueOptions),
     /// Storing a million calls for a paused function, then delivering them
     Depth(depth::DepthOptions),
-    /// Memory of a million delayed calls with keys, and the lateness of calls that fall due among them
+    /// Memory of a million delayed calls with keys, and the lateness of calls that fall due among
+    /// them
     Delays(delays::DelayOptions),
     /// Latency of event fan-out, with and without a subscriber that hangs
     Events(events::FanOutOptions),
@@ -85,8 +93,21 @@ fn run(benchmark: Benchmark) -> Result<()> {
 
 /// The benchmark is part of the black-box package, which creates nodes and pods from cgroups.
 fn identity() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "the eBPF programs need root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "the eBPF programs need root"
+    );
     let object = ebpf::build()?;
-    let mut bench = cargo(&["bench", "--package", "slimfaas-tests", "--bench", "identity"]);
-    run_command(bench.env(ebpf::OBJECT_VARIABLE, object).env("SLIMFAAS_REQUIRE", "all"))
+    let mut bench = cargo(&[
+        "bench",
+        "--package",
+        "slimfaas-tests",
+        "--bench",
+        "identity",
+    ]);
+    run_command(
+        bench
+            .env(ebpf::OBJECT_VARIABLE, object)
+            .env("SLIMFAAS_REQUIRE", "all"),
+    )
 }

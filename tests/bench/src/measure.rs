@@ -33,7 +33,12 @@ pub(crate) struct Sample {
 
 /// Runs the load and watches `processes`, each with its child processes.
 pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sample> {
-    let cpu = || processes.iter().map(|process| Ok(usage(process)?.0)).sum::<Result<f64>>();
+    let cpu = || {
+        processes
+            .iter()
+            .map(|process| Ok(usage(process)?.0))
+            .sum::<Result<f64>>()
+    };
     let mut cpu_before = 0.0;
     let done = AtomicBool::new(false);
     let (latencies, memory_mib) = std::thread::scope(|scope| {
@@ -54,7 +59,10 @@ pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sa
             Ok(())
         });
         done.store(true, Ordering::Relaxed);
-        (latencies, sampler.join().expect("the sampler does not panic"))
+        (
+            latencies,
+            sampler.join().expect("the sampler does not panic"),
+        )
     });
     let latencies = latencies?;
     let requests = latencies.histogram.len() as f64;
@@ -77,25 +85,45 @@ pub(crate) fn memory(process: &BenchProcess) -> Result<f64> {
 /// CPU time in microseconds and resident memory in MiB of a process with its child processes.
 fn usage(process: &BenchProcess) -> Result<(f64, f64)> {
     let mut stats = BTreeMap::new();
-    for entry in fs::read_dir("/proc").context("cannot list processes")?.flatten() {
-        let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else { continue };
+    for entry in fs::read_dir("/proc")
+        .context("cannot list processes")?
+        .flatten()
+    {
+        let Some(id) = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.parse::<u32>().ok())
+        else {
+            continue;
+        };
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         stats.extend(parse_stat(&stat).map(|stat| (id, stat)));
     }
-    ensure!(stats.contains_key(&process.id()), "a measured process has ended");
+    ensure!(
+        stats.contains_key(&process.id()),
+        "a measured process has ended"
+    );
     let (mut ticks, mut pages) = (0, 0);
     let mut open = vec![process.id()];
     while let Some(id) = open.pop() {
         ticks += stats[&id][1] + stats[&id][2];
         pages += stats[&id][3];
-        open.extend(stats.iter().filter(|(_, child)| child[0] == u64::from(id)).map(|(child, _)| *child));
+        open.extend(
+            stats
+                .iter()
+                .filter(|(_, child)| child[0] == u64::from(id))
+                .map(|(child, _)| *child),
+        );
     }
     let seconds = ticks as f64 / rustix::param::clock_ticks_per_second() as f64;
-    Ok((seconds * 1e6, pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20)))
+    Ok((
+        seconds * 1e6,
+        pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20),
+    ))
 }
 
-/// Parent, user ticks, system ticks and resident pages in `/proc/<id>/stat`. The name before them may contain blanks
-/// and parentheses.
+/// Parent, user ticks, system ticks and resident pages in `/proc/<id>/stat`. The name before them
+/// may contain blanks and parentheses.
 fn parse_stat(text: &str) -> Option<[u64; 4]> {
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse().ok();
@@ -117,25 +145,36 @@ pub(crate) struct BenchCase {
     samples: Vec<Sample>,
 }
 
-/// Measures the targets in alternation, so that other activity on the machine affects all alike. `load` returns the
-/// load for a target, or `None` to skip it.
+/// Measures the targets in alternation, so that other activity on the machine affects all alike.
+/// `load` returns the load for a target, or `None` to skip it.
 pub(crate) fn compare(
     table: &str,
     rounds: usize,
     targets: &mut [BenchTarget],
     load: impl Fn(&BenchTarget) -> Result<Option<BenchLoad>>,
 ) -> Result<Vec<BenchCase>> {
-    let case = |target: &BenchTarget| BenchCase { table: table.to_owned(), target: target.name, samples: Vec::new() };
+    let case = |target: &BenchTarget| BenchCase {
+        table: table.to_owned(),
+        target: target.name,
+        samples: Vec::new(),
+    };
     let mut cases: Vec<BenchCase> = targets.iter().map(case).collect();
     for round in 0..rounds {
         for position in 0..targets.len() {
             // Each round starts with another target: the first finds the machine in another state.
             let index = (position + round) % targets.len();
             let target = &mut targets[index];
-            target.processes.iter_mut().try_for_each(BenchProcess::check_alive)?;
+            target
+                .processes
+                .iter_mut()
+                .try_for_each(BenchProcess::check_alive)?;
             let Some(load) = load(target)? else { continue };
-            let sample = measure(&load, &target.processes).with_context(|| format!("{table}: {}", target.name))?;
-            progress(&format!("{table}: {:<12} {:>7.0}/s", target.name, sample.requests_per_second));
+            let sample = measure(&load, &target.processes)
+                .with_context(|| format!("{table}: {}", target.name))?;
+            progress(&format!(
+                "{table}: {:<12} {:>7.0}/s",
+                target.name, sample.requests_per_second
+            ));
             cases[index].samples.push(sample);
         }
     }
@@ -150,8 +189,13 @@ fn show(cases: &[BenchCase]) {
     let gateway = cases.iter().find(|case| case.target == "gateway");
     let rows = cases.iter().map(|case| {
         let median = |value: fn(&Sample) -> f64| quantile(case.samples.iter().map(value), 0.5);
-        let pairs = gateway.into_iter().flat_map(|gateway| case.samples.iter().zip(&gateway.samples));
-        let ratio = quantile(pairs.map(|(own, gateway)| own.requests_per_second / gateway.requests_per_second), 0.5);
+        let pairs = gateway
+            .into_iter()
+            .flat_map(|gateway| case.samples.iter().zip(&gateway.samples));
+        let ratio = quantile(
+            pairs.map(|(own, gateway)| own.requests_per_second / gateway.requests_per_second),
+            0.5,
+        );
         vec![
             case.target.to_owned(),
             format!("{:.0}", median(|sample| sample.requests_per_second)),
@@ -160,10 +204,23 @@ fn show(cases: &[BenchCase]) {
             format!("{:.0}", median(|sample| sample.p999_micros)),
             format!("{:.1}", median(|sample| sample.cpu_micros)),
             format!("{:.1}", median(|sample| sample.memory_mib.iter().sum())),
-            if ratio.is_nan() { String::new() } else { format!("{ratio:.2}") },
+            if ratio.is_nan() {
+                String::new()
+            } else {
+                format!("{ratio:.2}")
+            },
         ]
     });
-    let head = ["target", "req/s", "p50 µs", "p99 µs", "p99.9 µs", "CPU µs/req", "RSS MiB", "req/s ÷ gateway"];
+    let head = [
+        "target",
+        "req/s",
+        "p50 µs",
+        "p99 µs",
+        "p99.9 µs",
+        "CPU µs/req",
+        "RSS MiB",
+        "req/s ÷ gateway",
+    ];
     print_table(&first.table, &head, &rows.collect::<Vec<_>>());
 }
 
@@ -171,11 +228,26 @@ fn show(cases: &[BenchCase]) {
 pub(crate) fn print_table(title: &str, head: &[&str], rows: &[Vec<String>]) {
     line(&format!("\n{}", paint(Colour::Bold, title)));
     let head: Vec<String> = head.iter().map(|text| (*text).to_owned()).collect();
-    let width = |column: usize| rows.iter().chain([&head]).map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width = |column: usize| {
+        rows.iter()
+            .chain([&head])
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..head.len()).map(width).collect();
     for row in [&head].into_iter().chain(rows) {
-        let cells = row.iter().zip(&widths).skip(1).map(|(text, width)| format!("  {text:>width$}"));
-        line(&format!("{:<width$}{}", row[0], cells.collect::<String>(), width = widths[0]));
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .skip(1)
+            .map(|(text, width)| format!("  {text:>width$}"));
+        line(&format!(
+            "{:<width$}{}",
+            row[0],
+            cells.collect::<String>(),
+            width = widths[0]
+        ));
     }
 }
 
@@ -183,18 +255,29 @@ pub(crate) fn print_table(title: &str, head: &[&str], rows: &[Vec<String>]) {
 pub(crate) fn quantile(values: impl IntoIterator<Item = f64>, quantile: f64) -> f64 {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);
-    #[expect(clippy::cast_sign_loss, clippy::cast_possible_truncation, reason = "a quantile of a length is an index")]
+    #[expect(
+        clippy::cast_sign_loss,
+        clippy::cast_possible_truncation,
+        reason = "a quantile of a length is an index"
+    )]
     let rank = (values.len() as f64 * quantile).ceil() as usize;
-    values.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
+    values
+        .get(rank.saturating_sub(1))
+        .copied()
+        .unwrap_or(f64::NAN)
 }
 
-/// Milliseconds that the disk of `dir` takes for each write of 4 KiB with `fdatasync`: the limit of everything
-/// durable.
+/// Milliseconds that the disk of `dir` takes for each write of 4 KiB with `fdatasync`: the limit of
+/// everything durable.
 pub(crate) fn disk_syncs(dir: &Path) -> Result<Vec<f64>> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     const FILE_BYTES: u64 = 1 << 20;
     let kind = rustix::fs::statfs(dir)?.f_type;
-    ensure!(u64::try_from(kind) != Ok(TMPFS_MAGIC), "{} is in memory: set TMPDIR to a disk", dir.display());
+    ensure!(
+        u64::try_from(kind) != Ok(TMPFS_MAGIC),
+        "{} is in memory: set TMPDIR to a disk",
+        dir.display()
+    );
     let file = File::create(dir.join("disk"))?;
     // Allocated before, so that only data is synced.
     file.write_all_at(&vec![0; usize::try_from(FILE_BYTES)?], 0)?;

@@ -36,10 +36,20 @@ impl BenchProcess {
     /// Starts a process with its output in a log in `dir`.
     pub(crate) fn start(name: &str, dir: &Path, command: &mut Command) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
-        let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Self { name: name.to_owned(), child, log })
+        let output =
+            File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output);
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {name}"))?;
+        Ok(Self {
+            name: name.to_owned(),
+            child,
+            log,
+        })
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -48,7 +58,12 @@ impl BenchProcess {
 
     pub(crate) fn check_alive(&mut self) -> Result<()> {
         let ended = self.child.try_wait()?;
-        ensure!(ended.is_none(), "{} ended: {}", self.name, std::fs::read_to_string(&self.log)?);
+        ensure!(
+            ended.is_none(),
+            "{} ended: {}",
+            self.name,
+            std::fs::read_to_string(&self.log)?
+        );
         Ok(())
     }
 
@@ -63,8 +78,14 @@ impl BenchProcess {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                let reason = ready.err().map_or(String::new(), |error| format!(": {error:#}"));
-                anyhow::bail!("{} is not ready in time{reason}: {}", self.name, std::fs::read_to_string(&self.log)?);
+                let reason = ready
+                    .err()
+                    .map_or(String::new(), |error| format!(": {error:#}"));
+                anyhow::bail!(
+                    "{} is not ready in time{reason}: {}",
+                    self.name,
+                    std::fs::read_to_string(&self.log)?
+                );
             }
             std::thread::sleep(POLL);
         }
@@ -88,7 +109,11 @@ impl Drop for BenchProcess {
 pub(crate) fn start_function(dir: &Path) -> Result<(BenchProcess, u16)> {
     let port = free_port()?;
     let mut command = BenchProcess::command(std::env::current_exe()?);
-    let mut function = BenchProcess::start("function", dir, command.args(["function", &port.to_string()]))?;
+    let mut function = BenchProcess::start(
+        "function",
+        dir,
+        command.args(["function", &port.to_string()]),
+    )?;
     function.wait_until(|| Ok(TcpStream::connect(loopback(port)).is_ok()))?;
     Ok((function, port))
 }
@@ -99,7 +124,10 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
 
 /// A port on loopback that no socket uses at the moment.
 pub(crate) fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind(loopback(0)).context("cannot bind a loopback port")?.local_addr()?.port())
+    Ok(TcpListener::bind(loopback(0))
+        .context("cannot bind a loopback port")?
+        .local_addr()?
+        .port())
 }
 
 pub(crate) struct BenchResponse {
@@ -113,20 +141,40 @@ pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Res
     let mut stream = TcpStream::connect(loopback(port))?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\n{headers}connection: close\r\n\r\n");
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{headers}connection: close\r\n\r\n"
+    );
     stream.write_all(head.as_bytes())?;
     let mut bytes = vec![0];
-    stream.read_exact(&mut bytes).context("connection closed before the response")?;
+    stream
+        .read_exact(&mut bytes)
+        .context("connection closed before the response")?;
     let first_byte = Instant::now();
-    stream.read_to_end(&mut bytes).context("connection closed before the response was complete")?;
+    stream
+        .read_to_end(&mut bytes)
+        .context("connection closed before the response was complete")?;
     let text = String::from_utf8(bytes)?;
-    let (head, body) = text.split_once("\r\n\r\n").context("the response has no complete head")?;
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("the response has no status")?;
-    Ok(BenchResponse { status, body: body.to_owned(), first_byte })
+    let (head, body) = text
+        .split_once("\r\n\r\n")
+        .context("the response has no complete head")?;
+    let status = head
+        .split(' ')
+        .nth(1)
+        .and_then(|status| status.parse().ok())
+        .context("the response has no status")?;
+    Ok(BenchResponse {
+        status,
+        body: body.to_owned(),
+        first_byte,
+    })
 }
 
 /// The `Content-Length` of a head.
 pub(crate) fn head_length(headers: &[httparse::Header<'_>]) -> Result<Option<usize>> {
-    let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
-    header.map(|header| Ok(std::str::from_utf8(header.value)?.trim().parse()?)).transpose()
+    let header = headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    header
+        .map(|header| Ok(std::str::from_utf8(header.value)?.trim().parse()?))
+        .transpose()
 }

@@ -33,7 +33,8 @@ const BROWSER_HEADERS: &str = "connection: keep-alive\r\n\
 /// Size in bytes of these headers with the cookie's value.
 const BROWSER_BYTES: usize = 2048;
 
-/// A kind of request. Unless its description says otherwise, it is a GET for 64 bytes on a persistent connection.
+/// A kind of request. Unless its description says otherwise, it is a GET for 64 bytes on a
+/// persistent connection.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Shape {
     /// GET, 64 bytes down
@@ -62,7 +63,9 @@ enum Shape {
 
 impl Shape {
     fn description(self) -> String {
-        self.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string)).unwrap_or_default()
+        self.to_possible_value()
+            .and_then(|value| value.get_help().map(ToString::to_string))
+            .unwrap_or_default()
     }
 
     fn protocol(self, target: &str) -> Protocol {
@@ -74,12 +77,20 @@ impl Shape {
             Self::Post => upload = 1024,
             Self::Chunked => path = self::path(target, "/chunked", download),
             Self::Encoded => path = self::path(target, "/annual%20report", download),
-            Self::Host => (path, headers) = (format!("/{download}"), format!("host: bench.{DOMAIN}\r\n")),
+            Self::Host => {
+                (path, headers) = (format!("/{download}"), format!("host: bench.{DOMAIN}\r\n"))
+            }
             Self::Browser => headers = format!("{BROWSER_HEADERS:c<BROWSER_BYTES$}\r\n"),
             Self::Connect => CONNECTION_CLOSE.clone_into(&mut headers),
             Self::Http2 | Self::Multiplexed => return Protocol::Http2 { path, download },
         }
-        Protocol::Http { path, headers, upload, status: 200, download }
+        Protocol::Http {
+            path,
+            headers,
+            upload,
+            status: 200,
+            download,
+        }
     }
 }
 
@@ -95,7 +106,12 @@ pub(crate) struct SyncOptions {
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Targets to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "direct,nginx,haproxy,gateway")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "direct,nginx,haproxy,gateway"
+    )]
     only: Vec<Proxy>,
     /// Kinds of request; all by default
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -128,7 +144,9 @@ enum Proxy {
 pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     let cores = options
         .cores
-        .map_or_else(std::thread::available_parallelism, |cores| cores.try_into().map_err(std::io::Error::other));
+        .map_or_else(std::thread::available_parallelism, |cores| {
+            cores.try_into().map_err(std::io::Error::other)
+        });
     let cores = cores.context("cannot determine the number of cores")?.get();
     let scratch = tempfile::tempdir()?;
     let (function, port) = start_function(scratch.path())?;
@@ -139,11 +157,17 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
     for proxy in &options.only {
         let (name, process, own_port) = match proxy {
             // Its CPU time and memory are the function's.
-            Proxy::Direct => ("direct", function.take().context("`direct` is listed twice")?, port),
-            Proxy::Nginx => {
-                start_proxy("nginx", scratch.path(), |own| nginx(scratch.path(), [own, nginx_http2], port, cores))?
-            }
-            Proxy::Haproxy => start_proxy("haproxy", scratch.path(), |own| haproxy(scratch.path(), own, port, cores))?,
+            Proxy::Direct => (
+                "direct",
+                function.take().context("`direct` is listed twice")?,
+                port,
+            ),
+            Proxy::Nginx => start_proxy("nginx", scratch.path(), |own| {
+                nginx(scratch.path(), [own, nginx_http2], port, cores)
+            })?,
+            Proxy::Haproxy => start_proxy("haproxy", scratch.path(), |own| {
+                haproxy(scratch.path(), own, port, cores)
+            })?,
             Proxy::Gateway => start_gateway("gateway", scratch.path(), port, cores, &[])?,
             Proxy::GatewayLimited => {
                 let functions = r#"{"Functions":[{"Name":"bench","NumberParallelRequest":100000,
@@ -151,23 +175,48 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
                 let limited = [("MOCK_KUBERNETES_FUNCTIONS", functions.to_owned())];
                 start_gateway("gateway, limited", scratch.path(), port, cores, &limited)?
             }
-            Proxy::GatewayTraces1 => {
-                start_gateway("gateway, 1 % traces", scratch.path(), port, cores, &traces("0.01", port))?
-            }
-            Proxy::GatewayCollectorDown => {
-                start_gateway("gateway, collector down", scratch.path(), port, cores, &traces("1", free_port()?))?
-            }
-            Proxy::GatewayTraces100 => {
-                start_gateway("gateway, all traces", scratch.path(), port, cores, &traces("1", port))?
-            }
+            Proxy::GatewayTraces1 => start_gateway(
+                "gateway, 1 % traces",
+                scratch.path(),
+                port,
+                cores,
+                &traces("0.01", port),
+            )?,
+            Proxy::GatewayCollectorDown => start_gateway(
+                "gateway, collector down",
+                scratch.path(),
+                port,
+                cores,
+                &traces("1", free_port()?),
+            )?,
+            Proxy::GatewayTraces100 => start_gateway(
+                "gateway, all traces",
+                scratch.path(),
+                port,
+                cores,
+                &traces("1", port),
+            )?,
         };
-        targets.push(BenchTarget { name, processes: vec![process], addresses: vec![loopback(own_port)] });
+        targets.push(BenchTarget {
+            name,
+            processes: vec![process],
+            addresses: vec![loopback(own_port)],
+        });
     }
     std::thread::sleep(SETTLE);
-    let idle = |target: &BenchTarget| Ok(vec![target.name.to_owned(), format!("{:.1}", memory(&target.processes[0])?)]);
+    let idle = |target: &BenchTarget| {
+        Ok(vec![
+            target.name.to_owned(),
+            format!("{:.1}", memory(&target.processes[0])?),
+        ])
+    };
     let idle = targets.iter().map(idle).collect::<Result<Vec<_>>>()?;
     let mut cases = Vec::new();
-    for shape in if options.shapes.is_empty() { Shape::value_variants() } else { &options.shapes } {
+    for shape in if options.shapes.is_empty() {
+        Shape::value_variants()
+    } else {
+        &options.shapes
+    } {
         for &connections in &options.connections {
             let load = |target: &BenchTarget| {
                 let protocol = shape.protocol(target.name);
@@ -198,7 +247,11 @@ pub(crate) fn run(options: &SyncOptions) -> Result<()> {
 
 /// Returns the path below `directory` whose response has `bytes` bytes.
 fn path(target: &str, directory: &str, bytes: usize) -> String {
-    let prefix = if target.starts_with("gateway") { "/function/bench" } else { "" };
+    let prefix = if target.starts_with("gateway") {
+        "/function/bench"
+    } else {
+        ""
+    };
     format!("{prefix}{directory}/{bytes}")
 }
 
@@ -215,10 +268,17 @@ fn start_proxy(
 }
 
 fn nginx(dir: &Path, [port, http2]: [u16; 2], function: u16, cores: usize) -> Result<Command> {
-    ensure!(packages::find("nginx").is_some(), "nginx is not installed; install it or use --only");
+    ensure!(
+        packages::find("nginx").is_some(),
+        "nginx is not installed; install it or use --only"
+    );
     let at = dir.display();
     // As root, nginx would run its workers as a user that cannot read the directory.
-    let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
+    let user = if rustix::process::geteuid().is_root() {
+        "user root;"
+    } else {
+        ""
+    };
     let config = format!(
         "{user}
 daemon off;
@@ -260,12 +320,21 @@ http {{
     let file = dir.join("nginx.conf");
     std::fs::write(&file, config)?;
     let mut command = BenchProcess::command("nginx");
-    command.arg("-p").arg(dir).arg("-e").arg("stderr").arg("-c").arg(file);
+    command
+        .arg("-p")
+        .arg(dir)
+        .arg("-e")
+        .arg("stderr")
+        .arg("-c")
+        .arg(file);
     Ok(command)
 }
 
 fn haproxy(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
-    ensure!(packages::find("haproxy").is_some(), "haproxy is not installed; install it or use --only");
+    ensure!(
+        packages::find("haproxy").is_some(),
+        "haproxy is not installed; install it or use --only"
+    );
     let config = format!(
         "global
     nbthread {cores}
@@ -294,7 +363,10 @@ backend function
 /// Settings for exporting this share of all traces to the function.
 fn traces(share: &str, function: u16) -> [(&'static str, String); 3] {
     [
-        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("http://127.0.0.1:{function}/0")),
+        (
+            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+            format!("http://127.0.0.1:{function}/0"),
+        ),
         ("OTEL_TRACES_SAMPLER", "traceidratio".to_owned()),
         ("OTEL_TRACES_SAMPLER_ARG", share.to_owned()),
     ]
@@ -303,10 +375,16 @@ fn traces(share: &str, function: u16) -> [(&'static str, String); 3] {
 /// A gateway on `port` with the function `bench`.
 pub(crate) fn gateway_settings(command: &mut Command, port: u16, function: u16, cores: usize) {
     let functions = r#"{"Functions":[{"Name":"bench"}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
-    command.arg("gateway").env("SlimFaas__Store__Directory", "none");
-    command.env("MOCK_KUBERNETES_FUNCTIONS", functions).env("SlimFaas__FunctionDomains", DOMAIN);
+    command
+        .arg("gateway")
+        .env("SlimFaas__Store__Directory", "none");
+    command
+        .env("MOCK_KUBERNETES_FUNCTIONS", functions)
+        .env("SlimFaas__FunctionDomains", DOMAIN);
     command.env("BASE_FUNCTION_URL", format!("http://127.0.0.1:{function}"));
-    command.env("SLIMFAAS_PORTS", port.to_string()).env("SlimFaas__TrafficThreads", cores.to_string());
+    command
+        .env("SLIMFAAS_PORTS", port.to_string())
+        .env("SlimFaas__TrafficThreads", cores.to_string());
 }
 
 fn start_gateway(

@@ -1,4 +1,5 @@
-//! Compares cold starts of real applications with thawing their frozen pods. `docs/freezing.md` has the results.
+//! Compares cold starts of real applications with thawing their frozen pods. `docs/freezing.md` has
+//! the results.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +13,8 @@ use slimfaas_tests::tools;
 use super::cluster::{TIMEOUT, wait};
 use super::fixture::Fixture;
 use super::freezable::{
-    NEVER_PAGE_OUT, PAGE_OUT_AT_ONCE, QUIET, Zram, application, install, is_frozen, memory, pod_of, wait_frozen,
+    NEVER_PAGE_OUT, PAGE_OUT_AT_ONCE, QUIET, Zram, application, install, is_frozen, memory, pod_of,
+    wait_frozen,
 };
 
 /// Environment variable with the number of thaws of each application; 50 by default.
@@ -34,10 +36,16 @@ fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
                   make('', 8080, app).serve_forever()";
     let fileserver = tools::find("fileserver")?;
     Ok(vec![
-        ("spring-boot", words(&["/usr/bin/java", "-jar", &spring()?.display().to_string()])),
+        (
+            "spring-boot",
+            words(&["/usr/bin/java", "-jar", &spring()?.display().to_string()]),
+        ),
         ("node", words(&["/usr/bin/node", "-e", node])),
         ("python", words(&["/usr/bin/python3", "-c", python])),
-        ("go", words(&[&fileserver.display().to_string(), ":8080", "/etc/ssl"])),
+        (
+            "go",
+            words(&[&fileserver.display().to_string(), ":8080", "/etc/ssl"]),
+        ),
     ])
 }
 
@@ -48,8 +56,16 @@ fn spring() -> Result<PathBuf> {
     std::fs::create_dir_all(&out)?;
     let out = out.canonicalize()?;
     let mut maven = Command::new("mvn");
-    maven.args(["--quiet", "--batch-mode", "package"]).arg(format!("-Dout={}", out.display()));
-    ensure!(maven.current_dir(root.join("applications/spring")).status()?.success(), "Maven has failed");
+    maven
+        .args(["--quiet", "--batch-mode", "package"])
+        .arg(format!("-Dout={}", out.display()));
+    ensure!(
+        maven
+            .current_dir(root.join("applications/spring"))
+            .status()?
+            .success(),
+        "Maven has failed"
+    );
     Ok(out.join("spring.jar"))
 }
 
@@ -57,20 +73,30 @@ fn spring() -> Result<PathBuf> {
 fn call(fixture: &Fixture, name: &str) -> Result<Duration> {
     let began = Instant::now();
     let answer = fixture.call(&format!("/function/{name}/"))?;
-    ensure!(answer.status == 200, "{name}: {} {}", answer.status, answer.text());
+    ensure!(
+        answer.status == 200,
+        "{name}: {} {}",
+        answer.status,
+        answer.text()
+    );
     Ok(began.elapsed())
 }
 
 /// Returns the memory that the device uses, in MiB.
 fn zram_used() -> Result<u64> {
     let text = std::fs::read_to_string("/sys/block/zram0/mm_stat")?;
-    let bytes: u64 = text.split_whitespace().nth(2).context("its third number")?.parse()?;
+    let bytes: u64 = text
+        .split_whitespace()
+        .nth(2)
+        .context("its third number")?
+        .parse()?;
     Ok(bytes >> 20)
 }
 
 fn percentiles(times: &mut [Duration]) -> (f64, f64) {
     times.sort_unstable();
-    let millis = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)].as_secs_f64() * 1000.0;
+    let millis =
+        |part: usize| times[(times.len() * part / 100).min(times.len() - 1)].as_secs_f64() * 1000.0;
     (millis(50), millis(99))
 }
 
@@ -89,14 +115,23 @@ fn measure_paged_out() -> Result<()> {
 fn measure(how: &str, page_out: &str) -> Result<()> {
     let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
     let applications = applications()?;
-    let Some(fixture) = install(&format!("applications-{}", how.replace(' ', "-")), &[QUIET, page_out])? else {
+    let Some(fixture) = install(
+        &format!("applications-{}", how.replace(' ', "-")),
+        &[QUIET, page_out],
+    )?
+    else {
         return Ok(());
     };
-    report::line("| application | state | first byte, median | 99th percentile | MiB resident before → after |");
+    report::line(
+        "| application | state | first byte, median | 99th percentile | MiB resident before → after |",
+    );
     let mut measured = Vec::new();
     for (name, command) in &applications {
         if page_out == NEVER_PAGE_OUT {
-            report::line(format_args!("| {name} | cold | {} | |", cold_starts(&fixture, name, command)?));
+            report::line(format_args!(
+                "| {name} | cold | {} | |",
+                cold_starts(&fixture, name, command)?
+            ));
         }
         fixture.apply(&application(name, command, 0)?.to_string())?;
         fixture.wait_known(name)?;
@@ -117,8 +152,11 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
     for (name, before, after, mut times) in measured {
         let container = &pod_of(&fixture, name)?["status"]["containerStatuses"][0];
         ensure!(container["restartCount"] == 0, "{name} has restarted");
-        let ((median, p99), before, after) = (percentiles(&mut times), before.0 / 1024, after.0 / 1024);
-        report::line(format_args!("| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"));
+        let ((median, p99), before, after) =
+            (percentiles(&mut times), before.0 / 1024, after.0 / 1024);
+        report::line(format_args!(
+            "| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"
+        ));
     }
     Ok(())
 }
@@ -126,32 +164,44 @@ fn measure(how: &str, page_out: &str) -> Result<()> {
 /// Waits until at most half of `awake` KiB are resident, and returns the [`memory`] then.
 fn wait_paged_out(fixture: &Fixture, name: &str, awake: u64) -> Result<(u64, u64)> {
     let mut began = Instant::now();
-    wait(&format!("the memory of {name} is paged out"), TIMEOUT, || {
-        let (resident, swapped) = memory(fixture, name)?;
-        if resident * 2 <= awake && swapped > 0 {
-            return Ok(Some((resident, swapped)));
-        }
-        // Pages that a probe uses stay resident until the pod is called and frozen again.
-        if began.elapsed() > PAGE_OUT {
-            report::line(format_args!("{name}: {resident} of {awake} KiB resident, {swapped} KiB swapped; retrying"));
-            call(fixture, name)?;
-            began = Instant::now();
-        }
-        Ok(None)
-    })
+    wait(
+        &format!("the memory of {name} is paged out"),
+        TIMEOUT,
+        || {
+            let (resident, swapped) = memory(fixture, name)?;
+            if resident * 2 <= awake && swapped > 0 {
+                return Ok(Some((resident, swapped)));
+            }
+            // Pages that a probe uses stay resident until the pod is called and frozen again.
+            if began.elapsed() > PAGE_OUT {
+                report::line(format_args!(
+                    "{name}: {resident} of {awake} KiB resident, {swapped} KiB swapped; retrying"
+                ));
+                call(fixture, name)?;
+                began = Instant::now();
+            }
+            Ok(None)
+        },
+    )
 }
 
 /// Median and 99th percentile of starts from zero.
 fn cold_starts(fixture: &Fixture, name: &str, command: &[String]) -> Result<String> {
     let mut times = Vec::new();
-    // A Deployment for each start: the gateway backs off when another client keeps scaling one to zero.
+    // A Deployment for each start: the gateway backs off when another client keeps scaling one to
+    // zero.
     for start in 0..COLD_STARTS {
         let name = format!("{name}-{start}");
         fixture.apply(&application(&name, command, 0)?.to_string())?;
         fixture.wait_known(&name)?;
         times.push(call(fixture, &name)?);
         fixture.kubectl(&["delete", "deployment", &name])?;
-        wait("it has stopped", TIMEOUT, || Ok(fixture.list("pods", &format!("app={name}"))?.is_empty().then_some(())))?;
+        wait("it has stopped", TIMEOUT, || {
+            Ok(fixture
+                .list("pods", &format!("app={name}"))?
+                .is_empty()
+                .then_some(()))
+        })?;
     }
     let (median, slowest) = percentiles(&mut times);
     Ok(format!("{median:.0} ms | {slowest:.0} ms"))
@@ -160,12 +210,22 @@ fn cold_starts(fixture: &Fixture, name: &str, command: &[String]) -> Result<Stri
 /// Measures the memory of many frozen pods, and the time to thaw all of them at once.
 fn measure_many_pods() -> Result<()> {
     let _zram = Zram::start("16G")?;
-    let Some(fixture) = install("crowd", &[QUIET, PAGE_OUT_AT_ONCE])? else { return Ok(()) };
+    let Some(fixture) = install("crowd", &[QUIET, PAGE_OUT_AT_ONCE])? else {
+        return Ok(());
+    };
     let free = || -> Result<u64> {
         let text = std::fs::read_to_string("/proc/meminfo")?;
-        let kib =
-            text.lines().find_map(|line| line.strip_prefix("MemAvailable:")).context("MemAvailable is missing")?;
-        Ok(kib.trim().split(' ').next().context("a number")?.parse::<u64>()? / 1024)
+        let kib = text
+            .lines()
+            .find_map(|line| line.strip_prefix("MemAvailable:"))
+            .context("MemAvailable is missing")?;
+        Ok(kib
+            .trim()
+            .split(' ')
+            .next()
+            .context("a number")?
+            .parse::<u64>()?
+            / 1024)
     };
     let name = "spring-boot";
     let command = applications()?.swap_remove(0).1;
@@ -174,7 +234,10 @@ fn measure_many_pods() -> Result<()> {
     // The minimum, so that all of them stay.
     pod["metadata"]["annotations"]["SlimFaas/ReplicasMin"] = json!(MANY_PODS.to_string());
     // They start at once, which takes longer than this probe allows.
-    pod["spec"]["containers"][0].as_object_mut().context("a container")?.remove("livenessProbe");
+    pod["spec"]["containers"][0]
+        .as_object_mut()
+        .context("a container")?
+        .remove("livenessProbe");
     let before = free()?;
     fixture.apply(&manifests.to_string())?;
     wait("all pods are ready", START * 3, || {
@@ -182,7 +245,9 @@ fn measure_many_pods() -> Result<()> {
         Ok((ready == Some(MANY_PODS)).then_some(()))
     })?;
     let awake = before.saturating_sub(free()?);
-    wait("all pods are frozen", START, || Ok(is_frozen(&fixture, name)?.then_some(())))?;
+    wait("all pods are frozen", START, || {
+        Ok(is_frozen(&fixture, name)?.then_some(()))
+    })?;
     let mut last = free()?;
     wait("their memory is paged out", START, || {
         std::thread::sleep(Duration::from_secs(5));
@@ -191,19 +256,26 @@ fn measure_many_pods() -> Result<()> {
     })?;
     let (asleep, compressed) = (before.saturating_sub(free()?), zram_used()?);
     let pods = fixture.list("pods", &format!("app={name}"))?;
-    let addresses = pods.iter().filter_map(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
+    let addresses = pods
+        .iter()
+        .filter_map(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
     let began = Instant::now();
     let calls: Vec<_> = addresses
         .map(|address| {
             std::thread::spawn(move || -> Result<Duration> {
-                let mut connection = slimfaas_tests::http1::Connection::open(std::net::SocketAddr::new(address, 8080))?;
+                let mut connection = slimfaas_tests::http1::Connection::open(
+                    std::net::SocketAddr::new(address, 8080),
+                )?;
                 connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
                 ensure!(connection.answer()?.status == 200);
                 Ok(began.elapsed())
             })
         })
         .collect();
-    let times = calls.into_iter().map(|call| call.join().expect("no caller panics")).collect::<Result<Vec<_>>>()?;
+    let times = calls
+        .into_iter()
+        .map(|call| call.join().expect("no caller panics"))
+        .collect::<Result<Vec<_>>>()?;
     report::line(format_args!(
         "{} pods: {awake} MiB awake, {asleep} MiB frozen, of which {compressed} MiB are compressed memory; called at once, \
          all have answered after {:?}",

@@ -1,11 +1,13 @@
-//! Compares scaling on demand with a HorizontalPodAutoscaler on CPU utilization. `docs/scaling.md` has the results.
+//! Compares scaling on demand with a HorizontalPodAutoscaler on CPU utilization. `docs/scaling.md`
+//! has the results.
 
 use anyhow::Result;
 use chrono::{DateTime, Utc};
 use slimfaas_tests::report;
 
 use super::autoscalers::{
-    CONCURRENCY_LIMIT, Change, LIMIT_CALLS, Phase, SCALE, calls, changes, deploy, example, install, runtime, summary,
+    CONCURRENCY_LIMIT, Change, LIMIT_CALLS, Phase, SCALE, calls, changes, deploy, example, install,
+    runtime, summary,
 };
 use super::cluster::{TIMEOUT, wait};
 use super::functions::FUNCTION;
@@ -20,18 +22,32 @@ pub(super) fn compare() -> Result<()> {
 }
 
 fn compare_with_hpa(load: &str, phases: &[Phase]) -> Result<()> {
-    let Some(fixture) = install(&format!("hpa-{load}"))? else { return Ok(()) };
+    let Some(fixture) = install(&format!("hpa-{load}"))? else {
+        return Ok(());
+    };
     report::line(
         "| load | scaled by | calls that waited over 1 s | refused | 99th percentile | pod-seconds | changes |",
     );
-    let by_demand: &[_] = &[FUNCTION, CONCURRENCY_LIMIT, LIMIT_CALLS, ("SlimFaas/ReplicasMin", "1"), SCALE];
-    for (name, scaled_by, annotations) in [("demand", "SlimFaas", by_demand), ("cpu", "HPA", &by_demand[..4])] {
+    let by_demand: &[_] = &[
+        FUNCTION,
+        CONCURRENCY_LIMIT,
+        LIMIT_CALLS,
+        ("SlimFaas/ReplicasMin", "1"),
+        SCALE,
+    ];
+    for (name, scaled_by, annotations) in [
+        ("demand", "SlimFaas", by_demand),
+        ("cpu", "HPA", &by_demand[..4]),
+    ] {
         deploy(&fixture, name, annotations)?;
         if scaled_by == "HPA" {
             fixture.apply(&example(&fixture, "fibonacci1", name)?)?;
             wait("the autoscaler measures", TIMEOUT, || {
-                let metrics = &fixture.get("horizontalpodautoscaler", name)?["status"]["currentMetrics"];
-                Ok(metrics[0]["resource"]["current"]["averageUtilization"].is_u64().then_some(()))
+                let metrics =
+                    &fixture.get("horizontalpodautoscaler", name)?["status"]["currentMetrics"];
+                Ok(metrics[0]["resource"]["current"]["averageUtilization"]
+                    .is_u64()
+                    .then_some(()))
             })?;
         }
         let start = Utc::now();

@@ -1,9 +1,10 @@
-//! Compares the throughput of an awake function's Service with the same Service on a cluster without SlimFaas.
-//! `docs/services.md` has the results.
+//! Compares the throughput of an awake function's Service with the same Service on a cluster
+//! without SlimFaas. `docs/services.md` has the results.
 //!
-//! A shared machine's speed drifts by tens of percent within seconds. So the load takes turns on one CPU with a control:
-//! the same programs behind another Service, but outside of the cluster's cgroup, where no eBPF program runs for them.
-//! The same measurement without SlimFaas gives the difference that remains between the two.
+//! A shared machine's speed drifts by tens of percent within seconds. So the load takes turns on
+//! one CPU with a control: the same programs behind another Service, but outside of the cluster's
+//! cgroup, where no eBPF program runs for them. The same measurement without SlimFaas gives the
+//! difference that remains between the two.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,7 +24,8 @@ use super::fixture::Fixture;
 use super::functions::{FUNCTION, Workload};
 use super::pods::{PodInfo, pod_processes};
 
-/// Number of times that the agents and the gateway are installed and removed. The pods stay the same.
+/// Number of times that the agents and the gateway are installed and removed. The pods stay the
+/// same.
 const ROUNDS: usize = 3;
 /// Samples of each load in each half of a round.
 const SAMPLES: usize = 5;
@@ -33,8 +35,10 @@ const TURN: Duration = Duration::from_millis(40);
 /// The CPU of clients and servers. On one CPU, any added work lowers the throughput.
 const CPU: &str = "0";
 /// Names of the loads, with their options of wrk.
-const LOADS: [(&str, &[&str]); 2] =
-    [("kept connections", &[]), ("a connection per request", &["--header=connection: close"])];
+const LOADS: [(&str, &[&str]); 2] = [
+    ("kept connections", &[]),
+    ("a connection per request", &["--header=connection: close"]),
+];
 
 /// The client's pod, and the Services that it calls.
 struct ServiceBench {
@@ -45,38 +49,89 @@ struct ServiceBench {
 }
 
 pub(super) fn compare() -> Result<()> {
-    let Some(cluster) = cluster_cgroup("throughput") else { return Ok(()) };
-    let Some(fixture) = Fixture::empty("throughput", ClusterAccess::Exclusive)? else { return Ok(()) };
-    let web = deploy(&fixture, "web", &[FUNCTION, ("SlimFaas/WakeOnService", "true")], 8080)?;
-    let (plain, client) = (deploy(&fixture, "plain", &[], 8081)?, deploy(&fixture, "client", &[], 8080)?);
+    let Some(cluster) = cluster_cgroup("throughput") else {
+        return Ok(());
+    };
+    let Some(fixture) = Fixture::empty("throughput", ClusterAccess::Exclusive)? else {
+        return Ok(());
+    };
+    let web = deploy(
+        &fixture,
+        "web",
+        &[FUNCTION, ("SlimFaas/WakeOnService", "true")],
+        8080,
+    )?;
+    let (plain, client) = (
+        deploy(&fixture, "plain", &[], 8081)?,
+        deploy(&fixture, "client", &[], 8080)?,
+    );
     for (_, id) in pod_processes(&web.cgroup(&cluster)?) {
-        ensure!(Command::new("taskset").args(["-apc", CPU, &id.to_string()]).output()?.status.success());
+        ensure!(
+            Command::new("taskset")
+                .args(["-apc", CPU, &id.to_string()])
+                .output()?
+                .status
+                .success()
+        );
     }
     let (cgroup, network) = client.container(&cluster)?;
-    let (function, control) = (fixture.service_address("web", 80)?, fixture.service_address("plain", 80)?);
-    let (bench, scratch) = (ServiceBench { cgroup, network, function, control }, Scratch::new("control")?);
+    let (function, control) = (
+        fixture.service_address("web", 80)?,
+        fixture.service_address("plain", 80)?,
+    );
+    let (bench, scratch) = (
+        ServiceBench {
+            cgroup,
+            network,
+            function,
+            control,
+        },
+        Scratch::new("control")?,
+    );
     let mut server = Command::new("nsenter");
-    server.arg(format!("--net={}", plain.container(&cluster)?.1.display())).args(["taskset", "-c", CPU]);
-    server.arg(tools::gateway_binary()?).args(["example-function", "--port=8081"]);
+    server
+        .arg(format!("--net={}", plain.container(&cluster)?.1.display()))
+        .args(["taskset", "-c", CPU]);
+    server
+        .arg(tools::gateway_binary()?)
+        .args(["example-function", "--port=8081"]);
     let _server = Server::start("control", &mut server, plain.at(8081), scratch.path())?;
     for address in [function, control] {
-        wait("the Service works", TIMEOUT, || http1::get(address, "/health").map(Some))?;
+        wait("the Service works", TIMEOUT, || {
+            http1::get(address, "/health").map(Some)
+        })?;
     }
 
     let (mut with, mut without) = (<[Vec<f64>; 2]>::default(), <[Vec<f64>; 2]>::default());
     for round in 1..=ROUNDS {
         bench.measure(&mut without)?;
-        let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else { return Ok(()) };
+        let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else {
+            return Ok(());
+        };
         let chart = Renderer::find()?;
-        chart.install(&fixture.namespace, &["image.tag=dev,image.pullPolicy=Never,services.enabled=true"])?;
+        chart.install(
+            &fixture.namespace,
+            &["image.tag=dev,image.pullPolicy=Never,services.enabled=true"],
+        )?;
         agents.wait_ready()?;
         let gateway = fixture.service_address("slimfaas", 5000)?;
-        wait("the agents count the connections of a Service in standby", TIMEOUT, || {
-            bench.sample(&[])?;
-            let status = http1::get(client.at(8080), format!("/call?url=http://{gateway}/status-function/web"))?.text();
-            ensure!(status.contains(r#""State":"Direct""#) && status.contains("/client"), "{status}");
-            Ok(Some(()))
-        })?;
+        wait(
+            "the agents count the connections of a Service in standby",
+            TIMEOUT,
+            || {
+                bench.sample(&[])?;
+                let status = http1::get(
+                    client.at(8080),
+                    format!("/call?url=http://{gateway}/status-function/web"),
+                )?
+                .text();
+                ensure!(
+                    status.contains(r#""State":"Direct""#) && status.contains("/client"),
+                    "{status}"
+                );
+                Ok(Some(()))
+            },
+        )?;
         bench.measure(&mut with)?;
         chart.uninstall(&fixture.namespace)?;
         report::line(format_args!("round {round} of {ROUNDS}"));
@@ -85,21 +140,40 @@ pub(super) fn compare() -> Result<()> {
     for (load, (name, _)) in LOADS.iter().enumerate() {
         let ((with, of_with), (without, of_without)) = (mean(&with[load]), mean(&without[load]));
         let (ratio, error) = (with / without, (of_with / with).hypot(of_without / without));
-        report::line(format_args!("| {name} | {without:.3} | {with:.3} | {ratio:.3} ± {:.3} |", ratio * error));
+        report::line(format_args!(
+            "| {name} | {without:.3} | {with:.3} | {ratio:.3} ± {:.3} |",
+            ratio * error
+        ));
     }
     Ok(())
 }
 
 /// Deploys the example with a Service of its name that leads to `port`, and returns its pod.
-fn deploy(fixture: &Fixture, name: &str, annotations: &[(&str, &str)], port: u16) -> Result<PodInfo> {
+fn deploy(
+    fixture: &Fixture,
+    name: &str,
+    annotations: &[(&str, &str)],
+    port: u16,
+) -> Result<PodInfo> {
     // Probes would take CPU time from one side only.
-    let workload =
-        Workload { name, replicas: 1, annotations, cpu_request: 500, probe_period: None, ..Workload::default() };
+    let workload = Workload {
+        name,
+        replicas: 1,
+        annotations,
+        cpu_request: 500,
+        probe_period: None,
+        ..Workload::default()
+    };
     let spec = json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": port}]});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     fixture.apply(&format!("{}{service}", workload.yaml()))?;
     wait("the pod is ready", TIMEOUT, || {
-        Ok(fixture.list("pods", &format!("app={name}"))?.iter().filter_map(PodInfo::of).find(|pod| pod.ready))
+        Ok(fixture
+            .list("pods", &format!("app={name}"))?
+            .iter()
+            .filter_map(PodInfo::of)
+            .find(|pod| pod.ready))
     })
 }
 
@@ -119,7 +193,10 @@ impl ServiceBench {
     /// Returns the function's requests per second, relative to the control.
     fn sample(&self, options: &[&str]) -> Result<f64> {
         let join = format!("echo $$ > {}/cgroup.procs", self.cgroup.display());
-        let clients = [self.wrk(&join, self.function, options)?, self.wrk(":", self.control, options)?];
+        let clients = [
+            self.wrk(&join, self.function, options)?,
+            self.wrk(":", self.control, options)?,
+        ];
         let mut times = [Duration::ZERO; 2];
         // In the order ABBA, which cancels a steady drift.
         for side in (1..=TURNS).map(|turn| turn / 2 % 2) {
@@ -133,31 +210,64 @@ impl ServiceBench {
         Ok(function? / times[0].as_secs_f64() / (control? / times[1].as_secs_f64()))
     }
 
-    /// Starts a client in the pod's network namespace after the shell command `before`, and stops it until its turn.
+    /// Starts a client in the pod's network namespace after the shell command `before`, and stops
+    /// it until its turn.
     fn wrk(&self, before: &str, address: SocketAddr, options: &[&str]) -> Result<Child> {
         let mut command = Command::new("sh");
-        command.args(["-ec", &format!("{before}; kill -STOP $$; exec \"$@\""), "sh", "taskset", "-c", CPU, "nsenter"]);
+        command.args([
+            "-ec",
+            &format!("{before}; kill -STOP $$; exec \"$@\""),
+            "sh",
+            "taskset",
+            "-c",
+            CPU,
+            "nsenter",
+        ]);
         command.arg(format!("--net={}", self.network.display()));
-        // Just longer than all turns: after SIGINT, wrk stops its load but may not exit before this time.
-        command.args(["wrk", "--threads=1", "--connections=16", "--duration=5s"]).args(options);
-        let child = command.arg(format!("http://{address}/health")).stdout(Stdio::piped()).spawn()?;
+        // Just longer than all turns: after SIGINT, wrk stops its load but may not exit before this
+        // time.
+        command
+            .args(["wrk", "--threads=1", "--connections=16", "--duration=5s"])
+            .args(options);
+        let child = command
+            .arg(format!("http://{address}/health"))
+            .stdout(Stdio::piped())
+            .spawn()?;
         let stat = format!("/proc/{}/stat", child.id());
-        wait("the client has stopped", TIMEOUT, || Ok(std::fs::read_to_string(&stat)?.contains(") T ").then_some(())))?;
+        wait("the client has stopped", TIMEOUT, || {
+            Ok(std::fs::read_to_string(&stat)?
+                .contains(") T ")
+                .then_some(()))
+        })?;
         Ok(child)
     }
 }
 
 /// Ends a client, and returns the number of its requests.
 fn requests(client: Child) -> Result<f64> {
-    [Signal::INT, Signal::CONT].into_iter().try_for_each(|signal| kill_process(Pid::from_child(&client), signal))?;
+    [Signal::INT, Signal::CONT]
+        .into_iter()
+        .try_for_each(|signal| kill_process(Pid::from_child(&client), signal))?;
     let output = String::from_utf8(client.wait_with_output()?.stdout)?;
     ensure!(!output.contains("Non-2xx"), "{output}");
-    output.lines().find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok()).context(output)
+    output
+        .lines()
+        .find_map(|line| line.split_once(" requests in ")?.0.trim().parse().ok())
+        .context(output)
 }
 
 /// Returns the mean and its standard error.
 fn mean(values: &[f64]) -> (f64, f64) {
     let count = values.len() as f64;
     let mean = values.iter().sum::<f64>() / count;
-    (mean, (values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0) / count).sqrt())
+    (
+        mean,
+        (values
+            .iter()
+            .map(|value| (value - mean).powi(2))
+            .sum::<f64>()
+            / (count - 1.0)
+            / count)
+            .sqrt(),
+    )
 }

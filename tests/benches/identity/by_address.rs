@@ -1,5 +1,5 @@
-//! Without an agent, a gateway identifies callers by address. Measures that lookup in the gateway's view of a cluster,
-//! which comes from an API server.
+//! Without an agent, a gateway identifies callers by address. Measures that lookup in the gateway's
+//! view of a cluster, which comes from an API server.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
@@ -29,9 +29,12 @@ const PODS: [u32; 3] = [100, 1_000, 10_000];
 const ROUNDS: usize = 40;
 const LOOKUPS: u32 = 20_000;
 
-/// Measures each cluster size in a separate process, since a client finds its API server through the environment.
+/// Measures each cluster size in a separate process, since a client finds its API server through
+/// the environment.
 pub(crate) fn report() -> Result<()> {
-    println!("\nlookup by address, without an agent: {ROUNDS} rounds of {LOOKUPS} lookups; medians of rounds\n");
+    println!(
+        "\nlookup by address, without an agent: {ROUNDS} rounds of {LOOKUPS} lookups; medians of rounds\n"
+    );
     println!("| pods | address of a pod | unknown address |");
     println!("|---|---|---|");
     for pods in PODS {
@@ -40,9 +43,16 @@ pub(crate) fn report() -> Result<()> {
         let kubeconfig = dir.path().join("kubeconfig");
         std::fs::write(&kubeconfig, api.kubeconfig())?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg(ARGUMENT).arg(pods.to_string()).env("KUBECONFIG", kubeconfig).stderr(Stdio::inherit());
+        command
+            .arg(ARGUMENT)
+            .arg(pods.to_string())
+            .env("KUBECONFIG", kubeconfig)
+            .stderr(Stdio::inherit());
         let output = command.output()?;
-        ensure!(output.status.success(), "the measurement with {pods} pods failed");
+        ensure!(
+            output.status.success(),
+            "the measurement with {pods} pods failed"
+        );
         println!("{}", String::from_utf8(output.stdout)?.trim_end());
     }
     Ok(())
@@ -63,7 +73,12 @@ fn cluster_of(pods: u32) -> Result<ApiServer> {
     }
     for number in 0..pods {
         let replica_set = format!("web-{}-5d4f8", number / PODS_PER_DEPLOYMENT);
-        let mut pod = api_server::pod(&format!("pod-{number}"), NAMESPACE, "ReplicaSet", &replica_set);
+        let mut pod = api_server::pod(
+            &format!("pod-{number}"),
+            NAMESPACE,
+            "ReplicaSet",
+            &replica_set,
+        );
         pod["status"]["podIP"] = address(number).to_string().into();
         api.add_object("pods", pod);
     }
@@ -77,7 +92,10 @@ fn address(pod: u32) -> IpAddr {
 /// Prints a line of the table.
 pub(crate) fn measure(pods: u32) -> Result<()> {
     // One thread follows the API server, the other asks, as one of a gateway's cores does.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let options = KubeOptions {
             namespace: NAMESPACE.to_owned(),
@@ -99,14 +117,24 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             anyhow::bail!("pods are unknown")
         };
         let number = last / PODS_PER_DEPLOYMENT;
-        ensure!(workload == FunctionId::new(NAMESPACE, &format!("web-{number}")), "the caller is {workload}");
-        ensure!(ask(&cluster, address(pods)).await == Caller::Outside, "no pod has this address");
+        ensure!(
+            workload == FunctionId::new(NAMESPACE, &format!("web-{number}")),
+            "the caller is {workload}"
+        );
+        ensure!(
+            ask(&cluster, address(pods)).await == Caller::Outside,
+            "no pod has this address"
+        );
         let (mut known, mut unknown) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
             known.push(round(&cluster, pods, 0).await);
             unknown.push(round(&cluster, pods, pods).await);
         }
-        println!("| {pods} | {:.0} ns | {:.0} ns |", median(&known), median(&unknown));
+        println!(
+            "| {pods} | {:.0} ns | {:.0} ns |",
+            median(&known),
+            median(&unknown)
+        );
         Ok(())
     })
 }
@@ -123,5 +151,7 @@ async fn round(cluster: &KubeCluster, pods: u32, first: u32) -> f64 {
 }
 
 async fn ask(cluster: &KubeCluster, ip: IpAddr) -> Caller {
-    cluster.identify(SocketAddr::new(ip, 40_000), SocketAddr::new(ip, 5_000)).await
+    cluster
+        .identify(SocketAddr::new(ip, 40_000), SocketAddr::new(ip, 5_000))
+        .await
 }

@@ -1,11 +1,14 @@
-//! Credentials: a certificate authority, one certificate for all servers, and a token for each component. Authorization
-//! is Node and RBAC, as on other clusters, so each component has the user name that its default role expects.
+//! Credentials: a certificate authority, one certificate for all servers, and a token for each
+//! component. Authorization is Node and RBAC, as on other clusters, so each component has the user
+//! name that its default role expects.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+};
 
 use super::layout::{ADMINISTRATOR, API_ADDRESS, API_SERVICE, ClusterDir, ClusterNode, NAME};
 
@@ -32,10 +35,21 @@ const API_NAMES: &[&str] = &[
     API_SERVICE,
 ];
 
-pub(crate) fn create(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result<()> {
+pub(crate) fn create(
+    dir: &ClusterDir,
+    nodes: impl Iterator<Item = ClusterNode> + Clone,
+) -> Result<()> {
     create_certificate(dir, nodes.clone()).context("cannot create certificates")?;
     let mut tokens = String::new();
-    let components = [ADMINISTRATOR, CONTROLLER_MANAGER, SCHEDULER, PROXY, DNS, AUTOSCALERS].map(str::to_owned);
+    let components = [
+        ADMINISTRATOR,
+        CONTROLLER_MANAGER,
+        SCHEDULER,
+        PROXY,
+        DNS,
+        AUTOSCALERS,
+    ]
+    .map(str::to_owned);
     for user in components.into_iter().chain(nodes.map(kubelet)) {
         // 122 random bits.
         let token = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
@@ -46,27 +60,46 @@ pub(crate) fn create(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode> 
             _ => "",
         };
         tokens.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
-        write_private(&dir.kubeconfig(&user), &kubeconfig(&user, token, &dir.access("ca.crt")))?;
+        write_private(
+            &dir.kubeconfig(&user),
+            &kubeconfig(&user, token, &dir.access("ca.crt")),
+        )?;
     }
     write_private(&dir.access("tokens.csv"), &tokens)
 }
 
-/// Writes `ca.crt`, and `cluster.crt` with its key: the API server and the kubelets serve with it, the API server is a
-/// client of the kubelets with it, and the key signs the tokens of service accounts.
+/// Writes `ca.crt`, and `cluster.crt` with its key: the API server and the kubelets serve with it,
+/// the API server is a client of the kubelets with it, and the key signs the tokens of service
+/// accounts.
 fn create_certificate(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, NAME);
     let authority_key = KeyPair::generate()?;
-    fs::write(dir.access("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
+    fs::write(
+        dir.access("ca.crt"),
+        authority.self_signed(&authority_key)?.pem(),
+    )?;
 
     let nodes = nodes.flat_map(|node| [node.name(), node.address().to_string()]);
-    let mut parameters =
-        CertificateParams::new(API_NAMES.iter().map(|name| (*name).to_owned()).chain(nodes).collect::<Vec<_>>())?;
-    parameters.distinguished_name.push(DnType::CommonName, "kube-apiserver");
-    parameters.distinguished_name.push(DnType::OrganizationName, "system:masters");
+    let mut parameters = CertificateParams::new(
+        API_NAMES
+            .iter()
+            .map(|name| (*name).to_owned())
+            .chain(nodes)
+            .collect::<Vec<_>>(),
+    )?;
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, "kube-apiserver");
+    parameters
+        .distinguished_name
+        .push(DnType::OrganizationName, "system:masters");
     parameters.use_authority_key_identifier_extension = true;
-    parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    parameters.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     let key = KeyPair::generate()?;
     let certificate = parameters.signed_by(&key, &Issuer::new(authority, authority_key))?;
     write_private(&dir.access("cluster.crt"), &certificate.pem())?;

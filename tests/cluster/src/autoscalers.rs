@@ -1,5 +1,5 @@
-//! metrics-server and KEDA as processes of the cluster, for comparisons with the gateway. Both serve metrics APIs,
-//! to which the API server forwards requests.
+//! metrics-server and KEDA as processes of the cluster, for comparisons with the gateway. Both
+//! serve metrics APIs, to which the API server forwards requests.
 
 use std::fs;
 use std::path::Path;
@@ -13,13 +13,23 @@ use super::layout::{ClusterDir, ClusterNode};
 use super::lifecycle::{kubectl, wait_for};
 use super::processes::{self, ClusterProcess};
 
-const METRICS_SERVER: GoBinary =
-    GoBinary { name: "metrics-server", module: "sigs.k8s.io/metrics-server@v0.9.1", package: "./cmd/metrics-server" };
+const METRICS_SERVER: GoBinary = GoBinary {
+    name: "metrics-server",
+    module: "sigs.k8s.io/metrics-server@v0.9.1",
+    package: "./cmd/metrics-server",
+};
 /// The next version needs a newer Go.
-const KEDA: GoBinary =
-    GoBinary { name: "keda-operator", module: "github.com/kedacore/keda/v2@v2.21.0", package: "./cmd/operator" };
+const KEDA: GoBinary = GoBinary {
+    name: "keda-operator",
+    module: "github.com/kedacore/keda/v2@v2.21.0",
+    package: "./cmd/operator",
+};
 /// The adapter that serves the operator's metrics to HorizontalPodAutoscalers.
-const KEDA_ADAPTER: GoBinary = GoBinary { name: "keda-adapter", package: "./cmd/adapter", ..KEDA };
+const KEDA_ADAPTER: GoBinary = GoBinary {
+    name: "keda-adapter",
+    package: "./cmd/adapter",
+    ..KEDA
+};
 
 const METRICS_SERVER_PORT: u16 = 10443;
 const KEDA_PORT: u16 = 10444;
@@ -42,24 +52,45 @@ pub(crate) fn start_metrics_server(dir: &ClusterDir) -> Result<()> {
         serving = serving(dir, METRICS_SERVER_PORT),
     ));
     let process = start(dir, METRICS_SERVER.name, &command)?;
-    serve_api(dir, (METRICS_SERVER.name, &process), "metrics.k8s.io", METRICS_SERVER_PORT)
+    serve_api(
+        dir,
+        (METRICS_SERVER.name, &process),
+        "metrics.k8s.io",
+        METRICS_SERVER_PORT,
+    )
 }
 
 pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
     let (operator, module) = KEDA.install()?;
     let (adapter, _) = KEDA_ADAPTER.install()?;
     let definitions = module.join("config/crd");
-    kubectl(dir, &["apply", "--server-side", "--kustomize", &definitions.display().to_string()])?;
+    kubectl(
+        dir,
+        &[
+            "apply",
+            "--server-side",
+            "--kustomize",
+            &definitions.display().to_string(),
+        ],
+    )?;
 
     // Both authenticate each other with these files.
     let certificates = dir.access("keda");
     fs::create_dir_all(&certificates)?;
-    for (file, name) in [("ca.crt", "ca.crt"), ("cluster.crt", "tls.crt"), ("cluster.key", "tls.key")] {
-        fs::copy(dir.access(file), certificates.join(name)).with_context(|| format!("cannot copy {file}"))?;
+    for (file, name) in [
+        ("ca.crt", "ca.crt"),
+        ("cluster.crt", "tls.crt"),
+        ("cluster.key", "tls.key"),
+    ] {
+        fs::copy(dir.access(file), certificates.join(name))
+            .with_context(|| format!("cannot copy {file}"))?;
     }
     let resolver = dir.access("keda-resolv.conf");
     let dns = ClusterNode::FIRST.address();
-    fs::write(&resolver, format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n"))?;
+    fs::write(
+        &resolver,
+        format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n"),
+    )?;
     let in_cluster = |binary: &Path, options: &str| {
         words(&format!(
             "unshare
@@ -98,7 +129,12 @@ pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
         serving = serving(dir, KEDA_PORT),
     );
     let process = start(dir, KEDA_ADAPTER.name, &in_cluster(&adapter, &options))?;
-    serve_api(dir, (KEDA_ADAPTER.name, &process), "external.metrics.k8s.io", KEDA_PORT)
+    serve_api(
+        dir,
+        (KEDA_ADAPTER.name, &process),
+        "external.metrics.k8s.io",
+        KEDA_PORT,
+    )
 }
 
 /// Options of servers behind the API server.
@@ -124,7 +160,12 @@ fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProc
 }
 
 /// Has the API server forward the requests for a group to `process`, and waits until that works.
-fn serve_api(dir: &ClusterDir, process: (&str, &ClusterProcess), group: &str, port: u16) -> Result<()> {
+fn serve_api(
+    dir: &ClusterDir,
+    process: (&str, &ClusterProcess),
+    group: &str,
+    port: u16,
+) -> Result<()> {
     let objects = format!(
         "apiVersion: v1
 kind: Service
@@ -146,7 +187,16 @@ spec:
     );
     let file = dir.access(&format!("{group}.yaml"));
     fs::write(&file, objects)?;
-    kubectl(dir, &["apply", "--server-side", &format!("--filename={}", file.display())])?;
+    kubectl(
+        dir,
+        &[
+            "apply",
+            "--server-side",
+            &format!("--filename={}", file.display()),
+        ],
+    )?;
     let path = format!("--raw=/apis/{group}/v1beta1");
-    wait_for(dir, process.0, process.1, || kubectl(dir, &["get", &path]).is_ok())
+    wait_for(dir, process.0, process.1, || {
+        kubectl(dir, &["get", &path]).is_ok()
+    })
 }

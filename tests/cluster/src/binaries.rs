@@ -1,4 +1,5 @@
-//! The cluster's binaries: Debian packages, prebuilt Kubernetes and Helm, and Go modules that are built once.
+//! The cluster's binaries: Debian packages, prebuilt Kubernetes and Helm, and Go modules that are
+//! built once.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,13 @@ use xtask::tools;
 const GO_VERSION: &str = "go1.27.3";
 
 /// The Kubernetes components that the cluster runs.
-const KUBERNETES: &[&str] = &["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"];
+const KUBERNETES: &[&str] = &[
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubelet",
+    "kube-proxy",
+];
 
 /// Binaries of the distribution, each with its Debian package.
 const PACKAGED: &[(&str, &str)] = &[
@@ -41,7 +48,12 @@ pub(crate) struct Binaries {
 impl Binaries {
     /// Installs or builds what is missing.
     pub(crate) fn install() -> Result<Self> {
-        let cni = || CNI_DIRS.iter().map(PathBuf::from).find(|dir| dir.join("host-local").is_file());
+        let cni = || {
+            CNI_DIRS
+                .iter()
+                .map(PathBuf::from)
+                .find(|dir| dir.join("host-local").is_file())
+        };
         packages::install("the cluster", || {
             let mut missing = packages::missing(PACKAGED);
             if cni().is_none() {
@@ -74,7 +86,8 @@ pub(crate) fn clients() -> Result<(PathBuf, PathBuf)> {
     Ok((tools::prebuilt("kubectl")?, tools::prebuilt("helm")?))
 }
 
-/// A binary of a Go module that is built in its own directory, with the dependencies that it is released with.
+/// A binary of a Go module that is built in its own directory, with the dependencies that it is
+/// released with.
 pub(crate) struct GoBinary {
     /// The module path with its version.
     pub(crate) module: &'static str,
@@ -86,15 +99,27 @@ pub(crate) struct GoBinary {
 impl GoBinary {
     /// Builds the binary if it is missing. Returns its path and its module's directory.
     pub(crate) fn install(&self) -> Result<(PathBuf, PathBuf)> {
-        let (_, version) = self.module.split_once('@').context("a module has a version")?;
+        let (_, version) = self
+            .module
+            .split_once('@')
+            .context("a module has a version")?;
         let binary = tools::dir()?.join(format!("{}-{version}", self.name));
         let mut download = Command::new("go");
-        download.args(["mod", "download", "-json", self.module]).env("GOTOOLCHAIN", GO_VERSION);
+        download
+            .args(["mod", "download", "-json", self.module])
+            .env("GOTOOLCHAIN", GO_VERSION);
         let module: serde_json::Value = serde_json::from_str(&output(&mut download)?)?;
-        let dir = PathBuf::from(module["Dir"].as_str().context("a downloaded module has a directory")?);
+        let dir = PathBuf::from(
+            module["Dir"]
+                .as_str()
+                .context("a downloaded module has a directory")?,
+        );
         if !binary.is_file() {
             let _lock = lock(&tools::dir()?.join("build.lock"))?;
-            progress(&format!("building {}: up to 20 minutes, once", binary.display()));
+            progress(&format!(
+                "building {}: up to 20 minutes, once",
+                binary.display()
+            ));
             build_go(&dir, self.package, "-s -w", &binary, Some(GO_VERSION))?;
         }
         Ok((binary, dir))
@@ -106,7 +131,8 @@ pub(crate) fn lock(path: &Path) -> Result<File> {
     let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     if file.try_lock().is_err() {
         progress("waiting for another run of this command");
-        file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
+        file.lock()
+            .with_context(|| format!("cannot lock {}", path.display()))?;
     }
     Ok(file)
 }

@@ -1,7 +1,8 @@
-//! The cluster's cgroups. Children of a member join its group, so the version 2 tree below [`NAME`] contains all
-//! processes of the cluster and nothing else.
+//! The cluster's cgroups. Children of a member join its group, so the version 2 tree below [`NAME`]
+//! contains all processes of the cluster and nothing else.
 //!
-//! The kubelet needs its root group in every mounted hierarchy: controllers may be in version 1 hierarchies.
+//! The kubelet needs its root group in every mounted hierarchy: controllers may be in version 1
+//! hierarchies.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,35 +19,57 @@ use super::layout::{ClusterNode, NAME};
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 /// Maximum wait for killed processes, which may have to write back open files.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Twice the default CPU weight, in cgroup v1 and v2: the control plane and all nodes share it, beside other suites.
+/// Twice the default CPU weight, in cgroup v1 and v2: the control plane and all nodes share it,
+/// beside other suites.
 const CPU_WEIGHT: [(&str, &str); 2] = [("cpu.shares", "2048"), ("cpu.weight", "200")];
 
 /// The cluster's group in each hierarchy.
 fn groups(kinds: &str) -> Vec<PathBuf> {
-    let mounts = output(Command::new("findmnt").args(["--noheadings", "--raw", "--output=TARGET", "--types", kinds]));
-    mounts.unwrap_or_default().lines().map(|mount| Path::new(mount).join(NAME)).collect()
+    let mounts = output(Command::new("findmnt").args([
+        "--noheadings",
+        "--raw",
+        "--output=TARGET",
+        "--types",
+        kinds,
+    ]));
+    mounts
+        .unwrap_or_default()
+        .lines()
+        .map(|mount| Path::new(mount).join(NAME))
+        .collect()
 }
 
 /// The group that contains all processes of the cluster.
 pub(crate) fn tracking_group() -> Result<PathBuf> {
     let first = groups("cgroup2").into_iter().next();
-    first.context("cgroup version 2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified")
+    first
+        .context("cgroup version 2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified")
 }
 
-/// The groups of the control plane's and the nodes' own processes: that of a version 1 CPU controller, if there is
-/// one, and then that in the version 2 tree. Containers are in the nodes' groups.
+/// The groups of the control plane's and the nodes' own processes: that of a version 1 CPU
+/// controller, if there is one, and then that in the version 2 tree. Containers are in the nodes'
+/// groups.
 pub(crate) fn system_groups() -> Result<Vec<PathBuf>> {
-    let cpu = groups("cgroup").into_iter().filter(|group| group.join("cpu.shares").is_file());
-    Ok(cpu.chain([tracking_group()?]).map(|group| group.join("system")).collect())
+    let cpu = groups("cgroup")
+        .into_iter()
+        .filter(|group| group.join("cpu.shares").is_file());
+    Ok(cpu
+        .chain([tracking_group()?])
+        .map(|group| group.join("system"))
+        .collect())
 }
 
 /// Fails if this process cannot create cgroups.
 pub(crate) fn check() -> Result<()> {
     let trial = tracking_group()?.with_file_name(format!("{NAME}-trial-{}", std::process::id()));
-    fs::create_dir(&trial).with_context(|| format!("cannot create the cgroup {}", trial.display()))?;
+    fs::create_dir(&trial)
+        .with_context(|| format!("cannot create the cgroup {}", trial.display()))?;
     let can_kill = trial.join("cgroup.kill").is_file();
     remove_tree(&trial)?;
-    ensure!(can_kill, "the kernel cannot kill cgroups: Linux 5.14 or newer is needed");
+    ensure!(
+        can_kill,
+        "the kernel cannot kill cgroups: Linux 5.14 or newer is needed"
+    );
     Ok(())
 }
 
@@ -61,13 +84,23 @@ pub(crate) fn create(nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result
     system_groups()?.iter().try_for_each(fs::create_dir_all)?;
     for group in [tracking.parent().unwrap_or(&tracking), &tracking] {
         // The kubelet reports controllers that are missing.
-        for controller in fs::read_to_string(group.join("cgroup.controllers")).unwrap_or_default().split_whitespace() {
-            let _unavailable = fs::write(group.join("cgroup.subtree_control"), format!("+{controller}"));
+        for controller in fs::read_to_string(group.join("cgroup.controllers"))
+            .unwrap_or_default()
+            .split_whitespace()
+        {
+            let _unavailable = fs::write(
+                group.join("cgroup.subtree_control"),
+                format!("+{controller}"),
+            );
         }
     }
     for group in groups("cgroup,cgroup2") {
-        for (file, weight) in CPU_WEIGHT.iter().filter(|(file, _)| group.join(file).is_file()) {
-            fs::write(group.join(file), weight).with_context(|| format!("cannot set {file} of {}", group.display()))?;
+        for (file, weight) in CPU_WEIGHT
+            .iter()
+            .filter(|(file, _)| group.join(file).is_file())
+        {
+            fs::write(group.join(file), weight)
+                .with_context(|| format!("cannot set {file} of {}", group.display()))?;
         }
     }
     Ok(())
@@ -83,27 +116,44 @@ pub(crate) fn has_processes() -> Result<bool> {
 pub(crate) fn remove() -> Result<()> {
     let top = tracking_group()?;
     let is_node = |path: &PathBuf| path.file_name().is_some_and(|name| name != "system");
-    for group in subgroups(&top).into_iter().filter(is_node).chain([top.clone()]) {
+    for group in subgroups(&top)
+        .into_iter()
+        .filter(is_node)
+        .chain([top.clone()])
+    {
         match fs::write(group.join("cgroup.kill"), "1") {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            done => done.with_context(|| format!("cannot kill the processes in {}", group.display()))?,
+            done => {
+                done.with_context(|| format!("cannot kill the processes in {}", group.display()))?
+            }
         }
     }
     let deadline = Instant::now() + KILL_TIMEOUT;
     while has_processes()? {
-        ensure!(Instant::now() < deadline, "killed processes do not end: see {}", top.display());
+        ensure!(
+            Instant::now() < deadline,
+            "killed processes do not end: see {}",
+            top.display()
+        );
         std::thread::sleep(POLL);
     }
-    groups("cgroup,cgroup2").iter().try_for_each(|group| remove_tree(group))
+    groups("cgroup,cgroup2")
+        .iter()
+        .try_for_each(|group| remove_tree(group))
 }
 
 fn subgroups(group: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir())
+        .collect()
 }
 
 fn remove_tree(group: &Path) -> Result<()> {
-    subgroups(group).iter().try_for_each(|group| remove_tree(group))?;
+    subgroups(group)
+        .iter()
+        .try_for_each(|group| remove_tree(group))?;
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         match fs::remove_dir(group) {
@@ -112,7 +162,10 @@ fn remove_tree(group: &Path) -> Result<()> {
             Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
                 std::thread::sleep(POLL);
             }
-            done => return done.with_context(|| format!("cannot remove the cgroup {}", group.display())),
+            done => {
+                return done
+                    .with_context(|| format!("cannot remove the cgroup {}", group.display()));
+            }
         }
     }
 }

@@ -1,5 +1,5 @@
-//! etcd, the API server, the controllers, the scheduler and DNS on node 1: their command lines, and the objects that
-//! every cluster starts with.
+//! etcd, the API server, the controllers, the scheduler and DNS on node 1: their command lines, and
+//! the objects that every cluster starts with.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,8 @@ use super::layout::{ClusterDir, ClusterNode, NAME, NODE_DIR, SERVICE_NETWORK};
 /// The API server's process.
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 
-/// Logs the requests of service accounts, which a test compares with the gateway's Role, and all changes of replicas.
+/// Logs the requests of service accounts, which a test compares with the gateway's Role, and all
+/// changes of replicas.
 const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
@@ -24,7 +25,8 @@ rules:
 - { level: None }
 ";
 
-/// Persistent volumes of each node. Each is used once, and a run of the e2e suite claims about 70 in total.
+/// Persistent volumes of each node. Each is used once, and a run of the e2e suite claims about 70
+/// in total.
 const VOLUMES: usize = 128;
 
 /// A command line with one word per line.
@@ -37,8 +39,8 @@ pub(crate) fn audit_log(dir: &ClusterDir) -> PathBuf {
 }
 
 pub(crate) fn etcd(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
-    // It has no authentication, so it listens on loopback, where no pod reaches it. Its data does not outlive the
-    // cluster.
+    // It has no authentication, so it listens on loopback, where no pod reaches it. Its data does
+    // not outlive the cluster.
     words(&format!(
         "{etcd}
         --data-dir={data}
@@ -95,7 +97,10 @@ pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<St
 }
 
 /// Controllers and scheduler, which need a running API server.
-pub(crate) fn controllers(dir: &ClusterDir, binaries: &Binaries) -> [(&'static str, Vec<String>); 2] {
+pub(crate) fn controllers(
+    dir: &ClusterDir,
+    binaries: &Binaries,
+) -> [(&'static str, Vec<String>); 2] {
     let command = |name: &str, user: &str, options: &str| {
         words(&format!(
             "{binary}
@@ -108,8 +113,9 @@ pub(crate) fn controllers(dir: &ClusterDir, binaries: &Binaries) -> [(&'static s
             address = ClusterNode::FIRST.address(),
         ))
     };
-    // The default plugin directory would be created on the machine. At the default of 20 requests per second, a test
-    // with hundreds of Deployments would stall the controllers for all other tests.
+    // The default plugin directory would be created on the machine. At the default of 20 requests
+    // per second, a test with hundreds of Deployments would stall the controllers for all other
+    // tests.
     let manager = format!(
         "
         --root-ca-file={access}/ca.crt
@@ -122,17 +128,34 @@ pub(crate) fn controllers(dir: &ClusterDir, binaries: &Binaries) -> [(&'static s
         access = dir.path().join("access").display()
     );
     [
-        ("kube-controller-manager", command("kube-controller-manager", access::CONTROLLER_MANAGER, &manager)),
-        ("kube-scheduler", command("kube-scheduler", access::SCHEDULER, "")),
+        (
+            "kube-controller-manager",
+            command(
+                "kube-controller-manager",
+                access::CONTROLLER_MANAGER,
+                &manager,
+            ),
+        ),
+        (
+            "kube-scheduler",
+            command("kube-scheduler", access::SCHEDULER, ""),
+        ),
     ]
 }
 
-/// CoreDNS, which StatefulSets need to find their pods. It forwards other names to the machine's resolvers.
+/// CoreDNS, which StatefulSets need to find their pods. It forwards other names to the machine's
+/// resolvers.
 pub(crate) fn dns(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     let resolvers = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     // The plugin fails to start without a resolver.
-    let has_resolver = resolvers.lines().any(|line| line.trim_start().starts_with("nameserver"));
-    let forward = if has_resolver { "forward . /etc/resolv.conf" } else { "" };
+    let has_resolver = resolvers
+        .lines()
+        .any(|line| line.trim_start().starts_with("nameserver"));
+    let forward = if has_resolver {
+        "forward . /etc/resolv.conf"
+    } else {
+        ""
+    };
     let config = format!(
         ".:53 {{
     bind {address}
@@ -149,11 +172,19 @@ pub(crate) fn dns(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> 
     );
     let file = dir.access("Corefile");
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
-    Ok(words(&format!("{}\n-conf\n{}", binaries.dns.display(), file.display())))
+    Ok(words(&format!(
+        "{}\n-conf\n{}",
+        binaries.dns.display(),
+        file.display()
+    )))
 }
 
-/// Manifests of the DNS server's role, and of persistent volumes with a default storage class: there is no provisioner.
-pub(crate) fn objects(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<String> {
+/// Manifests of the DNS server's role, and of persistent volumes with a default storage class:
+/// there is no provisioner.
+pub(crate) fn objects(
+    dir: &ClusterDir,
+    nodes: impl Iterator<Item = ClusterNode>,
+) -> Result<String> {
     let mut objects = format!(
         "apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -179,7 +210,8 @@ volumeBindingMode: WaitForFirstConsumer
     for (node, number) in nodes.flat_map(|node| (1..=VOLUMES).map(move |number| (node, number))) {
         let (name, path) = (node.name(), format!("volumes/{number}"));
         let volume = dir.node(node).join(&path);
-        fs::create_dir_all(&volume).with_context(|| format!("cannot create {}", volume.display()))?;
+        fs::create_dir_all(&volume)
+            .with_context(|| format!("cannot create {}", volume.display()))?;
         // For pods of any user.
         fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
         objects.push_str(&format!(

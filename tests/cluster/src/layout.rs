@@ -1,5 +1,5 @@
-//! Names, addresses and files of the cluster. There is one cluster on a machine, so most are constants;
-//! `network::check_free` rejects machines that already use these networks.
+//! Names, addresses and files of the cluster. There is one cluster on a machine, so most are
+//! constants; `network::check_free` rejects machines that already use these networks.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +14,8 @@ pub(crate) const NAME: &str = "slimfaas-cluster";
 /// The API server's user for tests and kubectl.
 pub(crate) const ADMINISTRATOR: &str = "admin";
 
-/// Mount point of a node's own directory ([`ClusterDir::node`]). Short, because socket paths are limited to 107 bytes.
+/// Mount point of a node's own directory ([`ClusterDir::node`]). Short, because socket paths are
+/// limited to 107 bytes.
 pub(crate) const NODE_DIR: &str = "/run/node";
 
 /// Node 1 is this machine, at `.1`; further nodes are network namespaces.
@@ -62,8 +63,14 @@ impl ClusterDir {
     pub(crate) fn below(target: &Path) -> Result<Self> {
         let dir = target.join("cluster");
         // Nodes mount file systems of their own there (`node::ANCHOR`).
-        let hidden = ["/run", "/var/run", "/var/log", "/var/lib/cni"].iter().find(|hidden| dir.starts_with(hidden));
-        ensure!(hidden.is_none(), "nodes cannot see {}: set CARGO_TARGET_DIR to another directory", dir.display());
+        let hidden = ["/run", "/var/run", "/var/log", "/var/lib/cni"]
+            .iter()
+            .find(|hidden| dir.starts_with(hidden));
+        ensure!(
+            hidden.is_none(),
+            "nodes cannot see {}: set CARGO_TARGET_DIR to another directory",
+            dir.display()
+        );
         Ok(Self(dir))
     }
 
@@ -101,7 +108,10 @@ impl ClusterDir {
     pub(crate) fn create(&self, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
         remove_dir(&self.0)?;
         let dirs = [self.logs(), self.processes(), self.access("")];
-        for dir in dirs.into_iter().chain(nodes.map(|node| self.node(node).join("cni"))) {
+        for dir in dirs
+            .into_iter()
+            .chain(nodes.map(|node| self.node(node).join("cni")))
+        {
             fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
@@ -113,7 +123,8 @@ impl ClusterDir {
         for entry in fs::read_dir(&self.0).into_iter().flatten() {
             let path = entry?.path();
             if path.is_file() {
-                fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+                fs::remove_file(&path)
+                    .with_context(|| format!("cannot remove {}", path.display()))?;
             } else if path != self.logs() {
                 remove_dir(&path)?;
             }
@@ -136,8 +147,16 @@ mod tests {
 
     #[test]
     fn rejects_dirs_that_nodes_cannot_see() {
-        for (target, expected) in [("/a/target", true), ("/run/target", false), ("/runner/target", true)] {
-            assert_eq!(ClusterDir::below(Path::new(target)).is_ok(), expected, "{target}");
+        for (target, expected) in [
+            ("/a/target", true),
+            ("/run/target", false),
+            ("/runner/target", true),
+        ] {
+            assert_eq!(
+                ClusterDir::below(Path::new(target)).is_ok(),
+                expected,
+                "{target}"
+            );
         }
     }
 }

@@ -1,9 +1,13 @@
-//! `cargo xtask cluster`: a Kubernetes cluster on this machine, for tests, without Docker, a registry or virtual
-//! machines. It consists of etcd, the control plane, and nodes with containerd, kubelet and kube-proxy.
+//! `cargo xtask cluster`: a Kubernetes cluster on this machine, for tests, without Docker, a
+//! registry or virtual machines. It consists of etcd, the control plane, and nodes with containerd,
+//! kubelet and kube-proxy.
 //!
-//! All its processes are in one cgroup, and the nodes' mounts in mount namespaces, so that `down` can remove all
-//! of it in any state. There is one cluster on a machine. It needs root.
-#![expect(clippy::disallowed_methods, reason = "development tools read the environment and the clock directly")]
+//! All its processes are in one cgroup, and the nodes' mounts in mount namespaces, so that `down`
+//! can remove all of it in any state. There is one cluster on a machine. It needs root.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "development tools read the environment and the clock directly"
+)]
 
 mod access;
 mod autoscalers;
@@ -35,7 +39,8 @@ use xtask::terminal::{Colour, exit_code, failure, line, paint, progress};
 
 /// Time between SIGTERM and SIGKILL when a process is stopped.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Number of nodes for tests. Traffic between nodes takes another path through the kernel, which some tests cover.
+/// Number of nodes for tests. Traffic between nodes takes another path through the kernel, which
+/// some tests cover.
 const TEST_NODES: u8 = 2;
 
 #[derive(Parser)]
@@ -105,7 +110,8 @@ enum ClusterComparison {
     Hpa,
     /// Cold starts of four applications, compared with thawing their frozen pods
     ColdStarts,
-    /// KEDA and a HorizontalPodAutoscaler, each beside the gateway: replica changes and failed requests
+    /// KEDA and a HorizontalPodAutoscaler, each beside the gateway: replica changes and failed
+    /// requests
     Keda,
     /// The throughput of a Service without SlimFaas, compared with that of an awake function
     Services,
@@ -130,7 +136,10 @@ fn run(action: ClusterCommand) -> Result<bool> {
     match action {
         ClusterCommand::Up { nodes } => {
             up(&dir, nodes)?;
-            line(&format!("export KUBECONFIG={}", dir.kubeconfig(ADMINISTRATOR).display()));
+            line(&format!(
+                "export KUBECONFIG={}",
+                dir.kubeconfig(ADMINISTRATOR).display()
+            ));
         }
         ClusterCommand::Down => down(&dir)?,
         ClusterCommand::Status => return status(&dir),
@@ -140,15 +149,26 @@ fn run(action: ClusterCommand) -> Result<bool> {
         }
         ClusterCommand::Start { name } => processes::restart(&dir, &name)?,
         ClusterCommand::Image { names } => {
-            let names = if names.is_empty() { ValueEnum::value_variants() } else { &*names };
+            let names = if names.is_empty() {
+                ValueEnum::value_variants()
+            } else {
+                &*names
+            };
             image::build(names, Build::Release)?;
         }
         ClusterCommand::Release(options) => release::build(&options)?,
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
-        ClusterCommand::RunTests { autoscalers, command } => {
+        ClusterCommand::RunTests {
+            autoscalers,
+            command,
+        } => {
             let mut tests = Command::new(&command[0]);
             tests.args(&command[1..]);
-            let addons = if autoscalers { Addons::MetricsServerAndKeda } else { Addons::None };
+            let addons = if autoscalers {
+                Addons::MetricsServerAndKeda
+            } else {
+                Addons::None
+            };
             return run_with_cluster(&dir, tests, Build::Release, addons, TEST_NODES);
         }
     }
@@ -164,7 +184,10 @@ fn up(dir: &ClusterDir, nodes: u8) -> Result<()> {
     let start = Instant::now();
     lifecycle::remove(dir).context("cannot remove the previous cluster")?;
     lifecycle::start(dir, &binaries, nodes, &pause)?;
-    progress(&format!("{nodes} node(s) ready in {:.1} s", start.elapsed().as_secs_f64()));
+    progress(&format!(
+        "{nodes} node(s) ready in {:.1} s",
+        start.elapsed().as_secs_f64()
+    ));
     Ok(())
 }
 
@@ -174,7 +197,10 @@ fn down(dir: &ClusterDir) -> Result<()> {
     lifecycle::check_owner(dir)?;
     let start = Instant::now();
     lifecycle::remove(dir)?;
-    progress(&format!("removed the cluster in {:.1} s", start.elapsed().as_secs_f64()));
+    progress(&format!(
+        "removed the cluster in {:.1} s",
+        start.elapsed().as_secs_f64()
+    ));
     Ok(())
 }
 
@@ -194,18 +220,31 @@ fn status(dir: &ClusterDir) -> Result<bool> {
     }
     let mut is_well = true;
     let mut show = |name: &str, is_up: bool, detail: &str| {
-        let verdict = if is_up { paint(Colour::Green, "ok  ") } else { paint(Colour::Red, "DOWN") };
+        let verdict = if is_up {
+            paint(Colour::Green, "ok  ")
+        } else {
+            paint(Colour::Red, "DOWN")
+        };
         line(&format!("  {verdict} {name:<26} {detail}"));
         is_well &= is_up;
     };
     for (name, process) in processes {
-        show(&name, process.is_alive(), &format!("process {}", process.id));
+        show(
+            &name,
+            process.is_alive(),
+            &format!("process {}", process.id),
+        );
     }
     match lifecycle::nodes(dir) {
-        Ok(nodes) => nodes.iter().for_each(|node| show(&node.name, node.is_ready, &node.message)),
+        Ok(nodes) => nodes
+            .iter()
+            .for_each(|node| show(&node.name, node.is_ready, &node.message)),
         Err(error) => show("nodes", false, &format!("{error:#}")),
     }
-    line(&format!("export KUBECONFIG={}", dir.kubeconfig(ADMINISTRATOR).display()));
+    line(&format!(
+        "export KUBECONFIG={}",
+        dir.kubeconfig(ADMINISTRATOR).display()
+    ));
     Ok(is_well)
 }
 
@@ -213,7 +252,10 @@ fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
     let names: Vec<String> = ClusterNode::all(NODES_MAX).map(ClusterNode::name).collect();
     let mut nodes = processes::all(dir)?;
     nodes.retain(|(name, anchor)| names.contains(name) && anchor.is_alive());
-    ensure!(!nodes.is_empty(), "no cluster is running; start one with `cargo xtask cluster up`");
+    ensure!(
+        !nodes.is_empty(),
+        "no cluster is running; start one with `cargo xtask cluster up`"
+    );
     for file in files {
         let file = std::path::absolute(file)?;
         for (name, anchor) in &nodes {
@@ -226,44 +268,84 @@ fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
 
 /// Runs a comparison: a part of the `cluster` benchmark, or the e2e suite's KEDA test.
 fn compare(dir: &ClusterDir, comparison: ClusterComparison) -> Result<bool> {
-    // `cargo test` reuses the debug build for the benchmark, which only sends requests to the optimized images.
+    // `cargo test` reuses the debug build for the benchmark, which only sends requests to the
+    // optimized images.
     let (arguments, build, addons) = match comparison {
-        ClusterComparison::Hpa => ("test --bench cluster -- hpa", Build::Dist, Addons::MetricsServer),
-        ClusterComparison::ColdStarts => ("test --bench cluster -- cold-starts", Build::Release, Addons::None),
+        ClusterComparison::Hpa => (
+            "test --bench cluster -- hpa",
+            Build::Dist,
+            Addons::MetricsServer,
+        ),
+        ClusterComparison::ColdStarts => (
+            "test --bench cluster -- cold-starts",
+            Build::Release,
+            Addons::None,
+        ),
         ClusterComparison::Services => {
-            packages::install("the benchmark needs it", || packages::missing(&[("wrk", "wrk")]))?;
-            ("test --bench cluster -- services", Build::Release, Addons::None)
+            packages::install("the benchmark needs it", || {
+                packages::missing(&[("wrk", "wrk")])
+            })?;
+            (
+                "test --bench cluster -- services",
+                Build::Release,
+                Addons::None,
+            )
         }
-        ClusterComparison::Keda => ("test --test e2e -- keda:: --ignored", Build::Dist, Addons::MetricsServerAndKeda),
+        ClusterComparison::Keda => (
+            "test --test e2e -- keda:: --ignored",
+            Build::Dist,
+            Addons::MetricsServerAndKeda,
+        ),
     };
     let mut command = cargo(&arguments.split(' ').collect::<Vec<_>>());
     command.env("SLIMFAAS_REQUIRE", "e2e");
-    // Nodes of this machine share a kernel, which would run the eBPF programs of each for every connection.
-    let nodes = if comparison == ClusterComparison::Services { 1 } else { TEST_NODES };
+    // Nodes of this machine share a kernel, which would run the eBPF programs of each for every
+    // connection.
+    let nodes = if comparison == ClusterComparison::Services {
+        1
+    } else {
+        TEST_NODES
+    };
     run_with_cluster(dir, command, build, addons, nodes)
 }
 
-/// Runs `tests` with the cluster of `KUBECONFIG`, the running one, or one that is started now and removed afterwards.
-/// Without any, the tests skip or fail by themselves. The other arguments apply only to a cluster of this machine.
-fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: Addons, nodes: u8) -> Result<bool> {
-    let succeeds = |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
+/// Runs `tests` with the cluster of `KUBECONFIG`, the running one, or one that is started now and
+/// removed afterwards. Without any, the tests skip or fail by themselves. The other arguments apply
+/// only to a cluster of this machine.
+fn run_with_cluster(
+    dir: &ClusterDir,
+    mut tests: Command,
+    build: Build,
+    addons: Addons,
+    nodes: u8,
+) -> Result<bool> {
+    let succeeds =
+        |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
     let kubeconfig = dir.kubeconfig(ADMINISTRATOR);
     let is_foreign = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
     if !is_foreign && let Err(error) = lifecycle::check_machine() {
         return succeeds(tests.env("SLIMFAAS_NO_CLUSTER", format!("{error:#}")));
     }
     let (kubectl, helm) = binaries::clients()?;
-    tests.env("SLIMFAAS_KUBECTL", kubectl).env("SLIMFAAS_HELM", helm);
+    tests
+        .env("SLIMFAAS_KUBECTL", kubectl)
+        .env("SLIMFAAS_HELM", helm);
     if is_foreign {
         return succeeds(&mut tests);
     }
     // Checked before images are built, which takes minutes.
     lifecycle::check_owner(dir)?;
     let (images, no_agent) = match build {
-        Build::Dist => (image::build(&[ImageName::Gateway, ImageName::Example], build)?, None),
+        Build::Dist => (
+            image::build(&[ImageName::Gateway, ImageName::Example], build)?,
+            None,
+        ),
         Build::Release => image::build_for_tests()?,
     };
-    tests.env("SLIMFAAS_KUBELET", binaries::Binaries::install()?.kubernetes("kubelet"));
+    tests.env(
+        "SLIMFAAS_KUBELET",
+        binaries::Binaries::install()?.kubernetes("kubelet"),
+    );
     let is_running = lifecycle::running()?.is_some();
     if !is_running {
         up(dir, nodes)?;
@@ -276,12 +358,22 @@ fn run_with_cluster(dir: &ClusterDir, mut tests: Command, build: Build, addons: 
         if addons == Addons::MetricsServerAndKeda {
             autoscalers::start_keda(dir)?;
         }
-        tests.env("KUBECONFIG", kubeconfig).env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir));
+        tests
+            .env("KUBECONFIG", kubeconfig)
+            .env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir));
         tests.env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?);
         let api_server = processes::find(dir, control_plane::API_SERVER)?;
         tests.env("SLIMFAAS_APISERVER_PID", api_server.id.to_string());
-        let proxies = processes::all(dir)?.into_iter().filter(|(name, _)| name.ends_with("-kube-proxy"));
-        tests.env("SLIMFAAS_PROXY_PIDS", proxies.map(|(_, it)| it.id.to_string()).collect::<Vec<_>>().join(","));
+        let proxies = processes::all(dir)?
+            .into_iter()
+            .filter(|(name, _)| name.ends_with("-kube-proxy"));
+        tests.env(
+            "SLIMFAAS_PROXY_PIDS",
+            proxies
+                .map(|(_, it)| it.id.to_string())
+                .collect::<Vec<_>>()
+                .join(","),
+        );
         if let Some(reason) = no_agent {
             tests.env("SLIMFAAS_NO_AGENT", reason);
         }

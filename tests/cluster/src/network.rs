@@ -6,8 +6,8 @@
 //!     sfnodes ── sfnode2 ───────────── veth pair ─────── eth0
 //! ```
 //!
-//! Pods reach each other and the machine with their own addresses: only traffic that leaves the cluster is masqueraded,
-//! and nodes are routed to without a tunnel.
+//! Pods reach each other and the machine with their own addresses: only traffic that leaves the
+//! cluster is masqueraded, and nodes are routed to without a tunnel.
 
 use std::process::Command;
 
@@ -21,8 +21,8 @@ const TABLES: &[&str] = &["ip slimfaas-cluster", "ip kube-proxy", "ip6 kube-prox
 
 /// Returns the CNI configuration of the node's pods.
 pub(crate) fn pod_network_config(node: ClusterNode) -> String {
-    // Without `ipMasq`, which would hide a pod's address from other nodes; `create` masquerades where needed.
-    // `hairpinMode` lets a pod reach itself through its Service.
+    // Without `ipMasq`, which would hide a pod's address from other nodes; `create` masquerades
+    // where needed. `hairpinMode` lets a pod reach itself through its Service.
     let subnet = node.pod_network();
     format!(
         r#"{{ "cniVersion": "1.0.0", "name": "pods", "plugins": [{{
@@ -52,12 +52,20 @@ pub(crate) fn check_free() -> Result<()> {
         }
     }
     let tables = output(Command::new("nft").args(["list", "tables"]))?;
-    let used = TABLES.iter().find(|table| tables.lines().any(|line| line.trim() == format!("table {table}")));
-    ensure!(used.is_none(), "nftables table {used:?} exists: is this machine a Kubernetes node?");
+    let used = TABLES.iter().find(|table| {
+        tables
+            .lines()
+            .any(|line| line.trim() == format!("table {table}"))
+    });
+    ensure!(
+        used.is_none(),
+        "nftables table {used:?} exists: is this machine a Kubernetes node?"
+    );
     Ok(())
 }
 
-/// Configures this machine: its address as node 1, a route to Services for processes outside of pods, and masquerading.
+/// Configures this machine: its address as node 1, a route to Services for processes outside of
+/// pods, and masquerading.
 pub(crate) fn create() -> Result<()> {
     let address = ClusterNode::FIRST.address();
     shell(&format!(
@@ -78,7 +86,11 @@ END"
 
 /// Connects a further node, whose network namespace process `anchor` holds.
 pub(crate) fn connect(node: ClusterNode, anchor: u32) -> Result<()> {
-    let (link, pods, address) = (format!("sfnode{}", node.0), node.pod_network(), node.address());
+    let (link, pods, address) = (
+        format!("sfnode{}", node.0),
+        node.pod_network(),
+        node.address(),
+    );
     let inside = format!("nsenter --target {anchor} --net -- ip");
     shell(&format!(
         "ip link add {link} type veth peer name eth0 netns {anchor}
@@ -94,7 +106,8 @@ ip route add {pods} via {address}
 
 /// Removes whatever exists of the networks. The cluster's processes must have ended.
 pub(crate) fn remove() -> Result<()> {
-    // Links between namespaces vanish with them, possibly while this runs, so only the bridges must be deletable.
+    // Links between namespaces vanish with them, possibly while this runs, so only the bridges must
+    // be deletable.
     let mut script = "for bridge in sfpods sfnodes; do
     [ -d /sys/class/net/$bridge ] || continue
     for port in /sys/class/net/$bridge/brif/*; do ip link delete ${port##*/} 2>/dev/null || true; done

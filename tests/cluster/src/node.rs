@@ -1,5 +1,5 @@
-//! One node: containerd, kubelet and kube-proxy in a mount namespace of their own, and from the second node on in a
-//! network namespace too. The node's mounts vanish with its last process.
+//! One node: containerd, kubelet and kube-proxy in a mount namespace of their own, and from the
+//! second node on in a network namespace too. The node's mounts vanish with its last process.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +15,11 @@ use super::{access, control_plane::words, image, network};
 /// Directories of the machine over which a node mounts its own. They must exist.
 pub(crate) const MOUNT_POINTS: &[&str] = &["/var/lib/cni", "/var/lib/kubelet"];
 
-/// Runs as the node's first process, with the node's directory as `$0`, and keeps its namespaces open.
+/// Runs as the node's first process, with the node's directory as `$0`, and keeps its namespaces
+/// open.
 ///
-/// Replaces all fixed paths where containerd, runc and the kubelet keep state. Mounts are shared, for volumes with
-/// mount propagation, but only among the node's own namespaces.
+/// Replaces all fixed paths where containerd, runc and the kubelet keep state. Mounts are shared,
+/// for volumes with mount propagation, but only among the node's own namespaces.
 const ANCHOR: &str = r#"
 # Without -n, mount writes to the machine's /run.
 mount -n --make-rshared /
@@ -37,17 +38,38 @@ echo ready > /run/node/anchored
 exec sleep infinity
 "#;
 
-/// The command of the node's first process. When it is ready, the file `anchored` exists in the node's directory.
+/// The command of the node's first process. When it is ready, the file `anchored` exists in the
+/// node's directory.
 pub(crate) fn anchor(dir: &ClusterDir, node: ClusterNode) -> Vec<String> {
-    let namespaces: &[&str] = if node == ClusterNode::FIRST { &[] } else { &["--net"] };
-    let start =
-        [&["unshare", "--mount", "--propagation", "private"], namespaces, &["--", "sh", "-euc", ANCHOR]].concat();
-    start.into_iter().map(str::to_owned).chain([dir.node(node).display().to_string()]).collect()
+    let namespaces: &[&str] = if node == ClusterNode::FIRST {
+        &[]
+    } else {
+        &["--net"]
+    };
+    let start = [
+        &["unshare", "--mount", "--propagation", "private"],
+        namespaces,
+        &["--", "sh", "-euc", ANCHOR],
+    ]
+    .concat();
+    start
+        .into_iter()
+        .map(str::to_owned)
+        .chain([dir.node(node).display().to_string()])
+        .collect()
 }
 
 /// Wraps `command` to run in the namespaces of process `anchor`.
 pub(crate) fn inside(anchor: u32, command: impl IntoIterator<Item = String>) -> Vec<String> {
-    let enter = ["nsenter", "--target", &anchor.to_string(), "--mount", "--net", "--"].map(str::to_owned);
+    let enter = [
+        "nsenter",
+        "--target",
+        &anchor.to_string(),
+        "--mount",
+        "--net",
+        "--",
+    ]
+    .map(str::to_owned);
     enter.into_iter().chain(command).collect()
 }
 
@@ -58,7 +80,10 @@ pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries
         ("cni/10-pods.conflist", network::pod_network_config(node)),
         ("kubelet.yaml", kubelet_config(dir, node)),
         // For pods that do not use the cluster's DNS. The machine's file may be a link into /run.
-        ("resolv.conf", fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
+        (
+            "resolv.conf",
+            fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
+        ),
     ];
     for (name, content) in files {
         let file = dir.node(node).join(name);
@@ -68,11 +93,15 @@ pub(crate) fn configure(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries
 }
 
 pub(crate) fn containerd(binaries: &Binaries) -> Vec<String> {
-    words(&format!("{}\n--config\n{NODE_DIR}/containerd.toml", binaries.containerd.display()))
+    words(&format!(
+        "{}\n--config\n{NODE_DIR}/containerd.toml",
+        binaries.containerd.display()
+    ))
 }
 
 fn containerd_config(cni_plugins: &Path) -> String {
-    // The disabled plugins probe for file systems that are not used here, or create directories on the machine.
+    // The disabled plugins probe for file systems that are not used here, or create directories on
+    // the machine.
     format!(
         r#"version = 2
 root = "{NODE_DIR}/containerd"
@@ -186,7 +215,11 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0",
         proxy = binaries.kubernetes("kube-proxy"),
-        mode = if uses_iptables() { "iptables" } else { "nftables" },
+        mode = if uses_iptables() {
+            "iptables"
+        } else {
+            "nftables"
+        },
         kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
         address = node.address(),
@@ -195,7 +228,13 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
 
 /// Returns a `ctr` command for the node's namespaces and the kubelet's containerd namespace.
 fn ctr(anchor: u32, arguments: &[&str]) -> Command {
-    let words = inside(anchor, ["ctr", "--namespace", "k8s.io"].iter().chain(arguments).map(|word| (*word).to_owned()));
+    let words = inside(
+        anchor,
+        ["ctr", "--namespace", "k8s.io"]
+            .iter()
+            .chain(arguments)
+            .map(|word| (*word).to_owned()),
+    );
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]);
     command

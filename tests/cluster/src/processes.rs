@@ -1,5 +1,5 @@
-//! The cluster's processes, which outlive the command that starts them. A record on disk identifies each by id and
-//! start time, because the kernel reuses ids.
+//! The cluster's processes, which outlive the command that starts them. A record on disk identifies
+//! each by id and start time, because the kernel reuses ids.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ use super::layout::{ClusterDir, NAME};
 /// Maximum wait for a process to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Script that joins the cgroup `$0` and then executes the command, so that the cgroup contains all its children.
+/// Script that joins the cgroup `$0` and then executes the command, so that the cgroup contains all
+/// its children.
 const JOIN_GROUP: &str = r#"echo 0 > "$0/cgroup.procs"; exec "$@""#;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -32,13 +33,18 @@ impl ClusterProcess {
         start_time(self.id) == Some(self.start)
     }
 
-    /// Sends SIGTERM, then SIGKILL after `grace`; at once if that is zero. Waits until the process has ended.
+    /// Sends SIGTERM, then SIGKILL after `grace`; at once if that is zero. Waits until the process
+    /// has ended.
     pub(crate) fn end(&self, grace: Duration) -> Result<()> {
-        let id = i32::try_from(self.id).ok().and_then(Pid::from_raw).context("invalid process id")?;
+        let id = i32::try_from(self.id)
+            .ok()
+            .and_then(Pid::from_raw)
+            .context("invalid process id")?;
         for (signal, timeout) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
             let deadline = Instant::now() + timeout;
             if self.is_alive() && !timeout.is_zero() {
-                kill_process(id, signal).with_context(|| format!("cannot signal process {}", self.id))?;
+                kill_process(id, signal)
+                    .with_context(|| format!("cannot signal process {}", self.id))?;
             }
             while self.is_alive() && Instant::now() < deadline {
                 std::thread::sleep(POLL);
@@ -54,7 +60,8 @@ fn start_time(id: u32) -> Option<u64> {
     parse_start_time(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
 }
 
-/// Reads field 22 of `/proc/ID/stat`. The name in field 2 may contain blanks and parentheses; the state follows it.
+/// Reads field 22 of `/proc/ID/stat`. The name in field 2 may contain blanks and parentheses; the
+/// state follows it.
 fn parse_start_time(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(") ")?;
     if rest.starts_with(['Z', 'X']) {
@@ -65,22 +72,42 @@ fn parse_start_time(stat: &str) -> Option<u64> {
 
 /// Starts a process with its output in the log `name`.
 pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProcess> {
-    let log = File::options().create(true).append(true).open(log_file(dir, name));
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(log_file(dir, name));
     let log = log.with_context(|| format!("cannot open the log of {name}"))?;
     let mut shell = Command::new("setsid");
     for group in cgroups::system_groups()? {
         shell.args(["sh", "-ec", JOIN_GROUP]).arg(group);
     }
     shell.args(command).current_dir("/");
-    let child = shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
+    let child = shell
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .spawn();
     let id = child.with_context(|| format!("cannot start {name}"))?.id();
-    let start = start_time(id).with_context(|| format!("{name} ended: {}", last_lines(dir, name)))?;
-    let process = ClusterProcess { id, start, command: command.to_vec() };
+    let start =
+        start_time(id).with_context(|| format!("{name} ended: {}", last_lines(dir, name)))?;
+    let process = ClusterProcess {
+        id,
+        start,
+        command: command.to_vec(),
+    };
     fs::write(record_file(dir, name), serde_json::to_string(&process)?)?;
     // From then on, `down` finds it.
     let is_tracked = |line: &str| line.starts_with("0::") && line.contains(NAME);
-    while !fs::read_to_string(format!("/proc/{id}/cgroup")).unwrap_or_default().lines().any(is_tracked) {
-        ensure!(process.is_alive(), "{name} ended: {}", last_lines(dir, name));
+    while !fs::read_to_string(format!("/proc/{id}/cgroup"))
+        .unwrap_or_default()
+        .lines()
+        .any(is_tracked)
+    {
+        ensure!(
+            process.is_alive(),
+            "{name} ended: {}",
+            last_lines(dir, name)
+        );
         std::thread::sleep(POLL);
     }
     Ok(process)
@@ -107,9 +134,16 @@ pub(crate) fn all(dir: &ClusterDir) -> Result<Vec<(String, ClusterProcess)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir.processes()).into_iter().flatten() {
         let path = entry?.path();
-        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let name = path
+            .file_stem()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let process = serde_json::from_str(&fs::read_to_string(&path)?);
-        found.push((name, process.with_context(|| format!("cannot parse {}", path.display()))?));
+        found.push((
+            name,
+            process.with_context(|| format!("cannot parse {}", path.display()))?,
+        ));
     }
     found.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(found)
@@ -125,7 +159,8 @@ fn log_file(dir: &ClusterDir, name: &str) -> PathBuf {
 
 /// The end of a process's log.
 pub(crate) fn last_lines(dir: &ClusterDir, name: &str) -> String {
-    let text = String::from_utf8_lossy(&fs::read(log_file(dir, name)).unwrap_or_default()).into_owned();
+    let text =
+        String::from_utf8_lossy(&fs::read(log_file(dir, name)).unwrap_or_default()).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(5)..].join("\n  ")
 }
@@ -137,7 +172,9 @@ mod tests {
     #[test]
     fn reads_the_start_time_after_any_name() {
         let stat = |name: &str, state: &str| {
-            format!("42 ({name}) {state} 1 42 42 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1000 10 1\n")
+            format!(
+                "42 ({name}) {state} 1 42 42 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1000 10 1\n"
+            )
         };
         assert_eq!(parse_start_time(&stat("etcd", "S")), Some(98_765));
         assert_eq!(parse_start_time(&stat("a) R 1 2 (b", "S")), Some(98_765));
@@ -147,10 +184,20 @@ mod tests {
 
     #[test]
     fn ends_the_process_but_not_another_with_the_same_id() {
-        let mut child = Command::new("sleep").arg("60").spawn().expect("sleep starts");
+        let mut child = Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("sleep starts");
         let start = start_time(child.id()).expect("it runs");
-        let process = ClusterProcess { id: child.id(), start, command: Vec::new() };
-        let former = ClusterProcess { start: start - 1, ..process.clone() };
+        let process = ClusterProcess {
+            id: child.id(),
+            start,
+            command: Vec::new(),
+        };
+        let former = ClusterProcess {
+            start: start - 1,
+            ..process.clone()
+        };
         assert!(!former.is_alive());
         former.end(Duration::ZERO).expect("it has ended");
         assert!(process.is_alive());

@@ -1,4 +1,5 @@
-//! Any annotations, one per line as in `Schedule={…}`, give a function and a problem for each invalid value.
+//! Any annotations, one per line as in `Schedule={…}`, give a function and a problem for each
+//! invalid value.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +8,9 @@ use slimfaas_config::annotations;
 pub fn check(input: &[u8]) -> Option<()> {
     let text = str::from_utf8(input).ok()?;
     let lines = text.lines().filter_map(|line| line.split_once('='));
-    let annotations: BTreeMap<String, String> =
-        lines.map(|(name, value)| (format!("SlimFaas/{name}"), value.to_owned())).collect();
+    let annotations: BTreeMap<String, String> = lines
+        .map(|(name, value)| (format!("SlimFaas/{name}"), value.to_owned()))
+        .collect();
     let (spec, problems) = annotations::parse(&annotations);
     // Read again, what was understood does not change.
     let (again, same) = annotations::parse_with_last_good(&annotations, Some(&spec));

@@ -1,8 +1,9 @@
 //! Properties of the gateway's parsers that must hold for any input.
 //!
-//! Each module has a function `check`, which panics if its property is violated and returns `None` if the parser
-//! rejects the input. The tests below replay `corpus/` and a fixed series of mutations of it. `cargo xtask test --soak`
-//! runs the same checks under libFuzzer; add every input that it finds to the corpus.
+//! Each module has a function `check`, which panics if its property is violated and returns `None`
+//! if the parser rejects the input. The tests below replay `corpus/` and a fixed series of
+//! mutations of it. `cargo xtask test --soak` runs the same checks under libFuzzer; add every input
+//! that it finds to the corpus.
 
 pub mod annotations;
 pub mod log_records;
@@ -22,28 +23,53 @@ mod tests {
     const MUTATIONS: usize = 4_000;
 
     fn replay(target: &str, check: fn(&[u8]) -> Option<()>) {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("corpus")
+            .join(target);
         let files = std::fs::read_dir(dir).unwrap();
-        let mut corpus: Vec<Vec<u8>> = files.map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect();
+        let mut corpus: Vec<Vec<u8>> = files
+            .map(|file| std::fs::read(file.unwrap().path()).unwrap())
+            .collect();
         corpus.sort();
         let mut rng = StdRng::seed_from_u64(0);
-        let inputs = corpus.iter().cloned().chain((0..MUTATIONS).map(|_| mutate(&corpus, &mut rng)));
+        let inputs = corpus
+            .iter()
+            .cloned()
+            .chain((0..MUTATIONS).map(|_| mutate(&corpus, &mut rng)));
         let accepted = inputs.filter_map(|input| {
-            std::panic::catch_unwind(|| check(&input)).unwrap_or_else(|_| panic!("input: {}", input.escape_ascii()))
+            std::panic::catch_unwind(|| check(&input))
+                .unwrap_or_else(|_| panic!("input: {}", input.escape_ascii()))
         });
-        assert!(accepted.count() > MUTATIONS / 100, "too few inputs reach the assertions: update the corpus");
+        assert!(
+            accepted.count() > MUTATIONS / 100,
+            "too few inputs reach the assertions: update the corpus"
+        );
     }
 
-    /// Returns an input of the corpus in which a few bytes are replaced by a random byte or a part of another input.
+    /// Returns an input of the corpus in which a few bytes are replaced by a random byte or a part
+    /// of another input.
     fn mutate(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
         let mut pick = |longest: usize| {
             let input = &corpus[rng.gen_range(0..corpus.len())];
             let start = rng.gen_range(0..=input.len());
-            (input, start, input.len().min(start + rng.gen_range(0..=longest)))
+            (
+                input,
+                start,
+                input.len().min(start + rng.gen_range(0..=longest)),
+            )
         };
         let ((input, start, end), (other, from, to)) = (pick(3), pick(32));
         let byte = [rng.gen_range(0..=u8::MAX)];
-        [&input[..start], if rng.gen_bool(0.5) { &byte } else { &other[from..to] }, &input[end..]].concat()
+        [
+            &input[..start],
+            if rng.gen_bool(0.5) {
+                &byte
+            } else {
+                &other[from..to]
+            },
+            &input[end..],
+        ]
+        .concat()
     }
 
     macro_rules! replay {
@@ -55,5 +81,12 @@ mod tests {
         )*};
     }
 
-    replay!(annotations, log_records, paths, requests, responses, triggers);
+    replay!(
+        annotations,
+        log_records,
+        paths,
+        requests,
+        responses,
+        triggers
+    );
 }

@@ -1,5 +1,5 @@
-//! Any bytes are decoded as a Raft log entry or rejected. A decoded entry survives a round trip, and each of its
-//! requests is at the position that it names.
+//! Any bytes are decoded as a Raft log entry or rejected. A decoded entry survives a round trip,
+//! and each of its requests is at the position that it names.
 
 use bytes::Bytes;
 use slimfaas_store::state::entry::{Batch, decode_entry, encode_entry};
@@ -13,11 +13,17 @@ pub fn check(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Checks the offsets of requests and clears them: a round trip moves them if the input has a padded varint.
+/// Checks the offsets of requests and clears them: a round trip moves them if the input has a
+/// padded varint.
 fn decode(bytes: &[u8]) -> Option<(u64, Vec<Batch>)> {
     let (now_ms, mut batches) = decode_entry(Bytes::copy_from_slice(bytes)).ok()?;
-    for enqueue in batches.iter_mut().flat_map(|batch| &mut batch.commands).filter_map(Command::enqueued) {
-        let offset = usize::try_from(std::mem::take(&mut enqueue.position.offset)).expect("within the entry");
+    for enqueue in batches
+        .iter_mut()
+        .flat_map(|batch| &mut batch.commands)
+        .filter_map(Command::enqueued)
+    {
+        let offset = usize::try_from(std::mem::take(&mut enqueue.position.offset))
+            .expect("within the entry");
         assert!(bytes[offset..].starts_with(&enqueue.request));
     }
     Some((now_ms, batches))

@@ -1,4 +1,5 @@
-//! hyper over a connection in memory, to compare what it understands with the gateway's own parsers.
+//! hyper over a connection in memory, to compare what it understands with the gateway's own
+//! parsers.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -43,7 +44,11 @@ impl Read for Memory {
 }
 
 impl Write for Memory {
-    fn poll_write(self: Pin<&mut Self>, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.awaits_request.set(false);
         Poll::Ready(Ok(bytes.len()))
     }
@@ -76,7 +81,9 @@ pub(crate) fn request(input: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
             if seen.borrow().is_none() {
                 *seen.borrow_mut() = Some((head, Vec::new()));
                 while let Some(Ok(frame)) = body.frame().await {
-                    if let (Some(data), Some((_, read))) = (frame.data_ref(), &mut *seen.borrow_mut()) {
+                    if let (Some(data), Some((_, read))) =
+                        (frame.data_ref(), &mut *seen.borrow_mut())
+                    {
                         read.extend_from_slice(data);
                     }
                 }
@@ -84,21 +91,44 @@ pub(crate) fn request(input: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
             Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
         }
     });
-    let memory = Memory { input: Bytes::copy_from_slice(input), closes: false, awaits_request: Rc::default() };
-    run(async { _ = hyper::server::conn::http1::Builder::new().serve_connection(memory, service).await });
+    let memory = Memory {
+        input: Bytes::copy_from_slice(input),
+        closes: false,
+        awaits_request: Rc::default(),
+    };
+    run(async {
+        _ = hyper::server::conn::http1::Builder::new()
+            .serve_connection(memory, service)
+            .await
+    });
     seen.take()
 }
 
-/// The response to a request, from a server that has sent `input` and closed the connection, if it is complete.
+/// The response to a request, from a server that has sent `input` and closed the connection, if it
+/// is complete.
 pub(crate) fn response(method: &Method, input: &[u8]) -> Option<(response::Parts, Vec<u8>)> {
     let awaits_request = Rc::new(Cell::new(true));
-    let memory = Memory { input: Bytes::copy_from_slice(input), closes: true, awaits_request };
+    let memory = Memory {
+        input: Bytes::copy_from_slice(input),
+        closes: true,
+        awaits_request,
+    };
     let mut seen = None;
     run(async {
-        let Ok((mut sender, connection)) = hyper::client::conn::http1::handshake(memory).await else { return };
-        let request = Request::builder().method(method).uri("/").header("host", "h").body(Empty::<Bytes>::new());
+        let Ok((mut sender, connection)) = hyper::client::conn::http1::handshake(memory).await
+        else {
+            return;
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri("/")
+            .header("host", "h")
+            .body(Empty::<Bytes>::new());
         let exchange = async {
-            let response = sender.send_request(request.expect("a valid request")).await.ok()?;
+            let response = sender
+                .send_request(request.expect("a valid request"))
+                .await
+                .ok()?;
             let (head, mut body) = response.into_parts();
             let mut read = BytesMut::new();
             while let Some(frame) = body.frame().await {
@@ -121,9 +151,17 @@ pub(crate) fn response(method: &Method, input: &[u8]) -> Option<(response::Parts
 /// The headers of a head, in the order of their names.
 pub(crate) fn headers(head: &[u8]) -> Vec<(String, Vec<u8>)> {
     let mut parsed = [httparse::EMPTY_HEADER; 256];
-    let start = head.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    let (_, headers) = httparse::parse_headers(&head[start..], &mut parsed).expect("valid headers").unwrap();
-    let mut headers: Vec<_> = headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect();
+    let start = head
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .map_or(0, |end| end + 1);
+    let (_, headers) = httparse::parse_headers(&head[start..], &mut parsed)
+        .expect("valid headers")
+        .unwrap();
+    let mut headers: Vec<_> = headers
+        .iter()
+        .map(|header| (header.name.to_owned(), header.value.to_vec()))
+        .collect();
     headers.sort_by(|a, b| a.0.cmp(&b.0));
     headers
 }

@@ -1,4 +1,5 @@
-//! A response that the gateway reads as complete means the same to hyper. A first byte `H` selects a HEAD request.
+//! A response that the gateway reads as complete means the same to hyper. A first byte `H` selects
+//! a HEAD request.
 
 use bytes::{Buf as _, BytesMut};
 use http::{Method, StatusCode};
@@ -8,7 +9,11 @@ use slimfaas_proxy::upstream::message::{BodyFraming, BodyPart, read_response};
 
 pub fn check(input: &[u8]) -> Option<()> {
     let (first, input) = input.split_first()?;
-    let method = if *first == b'H' { Method::HEAD } else { Method::GET };
+    let method = if *first == b'H' {
+        Method::HEAD
+    } else {
+        Method::GET
+    };
     let (status, head, body) = read(&method, input)?;
     if status == StatusCode::SWITCHING_PROTOCOLS {
         return None;
@@ -18,8 +23,11 @@ pub fn check(input: &[u8]) -> Option<()> {
     prepare_response(&mut parts.headers);
     // Both write their own, which say how the body is sent to the client.
     let is_framing = |name: &str| matches!(name, "content-length" | "transfer-encoding");
-    let mut expected: Vec<_> =
-        parts.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect();
+    let mut expected: Vec<_> = parts
+        .headers
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()))
+        .collect();
     expected.sort_by(|a, b| a.0.cmp(&b.0));
     expected.retain(|(name, _)| !is_framing(name));
     let mut headers = crate::oracle::headers(&head);

@@ -8,18 +8,30 @@ use slimfaas_scaler::triggers::{eval, promql};
 const LOOK_BACK: Duration = Duration::from_secs(15);
 
 pub fn check(bytes: &[u8]) -> Option<()> {
-    let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .unwrap_or(bytes.len());
     let (line, response) = bytes.split_at(end);
     let query = promql::parse(&String::from_utf8_lossy(line)).ok()?;
-    let whole = ScrapeParser::new(&query.metrics).push(response).and_then(ScrapeParser::finish);
+    let whole = ScrapeParser::new(&query.metrics)
+        .push(response)
+        .and_then(ScrapeParser::finish);
     let (first, second) = response.split_at(response.len() / 2);
-    let parser = ScrapeParser::new(&query.metrics).push(first).and_then(|parser| parser.push(second));
+    let parser = ScrapeParser::new(&query.metrics)
+        .push(first)
+        .and_then(|parser| parser.push(second));
     // As text, because NaN is not equal to itself.
-    assert_eq!(format!("{whole:?}"), format!("{:?}", parser.and_then(ScrapeParser::finish)));
+    assert_eq!(
+        format!("{whole:?}"),
+        format!("{:?}", parser.and_then(ScrapeParser::finish))
+    );
     let readings = whole.ok()?;
     let mut samples = Samples::new(query.range.max(LOOK_BACK));
     for second in 1..4 {
-        samples.record(Duration::from_secs(second), Some("pod"), readings.clone()).expect("there is space for a few");
+        samples
+            .record(Duration::from_secs(second), Some("pod"), readings.clone())
+            .expect("there is space for a few");
     }
     if let Ok(value) = eval::evaluate(&query, &samples, Duration::from_secs(4), LOOK_BACK) {
         assert!(value.is_finite() && value >= 0.0);

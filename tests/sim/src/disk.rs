@@ -1,5 +1,5 @@
-//! The faults of a disk, and the effect of a crash on it. A killed process keeps all its writes; a power failure keeps
-//! the synced ones, and possibly some of the others, reordered and torn.
+//! The faults of a disk, and the effect of a crash on it. A killed process keeps all its writes; a
+//! power failure keeps the synced ones, and possibly some of the others, reordered and torn.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -17,21 +17,28 @@ const SECTOR: usize = 512;
 pub struct DiskConditions {
     /// Duration of a sync, in milliseconds.
     pub sync_ms: RangeInclusive<u64>,
-    /// Simulated millisecond before which no sync returns. Lowering it does not end a sync that hangs already.
+    /// Simulated millisecond before which no sync returns. Lowering it does not end a sync that
+    /// hangs already.
     pub hangs_until_ms: u64,
     pub is_full: bool,
 }
 
 impl Default for DiskConditions {
     fn default() -> Self {
-        Self { sync_ms: 1..=2, hangs_until_ms: 0, is_full: false }
+        Self {
+            sync_ms: 1..=2,
+            hangs_until_ms: 0,
+            is_full: false,
+        }
     }
 }
 
 impl DiskConditions {
     /// Draws the duration of a sync that starts at `now_ms`.
     pub fn sync_time(&self, now_ms: u64, rng: &SharedRng) -> Duration {
-        Duration::from_millis(self.hangs_until_ms.saturating_sub(now_ms) + rng.within(self.sync_ms.clone()))
+        Duration::from_millis(
+            self.hangs_until_ms.saturating_sub(now_ms) + rng.within(self.sync_ms.clone()),
+        )
     }
 }
 
@@ -58,10 +65,15 @@ impl Crash {
     }
 }
 
-/// Applies a random part of the unsynced writes. Lengths are kept; the file system is not simulated.
+/// Applies a random part of the unsynced writes. Lengths are kept; the file system is not
+/// simulated.
 fn torn(file: &FileContent, rng: &SharedRng) -> Vec<u8> {
     let mut bytes = file.durable.clone();
-    for change in file.unsynced.iter().filter(|change| matches!(change, DiskChange::Length(_))) {
+    for change in file
+        .unsynced
+        .iter()
+        .filter(|change| matches!(change, DiskChange::Length(_)))
+    {
         change.apply(&mut bytes);
     }
     // The order of redb's writes depends on its cache, not on the seed.
@@ -71,13 +83,19 @@ fn torn(file: &FileContent, rng: &SharedRng) -> Vec<u8> {
         DiskChange::Bytes(at, _) => (*at, *number),
     });
     for (_, change) in writes {
-        let DiskChange::Bytes(at, data) = change else { continue };
+        let DiskChange::Bytes(at, data) = change else {
+            continue;
+        };
         if !rng.chance(0.5) {
             continue;
         }
         let sectors = data.len().div_ceil(SECTOR);
         let whole = rng.chance(0.7) || sectors < 2;
-        let kept = if whole { data.len() } else { rng.sample(|rng| rng.gen_range(1..sectors)) * SECTOR };
+        let kept = if whole {
+            data.len()
+        } else {
+            rng.sample(|rng| rng.gen_range(1..sectors)) * SECTOR
+        };
         DiskChange::Bytes(*at, data[..kept].to_vec()).apply(&mut bytes);
     }
     bytes
@@ -106,8 +124,12 @@ mod tests {
         assert_eq!(read(&Crash::Process.apply(&disk, &rng)), [2; 1024]);
         assert_eq!(read(&Crash::Power.apply(&disk, &rng)), [1; 1024]);
         let left = (0..100).map(|_| read(&Crash::TornPower.apply(&disk, &rng)));
-        let sectors: std::collections::BTreeSet<_> = left.map(|bytes| (bytes[0], bytes[1023])).collect();
+        let sectors: std::collections::BTreeSet<_> =
+            left.map(|bytes| (bytes[0], bytes[1023])).collect();
         assert_eq!(sectors, [(1, 1), (2, 1), (2, 2)].into());
-        assert!(log.write(0, &[3]).is_err(), "a process that is gone writes nothing");
+        assert!(
+            log.write(0, &[3]).is_err(),
+            "a process that is gone writes nothing"
+        );
     }
 }

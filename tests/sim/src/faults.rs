@@ -1,5 +1,5 @@
-//! Fault injection. Each seed selects some kinds of faults and their rate: with all of them at once, few runs would
-//! explore any of them in depth.
+//! Fault injection. Each seed selects some kinds of faults and their rate: with all of them at
+//! once, few runs would explore any of them in depth.
 
 use std::sync::Arc;
 
@@ -77,15 +77,26 @@ struct Settled {
 impl Faults {
     pub fn new(world: &mut World) -> Self {
         world.size = world.rng.weighted(&[(1, 1), (6, 3), (2, 5)]);
-        let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(|_| world.rng.chance(0.4)).collect();
+        let kinds: Vec<Fault> = Fault::ALL
+            .into_iter()
+            .filter(|_| world.rng.chance(0.4))
+            .collect();
         let every_ms = world.rng.within(150..=2500);
-        Self { kinds, every_ms, settled: None }
+        Self {
+            kinds,
+            every_ms,
+            settled: None,
+        }
     }
 
     /// Selects the faults of `scenario`.
     pub fn of(world: &mut World, scenario: &Scenario) -> Self {
         world.size = scenario.size;
-        Self { kinds: scenario.kinds.clone(), every_ms: scenario.every_ms, settled: None }
+        Self {
+            kinds: scenario.kinds.clone(),
+            every_ms: scenario.every_ms,
+            settled: None,
+        }
     }
 
     /// Injects a fault at random; called once per millisecond.
@@ -100,26 +111,40 @@ impl Faults {
 
     fn look(&mut self, world: &World) {
         let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
-        let last_log = nodes.map(|node| node.store.role().borrow().last_log).max().unwrap_or(0);
+        let last_log = nodes
+            .map(|node| node.store.role().borrow().last_log)
+            .max()
+            .unwrap_or(0);
         match &self.settled {
             _ if !world.is_healthy() => self.settled = None,
-            None => self.settled = Some(Settled { since: world.now_ms, last_log }),
+            None => {
+                self.settled = Some(Settled {
+                    since: world.now_ms,
+                    last_log,
+                })
+            }
             Some(_) => {}
         }
     }
 
     /// Returns whether all acknowledged requests would survive the loss of one more disk.
     fn is_settled(&self, world: &World) -> bool {
-        let Some(settled) = self.settled.as_ref().filter(|_| !world.is_stopping_all()) else { return false };
+        let Some(settled) = self.settled.as_ref().filter(|_| !world.is_stopping_all()) else {
+            return false;
+        };
         let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
         let has_all = |applied: u64| applied >= settled.last_log;
         settled.since + SETTLED_MS <= world.now_ms
-            && nodes.into_iter().all(|node| has_all(node.store.role().borrow().last_applied))
+            && nodes
+                .into_iter()
+                .all(|node| has_all(node.store.role().borrow().last_applied))
     }
 
     fn make(&mut self, fault: Fault, world: &mut World) {
         let running = world.running();
-        let Some(any) = world.rng.one_of(&running).cloned() else { return };
+        let Some(any) = world.rng.one_of(&running).cloned() else {
+            return;
+        };
         let leader = world.leader().unwrap_or_else(|| Arc::clone(&any));
         match fault {
             Fault::Kill => self.kill(world, &any),
@@ -139,8 +164,12 @@ impl Faults {
             Fault::OneWay => one_way(world, &running),
             Fault::FlakyNetwork => flaky_network(world),
             Fault::SlowDisk => {
-                let (least, most) =
-                    world.rng.weighted(&[(4, (10, 20)), (2, (100, 200)), (3, (500, 500)), (1, (750, 1500))]);
+                let (least, most) = world.rng.weighted(&[
+                    (4, (10, 20)),
+                    (2, (100, 200)),
+                    (3, (500, 500)),
+                    (1, (750, 1500)),
+                ]);
                 impair_disks(world, &any, |disk| disk.sync_ms = least..=most);
             }
             Fault::HangingDisk => {
@@ -150,8 +179,8 @@ impl Faults {
             Fault::FullDisk => impair_disks(world, &any, |disk| disk.is_full = true),
             Fault::WallClock => {
                 let most = world.rng.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
-                let skew =
-                    i64::try_from(world.rng.within(0..=2 * most)).expect("hours") - i64::try_from(most).expect("hours");
+                let skew = i64::try_from(world.rng.within(0..=2 * most)).expect("hours")
+                    - i64::try_from(most).expect("hours");
                 world.fault(format!("the wall clock of {any} is {skew} ms off"));
                 if let Some(pod) = world.pods.get_mut(&any) {
                     pod.skew_ms = skew;
@@ -161,8 +190,15 @@ impl Faults {
             Fault::Resize => self.resize(world),
             Fault::StopAll => self.stop_all(world, &any),
             Fault::Replicas => {
-                let function = world.rng.one_of(&FUNCTIONS).copied().expect("there are functions");
-                let (replicas, per_pod) = (world.rng.within(0..=3), world.rng.weighted(&[(1, 1), (1, 2), (1, 5)]));
+                let function = world
+                    .rng
+                    .one_of(&FUNCTIONS)
+                    .copied()
+                    .expect("there are functions");
+                let (replicas, per_pod) = (
+                    world.rng.within(0..=3),
+                    world.rng.weighted(&[(1, 1), (1, 2), (1, 5)]),
+                );
                 world.scale(function, replicas, per_pod);
             }
             Fault::ApiServer => {
@@ -174,12 +210,17 @@ impl Faults {
     }
 
     fn kill(&self, world: &mut World, name: &Arc<str>) {
-        let crash = world.rng.weighted(&[(2, Crash::Process), (1, Crash::Power), (1, Crash::TornPower)]);
+        let crash = world.rng.weighted(&[
+            (2, Crash::Process),
+            (1, Crash::Power),
+            (1, Crash::TornPower),
+        ]);
         world.crash(name, crash, false);
         come_back(world, name);
     }
 
-    /// Kills a node and wipes its disk, but only once all nodes have recovered from the previous loss.
+    /// Kills a node and wipes its disk, but only once all nodes have recovered from the previous
+    /// loss.
     fn lose_disk(&mut self, world: &mut World, name: &Arc<str>) {
         if world.size < 3 || !self.is_settled(world) {
             return;
@@ -226,10 +267,13 @@ impl Faults {
 }
 
 fn come_back(world: &mut World, name: &Arc<str>) {
-    // Until then peers may have an old address of the node, or none. But while a node has no log, a node that is not
-    // listed does not exist for it: new nodes would bootstrap a cluster of their own, which their rules allow.
+    // Until then peers may have an old address of the node, or none. But while a node has no log, a
+    // node that is not listed does not exist for it: new nodes would bootstrap a cluster of their
+    // own, which their rules allow.
     let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
-    let all_have_logs = nodes.into_iter().all(|node| node.store.role().borrow().voters > 0);
+    let all_have_logs = nodes
+        .into_iter()
+        .all(|node| node.store.role().borrow().voters > 0);
     // A node that is down may have lost its disk.
     let others_run = world.running().len() + 1 >= world.size;
     if all_have_logs && others_run && world.rng.chance(0.5) {
@@ -252,12 +296,18 @@ fn impair_disks(world: &mut World, one: &Arc<str>, change: impl Fn(&mut DiskCond
 }
 
 fn partition(world: &mut World, running: &[Arc<str>]) {
-    let side: Vec<_> = running.iter().filter(|_| world.rng.chance(0.5)).cloned().collect();
+    let side: Vec<_> = running
+        .iter()
+        .filter(|_| world.rng.chance(0.5))
+        .cloned()
+        .collect();
     cut(world, &side, running, true);
 }
 
 fn one_way(world: &mut World, running: &[Arc<str>]) {
-    let Some(one) = world.rng.one_of(running).cloned() else { return };
+    let Some(one) = world.rng.one_of(running).cloned() else {
+        return;
+    };
     cut(world, &[one], running, false);
 }
 
@@ -267,7 +317,9 @@ fn cut(world: &mut World, side: &[Arc<str>], running: &[Arc<str>], both_ways: bo
     let mut pairs = Vec::new();
     for from in side {
         for to in running.iter().filter(|name| !side.contains(name)) {
-            let (Some(from), Some(to)) = (address(from), address(to)) else { continue };
+            let (Some(from), Some(to)) = (address(from), address(to)) else {
+                continue;
+            };
             pairs.push((from, to));
             if both_ways {
                 pairs.push((to, from));

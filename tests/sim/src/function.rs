@@ -1,4 +1,5 @@
-//! The functions that the queue calls. They take simulated time, and succeed or fail in all possible ways.
+//! The functions that the queue calls. They take simulated time, and succeed or fail in all
+//! possible ways.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,9 +35,14 @@ enum Answer {
 impl Functions {
     fn answer(&self) -> (Duration, Answer) {
         if self.are_healthy.load(Ordering::Relaxed) {
-            return (Duration::from_millis(self.rng.within(1..=20)), Answer::Status(200));
+            return (
+                Duration::from_millis(self.rng.within(1..=20)),
+                Answer::Status(200),
+            );
         }
-        let took = self.rng.weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
+        let took = self
+            .rng
+            .weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
         let answers = [
             (60, Answer::Status(200)),
             (12, Answer::Status(202)),
@@ -46,28 +52,60 @@ impl Functions {
             (6, Answer::Breaks),
             (5, Answer::IsNotThere),
         ];
-        (Duration::from_millis(self.rng.within(took.0..=took.1)), self.rng.weighted(&answers))
+        (
+            Duration::from_millis(self.rng.within(took.0..=took.1)),
+            self.rng.weighted(&answers),
+        )
     }
 }
 
-pub async fn serve(mut deliveries: Deliveries, node: Arc<str>, journal: Journal, functions: Functions) {
+pub async fn serve(
+    mut deliveries: Deliveries,
+    node: Arc<str>,
+    journal: Journal,
+    functions: Functions,
+) {
     let mut calls = JoinSet::new();
     while let Some(delivery) = deliveries.recv().await {
         while calls.try_join_next().is_some() {}
-        calls.spawn(call(delivery, Arc::clone(&node), journal.clone(), functions.clone()));
+        calls.spawn(call(
+            delivery,
+            Arc::clone(&node),
+            journal.clone(),
+            functions.clone(),
+        ));
     }
     // The gateway has ended, and with it its connections.
 }
 
 async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
-    let Delivery { head, body, timeout, response, report, .. } = delivery;
-    let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let Delivery {
+        head,
+        body,
+        timeout,
+        response,
+        report,
+        ..
+    } = delivery;
+    let header = |name: &str| {
+        head.headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     let request_id = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
-    let number: u64 = head.uri.path().trim_start_matches('/').parse().expect("the workload sets it");
+    let number: u64 = head
+        .uri
+        .path()
+        .trim_start_matches('/')
+        .parse()
+        .expect("the workload sets it");
     journal.note(Event::Called {
         node: Arc::clone(&node),
         request_id,
-        try_number: header("slimfaas-try-number").parse().expect("the worker sets it"),
+        try_number: header("slimfaas-try-number")
+            .parse()
+            .expect("the worker sets it"),
         is_last_try: header("slimfaas-last-try") == "true",
         body_is_right: matches!(body, Content::Whole(body) if body == body_of(number)),
     });
@@ -89,13 +127,24 @@ async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: F
     };
     if delivered == Delivered::Response(CompleteResponse::new(202)) && functions.rng.chance(0.8) {
         let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
-        journal.note(Event::CallsBack { request_id, after_ms, succeeded });
+        journal.note(Event::CallsBack {
+            request_id,
+            after_ms,
+            succeeded,
+        });
     }
     if let Some(response) = response {
         // No two attempts have the same response.
         let body = functions.rng.within(0..=u64::MAX).to_string();
-        let _abandoned = response.send(ResponsePart::Data(body.into())).await.is_err();
+        let _abandoned = response
+            .send(ResponsePart::Data(body.into()))
+            .await
+            .is_err();
     }
-    journal.note(Event::Answered { node, request_id, delivered: delivered.clone() });
+    journal.note(Event::Answered {
+        node,
+        request_id,
+        delivered: delivered.clone(),
+    });
     let _abandoned = report.send(delivered).is_err();
 }

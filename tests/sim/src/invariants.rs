@@ -50,8 +50,8 @@ pub struct Applied {
     pub index: u64,
     /// Newly applied entries that the node still has, by index.
     pub entries: Vec<(u64, bytes::Bytes)>,
-    /// Earlier entries that the node still has. Those that a snapshot replaces are purged after its installation, and
-    /// before anything else is applied.
+    /// Earlier entries that the node still has. Those that a snapshot replaces are purged after its
+    /// installation, and before anything else is applied.
     pub settled: Vec<(u64, bytes::Bytes)>,
     /// The whole state, read only now and then because that is slow.
     pub full_state: Option<FullState>,
@@ -64,7 +64,9 @@ pub struct FullState {
 
 impl FullState {
     pub fn dead(&self, request_id: RequestId) -> bool {
-        self.requests.get(&request_id).is_some_and(|queued| matches!(queued.phase, RequestPhase::Dead { .. }))
+        self.requests
+            .get(&request_id)
+            .is_some_and(|queued| matches!(queued.phase, RequestPhase::Dead { .. }))
     }
 }
 
@@ -89,7 +91,8 @@ const FULL_STATE_EVERY: u64 = 5;
 const LARGE_STATE_EVERY: u64 = 100;
 
 impl Watch {
-    /// Forgets the readings of a node, whose state may have been reopened or replaced by a snapshot.
+    /// Forgets the readings of a node, whose state may have been reopened or replaced by a
+    /// snapshot.
     fn forget(&mut self, node: &str) {
         self.seen.remove(node);
         self.budgets.forget(node);
@@ -98,7 +101,9 @@ impl Watch {
 
     pub fn events(&mut self, oracle: &mut Oracle, events: &[Event]) -> Verdict {
         for event in events {
-            oracle.learn(event).or_else(|problem| violated("oracle", problem))?;
+            oracle
+                .learn(event)
+                .or_else(|problem| violated("oracle", problem))?;
             attempts::check(oracle, event)?;
             self.completed.check_event(oracle, event)?;
             self.runs.check_event(oracle, event)?;
@@ -113,7 +118,11 @@ impl Watch {
             self.forget(&node.name);
         }
         let applied = self.applied(node, false)?;
-        let seen = Seen { node, role: node.store.role().borrow().clone(), applied };
+        let seen = Seen {
+            node,
+            role: node.store.role().borrow().clone(),
+            applied,
+        };
         self.leaders.check(&seen)?;
         self.logs.check(&seen)?;
         self.budgets.check(&seen, &self.logs)?;
@@ -128,8 +137,18 @@ impl Watch {
             self.seen.remove(&node.name);
             let applied = self.applied(node, true)?;
             let full_state = applied.and_then(|applied| applied.full_state);
-            lost::check(&node.name, &full_state.unwrap_or(FullState { sum: 0, requests: BTreeMap::new() }), oracle)?;
-            let jobs = node.store.jobs().map_err(|error| unreadable(node, &error))?;
+            lost::check(
+                &node.name,
+                &full_state.unwrap_or(FullState {
+                    sum: 0,
+                    requests: BTreeMap::new(),
+                }),
+                oracle,
+            )?;
+            let jobs = node
+                .store
+                .jobs()
+                .map_err(|error| unreadable(node, &error))?;
             self.runs.end(&node.name, &jobs, oracle)?;
         }
         Ok(())
@@ -142,7 +161,9 @@ impl Watch {
             return Ok(None);
         }
         // `problems` checks why a store is closed.
-        let Ok(state) = node.store.state() else { return Ok(None) };
+        let Ok(state) = node.store.state() else {
+            return Ok(None);
+        };
         let (last, before) = seen.unwrap_or_default();
         self.seen.insert(Arc::clone(&node.name), (index, last));
         let read = |after: u64, upto: u64| {
@@ -154,17 +175,29 @@ impl Watch {
             Ok(entries)
         };
         let (entries, settled) = (read(last, index)?, read(before, last)?);
-        let every = if self.is_state_large { LARGE_STATE_EVERY } else { FULL_STATE_EVERY };
+        let every = if self.is_state_large {
+            LARGE_STATE_EVERY
+        } else {
+            FULL_STATE_EVERY
+        };
         let full_state = match always || index.is_multiple_of(every) {
             true => Some(full_state(&state).map_err(|error| unreadable(node, &error))?),
             false => None,
         };
-        Ok(Some(Applied { index, entries, settled, full_state }))
+        Ok(Some(Applied {
+            index,
+            entries,
+            settled,
+            full_state,
+        }))
     }
 }
 
 fn unreadable(node: &Node, error: &dyn std::fmt::Display) -> Violation {
-    Violation { invariant: "store", problem: format!("{}: {error}", node.name) }
+    Violation {
+        invariant: "store",
+        problem: format!("{}: {error}", node.name),
+    }
 }
 
 fn full_state(state: &impl TableReader) -> Result<FullState, String> {
@@ -172,7 +205,13 @@ fn full_state(state: &impl TableReader) -> Result<FullState, String> {
     for row in state.scan(StateTable::QueuedRequests, &[]) {
         let (key, value) = row.map_err(|error| error.to_string())?;
         let id = <[u8; 16]>::try_from(&key[..]).map_err(|error| error.to_string())?;
-        requests.insert(RequestId(id), QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?);
+        requests.insert(
+            RequestId(id),
+            QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?,
+        );
     }
-    Ok(FullState { sum: logs::sum(state)?, requests })
+    Ok(FullState {
+        sum: logs::sum(state)?,
+        requests,
+    })
 }

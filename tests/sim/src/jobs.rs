@@ -1,5 +1,5 @@
-//! The cluster that runs jobs: an API server and its controllers. It starts and removes runs, answers late or not at
-//! all, and reports changes to each node with a delay.
+//! The cluster that runs jobs: an API server and its controllers. It starts and removes runs,
+//! answers late or not at all, and reports changes to each node with a delay.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,7 +10,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::spec::Dependency;
-use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_table::cluster::jobs::{
+    ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart,
+};
 use slimfaas_table::cluster::logs::LogStream;
 use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
@@ -38,7 +40,8 @@ struct State {
     has_changed: bool,
     /// End of the current API server outage, in simulated milliseconds.
     unavailable_until: u64,
-    /// Some runs wait for an image. Their slots are given to other runs, so that twice as many may exist.
+    /// Some runs wait for an image. Their slots are given to other runs, so that twice as many may
+    /// exist.
     lacks_images: bool,
     /// Faults have ended: every request is answered, and every run succeeds.
     is_healthy: bool,
@@ -95,7 +98,12 @@ impl Runs {
         let mut state = self.state();
         state.now_ms = now_ms;
         let due = |run: &Run| run.at_ms <= now_ms && run.next != Next::Nothing;
-        let due: Vec<RunId> = state.runs.iter().filter(|(_, run)| due(run)).map(|(id, _)| *id).collect();
+        let due: Vec<RunId> = state
+            .runs
+            .iter()
+            .filter(|(_, run)| due(run))
+            .map(|(id, _)| *id)
+            .collect();
         for id in due {
             state.advance_run(id);
         }
@@ -103,7 +111,13 @@ impl Runs {
     }
 
     pub fn seen(&self) -> Arc<SeenRuns> {
-        Arc::new(self.state().runs.iter().map(|(id, run)| (*id, run.seen.clone())).collect())
+        Arc::new(
+            self.state()
+                .runs
+                .iter()
+                .map(|(id, run)| (*id, run.seen.clone()))
+                .collect(),
+        )
     }
 
     pub fn start_outage(&self, lasts_ms: u64) {
@@ -118,17 +132,25 @@ impl Runs {
 
     /// Creates one node's client of the cluster.
     pub fn runner(&self, shown: watch::Receiver<Option<Arc<SeenRuns>>>) -> Runner {
-        Runner { runs: self.clone(), shown, jobs: watch::Sender::new(Arc::new(definitions())) }
+        Runner {
+            runs: self.clone(),
+            shown,
+            jobs: watch::Sender::new(Arc::new(definitions())),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("one thread, which does not panic here")
+        self.0
+            .lock()
+            .expect("one thread, which does not panic here")
     }
 
     async fn outcome(&self) -> ApiOutcome {
         let (takes_ms, outcome) = {
             let state = self.state();
-            let takes = state.rng.weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
+            let takes = state
+                .rng
+                .weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
             (
                 state.rng.within(takes.0..=takes.1),
                 state.rng.weighted(&[
@@ -156,11 +178,28 @@ impl State {
             return;
         }
         self.created += 1;
-        let (queued_ms, started_ms, ttl_ms) = (run.queued_ms, run.started_ms, u64::from(run.spec.ttl_seconds) * 1000);
+        let (queued_ms, started_ms, ttl_ms) = (
+            run.queued_ms,
+            run.started_ms,
+            u64::from(run.spec.ttl_seconds) * 1000,
+        );
         let held = Some(self.created.to_string().into());
         let state = RunState::Pending;
-        let seen = SeenRun { job, state, failure: None, queued_ms, started_ms, ttl_ms, is_leaving: false, held };
-        let next = if !self.is_healthy && self.rng.chance(0.02) { Next::Vanishes } else { Next::Nothing };
+        let seen = SeenRun {
+            job,
+            state,
+            failure: None,
+            queued_ms,
+            started_ms,
+            ttl_ms,
+            is_leaving: false,
+            held,
+        };
+        let next = if !self.is_healthy && self.rng.chance(0.02) {
+            Next::Vanishes
+        } else {
+            Next::Nothing
+        };
         let at_ms = self.now_ms + self.rng.within(1..=100);
         self.runs.insert(id, Run { seen, next, at_ms });
         self.has_changed = true;
@@ -169,7 +208,9 @@ impl State {
     fn unsuspend(&mut self, id: RunId, held: &str) -> Result<(), JobError> {
         let (now_ms, rng) = (self.now_ms, self.rng.clone());
         let lacks_image = self.lacks_images && !self.is_healthy && rng.chance(0.3);
-        let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
+        let Some(run) = self.runs.get_mut(&id) else {
+            return Err(JobError::Unknown);
+        };
         if run.seen.held.as_deref() != Some(held) {
             return Err(JobError::Unavailable("another one is held".to_owned()));
         }
@@ -178,16 +219,29 @@ impl State {
         if run.seen.is_leaving {
             return Ok(());
         }
-        (run.next, run.at_ms) = (if lacks_image { Next::LacksImage } else { Next::Runs }, now_ms + rng.within(1..=100));
+        (run.next, run.at_ms) = (
+            if lacks_image {
+                Next::LacksImage
+            } else {
+                Next::Runs
+            },
+            now_ms + rng.within(1..=100),
+        );
         let is_active = |run: &&Run| run.seen.held.is_none() && !run.seen.state.is_over();
         let active = self.runs.values().filter(is_active).count() as u64;
         let most = u64::from(SLOTS) * if self.lacks_images { 2 } else { 1 };
-        self.journal.note(Event::RunStarted { run: id, active, most });
+        self.journal.note(Event::RunStarted {
+            run: id,
+            active,
+            most,
+        });
         Ok(())
     }
 
     fn advance_run(&mut self, id: RunId) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id) else {
+            return;
+        };
         self.has_changed = true;
         let after = |range: (u64, u64)| self.now_ms + self.rng.within(range.0..=range.1);
         match run.next {
@@ -197,12 +251,20 @@ impl State {
             }
             Next::Runs => {
                 run.seen.state = RunState::Running;
-                let next = if !self.is_healthy && self.rng.chance(0.05) { Next::Vanishes } else { Next::Ends };
+                let next = if !self.is_healthy && self.rng.chance(0.05) {
+                    Next::Vanishes
+                } else {
+                    Next::Ends
+                };
                 (run.next, run.at_ms) = (next, after((10, 1500)));
             }
             Next::Ends => {
                 let fails = !self.is_healthy && self.rng.chance(0.2);
-                run.seen.state = if fails { RunState::Failed("exit code 3".to_owned()) } else { RunState::Succeeded };
+                run.seen.state = if fails {
+                    RunState::Failed("exit code 3".to_owned())
+                } else {
+                    RunState::Succeeded
+                };
                 run.next = Next::Nothing;
             }
             Next::Vanishes | Next::IsGone => {
@@ -215,7 +277,9 @@ impl State {
     }
 
     fn remove(&mut self, id: RunId) -> Result<(), JobError> {
-        let Some(run) = self.runs.get_mut(&id) else { return Err(JobError::Unknown) };
+        let Some(run) = self.runs.get_mut(&id) else {
+            return Err(JobError::Unknown);
+        };
         if !run.seen.is_leaving {
             run.seen.is_leaving = true;
             (run.next, run.at_ms) = (Next::IsGone, self.now_ms + self.rng.within(1..=500));
@@ -226,11 +290,25 @@ impl State {
 }
 
 fn definitions() -> ClusterJobs {
-    let schedule = ScheduleRequest { schedule: "* * * * *".to_owned(), ..ScheduleRequest::default() };
+    let schedule = ScheduleRequest {
+        schedule: "* * * * *".to_owned(),
+        ..ScheduleRequest::default()
+    };
     let schedules = vec![configured(JOB, schedule)];
-    let spec = JobSpec { concurrency: SLOTS, ttl_seconds: 2, schedules, ..JobSpec::default() };
-    let job = ClusterJob { spec: Arc::new(spec), problems: Vec::new() };
-    ClusterJobs { listed: true, jobs: BTreeMap::from([(id(JOB), job)]) }
+    let spec = JobSpec {
+        concurrency: SLOTS,
+        ttl_seconds: 2,
+        schedules,
+        ..JobSpec::default()
+    };
+    let job = ClusterJob {
+        spec: Arc::new(spec),
+        problems: Vec::new(),
+    };
+    ClusterJobs {
+        listed: true,
+        jobs: BTreeMap::from([(id(JOB), job)]),
+    }
 }
 
 /// One node's client of the cluster.
@@ -276,7 +354,11 @@ impl JobRunner for Runner {
         })
     }
 
-    fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn unsuspend<'a>(
+        &'a self,
+        run: &'a RunName,
+        held: &'a str,
+    ) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(async {
             let outcome = self.runs.outcome().await;
             let mut state = self.runs.state();
@@ -290,7 +372,11 @@ impl JobRunner for Runner {
             {
                 run.seen.held = Some(held.into());
             }
-            if outcome == ApiOutcome::Done { done } else { Err(unavailable()) }
+            if outcome == ApiOutcome::Done {
+                done
+            } else {
+                Err(unavailable())
+            }
         })
     }
 
@@ -307,13 +393,19 @@ impl JobRunner for Runner {
         Box::pin(async {
             match self.runs.outcome().await {
                 ApiOutcome::Done => self.runs.state().remove(run.id),
-                ApiOutcome::ResponseLost => self.runs.state().remove(run.id).and(Err(unavailable())),
+                ApiOutcome::ResponseLost => {
+                    self.runs.state().remove(run.id).and(Err(unavailable()))
+                }
                 ApiOutcome::Unavailable | ApiOutcome::Refused => Err(unavailable()),
             }
         })
     }
 
-    fn logs<'a>(&'a self, _run: &'a RunName, _follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+    fn logs<'a>(
+        &'a self,
+        _run: &'a RunName,
+        _follow: bool,
+    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
         Box::pin(async { Err(JobError::Unknown) })
     }
 }

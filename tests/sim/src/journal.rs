@@ -10,15 +10,36 @@ use slimfaas_store::state::queue::command::{Assignment, Reply};
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A node's process got a delivery.
-    Assigned { node: Arc<str>, assignment: Assignment },
+    Assigned {
+        node: Arc<str>,
+        assignment: Assignment,
+    },
     /// A function was called.
-    Called { node: Arc<str>, request_id: RequestId, try_number: u32, is_last_try: bool, body_is_right: bool },
+    Called {
+        node: Arc<str>,
+        request_id: RequestId,
+        try_number: u32,
+        is_last_try: bool,
+        body_is_right: bool,
+    },
     /// The function has answered, or the connection was closed.
-    Answered { node: Arc<str>, request_id: RequestId, delivered: Delivered },
+    Answered {
+        node: Arc<str>,
+        request_id: RequestId,
+        delivered: Delivered,
+    },
     /// The function answered 202 and will call back after `after_ms`.
-    CallsBack { request_id: RequestId, after_ms: u64, succeeded: bool },
+    CallsBack {
+        request_id: RequestId,
+        after_ms: u64,
+        succeeded: bool,
+    },
     /// A proposal has its reply.
-    Replied { node: Arc<str>, operation: u64, reply: Result<Reply, StoreError> },
+    Replied {
+        node: Arc<str>,
+        operation: u64,
+        reply: Result<Reply, StoreError>,
+    },
     /// The cluster has a new run: how many are unfinished now, and how many may be.
     RunStarted { run: RunId, active: u64, most: u64 },
     /// The cluster rejected a run.
@@ -37,11 +58,19 @@ pub struct Journal(Arc<Mutex<Vec<Event>>>);
 
 impl Journal {
     pub fn note(&self, event: Event) {
-        self.0.lock().expect("one thread, which does not panic here").push(event);
+        self.0
+            .lock()
+            .expect("one thread, which does not panic here")
+            .push(event);
     }
 
     /// Events since the last call.
     pub fn take(&self) -> Vec<Event> {
-        std::mem::take(&mut *self.0.lock().expect("one thread, which does not panic here"))
+        std::mem::take(
+            &mut *self
+                .0
+                .lock()
+                .expect("one thread, which does not panic here"),
+        )
     }
 }

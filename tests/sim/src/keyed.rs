@@ -1,5 +1,6 @@
-//! Clients of durable calls. Each sends its call again, with a new request id and to any node, until it is
-//! acknowledged, and reads results from all nodes. The shared [`Ledger`] checks what they see.
+//! Clients of durable calls. Each sends its call again, with a new request id and to any node,
+//! until it is acknowledged, and reads results from all nodes. The shared [`Ledger`] checks what
+//! they see.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,9 @@ use slimfaas_model::call::CallSecret;
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::deliver::Delivered;
 use slimfaas_store::CallRecord;
-use slimfaas_store::state::queue::call::{CallOptions, CallOutcome, IdempotencyKey, ResultRetention, Start};
+use slimfaas_store::state::queue::call::{
+    CallOptions, CallOutcome, IdempotencyKey, ResultRetention, Start,
+};
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_tests::ledger::Ledger;
 
@@ -48,7 +51,15 @@ struct KeyedClient {
 impl KeyedClients {
     pub fn new(rng: SharedRng, planted: Option<Planted>) -> Self {
         let (ledger, clients, stored) = Default::default();
-        Self { ledger, has_skew: false, is_ending: false, clients, stored, rng, planted }
+        Self {
+            ledger,
+            has_skew: false,
+            is_ending: false,
+            clients,
+            stored,
+            rng,
+            planted,
+        }
     }
 
     /// Starts clients. Every second one has an ordering key.
@@ -64,7 +75,9 @@ impl KeyedClients {
     pub fn step(&mut self, now_ms: u64, workload: &mut Workload) -> Vec<Operation> {
         let mut operations = Vec::new();
         for number in 0..self.clients.len() {
-            if self.clients[number].next_ms > now_ms || self.is_ending && self.clients[number].call.is_none() {
+            if self.clients[number].next_ms > now_ms
+                || self.is_ending && self.clients[number].call.is_none()
+            {
                 continue;
             }
             let (key, mut operation) = match self.clients[number].call.take() {
@@ -80,36 +93,58 @@ impl KeyedClients {
             operations.push(operation.clone());
             // Some clients give up before the answer of a healthy cluster.
             let patience = self.rng.weighted(&[(1, 5), (4, 300), (4, 3000)]);
-            self.clients[number] = KeyedClient { call: Some((key, operation)), next_ms: now_ms + patience };
+            self.clients[number] = KeyedClient {
+                call: Some((key, operation)),
+                next_ms: now_ms + patience,
+            };
         }
         operations
     }
 
     fn begin(&mut self, client: u64, now_ms: u64, workload: &mut Workload) -> (u64, Operation) {
         let mut operation = workload.call(id(FUNCTIONS[usize::from(client % 4 < 2)]));
-        let (OperationKind::Enqueue { number, .. }, Command::Enqueue(enqueue)) = (&operation.what, operation.command)
+        let (OperationKind::Enqueue { number, .. }, Command::Enqueue(enqueue)) =
+            (&operation.what, operation.command)
         else {
             unreachable!("it is a call");
         };
         let (number, line) = (*number, client.is_multiple_of(2).then_some(client));
-        let not_before_ms = if self.rng.chance(0.2) { now_ms + self.rng.within(1..=1500) } else { 0 };
+        let not_before_ms = if self.rng.chance(0.2) {
+            now_ms + self.rng.within(1..=1500)
+        } else {
+            0
+        };
         self.ledger.begin(number, not_before_ms, line);
-        let (digest, is) = (|value: u64| u128::from(value).to_be_bytes(), |bug| self.planted == Some(bug));
+        let (digest, is) = (
+            |value: u64| u128::from(value).to_be_bytes(),
+            |bug| self.planted == Some(bug),
+        );
         let is_short_lived = is(Planted::ShortLivedKeys) || is(Planted::ResurrectedCalls);
         let retention_ms = if is_short_lived { 0 } else { RETENTION_MS };
-        let origin_ms = u64::try_from(wall_clock_origin().timestamp_millis()).expect("it is after 1970");
+        let origin_ms =
+            u64::try_from(wall_clock_origin().timestamp_millis()).expect("it is after 1970");
         let options = CallOptions {
-            key: Some(IdempotencyKey { digest: digest(number), fingerprint: [0; 16], retention_ms }),
+            key: Some(IdempotencyKey {
+                digest: digest(number),
+                fingerprint: [0; 16],
+                retention_ms,
+            }),
             start: if not_before_ms == 0 || is(Planted::IgnoredDelays) {
                 Start::Now
             } else {
                 Start::At(origin_ms + not_before_ms)
             },
             ordering: line.filter(|_| !is(Planted::IgnoredOrder)).map(digest),
-            result: Some(ResultRetention { secret: CallSecret { bytes: [0; 16] }, ttl_ms: RETENTION_MS }),
+            result: Some(ResultRetention {
+                secret: CallSecret { bytes: [0; 16] },
+                ttl_ms: RETENTION_MS,
+            }),
             callback: None,
         };
-        operation.command = Command::Submit { enqueue, options: Box::new(options) };
+        operation.command = Command::Submit {
+            enqueue,
+            options: Box::new(options),
+        };
         (number, operation)
     }
 
@@ -119,15 +154,33 @@ impl KeyedClients {
         match event {
             Event::Called { request_id, .. } => {
                 let at_ms = if self.has_skew { u64::MAX } else { now_ms };
-                self.ledger.delivered(key_of(request_id), &request_id.to_string(), at_ms);
+                self.ledger
+                    .delivered(key_of(request_id), &request_id.to_string(), at_ms);
             }
-            Event::Answered { request_id, delivered: Delivered::Response(response), .. } if response.status == 200 => {
+            Event::Answered {
+                request_id,
+                delivered: Delivered::Response(response),
+                ..
+            } if response.status == 200 => {
                 self.ledger.processed(key_of(request_id));
             }
-            Event::CallsBack { request_id, succeeded: true, .. } => self.ledger.processed(key_of(request_id)),
-            Event::Replied { operation, reply: Ok(reply), .. } => {
-                let Some((_, Operation { command: Command::Submit { enqueue, .. }, .. })) =
-                    oracle.pending.get(operation)
+            Event::CallsBack {
+                request_id,
+                succeeded: true,
+                ..
+            } => self.ledger.processed(key_of(request_id)),
+            Event::Replied {
+                operation,
+                reply: Ok(reply),
+                ..
+            } => {
+                let Some((
+                    _,
+                    Operation {
+                        command: Command::Submit { enqueue, .. },
+                        ..
+                    },
+                )) = oracle.pending.get(operation)
                 else {
                     return;
                 };
@@ -146,9 +199,18 @@ impl KeyedClients {
         self.ledger.acknowledged(key, &id.to_string());
         self.stored.insert(key, id);
         // The response may be lost on its way to the client.
-        let waits = |client: &&mut KeyedClient| client.call.as_ref().is_some_and(|(own, _)| *own == key);
-        if let Some(client) = self.clients.iter_mut().find(waits).filter(|_| self.rng.chance(0.9)) {
-            *client = KeyedClient { call: None, next_ms: now_ms + self.rng.within(1..=2 * PAUSE_MS) };
+        let waits =
+            |client: &&mut KeyedClient| client.call.as_ref().is_some_and(|(own, _)| *own == key);
+        if let Some(client) = self
+            .clients
+            .iter_mut()
+            .find(waits)
+            .filter(|_| self.rng.chance(0.9))
+        {
+            *client = KeyedClient {
+                call: None,
+                next_ms: now_ms + self.rng.within(1..=2 * PAUSE_MS),
+            };
         }
     }
 
@@ -156,14 +218,24 @@ impl KeyedClients {
     pub fn read(&mut self, node: &Node, count: usize) {
         for (key, id) in self.stored.iter().rev().take(count) {
             if let Ok(Some(CallRecord::Ended(result))) = node.store.call(*id) {
-                self.ledger.result(*key, result.outcome == CallOutcome::Succeeded, format!("{result:?}"));
+                self.ledger.result(
+                    *key,
+                    result.outcome == CallOutcome::Succeeded,
+                    format!("{result:?}"),
+                );
             }
         }
     }
 
     pub fn end(&mut self, nodes: &[&Node]) -> Result<(), Violation> {
         nodes.iter().for_each(|node| self.read(node, usize::MAX));
-        let first = self.ledger.violations().into_iter().min_by_key(|(guarantee, _)| *guarantee == "lost");
-        first.map_or(Ok(()), |(invariant, problem)| Err(Violation { invariant, problem }))
+        let first = self
+            .ledger
+            .violations()
+            .into_iter()
+            .min_by_key(|(guarantee, _)| *guarantee == "lost");
+        first.map_or(Ok(()), |(invariant, problem)| {
+            Err(Violation { invariant, problem })
+        })
     }
 }

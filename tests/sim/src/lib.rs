@@ -1,11 +1,11 @@
 //! Runs the production store, queue and jobs in a seeded simulation with fault injection.
 //!
-//! Each node is the real `Store` (openraft, redb, its writer) with the real workers, on a runtime with a paused clock.
-//! Their environment is simulated: a `Transport`, a `StorageBackend`, the wall clock, the list of peers, and the
-//! functions. To kill a process, its runtime is dropped.
+//! Each node is the real `Store` (openraft, redb, its writer) with the real workers, on a runtime
+//! with a paused clock. Their environment is simulated: a `Transport`, a `StorageBackend`, the wall
+//! clock, the list of peers, and the functions. To kill a process, its runtime is dropped.
 //!
-//! The same seed gives the same trace. This needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets: without it
-//! tokio's `select!` cannot be seeded.
+//! The same seed gives the same trace. This needs `--cfg tokio_unstable`, which
+//! `.cargo/config.toml` sets: without it tokio's `select!` cannot be seeded.
 
 pub mod disk;
 pub mod faults;

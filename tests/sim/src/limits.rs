@@ -1,7 +1,9 @@
-//! Concurrency limits across several gateways on a simulated network: packets are delayed and lost, gateways are
-//! partitioned, killed, removed and added. The tables, slots and `concurrency_limit` are the production code.
+//! Concurrency limits across several gateways on a simulated network: packets are delayed and lost,
+//! gateways are partitioned, killed, removed and added. The tables, slots and `concurrency_limit`
+//! are the production code.
 //!
-//! Short random faults come first. Then a link, and finally a gateway, fail for longer than any timeout of that code.
+//! Short random faults come first. Then a link, and finally a gateway, fail for longer than any
+//! timeout of that code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,7 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use slimfaas_gateway::concurrency_limit::{ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport};
+use slimfaas_gateway::concurrency_limit::{
+    ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport,
+};
 use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::Peer;
@@ -53,10 +57,34 @@ struct Function {
 }
 
 const FUNCTIONS: [Function; 4] = [
-    Function { name: "one", limit: Some(1), limit_of_pod: None, pods: 1, kind: SlotUse::Synchronous },
-    Function { name: "five", limit: Some(5), limit_of_pod: None, pods: 2, kind: SlotUse::Synchronous },
-    Function { name: "pods", limit: None, limit_of_pod: Some(2), pods: 2, kind: SlotUse::Asynchronous },
-    Function { name: "both", limit: Some(3), limit_of_pod: Some(1), pods: 4, kind: SlotUse::Synchronous },
+    Function {
+        name: "one",
+        limit: Some(1),
+        limit_of_pod: None,
+        pods: 1,
+        kind: SlotUse::Synchronous,
+    },
+    Function {
+        name: "five",
+        limit: Some(5),
+        limit_of_pod: None,
+        pods: 2,
+        kind: SlotUse::Synchronous,
+    },
+    Function {
+        name: "pods",
+        limit: None,
+        limit_of_pod: Some(2),
+        pods: 2,
+        kind: SlotUse::Asynchronous,
+    },
+    Function {
+        name: "both",
+        limit: Some(3),
+        limit_of_pod: Some(1),
+        pods: 4,
+        kind: SlotUse::Synchronous,
+    },
 ];
 
 impl Function {
@@ -81,7 +109,10 @@ impl Function {
             id: self.id(),
             kind: WorkloadKind::Deployment,
             created: 0,
-            spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
+            spec: Arc::new(FunctionSpec {
+                concurrency,
+                ..FunctionSpec::default()
+            }),
             problems: Arc::default(),
             image: None,
             replicas_requested: 1,
@@ -125,8 +156,13 @@ impl World {
     /// Waits for one packet's latency; returns `false` if the packet is lost.
     async fn carry(&self, from: &str, to: &str) -> bool {
         self.pass(if self.rng.chance(0.02) { 300 } else { 1 }).await;
-        let is_cut = lock(&self.cut).iter().any(|cut| (**cut == *from) != (**cut == *to));
-        let is_cut = is_cut || lock(&self.cut_links).iter().any(|link| (&*link.0, &*link.1) == (from, to));
+        let is_cut = lock(&self.cut)
+            .iter()
+            .any(|cut| (**cut == *from) != (**cut == *to));
+        let is_cut = is_cut
+            || lock(&self.cut_links)
+                .iter()
+                .any(|link| (&*link.0, &*link.1) == (from, to));
         !is_cut && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
     }
 
@@ -147,9 +183,16 @@ impl World {
     async fn check_progress(&self, gateways: &[usize]) -> Result<()> {
         lock(&self.progress).clear();
         tokio::time::sleep(WINDOW).await;
-        let all = gateways.iter().flat_map(|gateway| FUNCTIONS.map(|function| (*gateway, function.name)));
-        let starved: Vec<_> = all.filter(|pair| !lock(&self.progress).contains(pair)).collect();
-        ensure!(starved.is_empty(), "gateways and functions without a call for {WINDOW:?}: {starved:?}");
+        let all = gateways
+            .iter()
+            .flat_map(|gateway| FUNCTIONS.map(|function| (*gateway, function.name)));
+        let starved: Vec<_> = all
+            .filter(|pair| !lock(&self.progress).contains(pair))
+            .collect();
+        ensure!(
+            starved.is_empty(),
+            "gateways and functions without a call for {WINDOW:?}: {starved:?}"
+        );
         Ok(())
     }
 
@@ -190,11 +233,22 @@ impl PermitTransport for Port {
                     return std::future::pending().await;
                 }
                 let service = lock(&world.services).get(gateway).cloned();
-                let Some(service) = service else { return Err(CallError::NotDone(NotDone::NotRunning)) };
-                let answer = service.serve(Arc::clone(own), request).await.map_err(CallError::Failed);
-                if world.carry(gateway, own).await { answer } else { std::future::pending().await }
+                let Some(service) = service else {
+                    return Err(CallError::NotDone(NotDone::NotRunning));
+                };
+                let answer = service
+                    .serve(Arc::clone(own), request)
+                    .await
+                    .map_err(CallError::Failed);
+                if world.carry(gateway, own).await {
+                    answer
+                } else {
+                    std::future::pending().await
+                }
             };
-            tokio::time::timeout(timeout, asked).await.unwrap_or(Err(CallError::Unknown(Lost::Deadline)))
+            tokio::time::timeout(timeout, asked)
+                .await
+                .unwrap_or(Err(CallError::Unknown(Lost::Deadline)))
         })
     }
 }
@@ -216,21 +270,42 @@ fn name(gateway: usize) -> Arc<str> {
 impl Gateway {
     fn start(world: &Arc<World>, number: usize, membership: &watch::Sender<Arc<[Peer]>>) -> Self {
         let (name, table) = (name(number), Table::new("default"));
-        FUNCTIONS.iter().for_each(|function| table.put(function.report()));
-        let concurrency_limit =
-            ConcurrencyLimiter::new(Arc::clone(&table), &name, Port(Arc::clone(world), Arc::clone(&name)));
+        FUNCTIONS
+            .iter()
+            .for_each(|function| table.put(function.report()));
+        let concurrency_limit = ConcurrencyLimiter::new(
+            Arc::clone(&table),
+            &name,
+            Port(Arc::clone(world), Arc::clone(&name)),
+        );
         lock(&world.services).insert(Arc::clone(&name), concurrency_limit.service());
         let (drain, watch) = drain::channel();
         let (mut limiter, mut callers) = (JoinSet::new(), JoinSet::new());
         let (membership, host) = (membership.subscribe(), Arc::clone(world));
         limiter.spawn(async move {
             let listed = watch::Sender::new(true);
-            host.unless_paused(number, concurrency_limit.run(membership, listed.subscribe(), watch)).await;
+            host.unless_paused(
+                number,
+                concurrency_limit.run(membership, listed.subscribe(), watch),
+            )
+            .await;
         });
         for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
-            callers.spawn(call(Arc::clone(world), Arc::clone(&table), function, number));
+            callers.spawn(call(
+                Arc::clone(world),
+                Arc::clone(&table),
+                function,
+                number,
+            ));
         }
-        Self { world: Arc::clone(world), name, table, _limiter: limiter, callers, _drain: drain }
+        Self {
+            world: Arc::clone(world),
+            name,
+            table,
+            _limiter: limiter,
+            callers,
+            _drain: drain,
+        }
     }
 }
 
@@ -244,13 +319,29 @@ impl Drop for Gateway {
 async fn call(world: Arc<World>, table: Arc<Table>, function: &Function, gateway: usize) {
     loop {
         world.pass(world.load.load(Ordering::Relaxed)).await;
-        let found = table.view().function(&function.id()).cloned().expect("it is never removed");
-        let slot = slot::acquire(&table, &found, function.kind, Tick::NEVER, u32::MAX, CALM * 10);
+        let found = table
+            .view()
+            .function(&function.id())
+            .cloned()
+            .expect("it is never removed");
+        let slot = slot::acquire(
+            &table,
+            &found,
+            function.kind,
+            Tick::NEVER,
+            u32::MAX,
+            CALM * 10,
+        );
         let slot = world.unless_paused(gateway, slot).await;
-        let slot = slot.ok().flatten().expect("a permit within the time of the simulation");
+        let slot = slot
+            .ok()
+            .flatten()
+            .expect("a permit within the time of the simulation");
         // Declared after the slot, so dropped before it.
-        let _in_flight =
-            (world.begin(function.name, function.limit), world.begin(&slot.endpoint.pod, function.limit_of_pod));
+        let _in_flight = (
+            world.begin(function.name, function.limit),
+            world.begin(&slot.endpoint.pod, function.limit_of_pod),
+        );
         world.pass(10).await;
         lock(&world.progress).insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
@@ -258,11 +349,16 @@ async fn call(world: Arc<World>, table: Arc<Table>, function: &Function, gateway
 }
 
 fn members(gateways: impl IntoIterator<Item = usize>) -> Arc<[Peer]> {
-    let peer = |number| Peer { name: name(number), address: ([127, 0, 0, 1], 1).into(), ready: true };
+    let peer = |number| Peer {
+        name: name(number),
+        address: ([127, 0, 0, 1], 1).into(),
+        ready: true,
+    };
     gateways.into_iter().map(peer).collect()
 }
 
-/// Injects faults into three gateways under load, then checks that the limits held, are reached, and starve no gateway.
+/// Injects faults into three gateways under load, then checks that the limits held, are reached,
+/// and starve no gateway.
 pub fn run(seed: u64) -> Result<()> {
     let rng = SharedRng::new(seed);
     runtime(&rng).block_on(simulate(rng))
@@ -282,14 +378,18 @@ async fn simulate(rng: SharedRng) -> Result<()> {
         excesses: Mutex::default(),
         served: Default::default(),
     });
-    let memberships: Vec<_> = (0..GATEWAYS).map(|_| watch::Sender::new(members(0..GATEWAYS))).collect();
+    let memberships: Vec<_> = (0..GATEWAYS)
+        .map(|_| watch::Sender::new(members(0..GATEWAYS)))
+        .collect();
     let start = |number: usize| Some(Gateway::start(&world, number, &memberships[number]));
     let mut gateways: Vec<_> = (0..GATEWAYS).map(start).collect();
     for _ in 0..FAULTS {
         world.pass(500).await;
         let victim = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
         match world.rng.within(0..=3) {
-            0 => world.lost.store(world.rng.within(0..=20), Ordering::Relaxed),
+            0 => world
+                .lost
+                .store(world.rng.within(0..=20), Ordering::Relaxed),
             1 => drop(lock(&world.cut).insert(name(victim))),
             2 => {
                 gateways[victim] = None;
@@ -299,7 +399,10 @@ async fn simulate(rng: SharedRng) -> Result<()> {
             // Removed and added. The others learn of it one by one.
             _ => {
                 gateways[victim] = None;
-                for others in [members((0..GATEWAYS).filter(|number| *number != victim)), members(0..GATEWAYS)] {
+                for others in [
+                    members((0..GATEWAYS).filter(|number| *number != victim)),
+                    members(0..GATEWAYS),
+                ] {
                     for membership in &memberships {
                         world.pass(30).await;
                         membership.send_replace(Arc::clone(&others));
@@ -323,7 +426,8 @@ async fn simulate(rng: SharedRng) -> Result<()> {
     check_recovery(&world, gateways).await
 }
 
-/// Cuts a link for two minutes, and then isolates or pauses a gateway. Another one restarts during each fault.
+/// Cuts a link for two minutes, and then isolates or pauses a gateway. Another one restarts during
+/// each fault.
 async fn lasting_faults(world: &World, mut restart: impl FnMut(usize)) -> Result<()> {
     let first = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
     let all @ [one, other, third] = [0, 1, 2].map(|step| (first + step) % GATEWAYS);
@@ -338,19 +442,29 @@ async fn lasting_faults(world: &World, mut restart: impl FnMut(usize)) -> Result
         if window == 8 {
             restart(usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?);
         }
-        world.load.store(if window == 7 { HEAVY } else { LIGHT }, Ordering::Relaxed);
-        world.check_progress(&all).await.with_context(|| format!("window {window} without {links:?}"))?;
+        world
+            .load
+            .store(if window == 7 { HEAVY } else { LIGHT }, Ordering::Relaxed);
+        world
+            .check_progress(&all)
+            .await
+            .with_context(|| format!("window {window} without {links:?}"))?;
     }
     lock(&world.cut_links).clear();
     tokio::time::sleep(QUIET).await;
 
     lock(&world.cut).insert(name(one));
-    world.paused.send_replace(world.rng.chance(0.5).then_some(one));
+    world
+        .paused
+        .send_replace(world.rng.chance(0.5).then_some(one));
     // The restarted gateway must not start the wait again.
     tokio::time::sleep(LOST_AFTER - QUIET).await;
     restart(other);
     tokio::time::sleep(2 * QUIET).await;
-    world.check_progress(&[other, third]).await.with_context(|| format!("without gateway {one}"))?;
+    world
+        .check_progress(&[other, third])
+        .await
+        .with_context(|| format!("without gateway {one}"))?;
     // The peers are using all permits when the gateway returns.
     world.load.store(HEAVY, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_millis(LIGHT)).await;
@@ -360,22 +474,51 @@ async fn lasting_faults(world: &World, mut restart: impl FnMut(usize)) -> Result
     Ok(())
 }
 
-/// Checks that the limits have held and were reached, that all gateways serve, and that idle permits return.
+/// Checks that the limits have held and were reached, that all gateways serve, and that idle
+/// permits return.
 async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Result<()> {
-    let served = || world.served.each_ref().map(|served| served.load(Ordering::Relaxed));
+    let served = || {
+        world
+            .served
+            .each_ref()
+            .map(|served| served.load(Ordering::Relaxed))
+    };
     let before = served();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let served: Vec<u64> = served().iter().zip(before).map(|(now, before)| now - before).collect();
+    let served: Vec<u64> = served()
+        .iter()
+        .zip(before)
+        .map(|(now, before)| now - before)
+        .collect();
     let excesses = std::mem::take(&mut *lock(&world.excesses));
     ensure!(excesses.is_empty(), "{excesses:?}");
-    ensure!(served.iter().all(|served| *served > 50), "served in a second: {served:?}\n{}", describe(&gateways));
+    ensure!(
+        served.iter().all(|served| *served > 50),
+        "served in a second: {served:?}\n{}",
+        describe(&gateways)
+    );
     for function in &FUNCTIONS {
         let most = function.limit.map(|_| world.most(function.name));
-        ensure!(most.is_none_or(|most| most == function.limit), "at most {most:?} calls of {}", function.name);
-        let at_pods = (0..function.pods).map(|pod| world.most(&format!("{}-{pod}", function.name))).max().flatten();
-        ensure!(function.limit_of_pod.is_none_or(|limit| at_pods == Some(limit)), "{at_pods:?} at a pod");
+        ensure!(
+            most.is_none_or(|most| most == function.limit),
+            "at most {most:?} calls of {}",
+            function.name
+        );
+        let at_pods = (0..function.pods)
+            .map(|pod| world.most(&format!("{}-{pod}", function.name)))
+            .max()
+            .flatten();
+        ensure!(
+            function
+                .limit_of_pod
+                .is_none_or(|limit| at_pods == Some(limit)),
+            "{at_pods:?} at a pod"
+        );
     }
-    gateways.iter_mut().flatten().for_each(|gateway| gateway.callers.abort_all());
+    gateways
+        .iter_mut()
+        .flatten()
+        .for_each(|gateway| gateway.callers.abort_all());
     tokio::time::sleep(QUIET).await;
     let is_settled = |gateway: &Gateway| {
         gateway.table.view().iter().all(|function| {
@@ -383,7 +526,11 @@ async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Re
             !ledger.has_borrowed(None) && !function.has_transferred(&ledger)
         })
     };
-    ensure!(gateways.iter().flatten().all(is_settled), "permits were not returned:\n{}", describe(&gateways));
+    ensure!(
+        gateways.iter().flatten().all(is_settled),
+        "permits were not returned:\n{}",
+        describe(&gateways)
+    );
     Ok(())
 }
 
@@ -393,9 +540,17 @@ fn describe(gateways: &[Option<Gateway>]) -> String {
         let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.table.gateways());
         for function in gateway.table.view().functions() {
             let (ledger, live) = (function.live.ledger.lock(), &function.live);
-            let pods: Vec<_> = function.endpoints.iter().map(|at| (&at.permits, at.in_flight())).collect();
+            let pods: Vec<_> = function
+                .endpoints
+                .iter()
+                .map(|at| (&at.permits, at.in_flight()))
+                .collect();
             let (permits, in_flight) = (&live.permits, live.local_in_flight());
-            let _written = writeln!(text, "  {}: {permits:?} {in_flight}, {pods:?}, {ledger:?}", function.id);
+            let _written = writeln!(
+                text,
+                "  {}: {permits:?} {in_flight}, {pods:?}, {ledger:?}",
+                function.id
+            );
         }
     }
     text

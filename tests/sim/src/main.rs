@@ -19,7 +19,8 @@ const SEEDS: u64 = 250;
 
 const PROGRESS_EVERY: u64 = 500;
 
-/// Real time after which a seed counts as hung. It allows for a debug build at low priority on a busy machine.
+/// Real time after which a seed counts as hung. It allows for a debug build at low priority on a
+/// busy machine.
 const SEED_MAX: Duration = Duration::from_secs(1200);
 
 #[derive(Parser)]
@@ -45,7 +46,8 @@ struct Arguments {
     /// Mean interval between faults in milliseconds, with --faults
     #[arg(long, default_value_t = 2000)]
     every_ms: u64,
-    /// Print how the demand rule serves loads beside KPA and HPA (docs/scaling.md); 10 seeds if --seeds is not given
+    /// Print how the demand rule serves loads beside KPA and HPA (docs/scaling.md); 10 seeds if
+    /// --seeds is not given
     #[arg(long)]
     scaling: bool,
     /// Simulate only concurrency limits across several gateways
@@ -64,21 +66,41 @@ fn main() -> ExitCode {
     }
     if arguments.limits {
         let first = arguments.seed.unwrap_or(1);
-        let seeds = first..first + arguments.seeds.unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
+        let seeds = first
+            ..first
+                + arguments
+                    .seeds
+                    .unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
         let failed = seeds.filter(|seed| {
-            limits::run(*seed).inspect_err(|error| print_line(&format!("seed {seed}: {error}"))).is_err()
+            limits::run(*seed)
+                .inspect_err(|error| print_line(&format!("seed {seed}: {error}")))
+                .is_err()
         });
-        return if failed.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        return if failed.count() == 0 {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        };
     }
     if arguments.show {
         // The nodes' logs appear between the events.
         let filter = EnvFilter::from_default_env();
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .without_time()
+            .with_writer(std::io::stderr)
+            .init();
     }
     let first = arguments.seed.unwrap_or(1);
-    let seeds = arguments.seeds.unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
-    let seeds =
-        Seeds { arguments, next: AtomicU64::new(first), end: first.saturating_add(seeds), done: Mutex::default() };
+    let seeds = arguments
+        .seeds
+        .unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
+    let seeds = Seeds {
+        arguments,
+        next: AtomicU64::new(first),
+        end: first.saturating_add(seeds),
+        done: Mutex::default(),
+    };
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     thread::scope(|scope| {
         for _ in 0..cores {
@@ -86,7 +108,13 @@ fn main() -> ExitCode {
         }
     });
     let done = seeds.done.into_inner().expect("no panic while it is held");
-    let Totals { acknowledged, calls, keyed, simulated_ms, replies } = &done.totals;
+    let Totals {
+        acknowledged,
+        calls,
+        keyed,
+        simulated_ms,
+        replies,
+    } = &done.totals;
     print_line(&format!(
         "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {keyed} keys, {calls} calls; \
          replies: {replies:?}",
@@ -94,7 +122,11 @@ fn main() -> ExitCode {
         done.failed,
         simulated_ms / 1000
     ));
-    if done.failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if done.failed > 0 {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 /// The seeds to run, and the results so far.
@@ -121,7 +153,9 @@ impl Seeds {
             }
             let outcome = self.watched(seed);
             if let Some((invariant, problem)) = &outcome.violation {
-                print_line(&format!("seed {seed}: {invariant}: {problem}\n  reproduce: cargo xtask sim --seed {seed}"));
+                print_line(&format!(
+                    "seed {seed}: {invariant}: {problem}\n  reproduce: cargo xtask sim --seed {seed}"
+                ));
             }
             let mut done = self.done.lock().expect("no panic while it is held");
             done.seeds += 1;
@@ -133,7 +167,8 @@ impl Seeds {
         }
     }
 
-    /// Runs a seed under a real-time watchdog, since simulated time stands still while a node spins.
+    /// Runs a seed under a real-time watchdog, since simulated time stands still while a node
+    /// spins.
     fn watched(&self, seed: u64) -> Outcome {
         let (done, ended) = mpsc::channel::<()>();
         thread::scope(|scope| {
@@ -153,14 +188,24 @@ impl Seeds {
 
     fn options(&self, seed: u64) -> Options {
         let arguments = &self.arguments;
-        let shown = arguments.show.then(|| Box::new(std::io::stderr()) as Box<dyn Write>);
+        let shown = arguments
+            .show
+            .then(|| Box::new(std::io::stderr()) as Box<dyn Write>);
         let scenario = (!arguments.faults.is_empty()).then(|| Scenario {
             size: arguments.size,
             kinds: arguments.faults.clone(),
             every_ms: arguments.every_ms,
         });
-        let keyed = arguments.keyed.unwrap_or(if seed.is_multiple_of(4) { 8 } else { 0 });
-        Options { steps: arguments.steps, keyed, shown, scenario, planted: None }
+        let keyed = arguments
+            .keyed
+            .unwrap_or(if seed.is_multiple_of(4) { 8 } else { 0 });
+        Options {
+            steps: arguments.steps,
+            keyed,
+            shown,
+            scenario,
+            planted: None,
+        }
     }
 }
 

@@ -1,9 +1,9 @@
-//! The network between nodes: packets are delayed, lost, duplicated, reordered and partitioned. A call is one packet,
-//! and its answer another.
+//! The network between nodes: packets are delayed, lost, duplicated, reordered and partitioned. A
+//! call is one packet, and its answer another.
 //!
-//! turmoil is not used because the store calls a `Transport` instead of opening sockets, and because turmoil can
-//! neither suspend hosts (SIGSTOP), nor give them wall clocks of their own, nor duplicate packets. It also takes
-//! several times as long per step.
+//! turmoil is not used because the store calls a `Transport` instead of opening sockets, and
+//! because turmoil can neither suspend hosts (SIGSTOP), nor give them wall clocks of their own, nor
+//! duplicate packets. It also takes several times as long per step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -32,8 +32,8 @@ pub enum Content {
     Refused,
 }
 
-/// The peer port closes a connection after five seconds without data, and fails the calls on it. Simulated calls that
-/// take this long wait for a lost packet.
+/// The peer port closes a connection after five seconds without data, and fails the calls on it.
+/// Simulated calls that take this long wait for a lost packet.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// Packets that a node has sent and the network has not taken yet.
@@ -65,21 +65,36 @@ impl Transport for Port {
     fn call(&self, to: SocketAddr, _lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_> {
         let (done, answered) = oneshot::channel();
         let call = {
-            let mut calls = self.calls.lock().expect("one thread, which does not panic here");
+            let mut calls = self
+                .calls
+                .lock()
+                .expect("one thread, which does not panic here");
             calls.next += 1;
             let call = calls.next;
             calls.waiting.insert(call, done);
             call
         };
-        let packet = Packet { from: self.at, to, call, content: Content::Call(payload) };
-        self.outbox.lock().expect("one thread, which does not panic here").push(packet);
+        let packet = Packet {
+            from: self.at,
+            to,
+            call,
+            content: Content::Call(payload),
+        };
+        self.outbox
+            .lock()
+            .expect("one thread, which does not panic here")
+            .push(packet);
         Box::pin(async move {
             let answer = tokio::time::timeout(timeout.min(SILENCE_MAX), answered).await;
             match answer {
                 Ok(Ok(Content::Answer(bytes))) => Ok(bytes),
                 Ok(Ok(_)) => Err(TransportError::NotSent(format!("{to}: connection refused"))),
                 Ok(Err(_)) | Err(_) => {
-                    self.calls.lock().expect("one thread, which does not panic here").waiting.remove(&call);
+                    self.calls
+                        .lock()
+                        .expect("one thread, which does not panic here")
+                        .waiting
+                        .remove(&call);
                     Err(TransportError::NotAnswered(format!("{to} is silent")))
                 }
             }
@@ -99,7 +114,12 @@ pub struct NetworkConditions {
 }
 
 impl NetworkConditions {
-    pub const HEALTHY: Self = Self { loss: 0.0, duplication: 0.0, delay_ms: (1, 2), tail_ms: (1, 5) };
+    pub const HEALTHY: Self = Self {
+        loss: 0.0,
+        duplication: 0.0,
+        delay_ms: (1, 2),
+        tail_ms: (1, 5),
+    };
 }
 
 /// Carries packets between addresses.
@@ -122,7 +142,14 @@ const APPENDED: [u8; 2] = [0, 0];
 impl Network {
     pub fn new(rng: SharedRng) -> Self {
         let (travelling, cut) = (BTreeMap::new(), BTreeSet::new());
-        Self { rng, conditions: NetworkConditions::HEALTHY, travelling, sent: 0, cut, invents_answers: false }
+        Self {
+            rng,
+            conditions: NetworkConditions::HEALTHY,
+            travelling,
+            sent: 0,
+            cut,
+            invents_answers: false,
+        }
     }
 
     pub fn cut(&mut self, from: SocketAddr, to: SocketAddr) {
@@ -139,14 +166,25 @@ impl Network {
             let mut packet = packet.clone();
             if self.rng.chance(self.conditions.loss) {
                 match &packet.content {
-                    Content::Call(call) if self.invents_answers && call.first() == Some(&APPEND) => {
+                    Content::Call(call)
+                        if self.invents_answers && call.first() == Some(&APPEND) =>
+                    {
                         let content = Content::Answer(Bytes::from_static(&APPENDED));
-                        packet = Packet { from: packet.to, to: packet.from, call: packet.call, content };
+                        packet = Packet {
+                            from: packet.to,
+                            to: packet.from,
+                            call: packet.call,
+                            content,
+                        };
                     }
                     _ => continue,
                 }
             }
-            let (least, most) = if self.rng.chance(0.05) { self.conditions.tail_ms } else { self.conditions.delay_ms };
+            let (least, most) = if self.rng.chance(0.05) {
+                self.conditions.tail_ms
+            } else {
+                self.conditions.delay_ms
+            };
             let due = now_ms + self.rng.within(least..=most);
             self.sent += 1;
             let order = self.rng.within(0..=u64::MAX);
@@ -158,6 +196,8 @@ impl Network {
     pub fn arrived(&mut self, now_ms: u64) -> Vec<Packet> {
         let later = self.travelling.split_off(&(now_ms + 1, 0, 0));
         let arrived = std::mem::replace(&mut self.travelling, later).into_values();
-        arrived.filter(|packet| !self.cut.contains(&(packet.from, packet.to))).collect()
+        arrived
+            .filter(|packet| !self.cut.contains(&(packet.from, packet.to)))
+            .collect()
     }
 }

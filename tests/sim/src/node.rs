@@ -1,5 +1,6 @@
-//! One gateway's process: the production store and the workers of the queue and of jobs, with a runtime and a clock of
-//! their own. Dropping it is like `kill -9`: all its tasks, including Raft's, end at once.
+//! One gateway's process: the production store and the workers of the queue and of jobs, with a
+//! runtime and a clock of their own. Dropping it is like `kill -9`: all its tasks, including
+//! Raft's, end at once.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -43,8 +44,8 @@ use crate::rng::SharedRng;
 /// Time during which an empty list of peers may still be incomplete, as in production.
 const BOOTSTRAP_AFTER: Duration = Duration::from_secs(2);
 
-/// Retained log in bytes. It is so small that the leader waits for a follower that lags by a second or two, and that
-/// such an absence requires a snapshot.
+/// Retained log in bytes. It is so small that the leader waits for a follower that lags by a second
+/// or two, and that such an absence requires a snapshot.
 const LOG_BYTES: u64 = 32 << 10;
 
 /// Target size of a log entry in bytes, which a few requests fill.
@@ -112,13 +113,23 @@ impl Node {
             repeats_effects,
         } = parts;
         let runtime = runtime(&rng);
-        let (peers, desired) = (watch::Sender::new(peers.into()), watch::Sender::new(desired));
+        let (peers, desired) = (
+            watch::Sender::new(peers.into()),
+            watch::Sender::new(desired),
+        );
         let (outbox, calls) = (Outbox::default(), Arc::<Mutex<Calls>>::default());
-        let port = Port { at, outbox: Arc::clone(&outbox), calls: Arc::clone(&calls) };
+        let port = Port {
+            at,
+            outbox: Arc::clone(&outbox),
+            calls: Arc::clone(&calls),
+        };
         let began = (runtime.block_on(async { clock::now() }), now_ms);
         let latency = move || {
-            let elapsed_ms = u64::try_from((clock::now() - began.0).as_millis()).expect("a simulation is short");
-            disk_conditions.borrow().sync_time(now_ms + elapsed_ms, &rng)
+            let elapsed_ms =
+                u64::try_from((clock::now() - began.0).as_millis()).expect("a simulation is short");
+            disk_conditions
+                .borrow()
+                .sync_time(now_ms + elapsed_ms, &rng)
         };
         let options = StoreOptions {
             writer: DiskWriter::Task(Arc::new(latency)),
@@ -142,7 +153,13 @@ impl Node {
         let (store_of, table_of) = (store.clone(), Arc::clone(&table));
         let shown = watch::Sender::new(None);
         let runner = Arc::new(runs.runner(shown.subscribe()));
-        let process = Process { store: store_of, table: table_of, runner, name: Arc::clone(&name), repeats_effects };
+        let process = Process {
+            store: store_of,
+            table: table_of,
+            runner,
+            name: Arc::clone(&name),
+            repeats_effects,
+        };
         let triggers = process.spawn(&runtime, running, effects, &journal, functions);
         let triggers = Some(triggers);
         Self {
@@ -186,7 +203,12 @@ impl Node {
     }
 
     pub fn take_sent(&self) -> Vec<Packet> {
-        std::mem::take(&mut *self.outbox.lock().expect("one thread, which does not panic here"))
+        std::mem::take(
+            &mut *self
+                .outbox
+                .lock()
+                .expect("one thread, which does not panic here"),
+        )
     }
 
     pub fn receive(&self, packet: Packet) {
@@ -196,26 +218,48 @@ impl Node {
                 let (from, to, call) = (packet.to, packet.from, packet.call);
                 self.runtime.spawn(async move {
                     let answer = store.serve(payload).await;
-                    let packet = Packet { from, to, call, content: Content::Answer(answer) };
-                    outbox.lock().expect("one thread, which does not panic here").push(packet);
+                    let packet = Packet {
+                        from,
+                        to,
+                        call,
+                        content: Content::Answer(answer),
+                    };
+                    outbox
+                        .lock()
+                        .expect("one thread, which does not panic here")
+                        .push(packet);
                 });
             }
-            answer => self.calls.lock().expect("one thread, which does not panic here").answer(packet.call, answer),
+            answer => self
+                .calls
+                .lock()
+                .expect("one thread, which does not panic here")
+                .answer(packet.call, answer),
         }
     }
 
     /// Proposes, and records the reply under `operation`.
     pub fn propose(&self, operation: u64, command: Command, timeout: Duration) {
-        let (store, journal, node) = (self.store.clone(), self.journal.clone(), Arc::clone(&self.name));
+        let (store, journal, node) = (
+            self.store.clone(),
+            self.journal.clone(),
+            Arc::clone(&self.name),
+        );
         self.runtime.spawn(async move {
             let reply = store.propose(command, timeout).await;
-            journal.note(Event::Replied { node, operation, reply });
+            journal.note(Event::Replied {
+                node,
+                operation,
+                reply,
+            });
         });
     }
 
     /// Stops the process gracefully; the journal reports its exit.
     pub fn stop(&mut self) {
-        let Some(Triggers { leaving, end }) = self.triggers.take() else { return };
+        let Some(Triggers { leaving, end }) = self.triggers.take() else {
+            return;
+        };
         self.runtime.spawn(async move {
             leaving.drain(Duration::from_secs(1)).await;
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -241,7 +285,10 @@ fn show_wall_clock((began, began_ms): (Instant, u64), skew_ms: i64) {
     let at = clock::now();
     let began_ms = i64::try_from(began_ms).expect("a simulation is short");
     let since = TimeDelta::from_std(at - began).expect("a simulation is short");
-    clock::simulate_utc(at, wall_clock_origin() + TimeDelta::milliseconds(began_ms + skew_ms) + since);
+    clock::simulate_utc(
+        at,
+        wall_clock_origin() + TimeDelta::milliseconds(began_ms + skew_ms) + since,
+    );
 }
 
 pub(crate) fn runtime(rng: &SharedRng) -> Runtime {
@@ -249,10 +296,14 @@ pub(crate) fn runtime(rng: &SharedRng) -> Runtime {
     builder.enable_time().start_paused(true);
     // Makes `select!` depend on the seed.
     #[cfg(tokio_unstable)]
-    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&rng.within(0..=u64::MAX).to_be_bytes()));
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(
+        &rng.within(0..=u64::MAX).to_be_bytes(),
+    ));
     #[cfg(not(tokio_unstable))]
     let _ = rng;
-    builder.build().expect("a runtime without I/O needs nothing of the system")
+    builder
+        .build()
+        .expect("a runtime without I/O needs nothing of the system")
 }
 
 struct Process {
@@ -292,7 +343,12 @@ impl Process {
             worker.run(tapped, is_leaving, is_end).await;
             let _store_failed = stop.send(()).is_err();
         });
-        runtime.spawn(function::serve(deliveries, Arc::clone(&self.name), journal.clone(), functions));
+        runtime.spawn(function::serve(
+            deliveries,
+            Arc::clone(&self.name),
+            journal.clone(),
+            functions,
+        ));
         let (node, journal) = (self.name, journal.clone());
         runtime.spawn(async move {
             running.run(async { drop(stopped.await) }).await;
@@ -303,13 +359,28 @@ impl Process {
 
     fn jobs_worker(&self) -> jobs::worker::JobsWorker {
         let runner: Arc<dyn JobRunner> = Arc::<Runner>::clone(&self.runner);
-        let limits =
-            JobLimits { request_bytes: 1000, waiting_per_job: 20, waiting: 20, schedules_per_job: 5, schedules: 5 };
+        let limits = JobLimits {
+            request_bytes: 1000,
+            waiting_per_job: 20,
+            waiting: 20,
+            schedules_per_job: 5,
+            schedules: 5,
+        };
         let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
         let (store, spec_bytes) = (self.store.clone(), u64::MAX);
         let stats = Arc::new(JobStats::new(&Instruments::default()));
         let (table, cluster) = (Arc::clone(&self.table), Arc::<Runner>::clone(&self.runner));
-        let handle = Jobs { store, definitions, runner, table, cluster, limits, spec_bytes, stats, tracer: None };
+        let handle = Jobs {
+            store,
+            definitions,
+            runner,
+            table,
+            cluster,
+            limits,
+            spec_bytes,
+            stats,
+            tracer: None,
+        };
         jobs::worker::JobsWorker::new(handle, Arc::new(NeverSleeps))
     }
 
@@ -329,13 +400,19 @@ impl Process {
     /// Records the effects on their way to the worker.
     fn tap(&self, runtime: &Runtime, mut effects: Effects, journal: Journal) -> Effects {
         let (forward, tapped) = mpsc::unbounded_channel();
-        let (node, copies) = (Arc::clone(&self.name), 1 + usize::from(self.repeats_effects));
+        let (node, copies) = (
+            Arc::clone(&self.name),
+            1 + usize::from(self.repeats_effects),
+        );
         runtime.spawn(async move {
             while let Some(effect) = effects.recv().await {
                 for _ in 0..copies {
                     if let Effect::Deliver(delivery) = &effect {
                         let assignment = delivery.assignment.clone();
-                        journal.note(Event::Assigned { node: Arc::clone(&node), assignment });
+                        journal.note(Event::Assigned {
+                            node: Arc::clone(&node),
+                            assignment,
+                        });
                     }
                     if forward.send(effect.clone()).is_err() {
                         return;

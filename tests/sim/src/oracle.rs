@@ -1,5 +1,5 @@
-//! The external view of each queued request: its proposals, their replies, and the calls that functions received. The
-//! oracle decides which outcomes are valid, independently of the store.
+//! The external view of each queued request: its proposals, their replies, and the calls that
+//! functions received. The oracle decides which outcomes are valid, independently of the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,31 +57,52 @@ pub struct Oracle {
 impl Oracle {
     pub fn proposed(&mut self, number: u64, node: Arc<str>, operation: Operation) {
         match &operation.what {
-            OperationKind::Enqueue { number, retries, deletable } => {
-                let history = self.histories.entry(operation.request_id).or_insert_with(|| RequestHistory {
-                    number: *number,
-                    retries: *retries,
-                    proposed: 0,
-                    is_acknowledged: false,
-                    may_be_stored: false,
-                    may_be_deleted: *deletable,
-                    may_be_replayed: *deletable,
-                    calls: 0,
-                    has_succeeded: false,
-                    attempts: BTreeMap::new(),
-                });
+            OperationKind::Enqueue {
+                number,
+                retries,
+                deletable,
+            } => {
+                let history = self
+                    .histories
+                    .entry(operation.request_id)
+                    .or_insert_with(|| RequestHistory {
+                        number: *number,
+                        retries: *retries,
+                        proposed: 0,
+                        is_acknowledged: false,
+                        may_be_stored: false,
+                        may_be_deleted: *deletable,
+                        may_be_replayed: *deletable,
+                        calls: 0,
+                        has_succeeded: false,
+                        attempts: BTreeMap::new(),
+                    });
                 history.proposed += 1;
             }
-            OperationKind::Delete => self.history(operation.request_id, |history| history.may_be_deleted = true),
-            OperationKind::Replay => self.history(operation.request_id, |history| history.may_be_replayed = true),
+            OperationKind::Delete => self.history(operation.request_id, |history| {
+                history.may_be_deleted = true
+            }),
+            OperationKind::Replay => self.history(operation.request_id, |history| {
+                history.may_be_replayed = true
+            }),
             OperationKind::Callback { succeeded: true } => {
                 self.history(operation.request_id, |history| history.has_succeeded = true)
             }
             OperationKind::Run(run) => {
-                _ = self.runs.insert(*run, RunHistory { may_be_stored: true, ..RunHistory::default() })
+                _ = self.runs.insert(
+                    *run,
+                    RunHistory {
+                        may_be_stored: true,
+                        ..RunHistory::default()
+                    },
+                )
             }
-            OperationKind::DeleteRun(run) => self.runs.entry(*run).or_default().may_be_deleted = true,
-            OperationKind::Callback { succeeded: false } | OperationKind::Other | OperationKind::Retried => {}
+            OperationKind::DeleteRun(run) => {
+                self.runs.entry(*run).or_default().may_be_deleted = true
+            }
+            OperationKind::Callback { succeeded: false }
+            | OperationKind::Other
+            | OperationKind::Retried => {}
         }
         self.pending.insert(number, (node, operation));
     }
@@ -89,8 +110,14 @@ impl Oracle {
     /// Updates the history. An error is a contradiction that no state of the store explains.
     pub fn learn(&mut self, event: &Event) -> Result<(), String> {
         match event {
-            Event::Replied { operation, reply, .. } => self.replied(*operation, reply),
-            Event::Called { request_id, body_is_right, .. } => {
+            Event::Replied {
+                operation, reply, ..
+            } => self.replied(*operation, reply),
+            Event::Called {
+                request_id,
+                body_is_right,
+                ..
+            } => {
                 let Some(history) = self.histories.get_mut(request_id) else {
                     return Err(format!("{request_id} was never sent"));
                 };
@@ -99,7 +126,11 @@ impl Oracle {
                     return Err(format!("{request_id} was delivered with another body"));
                 }
             }
-            Event::Answered { request_id, delivered: Delivered::Response(response), .. } if response.status == 200 => {
+            Event::Answered {
+                request_id,
+                delivered: Delivered::Response(response),
+                ..
+            } if response.status == 200 => {
                 self.history(*request_id, |history| history.has_succeeded = true);
             }
             Event::Assigned { .. }
@@ -116,18 +147,28 @@ impl Oracle {
 
     /// The node's process has ended, so its pending proposals get no reply.
     pub fn crashed(&mut self, node: &str) -> Vec<Operation> {
-        let lost: Vec<u64> =
-            self.pending.iter().filter(|(_, (of, _))| &**of == node).map(|(number, _)| *number).collect();
+        let lost: Vec<u64> = self
+            .pending
+            .iter()
+            .filter(|(_, (of, _))| &**of == node)
+            .map(|(number, _)| *number)
+            .collect();
         let mut operations = Vec::new();
         for number in lost {
-            operations.extend(self.pending.get(&number).map(|(_, operation)| operation.clone()));
+            operations.extend(
+                self.pending
+                    .get(&number)
+                    .map(|(_, operation)| operation.clone()),
+            );
             self.replied(number, &Err(StoreError::Unknown));
         }
         operations
     }
 
     fn replied(&mut self, operation: u64, reply: &Result<Reply, StoreError>) {
-        let Some((_, operation)) = self.pending.remove(&operation) else { return };
+        let Some((_, operation)) = self.pending.remove(&operation) else {
+            return;
+        };
         *self.replies.entry(name_of(reply)).or_default() += 1;
         if let OperationKind::Run(run) = operation.what {
             let run = self.runs.entry(run).or_default();
@@ -155,8 +196,11 @@ impl Oracle {
 
     /// Returns whether a proposal to store the request has no reply yet.
     pub fn is_pending(&self, request_id: RequestId) -> bool {
-        let enqueues = |operation: &Operation| matches!(operation.what, OperationKind::Enqueue { .. });
-        self.pending.values().any(|(_, operation)| operation.request_id == request_id && enqueues(operation))
+        let enqueues =
+            |operation: &Operation| matches!(operation.what, OperationKind::Enqueue { .. });
+        self.pending
+            .values()
+            .any(|(_, operation)| operation.request_id == request_id && enqueues(operation))
     }
 }
 

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The generator shared by a whole simulation. All users run on one thread, so the seed also fixes their order.
+/// The generator shared by a whole simulation. All users run on one thread, so the seed also fixes
+/// their order.
 #[derive(Clone, Debug)]
 pub struct SharedRng(Arc<Mutex<StdRng>>);
 
@@ -16,7 +17,12 @@ impl SharedRng {
     }
 
     pub fn sample<T>(&self, sample: impl FnOnce(&mut StdRng) -> T) -> T {
-        sample(&mut self.0.lock().expect("one thread, which does not panic here"))
+        sample(
+            &mut self
+                .0
+                .lock()
+                .expect("one thread, which does not panic here"),
+        )
     }
 
     pub fn chance(&self, probability: f64) -> bool {

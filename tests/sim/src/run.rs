@@ -1,4 +1,5 @@
-//! One seed: a cluster is bootstrapped, runs with faults for a while, and must complete everything once they end.
+//! One seed: a cluster is bootstrapped, runs with faults for a while, and must complete everything
+//! once they end.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,10 +14,12 @@ use crate::trace::Trace;
 use crate::workload::{FUNCTIONS, Operation, id};
 use crate::world::{Action, World, name_of};
 
-/// Timeout for the first leader, in milliseconds. A node that waits for absent peers takes half a minute.
+/// Timeout for the first leader, in milliseconds. A node that waits for absent peers takes half a
+/// minute.
 const BOOTSTRAP_MS: u64 = 60_000;
 
-/// Timeout for all deliveries after the last fault, in milliseconds. Lost attempts take the longest.
+/// Timeout for all deliveries after the last fault, in milliseconds. Lost attempts take the
+/// longest.
 const DRAINED_MS: u64 = 90_000;
 
 #[derive(Default)]
@@ -58,21 +61,37 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         Some(scenario) => Faults::of(&mut world, &scenario),
         None => Faults::new(&mut world),
     };
-    let steps = if options.steps > 0 { options.steps } else { world.rng.within(3000..=15_000) };
+    let steps = if options.steps > 0 {
+        options.steps
+    } else {
+        world.rng.within(3000..=15_000)
+    };
     let violation = simulate(&mut world, &mut faults, steps, options.keyed).err();
     let histories = world.oracle.histories.values();
     let totals = Totals {
-        acknowledged: histories.clone().filter(|history| history.is_acknowledged).count() as u64,
+        acknowledged: histories
+            .clone()
+            .filter(|history| history.is_acknowledged)
+            .count() as u64,
         calls: histories.map(|history| u64::from(history.calls)).sum(),
         keyed: world.keyed.ledger.count(),
         simulated_ms: world.now_ms,
         replies: world.oracle.replies.clone(),
     };
     let violation = violation.map(|violation| (violation.invariant, violation.problem));
-    Outcome { violation, fingerprint: world.trace.fingerprint(), totals }
+    Outcome {
+        violation,
+        fingerprint: world.trace.fingerprint(),
+        totals,
+    }
 }
 
-fn simulate(world: &mut World, faults: &mut Faults, steps: u64, keyed: usize) -> Result<(), Violation> {
+fn simulate(
+    world: &mut World,
+    faults: &mut Faults,
+    steps: u64,
+    keyed: usize,
+) -> Result<(), Violation> {
     for ordinal in 0..world.size {
         let after = world.rng.within(1..=1000);
         world.at(after, Action::Start(name_of(ordinal)));
@@ -86,13 +105,27 @@ fn simulate(world: &mut World, faults: &mut Faults, steps: u64, keyed: usize) ->
         world.step()?;
     }
     world.end_faults();
-    until(world, BOOTSTRAP_MS, "a healthy cluster again", World::is_healthy)?;
+    until(
+        world,
+        BOOTSTRAP_MS,
+        "a healthy cluster again",
+        World::is_healthy,
+    )?;
     // Keyed clients go on until a queue has room for them, so only the other proposals are awaited.
-    let is_keyed = |(_, operation): &(_, Operation)| matches!(operation.command, Command::Submit { .. });
-    until(world, BOOTSTRAP_MS, "an answer to every proposal", |world| world.oracle.pending.values().all(is_keyed))?;
+    let is_keyed =
+        |(_, operation): &(_, Operation)| matches!(operation.command, Command::Submit { .. });
+    until(
+        world,
+        BOOTSTRAP_MS,
+        "an answer to every proposal",
+        |world| world.oracle.pending.values().all(is_keyed),
+    )?;
     for function in FUNCTIONS {
         world.scale(function, 1, 10);
-        world.propose_until_done(Command::Pause { function: id(function), paused: false });
+        world.propose_until_done(Command::Pause {
+            function: id(function),
+            paused: false,
+        });
     }
     world.propose_until_done(Command::Limits(QueueQuota::default()));
     until(world, DRAINED_MS, "empty queues", World::is_quiet)?;
@@ -103,12 +136,23 @@ fn simulate(world: &mut World, faults: &mut Faults, steps: u64, keyed: usize) ->
     world.end()
 }
 
-fn until(world: &mut World, within_ms: u64, what: &str, reached: impl Fn(&World) -> bool) -> Result<(), Violation> {
+fn until(
+    world: &mut World,
+    within_ms: u64,
+    what: &str,
+    reached: impl Fn(&World) -> bool,
+) -> Result<(), Violation> {
     let began = world.now_ms;
     while !reached(world) {
         if world.now_ms > began + within_ms {
-            let problem = format!("{what}: not within {within_ms} ms without faults: {}", world.situation());
-            return Err(Violation { invariant: "progress", problem });
+            let problem = format!(
+                "{what}: not within {within_ms} ms without faults: {}",
+                world.situation()
+            );
+            return Err(Violation {
+                invariant: "progress",
+                problem,
+            });
         }
         world.step()?;
     }

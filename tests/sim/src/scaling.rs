@@ -1,7 +1,8 @@
-//! Compares the gateway's demand rule (`slimfaas_scaler::demand`) with the autoscalers of Knative and Kubernetes.
+//! Compares the gateway's demand rule (`slimfaas_scaler::demand`) with the autoscalers of Knative
+//! and Kubernetes.
 //!
-//! `loads` has the loads, `replicas` simulates one function, `traces` makes calls, `gateways` and `reference` decide.
-//! `cargo xtask sim --scaling` prints the tables of `docs/scaling.md`.
+//! `loads` has the loads, `replicas` simulates one function, `traces` makes calls, `gateways` and
+//! `reference` decide. `cargo xtask sim --scaling` prints the tables of `docs/scaling.md`.
 
 pub mod gateways;
 pub mod loads;
@@ -30,19 +31,33 @@ pub enum Rule {
 }
 
 /// The demand rule on a single gateway.
-pub const ONE_GATEWAY: Rule = Rule::Demand(1, Peers { delay: 0, lost: 0.0, term: None });
+pub const ONE_GATEWAY: Rule = Rule::Demand(
+    1,
+    Peers {
+        delay: 0,
+        lost: 0.0,
+        term: None,
+    },
+);
 
 /// Simulates one load with one rule, and returns the mean over `seeds` seeds.
 pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> Service {
     let mut mean = Service::default();
     for seed in 1..=seeds {
-        let gateways = if let Rule::Demand(gateways, _) = rule { gateways } else { 1 };
+        let gateways = if let Rule::Demand(gateways, _) = rule {
+            gateways
+        } else {
+            1
+        };
         let mut autoscaler: Box<dyn Autoscaler> = match rule {
             Rule::Kpa => Box::new(Kpa::default()),
             Rule::Hpa => Box::new(Hpa::new(load.metric)),
             Rule::Demand(_, peers) => Box::new(Gateways::new(peers, seed)),
         };
-        let setup = Setup { gateways, ..load.setup };
+        let setup = Setup {
+            gateways,
+            ..load.setup
+        };
         let service = simulate(setup, &(load.arrivals)(seed), autoscaler.as_mut(), seed);
         mean.late += service.late / seeds as f64;
         mean.p99 += service.p99 / seeds as f64;
@@ -79,7 +94,12 @@ pub fn tables(seeds: u64) -> String {
         let loads: Vec<&ScalingLoad> = LOADS.iter().filter(|load| load.group == *group).collect();
         let results = serve_all(&loads, &[Rule::Kpa, Rule::Hpa, ONE_GATEWAY], seeds);
         let names = loads.iter().map(|load| load.name);
-        table(&mut text, group.title(), &["KPA", "HPA", "SlimFaas"], names.zip(results));
+        table(
+            &mut text,
+            group.title(),
+            &["KPA", "HPA", "SlimFaas"],
+            names.zip(results),
+        );
     }
     text.push_str(&several_gateways(seeds));
     text
@@ -87,15 +107,31 @@ pub fn tables(seeds: u64) -> String {
 
 /// Returns a table of the demand rule over all loads, with increasingly unreliable peers.
 fn several_gateways(seeds: u64) -> String {
-    let late = Peers { delay: 1, ..Peers::default() };
+    let late = Peers {
+        delay: 1,
+        ..Peers::default()
+    };
     let conditions = [
         ("one gateway", ONE_GATEWAY),
         ("two gateways", Rule::Demand(2, Peers::default())),
-        ("two, which hear of each other a second late", Rule::Demand(2, late)),
-        ("the same, and a third of the messages is lost", Rule::Demand(2, Peers { lost: 0.33, ..late })),
+        (
+            "two, which hear of each other a second late",
+            Rule::Demand(2, late),
+        ),
+        (
+            "the same, and a third of the messages is lost",
+            Rule::Demand(2, Peers { lost: 0.33, ..late }),
+        ),
         (
             "the same, and the leader changes each minute",
-            Rule::Demand(2, Peers { lost: 0.33, term: Some(60.0), ..late }),
+            Rule::Demand(
+                2,
+                Peers {
+                    lost: 0.33,
+                    term: Some(60.0),
+                    ..late
+                },
+            ),
         ),
     ];
     let rules = conditions.map(|(_, rule)| rule);
@@ -103,27 +139,59 @@ fn several_gateways(seeds: u64) -> String {
     let mut text = "| gateways | late | replica-hours | changes |\n|---|---|---|---|\n".to_owned();
     for (index, (name, _)) in conditions.iter().enumerate() {
         let all = total(results.iter().map(|row| row[index]));
-        let Service { late, replica_hours, changes, .. } = all;
-        writeln!(text, "| {name} | {:.1} % | {replica_hours:.1} | {changes:.0} |", 100.0 * late)
-            .expect("a string grows");
+        let Service {
+            late,
+            replica_hours,
+            changes,
+            ..
+        } = all;
+        writeln!(
+            text,
+            "| {name} | {:.1} % | {replica_hours:.1} | {changes:.0} |",
+            100.0 * late
+        )
+        .expect("a string grows");
     }
     text
 }
 
-fn table<'a>(text: &mut String, title: &str, rules: &[&str], rows: impl Iterator<Item = (&'a str, Vec<Service>)>) {
+fn table<'a>(
+    text: &mut String,
+    title: &str,
+    rules: &[&str],
+    rows: impl Iterator<Item = (&'a str, Vec<Service>)>,
+) {
     let rows: Vec<_> = rows.collect();
     let columns = rules.iter().map(|rule| format!(" {rule} |"));
     writeln!(text, "| {title} |{}", columns.collect::<String>()).expect("a string grows");
     writeln!(text, "|---|{}", "---|".repeat(rules.len())).expect("a string grows");
     for (name, services) in &rows {
-        let cells = services.iter().map(|Service { late, p99, replica_hours, changes }| {
-            format!(" {:.1} % · {p99:.1} s · {replica_hours:.1} · {changes:.0} |", 100.0 * late)
-        });
+        let cells = services.iter().map(
+            |Service {
+                 late,
+                 p99,
+                 replica_hours,
+                 changes,
+             }| {
+                format!(
+                    " {:.1} % · {p99:.1} s · {replica_hours:.1} · {changes:.0} |",
+                    100.0 * late
+                )
+            },
+        );
         writeln!(text, "| {name} |{}", cells.collect::<String>()).expect("a string grows");
     }
     let totals = (0..rules.len()).map(|rule| {
-        let Service { late, replica_hours, changes, .. } = total(rows.iter().map(|(_, services)| services[rule]));
-        format!(" {:.1} % · {replica_hours:.1} h · {changes:.0} |", 100.0 * late)
+        let Service {
+            late,
+            replica_hours,
+            changes,
+            ..
+        } = total(rows.iter().map(|(_, services)| services[rule]));
+        format!(
+            " {:.1} % · {replica_hours:.1} h · {changes:.0} |",
+            100.0 * late
+        )
     });
     writeln!(text, "| **all** |{}\n", totals.collect::<String>()).expect("a string grows");
 }

@@ -1,7 +1,8 @@
 //! Runs the production [`Switch`] of a function's Service against nodes that learn of changes late.
 //!
-//! kube-proxy may be paused, agents hang, leaders change, and a SYN may need two retransmissions. Calls come at random
-//! gaps around the inactivity timeout. The invariant: no connection reaches a pod that stops before it has answered.
+//! kube-proxy may be paused, agents hang, leaders change, and a SYN may need two retransmissions.
+//! Calls come at random gaps around the inactivity timeout. The invariant: no connection reaches a
+//! pod that stops before it has answered.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -61,12 +62,16 @@ struct AgentReport {
     mode: SliceMode,
 }
 
-/// A linear congruential generator (Knuth's MMIX). Without optimization, `rand` would take most of the time.
+/// A linear congruential generator (Knuth's MMIX). Without optimization, `rand` would take most of
+/// the time.
 struct FastRng(u64);
 
 impl FastRng {
     fn below(&mut self, end: u32) -> u32 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 32) as u32 % end
     }
 
@@ -91,7 +96,8 @@ struct SwitchWorld {
     gateway: Watcher,
     /// Connections to pods: their pod, and the times of their arrival and their response.
     connections: VecDeque<(u32, u32, u32)>,
-    /// The latest use that the first node's kernel has counted, and the latest that the leader knows.
+    /// The latest use that the first node's kernel has counted, and the latest that the leader
+    /// knows.
     counted_at: u32,
     used_at: u32,
     waiting: u32,
@@ -106,8 +112,14 @@ struct SwitchWorld {
 
 /// Simulates until `switches` closings have stopped a pod, or a call is lost.
 pub fn run(seed: u64, switches: u64, bug: Option<SwitchBug>) -> SwitchCounts {
-    let objects = Objects { mode: SliceMode::Standby, pod: Some(0) };
-    let watcher = Watcher { seen: objects, until: 0 };
+    let objects = Objects {
+        mode: SliceMode::Standby,
+        pod: Some(0),
+    };
+    let watcher = Watcher {
+        seen: objects,
+        until: 0,
+    };
     let mut world = SwitchWorld {
         rng: FastRng(seed),
         bug,
@@ -118,7 +130,10 @@ pub fn run(seed: u64, switches: u64, bug: Option<SwitchBug>) -> SwitchCounts {
         stops_at: 0,
         proxies: [watcher; NODES],
         agents: [watcher; NODES],
-        reports: [AgentReport { at: 0, mode: objects.mode }; NODES],
+        reports: [AgentReport {
+            at: 0,
+            mode: objects.mode,
+        }; NODES],
         gateway: watcher,
         connections: VecDeque::new(),
         counted_at: 0,
@@ -131,7 +146,8 @@ pub fn run(seed: u64, switches: u64, bug: Option<SwitchBug>) -> SwitchCounts {
         stop: None,
         counts: SwitchCounts::default(),
     };
-    while world.counts.closings[ClosingOutcome::Done as usize] < switches && world.counts.lost == 0 {
+    while world.counts.closings[ClosingOutcome::Done as usize] < switches && world.counts.lost == 0
+    {
         world.now += 1;
         world.reconcile();
         world.watch();
@@ -146,7 +162,8 @@ impl SwitchWorld {
     fn reconcile(&mut self) {
         if self.now == self.stops_at {
             self.objects.pod = None;
-        } else if self.now >= self.reconciles_at && self.has_replicas != self.objects.pod.is_some() {
+        } else if self.now >= self.reconciles_at && self.has_replicas != self.objects.pod.is_some()
+        {
             self.objects.pod = self.has_replicas.then_some(self.now);
         }
     }
@@ -164,7 +181,10 @@ impl SwitchWorld {
             let is_due = now >= watcher.until;
             if is_due {
                 let lag = if rng.one_in(rarity) { pause } else { 2 };
-                *watcher = Watcher { seen: objects, until: now + 1 + rng.below(lag) };
+                *watcher = Watcher {
+                    seen: objects,
+                    until: now + 1 + rng.below(lag),
+                };
             }
             is_due
         };
@@ -172,7 +192,10 @@ impl SwitchWorld {
         for node in 0..NODES {
             follow(&mut self.proxies[node], PROXY_PAUSE, 5);
             if follow(&mut self.agents[node], AGENT_PAUSE, 200) {
-                self.reports[node] = AgentReport { at: now, mode: objects.mode };
+                self.reports[node] = AgentReport {
+                    at: now,
+                    mode: objects.mode,
+                };
                 if node == 0 && self.bug != Some(SwitchBug::NoCount) {
                     self.used_at = self.used_at.max(self.counted_at);
                 }
@@ -188,17 +211,23 @@ impl SwitchWorld {
         if self.now >= self.burst_until + 2 * IDLE_TIMEOUT && self.rng.one_in(4) {
             self.burst_until = self.now + 56;
         }
-        let gap = if self.now < self.burst_until { IDLE_TIMEOUT - 1 } else { 16 * IDLE_TIMEOUT };
-        (self.next_call, self.counts.calls) = (self.now + 1 + self.rng.below(gap), self.counts.calls + 1);
+        let gap = if self.now < self.burst_until {
+            IDLE_TIMEOUT - 1
+        } else {
+            16 * IDLE_TIMEOUT
+        };
+        (self.next_call, self.counts.calls) =
+            (self.now + 1 + self.rng.below(gap), self.counts.calls + 1);
         let node = self.rng.below(NODES as u32) as usize;
-        let is_redirected =
-            self.agents[node].seen.mode != SliceMode::Standby && self.bug != Some(SwitchBug::NoRedirect);
+        let is_redirected = self.agents[node].seen.mode != SliceMode::Standby
+            && self.bug != Some(SwitchBug::NoRedirect);
         let Objects { mode, pod } = self.proxies[node].seen;
         let is_direct = !is_redirected && (mode == SliceMode::Standby || self.rng.one_in(2));
         match pod.filter(|_| is_direct) {
             Some(pod) => {
                 let arrival = self.now + [0, 0, 0, 4, 12][self.rng.below(5) as usize];
-                self.connections.push_back((pod, arrival, arrival + 1 + self.rng.below(24)));
+                self.connections
+                    .push_back((pod, arrival, arrival + 1 + self.rng.below(24)));
             }
             None => self.waiting += 1,
         }
@@ -207,7 +236,11 @@ impl SwitchWorld {
     fn serve(&mut self) {
         let (now, pod) = (self.now, self.objects.pod);
         self.connections.retain(|(.., end)| *end > now);
-        for (to, ..) in self.connections.iter().filter(|(_, arrival, _)| *arrival <= now) {
+        for (to, ..) in self
+            .connections
+            .iter()
+            .filter(|(_, arrival, _)| *arrival <= now)
+        {
             self.counted_at = now;
             self.counts.lost += u64::from(pod != Some(*to));
         }
@@ -218,9 +251,15 @@ impl SwitchWorld {
         if !self.has_replicas {
             self.scale(true);
         }
-        let holds = matches!(self.gateway.seen.mode, SliceMode::Closing(_)) && self.bug != Some(SwitchBug::NoHold);
+        let holds = matches!(self.gateway.seen.mode, SliceMode::Closing(_))
+            && self.bug != Some(SwitchBug::NoHold);
         // A gateway tries again if a pod refuses the connection.
-        if let Some(to) = self.gateway.seen.pod.filter(|to| !holds && self.objects.pod == Some(*to)) {
+        if let Some(to) = self
+            .gateway
+            .seen
+            .pod
+            .filter(|to| !holds && self.objects.pod == Some(*to))
+        {
             self.waiting = 0;
             self.connections.push_back((to, now, now + 2));
         }
@@ -228,7 +267,8 @@ impl SwitchWorld {
 
     fn lead(&mut self) {
         if self.rng.one_in(1000) {
-            (self.switch, self.stop, self.leads_from) = (None, None, self.now + 1 + self.rng.below(60));
+            (self.switch, self.stop, self.leads_from) =
+                (None, None, self.now + 1 + self.rng.below(60));
         }
         if self.now < self.leads_from {
             return;
@@ -237,8 +277,9 @@ impl SwitchWorld {
         if !is_needed && self.has_replicas && self.objects.pod.is_some() && self.stop.is_none() {
             self.stop = Some(self.now.into());
         }
-        let confirmed =
-            |report: &AgentReport| (Some(report.mode) == self.stop.map(SliceMode::Closing)).then_some(report.at);
+        let confirmed = |report: &AgentReport| {
+            (Some(report.mode) == self.stop.map(SliceMode::Closing)).then_some(report.at)
+        };
         let reported_at = self.reports.iter().map(confirmed).min().flatten();
         let input = SwitchInput {
             now: STEP * self.now,
@@ -246,10 +287,16 @@ impl SwitchWorld {
             has_ready_pod: self.objects.pod.is_some(),
             stop: self.stop,
             used_at: STEP * if is_needed { self.now } else { self.used_at },
-            reported_at: if self.bug == Some(SwitchBug::NoConfirmation) { Some(self.now) } else { reported_at }
-                .map(|at| STEP * at),
+            reported_at: if self.bug == Some(SwitchBug::NoConfirmation) {
+                Some(self.now)
+            } else {
+                reported_at
+            }
+            .map(|at| STEP * at),
         };
-        let switch = self.switch.get_or_insert(Switch::resume(self.objects.mode, input.now));
+        let switch = self
+            .switch
+            .get_or_insert(Switch::resume(self.objects.mode, input.now));
         let outcome = switch.step(&input);
         self.objects.mode = switch.mode();
         if let Some(outcome) = outcome {

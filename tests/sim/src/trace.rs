@@ -1,4 +1,5 @@
-//! A fingerprint of all events. Two runs of one seed have the same, unless something does not follow from the seed.
+//! A fingerprint of all events. Two runs of one seed have the same, unless something does not
+//! follow from the seed.
 
 use std::io::Write;
 
@@ -23,7 +24,10 @@ pub struct Fingerprint {
 
 impl Trace {
     pub fn shown_on(out: impl Write + 'static) -> Self {
-        Self { shown: Some(Box::new(out)), ..Self::default() }
+        Self {
+            shown: Some(Box::new(out)),
+            ..Self::default()
+        }
     }
 
     pub fn event(&mut self, now_ms: u64, event: &Event) {
@@ -50,6 +54,9 @@ impl Trace {
     }
 
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint { hash: self.hasher.clone().finalize(), count: self.count }
+        Fingerprint {
+            hash: self.hasher.clone().finalize(),
+            count: self.count,
+        }
     }
 }

@@ -86,7 +86,13 @@ enum Kind {
 
 impl Workload {
     pub fn new(rng: SharedRng) -> Self {
-        Self { rng, rate: 0.0, count: 0, recent: Vec::new(), recent_runs: Vec::new() }
+        Self {
+            rng,
+            rate: 0.0,
+            count: 0,
+            recent: Vec::new(),
+            recent_runs: Vec::new(),
+        }
     }
 
     /// The operation of this millisecond, if any.
@@ -111,24 +117,51 @@ impl Workload {
             Kind::Again => self.rng.one_of(&self.recent).cloned()?,
             Kind::Delete => {
                 let request_id = self.rng.one_of(&self.recent)?.request_id;
-                self.about(request_id, OperationKind::Delete, Command::Delete(request_id))
+                self.about(
+                    request_id,
+                    OperationKind::Delete,
+                    Command::Delete(request_id),
+                )
             }
             Kind::Replay => {
                 let request_id = self.rng.one_of(&self.recent)?.request_id;
-                self.about(request_id, OperationKind::Replay, Command::Replay(request_id))
+                self.about(
+                    request_id,
+                    OperationKind::Replay,
+                    Command::Replay(request_id),
+                )
             }
-            Kind::ReplayAll => self.other(Command::ReplayAll { function: id("scratch"), max: 10 }),
-            Kind::Pause => self.other(Command::Pause { function: self.function(), paused: self.rng.chance(0.5) }),
-            Kind::Bulk if self.rng.chance(0.5) => self.other(Command::Purge { function: id("scratch"), max: 5 }),
-            Kind::Bulk => self.other(Command::DeleteDead { function: id("scratch"), max: 5 }),
+            Kind::ReplayAll => self.other(Command::ReplayAll {
+                function: id("scratch"),
+                max: 10,
+            }),
+            Kind::Pause => self.other(Command::Pause {
+                function: self.function(),
+                paused: self.rng.chance(0.5),
+            }),
+            Kind::Bulk if self.rng.chance(0.5) => self.other(Command::Purge {
+                function: id("scratch"),
+                max: 5,
+            }),
+            Kind::Bulk => self.other(Command::DeleteDead {
+                function: id("scratch"),
+                max: 5,
+            }),
             Kind::Limits => {
                 let function_requests = if self.rng.chance(0.5) { 20 } else { 1000 };
-                self.other(Command::Limits(QueueQuota { function_requests, ..QueueQuota::default() }))
+                self.other(Command::Limits(QueueQuota {
+                    function_requests,
+                    ..QueueQuota::default()
+                }))
             }
             Kind::Run => self.run(),
             Kind::DeleteRun => {
                 let run = *self.rng.one_of(&self.recent_runs)?;
-                self.about(NO_REQUEST, OperationKind::DeleteRun(run), Command::Job(JobCommand::Delete { id: run }))
+                self.about(
+                    NO_REQUEST,
+                    OperationKind::DeleteRun(run),
+                    Command::Job(JobCommand::Delete { id: run }),
+                )
             }
         };
         Some(operation)
@@ -140,7 +173,14 @@ impl Workload {
     }
 
     pub fn callback(&self, request_id: RequestId, succeeded: bool) -> Operation {
-        self.about(request_id, OperationKind::Callback { succeeded }, Command::Callback { id: request_id, succeeded })
+        self.about(
+            request_id,
+            OperationKind::Callback { succeeded },
+            Command::Callback {
+                id: request_id,
+                succeeded,
+            },
+        )
     }
 
     pub fn other(&self, command: Command) -> Operation {
@@ -161,7 +201,8 @@ impl Workload {
         operation
     }
 
-    /// Returns the operation that stores a request for `function`, which no later operation is about.
+    /// Returns the operation that stores a request for `function`, which no later operation is
+    /// about.
     pub fn call(&mut self, function: FunctionId) -> Operation {
         self.count += 1;
         let number = self.count;
@@ -176,9 +217,19 @@ impl Workload {
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
         let deletable = &*function.name == "scratch";
-        let enqueue =
-            Enqueue { id: request_id, function, policy, request, position: LogPosition::default(), body_file: None };
-        let what = OperationKind::Enqueue { number, retries, deletable };
+        let enqueue = Enqueue {
+            id: request_id,
+            function,
+            policy,
+            request,
+            position: LogPosition::default(),
+            body_file: None,
+        };
+        let what = OperationKind::Enqueue {
+            number,
+            retries,
+            deletable,
+        };
         self.about(request_id, what, Command::Enqueue(enqueue))
     }
 
@@ -191,23 +242,44 @@ impl Workload {
         self.recent_runs.push(id);
         // All runs use the job's own specification.
         let spec = Bytes::from_static(b"{}");
-        let run = NewRun { id, job: self::id(JOB), spec, ttl_ms: 2000, job_max: 20, total_max: 1000 };
-        self.about(NO_REQUEST, OperationKind::Run(id), Command::Job(JobCommand::Run(run)))
+        let run = NewRun {
+            id,
+            job: self::id(JOB),
+            spec,
+            ttl_ms: 2000,
+            job_max: 20,
+            total_max: 1000,
+        };
+        self.about(
+            NO_REQUEST,
+            OperationKind::Run(id),
+            Command::Job(JobCommand::Run(run)),
+        )
     }
 
     fn about(&self, request_id: RequestId, what: OperationKind, command: Command) -> Operation {
         let timeout = Duration::from_millis(self.rng.within(500..=10_000));
-        Operation { request_id, what, command, timeout }
+        Operation {
+            request_id,
+            what,
+            command,
+            timeout,
+        }
     }
 
     fn function(&self) -> FunctionId {
-        id(self.rng.weighted(&[(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])]))
+        id(self
+            .rng
+            .weighted(&[(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])]))
     }
 }
 
 /// Returns the body of a simulated request, which functions check.
 pub fn body_of(number: u64) -> Bytes {
-    number.to_be_bytes().repeat(16 + usize::try_from(number % 7).expect("less than seven") * 40).into()
+    number
+        .to_be_bytes()
+        .repeat(16 + usize::try_from(number % 7).expect("less than seven") * 40)
+        .into()
 }
 
 pub fn id(name: &str) -> FunctionId {
@@ -218,17 +290,26 @@ pub fn id(name: &str) -> FunctionId {
 pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
     let pod = |number: u64| Pod {
         name: format!("{name}-{number}").into(),
-        url: Some(BaseUrl::http(Address::Host(format!("{name}-{number}").into(), 80))),
+        url: Some(BaseUrl::http(Address::Host(
+            format!("{name}-{number}").into(),
+            80,
+        ))),
         direct_url: None,
         state: PodState::Ready,
         message: None,
     };
-    let concurrency = ConcurrencyLimits { per_pod: Some(per_pod), ..ConcurrencyLimits::default() };
+    let concurrency = ConcurrencyLimits {
+        per_pod: Some(per_pod),
+        ..ConcurrencyLimits::default()
+    };
     FunctionReport {
         id: id(name),
         kind: WorkloadKind::Deployment,
         created: 0,
-        spec: Arc::new(FunctionSpec { concurrency, ..FunctionSpec::default() }),
+        spec: Arc::new(FunctionSpec {
+            concurrency,
+            ..FunctionSpec::default()
+        }),
         problems: Arc::new([]),
         image: None,
         replicas_requested: u32::try_from(replicas).expect("a handful"),

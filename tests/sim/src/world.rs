@@ -31,7 +31,8 @@ use crate::workload::{self, FUNCTIONS, Operation, OperationKind, Workload};
 /// Termination grace period in milliseconds, after which a process is killed, as by the kubelet.
 const GRACE_MS: u64 = 15_000;
 
-/// Interval at which clients read the results of their latest calls on every node, and the number of those calls.
+/// Interval at which clients read the results of their latest calls on every node, and the number
+/// of those calls.
 const READ_EVERY_MS: u64 = 200;
 const READ_CALLS: usize = 32;
 
@@ -54,7 +55,14 @@ pub struct GatewayPod {
 impl GatewayPod {
     fn new(planted: Option<Planted>) -> Self {
         let lies = planted == Some(Planted::LyingDisks);
-        Self { disk: if lies { SimulatedDisk::ignoring_syncs() } else { SimulatedDisk::default() }, ..Self::default() }
+        Self {
+            disk: if lies {
+                SimulatedDisk::ignoring_syncs()
+            } else {
+                SimulatedDisk::default()
+            },
+            ..Self::default()
+        }
     }
 
     fn change_disk(&self, change: impl FnOnce(&mut DiskConditions)) {
@@ -97,7 +105,8 @@ pub struct World {
     scheduled: u64,
     operations: u64,
     listed: BTreeMap<Arc<str>, Peer>,
-    /// The node that loses its disk after the current shutdown of all nodes. None restarts before all have exited.
+    /// The node that loses its disk after the current shutdown of all nodes. None restarts before
+    /// all have exited.
     stopping_all: Option<Arc<str>>,
     replicas: BTreeMap<&'static str, (u64, u32)>,
     next_port: u16,
@@ -112,7 +121,10 @@ impl World {
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
         let rng = SharedRng::new(seed);
         Entropy::seed(rng.within(0..=u64::MAX));
-        let functions = Functions { rng: rng.clone(), are_healthy: Arc::new(AtomicBool::new(false)) };
+        let functions = Functions {
+            rng: rng.clone(),
+            are_healthy: Arc::new(AtomicBool::new(false)),
+        };
         let journal = Journal::default();
         let mut network = Network::new(rng.clone());
         network.invents_answers = planted == Some(Planted::InventedAnswers);
@@ -146,8 +158,8 @@ impl World {
         self.step_by(1)
     }
 
-    /// Advances the time by `millis` in one step. Packets move and callers act once per step, so long steps suit only
-    /// an idle cluster.
+    /// Advances the time by `millis` in one step. Packets move and callers act once per step, so
+    /// long steps suit only an idle cluster.
     pub fn step_by(&mut self, millis: u64) -> Result<(), Violation> {
         self.now_ms += millis;
         let rest = self.later.split_off(&(self.now_ms + 1, 0));
@@ -161,7 +173,9 @@ impl World {
             self.ask(operation);
         }
         if self.runs.step(self.now_ms) {
-            self.running().into_iter().for_each(|name| self.show_runs(name));
+            self.running()
+                .into_iter()
+                .for_each(|name| self.show_runs(name));
         }
         for packet in self.network.arrived(self.now_ms) {
             self.deliver(packet);
@@ -181,7 +195,8 @@ impl World {
 
     pub fn at(&mut self, in_ms: u64, action: Action) {
         self.scheduled += 1;
-        self.later.insert((self.now_ms + in_ms, self.scheduled), action);
+        self.later
+            .insert((self.now_ms + in_ms, self.scheduled), action);
     }
 
     pub fn fault(&mut self, what: String) {
@@ -191,10 +206,13 @@ impl World {
     fn act(&mut self, action: Action) {
         match action {
             // The call may have timed out.
-            Action::Start(name) if (0..self.size).any(|ordinal| name_of(ordinal) == name) => self.start(&name),
+            Action::Start(name) if (0..self.size).any(|ordinal| name_of(ordinal) == name) => {
+                self.start(&name)
+            }
             Action::Start(_) => {}
             Action::Stop(name) => {
-                if let (Some(Planted::LeavingStops), Some(node)) = (self.planted, self.node(&name)) {
+                if let (Some(Planted::LeavingStops), Some(node)) = (self.planted, self.node(&name))
+                {
                     let others = (0..self.size).map(name_of).filter(|other| *other != name);
                     node.desired.send_replace(DesiredNodes::named(others));
                 }
@@ -202,15 +220,20 @@ impl World {
             }
             Action::List(name) => {
                 if let Some(node) = self.node(&name) {
-                    node.peers.send_replace(self.listed.values().cloned().collect());
+                    node.peers
+                        .send_replace(self.listed.values().cloned().collect());
                     if !self.is_stopping_all() {
-                        node.desired.send_replace(DesiredNodes::named((0..self.size).map(name_of)));
+                        node.desired
+                            .send_replace(DesiredNodes::named((0..self.size).map(name_of)));
                     }
                 }
             }
             Action::Report(name, function) => {
-                if let (Some(node), Some((replicas, per_pod))) = (self.node(&name), self.replicas.get(function)) {
-                    node.table.put(workload::report(function, *replicas, *per_pod));
+                if let (Some(node), Some((replicas, per_pod))) =
+                    (self.node(&name), self.replicas.get(function))
+                {
+                    node.table
+                        .put(workload::report(function, *replicas, *per_pod));
                 }
             }
             Action::Ask(operation) => self.ask(*operation),
@@ -228,14 +251,20 @@ impl World {
     }
 
     pub fn running(&self) -> Vec<Arc<str>> {
-        self.pods.iter().filter(|(_, pod)| pod.node.is_some()).map(|(name, _)| Arc::clone(name)).collect()
+        self.pods
+            .iter()
+            .filter(|(_, pod)| pod.node.is_some())
+            .map(|(name, _)| Arc::clone(name))
+            .collect()
     }
 
     /// The node that considers itself the leader; of several, the one with the latest term.
     pub fn leader(&self) -> Option<Arc<str>> {
         let nodes = self.pods.values().filter_map(|pod| pod.node.as_ref());
         let leaders = nodes.filter(|node| node.store.role().borrow().leads);
-        leaders.max_by_key(|node| node.store.role().borrow().term).map(|node| Arc::clone(&node.name))
+        leaders
+            .max_by_key(|node| node.store.role().borrow().term)
+            .map(|node| Arc::clone(&node.name))
     }
 
     // Processes.
@@ -243,7 +272,10 @@ impl World {
     /// Starts a process with a new address, if none runs.
     pub fn start(&mut self, name: &Arc<str>) {
         let planted = self.planted;
-        let pod = self.pods.entry(Arc::clone(name)).or_insert_with(|| GatewayPod::new(planted));
+        let pod = self
+            .pods
+            .entry(Arc::clone(name))
+            .or_insert_with(|| GatewayPod::new(planted));
         if pod.node.is_some() || self.stopping_all.is_some() {
             return;
         }
@@ -254,7 +286,14 @@ impl World {
         self.next_port += 1;
         pod.disk.set_full(pod.disk_conditions.borrow().is_full);
         (pod.paused_until, pod.ends_by) = (None, None);
-        self.listed.insert(Arc::clone(name), Peer { name: Arc::clone(name), address: at, ready: true });
+        self.listed.insert(
+            Arc::clone(name),
+            Peer {
+                name: Arc::clone(name),
+                address: at,
+                ready: true,
+            },
+        );
         let parts = Parts {
             name: Arc::clone(name),
             at,
@@ -272,7 +311,8 @@ impl World {
         };
         let node = Node::start(parts);
         for (function, (replicas, per_pod)) in &self.replicas {
-            node.table.put(workload::report(function, *replicas, *per_pod));
+            node.table
+                .put(workload::report(function, *replicas, *per_pod));
         }
         pod.node = Some(node);
         self.fault(format!("{name} starts at {at}"));
@@ -282,7 +322,9 @@ impl World {
 
     /// Kills a process, with or without its machine, and with or without the loss of its disk.
     pub fn crash(&mut self, name: &str, crash: Crash, loses_disk: bool) {
-        let Some(pod) = self.pods.get_mut(name) else { return };
+        let Some(pod) = self.pods.get_mut(name) else {
+            return;
+        };
         let Some(node) = pod.node.take() else { return };
         pod.disk = node.crash(crash, &self.rng);
         if loses_disk {
@@ -291,7 +333,9 @@ impl World {
             pod.disk = pod.former_disk.copy();
         }
         pod.paused_until = None;
-        self.fault(format!("{name} is killed: {crash:?}, loses its disk: {loses_disk}"));
+        self.fault(format!(
+            "{name} is killed: {crash:?}, loses its disk: {loses_disk}"
+        ));
         for operation in self.oracle.crashed(name) {
             self.ask_again(operation);
         }
@@ -299,7 +343,9 @@ impl World {
 
     /// Changes the faults of a pod's disk.
     pub fn change_disk(&mut self, name: &str, change: impl FnOnce(&mut DiskConditions)) {
-        let Some(pod) = self.pods.get(name) else { return };
+        let Some(pod) = self.pods.get(name) else {
+            return;
+        };
         pod.change_disk(change);
         let conditions = pod.disk_conditions.borrow().clone();
         self.fault(format!("{name} has {conditions:?}"));
@@ -308,7 +354,9 @@ impl World {
     /// Stops a process gracefully.
     pub fn stop(&mut self, name: &str) {
         let now_ms = self.now_ms;
-        let Some(pod) = self.pods.get_mut(name) else { return };
+        let Some(pod) = self.pods.get_mut(name) else {
+            return;
+        };
         if let (Some(node), None) = (&mut pod.node, pod.ends_by) {
             node.stop();
             pod.ends_by = Some(now_ms + GRACE_MS);
@@ -316,9 +364,12 @@ impl World {
         }
     }
 
-    /// Stops all nodes gracefully within `spread_ms`. Once none runs, one disk is lost and all restart.
+    /// Stops all nodes gracefully within `spread_ms`. Once none runs, one disk is lost and all
+    /// restart.
     pub fn stop_all(&mut self, spread_ms: u64, loses_disk: &Arc<str>) {
-        self.fault(format!("all are stopped within {spread_ms} ms, and {loses_disk} loses its disk"));
+        self.fault(format!(
+            "all are stopped within {spread_ms} ms, and {loses_disk} loses its disk"
+        ));
         self.stopping_all = Some(Arc::clone(loses_disk));
         for name in self.running() {
             let after = self.rng.within(0..=spread_ms);
@@ -334,7 +385,10 @@ impl World {
         if self.stopping_all.is_none() || !self.running().is_empty() {
             return;
         }
-        let lost = self.stopping_all.take().and_then(|lost| self.pods.get_mut(&lost));
+        let lost = self
+            .stopping_all
+            .take()
+            .and_then(|lost| self.pods.get_mut(&lost));
         if let Some(pod) = lost {
             pod.disk = GatewayPod::new(self.planted).disk;
         }
@@ -366,7 +420,9 @@ impl World {
     /// Changes the replicas of a function, and with them its slots.
     pub fn scale(&mut self, function: &'static str, replicas: u64, per_pod: u32) {
         self.replicas.insert(function, (replicas, per_pod));
-        self.fault(format!("{function} has {replicas} replicas for {per_pod} calls each"));
+        self.fault(format!(
+            "{function} has {replicas} replicas for {per_pod} calls each"
+        ));
         for name in self.running() {
             let after = self.rng.within(1..=200);
             self.at(after, Action::Report(name, function));
@@ -391,8 +447,14 @@ impl World {
                 self.network.send(now_ms, packet);
             }
         }
-        let overdue = |pod: &GatewayPod| pod.ends_by.is_some_and(|by| by <= now_ms) && pod.node.is_some();
-        let late: Vec<_> = self.pods.iter().filter(|(_, pod)| overdue(pod)).map(|(name, _)| Arc::clone(name)).collect();
+        let overdue =
+            |pod: &GatewayPod| pod.ends_by.is_some_and(|by| by <= now_ms) && pod.node.is_some();
+        let late: Vec<_> = self
+            .pods
+            .iter()
+            .filter(|(_, pod)| overdue(pod))
+            .map(|(name, _)| Arc::clone(name))
+            .collect();
         for name in late {
             self.crash(&name, Crash::Process, false);
         }
@@ -404,7 +466,15 @@ impl World {
             Some(node) => node.receive(packet),
             None if matches!(packet.content, Content::Call(_)) => {
                 let Packet { from, to, call, .. } = packet;
-                self.network.send(self.now_ms, Packet { from: to, to: from, call, content: Content::Refused });
+                self.network.send(
+                    self.now_ms,
+                    Packet {
+                        from: to,
+                        to: from,
+                        call,
+                        content: Content::Refused,
+                    },
+                );
             }
             None => {}
         }
@@ -423,7 +493,8 @@ impl World {
         };
         let number = self.operations;
         self.operations += 1;
-        self.oracle.proposed(number, Arc::clone(&name), operation.clone());
+        self.oracle
+            .proposed(number, Arc::clone(&name), operation.clone());
         if let Some(node) = self.node(&name) {
             node.propose(number, operation.command, operation.timeout);
         }
@@ -447,13 +518,25 @@ impl World {
             self.trace.event(self.now_ms, event);
             self.keyed.observe(self.now_ms, event, &self.oracle);
             match event {
-                Event::CallsBack { request_id, after_ms, succeeded } => {
+                Event::CallsBack {
+                    request_id,
+                    after_ms,
+                    succeeded,
+                } => {
                     let callback = self.workload.callback(*request_id, *succeeded);
                     self.at(*after_ms, Action::Ask(Box::new(callback)));
                 }
-                Event::Replied { operation, reply, .. } if reply.is_err() => {
-                    let operation = self.oracle.pending.get(operation).map(|(_, operation)| operation.clone());
-                    operation.into_iter().for_each(|operation| self.ask_again(operation));
+                Event::Replied {
+                    operation, reply, ..
+                } if reply.is_err() => {
+                    let operation = self
+                        .oracle
+                        .pending
+                        .get(operation)
+                        .map(|(_, operation)| operation.clone());
+                    operation
+                        .into_iter()
+                        .for_each(|operation| self.ask_again(operation));
                 }
                 Event::Ended { node } => self.ended(node),
                 _ => {}
@@ -499,14 +582,26 @@ impl World {
     /// Returns whether nothing is in progress or waiting any more, in a healthy cluster.
     pub fn is_quiet(&self) -> bool {
         let nodes = || self.pods.values().filter_map(|pod| pod.node.as_ref());
-        let applied: std::collections::BTreeSet<_> = nodes().map(|node| *node.store.applied().borrow()).collect();
-        let is_drained = |node: &Node| node.store.queues().iter().all(|queue| queue.pending() + queue.deferred() == 0);
+        let applied: std::collections::BTreeSet<_> =
+            nodes().map(|node| *node.store.applied().borrow()).collect();
+        let is_drained = |node: &Node| {
+            node.store
+                .queues()
+                .iter()
+                .all(|queue| queue.pending() + queue.deferred() == 0)
+        };
         let runs_ended = |node: &Node| {
             let ended = |run: &JobRun| matches!(run.phase, RunPhase::Finished { .. });
-            node.store.jobs().is_ok_and(|jobs| jobs.runs.values().all(ended))
+            node.store
+                .jobs()
+                .is_ok_and(|jobs| jobs.runs.values().all(ended))
         };
         let is_idle = self.oracle.pending.is_empty() && self.later.is_empty() && applied.len() <= 1;
-        is_idle && self.keyed.is_idle() && self.is_healthy() && nodes().all(is_drained) && nodes().all(runs_ended)
+        is_idle
+            && self.keyed.is_idle()
+            && self.is_healthy()
+            && nodes().all(is_drained)
+            && nodes().all(runs_ended)
     }
 
     /// Repeats the operation until it succeeds.
@@ -517,23 +612,36 @@ impl World {
 
     /// Returns whether all nodes run and vote, and none reports a problem.
     pub fn is_healthy(&self) -> bool {
-        let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
+        let nodes: Vec<&Node> = self
+            .pods
+            .values()
+            .filter_map(|pod| pod.node.as_ref())
+            .collect();
         let votes = |node: &Node| {
             let role = node.store.role().borrow().clone();
             role.votes && role.voters == self.size && role.leader.is_some()
         };
         nodes.len() == self.size
-            && nodes.into_iter().all(|node| votes(node) && node.store.problems().borrow().is_empty())
+            && nodes
+                .into_iter()
+                .all(|node| votes(node) && node.store.problems().borrow().is_empty())
     }
 
     /// Describes what is not completed.
     pub fn situation(&self) -> String {
-        let mut text =
-            format!("{} proposals without a reply, {} actions to come", self.oracle.pending.len(), self.later.len());
+        let mut text = format!(
+            "{} proposals without a reply, {} actions to come",
+            self.oracle.pending.len(),
+            self.later.len()
+        );
         for (name, pod) in &self.pods {
             let Some(node) = &pod.node else { continue };
             let role = node.store.role().borrow().clone();
-            let queues = node.store.queues().into_iter().filter(|queue| queue.pending() > 0);
+            let queues = node
+                .store
+                .queues()
+                .into_iter()
+                .filter(|queue| queue.pending() > 0);
             let queues: Vec<_> = queues
                 .map(|queue| {
                     let (ready, running) = (queue.ready, queue.running);
@@ -541,14 +649,19 @@ impl World {
                     format!("{}: {ready} ready, {running} running, {accepted} accepted, {waiting} waiting, {slots} slots, paused {}", queue.id.name, queue.paused)
                 })
                 .collect();
-            let (applied, problems) = (*node.store.applied().borrow(), node.store.status().problems);
+            let (applied, problems) =
+                (*node.store.applied().borrow(), node.store.status().problems);
             text += &format!("\n  {name}: {role:?}, {problems:?}, applied {applied:?}, {queues:?}");
         }
         text
     }
 
     pub fn end(&mut self) -> Result<(), Violation> {
-        let nodes: Vec<&Node> = self.pods.values().filter_map(|pod| pod.node.as_ref()).collect();
+        let nodes: Vec<&Node> = self
+            .pods
+            .values()
+            .filter_map(|pod| pod.node.as_ref())
+            .collect();
         self.watch.end(&nodes, &self.oracle)?;
         self.keyed.end(&nodes)
     }

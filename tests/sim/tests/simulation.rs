@@ -1,4 +1,5 @@
-//! Simulations that take too long for unit tests. They use simulated time, so machine load does not affect them.
+//! Simulations that take too long for unit tests. They use simulated time, so machine load does not
+//! affect them.
 
 mod simulation {
     mod clocks;

@@ -10,9 +10,14 @@ use tokio::signal::unix::{SignalKind, signal};
 fn main() -> Result<()> {
     let Loaded { config, .. } = env::from_process()?;
     slimfaas_telemetry::log::start(&config.log)?;
-    let ClusterSource::Fixed(functions) = &config.cluster else { bail!("it needs MOCK_KUBERNETES_FUNCTIONS") };
-    let (mut source, _) = source::fixed(functions, &config).map_err(|problems| anyhow!("{problems:?}"))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ClusterSource::Fixed(functions) = &config.cluster else {
+        bail!("it needs MOCK_KUBERNETES_FUNCTIONS")
+    };
+    let (mut source, _) =
+        source::fixed(functions, &config).map_err(|problems| anyhow!("{problems:?}"))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let mut asked = signal(SignalKind::user_defined1())?;
         let worker = source.worker;
@@ -25,7 +30,10 @@ fn main() -> Result<()> {
             })
         });
         let mut termination = Termination::listen()?;
-        App::build(config, source).await?.run(termination.wait()).await?;
+        App::build(config, source)
+            .await?
+            .run(termination.wait())
+            .await?;
         Ok(())
     })
 }

@@ -1,5 +1,5 @@
-//! A process that kernel tests put into a cgroup and a network namespace. It reads one command per line from stdin, and
-//! prints one line for each: the result, or `error` and the reason.
+//! A process that kernel tests put into a cgroup and a network namespace. It reads one command per
+//! line from stdin, and prints one line for each: the result, or `error` and the reason.
 #![expect(
     clippy::disallowed_methods,
     reason = "the suites stand outside of the gateway: they own their environment, clock and sockets"
@@ -32,7 +32,9 @@ struct Actor {
 }
 
 fn main() -> Result<()> {
-    let cgroup = std::env::args_os().nth(1).context("name the cgroup to join")?;
+    let cgroup = std::env::args_os()
+        .nth(1)
+        .context("name the cgroup to join")?;
     join(Path::new(&cgroup))?;
     let mut actor = Actor::default();
     let mut out = io::stdout().lock();
@@ -60,16 +62,25 @@ impl Actor {
             ["ask"] => self.ask(),
             ["connect", address] => self.connect(address.parse()?),
             ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
-            ["syn", address, millis] => syn(address.parse()?, Duration::from_millis(millis.parse()?)),
+            ["syn", address, millis] => {
+                syn(address.parse()?, Duration::from_millis(millis.parse()?))
+            }
             ["respond", body] => self.respond(body),
-            ["knock", address, millis] => knock(address.parse()?, Duration::from_millis(millis.parse()?)),
+            ["knock", address, millis] => {
+                knock(address.parse()?, Duration::from_millis(millis.parse()?))
+            }
             ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
             // Like a collector, on the last connection that was opened.
             ["scrape"] => self.scrape(),
             // Calls the example function; any failure is an error.
             ["post", address, count] => post(address.parse()?, count.parse()?),
             ["grpc", address] => grpc(address.parse()?),
-            ["peer"] => Ok(self.opened.last().context("nothing was opened")?.peer_addr()?.to_string()),
+            ["peer"] => Ok(self
+                .opened
+                .last()
+                .context("nothing was opened")?
+                .peer_addr()?
+                .to_string()),
             // A connection, a byte and back: both ends work.
             ["exchange"] => self.exchange(),
             ["echo"] => self.echo(),
@@ -79,7 +90,9 @@ impl Actor {
                 Ok("closed".to_owned())
             }
             ["serve"] => self.serve(),
-            ["pump", address, millis] => pump(address.parse()?, Duration::from_millis(millis.parse()?)),
+            ["pump", address, millis] => {
+                pump(address.parse()?, Duration::from_millis(millis.parse()?))
+            }
             ["question", count] => self.question(count.parse()?),
             ["join", cgroup] => {
                 join(Path::new(cgroup))?;
@@ -100,7 +113,14 @@ impl Actor {
                 let (from, to): (SocketAddrV4, SocketAddrV4) = (from.parse()?, to.parse()?);
                 let option = forge::from_hex(option).context("the option is no hexadecimal")?;
                 let request = request(path, "-");
-                let answer = forge::exchange(from, to, isn.parse()?, &option, request.as_bytes(), FORGE_TIMEOUT)?;
+                let answer = forge::exchange(
+                    from,
+                    to,
+                    isn.parse()?,
+                    &option,
+                    request.as_bytes(),
+                    FORGE_TIMEOUT,
+                )?;
                 answer.map_or_else(|| Ok("ignored".to_owned()), |head| status(&head))
             }
             _ => bail!("unknown command {line:?}"),
@@ -108,7 +128,8 @@ impl Actor {
     }
 
     fn listen(&mut self, address: SocketAddr, keep: bool) -> Result<String> {
-        let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+        let listener =
+            TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
         if keep {
             keep_syns(&listener)?;
         }
@@ -123,13 +144,22 @@ impl Actor {
     /// Listens with MPTCP, or with TCP if the kernel lacks it.
     fn listen_multipath(&mut self, address: SocketAddr) -> Result<String> {
         let domain = socket2::Domain::for_address(address);
-        let Ok(socket) = socket2::Socket::new(domain, socket2::Type::STREAM, Some(socket2::Protocol::MPTCP)) else {
+        let Ok(socket) = socket2::Socket::new(
+            domain,
+            socket2::Type::STREAM,
+            Some(socket2::Protocol::MPTCP),
+        ) else {
             return self.listen(address, false);
         };
         socket.bind(&address.into())?;
         socket.listen(16)?;
         socket.set_nonblocking(true)?;
-        Ok(self.listener.insert(socket.into()).local_addr()?.port().to_string())
+        Ok(self
+            .listener
+            .insert(socket.into())
+            .local_addr()?
+            .port()
+            .to_string())
     }
 
     fn accept(&mut self) -> Result<String> {
@@ -142,7 +172,9 @@ impl Actor {
                     self.accepted = Some(stream);
                     return self.ask();
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline =>
+                {
                     std::thread::sleep(Duration::from_millis(2));
                 }
                 Err(error) => return Err(error).context("no connection to accept"),
@@ -156,22 +188,36 @@ impl Actor {
         let peer = stream.peer_addr()?.ip().to_canonical();
         Ok(match kernel_caller(stream)? {
             Some(reply) => {
-                let (identity, namespace, flags) = (reply.identity.0, reply.entry.namespace.a, reply.entry.flags.0);
-                format!("caller {identity} {} {namespace} {flags} {peer}", reply.verdict)
+                let (identity, namespace, flags) = (
+                    reply.identity.0,
+                    reply.entry.namespace.a,
+                    reply.entry.flags.0,
+                );
+                format!(
+                    "caller {identity} {} {namespace} {flags} {peer}",
+                    reply.verdict
+                )
             }
             None => format!("unanswered {peer}"),
         })
     }
 
-    /// Responds with `body` to a request on the next connection. Returns the request's body, which must be JSON.
+    /// Responds with `body` to a request on the next connection. Returns the request's body, which
+    /// must be JSON.
     fn respond(&mut self, body: &str) -> Result<String> {
         self.accept()?;
         let mut stream = self.accepted.take().context("nothing was accepted")?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         let mut reader = io::BufReader::new(&stream);
         while reader.read_line(&mut String::new())? > "\r\n".len() {}
-        let request = serde_json::Deserializer::from_reader(reader).into_iter::<serde_json::Value>().next();
-        write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+        let request = serde_json::Deserializer::from_reader(reader)
+            .into_iter::<serde_json::Value>()
+            .next();
+        write!(
+            stream,
+            "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        )?;
         Ok(request.context("the request has no body")??.to_string())
     }
 
@@ -190,7 +236,8 @@ impl Actor {
         Ok("serving".to_owned())
     }
 
-    /// Looks up the caller of the last accepted connection `count` times; returns the nanoseconds per lookup.
+    /// Looks up the caller of the last accepted connection `count` times; returns the nanoseconds
+    /// per lookup.
     fn question(&self, count: u32) -> Result<String> {
         let stream = self.accepted.as_ref().context("nothing was accepted")?;
         let start = Instant::now();
@@ -212,14 +259,22 @@ impl Actor {
 
     /// Connects as the gateway does to the sources of triggers.
     fn connect_anonymously(&mut self, address: SocketAddr) -> Result<String> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build()?;
         let stream = runtime.block_on(slimfaas_runtime::net::connect_anonymously(address))?;
         self.opened.push(stream.into_std()?);
         Ok("connected".to_owned())
     }
 
     fn scrape(&mut self) -> Result<String> {
-        let mut connection = Connection::over(self.opened.last().context("nothing was opened")?.try_clone()?, TIMEOUT)?;
+        let mut connection = Connection::over(
+            self.opened
+                .last()
+                .context("nothing was opened")?
+                .try_clone()?,
+            TIMEOUT,
+        )?;
         connection.send("GET /metrics HTTP/1.1\r\nhost: identity\r\n\r\n")?;
         Ok(connection.answer()?.status.to_string())
     }
@@ -230,7 +285,12 @@ impl Actor {
         stream.write_all(b"x")?;
         let mut byte = [0];
         stream.read_exact(&mut byte)?;
-        Ok(if byte == *b"x" { "exchanged" } else { "garbled" }.to_owned())
+        Ok(if byte == *b"x" {
+            "exchanged"
+        } else {
+            "garbled"
+        }
+        .to_owned())
     }
 
     fn echo(&mut self) -> Result<String> {
@@ -245,15 +305,22 @@ impl Actor {
 
 /// Attempts one connection, and closes it.
 fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
-    let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(address),
+        socket2::Type::STREAM,
+        None,
+    )?;
     match socket.connect_timeout(&address.into(), timeout) {
         // A stalled process can report a timeout for a connection that is established.
-        Err(error) if socket.peer_addr().is_err() => unconnected(socket.take_error()?.unwrap_or(error)),
+        Err(error) if socket.peer_addr().is_err() => {
+            unconnected(socket.take_error()?.unwrap_or(error))
+        }
         _ => Ok("connected".to_owned()),
     }
 }
 
-/// Connects repeatedly for `time`, with a SYN every 10 ms; returns the number of attempts and of answers.
+/// Connects repeatedly for `time`, with a SYN every 10 ms; returns the number of attempts and of
+/// answers.
 fn knock(address: SocketAddr, time: Duration) -> Result<String> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
     let (start, mut tried, mut answered) = (Instant::now(), 0, 0);
@@ -270,7 +337,8 @@ fn knock(address: SocketAddr, time: Duration) -> Result<String> {
     Ok(format!("{tried} {answered}"))
 }
 
-/// Sends a request on a new connection and returns its status. `forwarded` is a spoofed client address, or `-`.
+/// Sends a request on a new connection and returns its status. `forwarded` is a spoofed client
+/// address, or `-`.
 fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
     let mut stream = match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
         Ok(stream) => stream,
@@ -283,15 +351,24 @@ fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
     status(&head[..len])
 }
 
-/// Sends `count` requests that no proxy may repeat, on one connection for as long as the server keeps it.
+/// Sends `count` requests that no proxy may repeat, on one connection for as long as the server
+/// keeps it.
 fn post(address: SocketAddr, count: u32) -> Result<String> {
     let mut kept = None;
     for number in 0..count {
         std::thread::sleep(Duration::from_millis(400) * number.min(1));
-        let mut connection = kept.take().map_or_else(|| Connection::open_within(address, WAKE_TIMEOUT), Ok)?;
-        connection.send("POST /echo HTTP/1.1\r\nhost: function\r\ncontent-length: 4\r\n\r\nping")?;
+        let mut connection = kept
+            .take()
+            .map_or_else(|| Connection::open_within(address, WAKE_TIMEOUT), Ok)?;
+        connection
+            .send("POST /echo HTTP/1.1\r\nhost: function\r\ncontent-length: 4\r\n\r\nping")?;
         let answer = connection.answer()?;
-        ensure!((answer.status, &*answer.body) == (200, b"ping"), "{} {}", answer.status, answer.text().trim());
+        ensure!(
+            (answer.status, &*answer.body) == (200, b"ping"),
+            "{} {}",
+            answer.status,
+            answer.text().trim()
+        );
         kept = (answer.header("connection") != Some("close")).then_some(connection);
     }
     Ok("answered".to_owned())
@@ -303,28 +380,50 @@ fn grpc(address: SocketAddr) -> Result<String> {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     let call = async {
         let stream = TokioIo::new(tokio::net::TcpStream::connect(address).await?);
-        let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
+        let (mut sender, connection) =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
         let _driver = tokio::spawn(connection);
         let request = http::Request::post("http://function/grpc.health.v1.Health/Check");
-        let request = request.header("content-type", "application/grpc").header("te", "trailers");
-        let response = sender.send_request(request.body(Full::new(&[0_u8; 5][..]))?).await?;
+        let request = request
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+        let response = sender
+            .send_request(request.body(Full::new(&[0_u8; 5][..]))?)
+            .await?;
         let (status, body) = (response.status(), response.into_body().collect().await?);
-        ensure!(body.trailers().and_then(|all| all.get("grpc-status")).is_some_and(|code| code == "0"), "{status}");
+        ensure!(
+            body.trailers()
+                .and_then(|all| all.get("grpc-status"))
+                .is_some_and(|code| code == "0"),
+            "{status}"
+        );
         Ok("answered".to_owned())
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async { tokio::time::timeout(WAKE_TIMEOUT, call).await })?
 }
 
 fn request(path: &str, forwarded: &str) -> String {
-    let forged = format!("x-forwarded-for: {forwarded}\r\nforwarded: for={forwarded}\r\nx-real-ip: {forwarded}\r\n");
-    let forged = if forwarded == "-" { String::new() } else { forged };
+    let forged = format!(
+        "x-forwarded-for: {forwarded}\r\nforwarded: for={forwarded}\r\nx-real-ip: {forwarded}\r\n"
+    );
+    let forged = if forwarded == "-" {
+        String::new()
+    } else {
+        forged
+    };
     format!("GET {path} HTTP/1.1\r\nhost: identity\r\n{forged}connection: close\r\n\r\n")
 }
 
 fn status(head: &[u8]) -> Result<String> {
     let head = String::from_utf8_lossy(head);
-    Ok(head.split(' ').nth(1).context("the answer is no response")?.to_owned())
+    Ok(head
+        .split(' ')
+        .nth(1)
+        .context("the answer is no response")?
+        .to_owned())
 }
 
 fn unconnected(error: io::Error) -> Result<String> {
@@ -346,7 +445,11 @@ fn measure(address: SocketAddr, count: u32) -> Result<String> {
         // Reset rather than closed, so that ports do not run out.
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     }
-    Ok(times.iter().map(u128::to_string).collect::<Vec<_>>().join(" "))
+    Ok(times
+        .iter()
+        .map(u128::to_string)
+        .collect::<Vec<_>>()
+        .join(" "))
 }
 
 /// Sends data for `time`; returns the throughput in bytes per second.

@@ -1,6 +1,9 @@
-//! A function that appends the partition, offset, key and request id of each Kafka record to a file. Usage:
-//! `recorder FILE [MILLISECONDS]`, with the duration of each call.
-#![expect(clippy::disallowed_methods, reason = "the suites own their environment and clock")]
+//! A function that appends the partition, offset, key and request id of each Kafka record to a
+//! file. Usage: `recorder FILE [MILLISECONDS]`, with the duration of each call.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the suites own their environment and clock"
+)]
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -18,12 +21,18 @@ fn main() -> Result<()> {
     let port = std::env::var("PORT")?.parse()?;
     let file = Mutex::new(OpenOptions::new().create(true).append(true).open(path)?);
     let backend = Backend::start_at(loopback(port), move |request: &Request| {
-        let names = ["kafka-partition", "kafka-offset", "kafka-key", "slimfaas-element-id"];
+        let names = [
+            "kafka-partition",
+            "kafka-offset",
+            "kafka-key",
+            "slimfaas-element-id",
+        ];
         let [partition, offset, key, id] = names.map(|name| request.header(name).unwrap_or("-"));
         if offset != "-" {
             let line = format!("{partition} {offset} {key} {id}\n");
             let mut file = file.lock().expect("no thread panics");
-            file.write_all(line.as_bytes()).expect("the test's directory has room");
+            file.write_all(line.as_bytes())
+                .expect("the test's directory has room");
             drop(file);
             std::thread::sleep(pause);
         }

@@ -20,7 +20,9 @@ pub(super) const HOST: &str = "app.localhost";
 
 /// Returns the tool `name`, or reports that the test is skipped.
 pub(super) fn tool(name: &str) -> Option<PathBuf> {
-    tools::find(name).map_err(|missing| skip_or_fail("applications", name, missing)).ok()
+    tools::find(name)
+        .map_err(|missing| skip_or_fail("applications", name, missing))
+        .ok()
 }
 
 /// Returns the path of a file beside this one.
@@ -58,9 +60,17 @@ pub(super) struct Application {
 impl Application {
     /// Returns `None` if the test is skipped.
     pub(super) fn new() -> Result<Option<Self>> {
-        let Some(python) = tool("python-applications") else { return Ok(None) };
+        let Some(python) = tool("python-applications") else {
+            return Ok(None);
+        };
         let dir = Scratch::new("application")?;
-        Ok(Some(Self { dir, python, annotations: json!({}), health: Value::Null, options: &[] }))
+        Ok(Some(Self {
+            dir,
+            python,
+            annotations: json!({}),
+            health: Value::Null,
+            options: &[],
+        }))
     }
 
     pub(super) fn python(&self) -> &str {
@@ -69,18 +79,31 @@ impl Application {
 
     /// Returns the variables of all programs. They keep their files in the directory.
     fn environment(&self) -> [(&str, &Path); 3] {
-        [("HOME", self.dir.path()), ("PYTHONPATH", self.dir.path()), ("PATH", Path::new("/usr/bin:/bin"))]
+        [
+            ("HOME", self.dir.path()),
+            ("PYTHONPATH", self.dir.path()),
+            ("PATH", Path::new("/usr/bin:/bin")),
+        ]
     }
 
     fn command<S: AsRef<str>>(&self, words: &[S]) -> Command {
         let mut command = Command::new("/usr/bin/env");
-        command.args(words.iter().map(AsRef::as_ref)).current_dir(self.dir.path()).env_clear().envs(self.environment());
+        command
+            .args(words.iter().map(AsRef::as_ref))
+            .current_dir(self.dir.path())
+            .env_clear()
+            .envs(self.environment());
         command
     }
 
     /// Runs a command, which may start with variables, and returns its output.
     pub(super) fn run(&self, words: &[&str]) -> Result<String> {
-        let (succeeded, output) = process::run("command", &mut self.command(words), TIMEOUT, self.dir.path())?;
+        let (succeeded, output) = process::run(
+            "command",
+            &mut self.command(words),
+            TIMEOUT,
+            self.dir.path(),
+        )?;
         ensure!(succeeded, "{words:?} failed: {output}");
         Ok(output)
     }
@@ -88,34 +111,71 @@ impl Application {
     /// Runs a scenario of `clients.py`. If it has sessions, they must spread over all replicas.
     pub(super) fn client(&self, scenario: &str, site: Site) -> Result<()> {
         let port = site.port.to_string();
-        let output = self.run(&[self.python(), &source("clients.py"), scenario, HOST, "127.0.0.1", &port])?;
+        let output = self.run(&[
+            self.python(),
+            &source("clients.py"),
+            scenario,
+            HOST,
+            "127.0.0.1",
+            &port,
+        ])?;
         let used = output.lines().find_map(|line| line.parse::<u64>().ok());
-        ensure!(used.is_none_or(|used| used >= site.replicas), "the sessions used {used:?} replicas");
+        ensure!(
+            used.is_none_or(|used| used >= site.replicas),
+            "the sessions used {used:?} replicas"
+        );
         Ok(())
     }
 
     /// Serves `command`, in which `{port}` is the port, and runs `scenario` in the three settings.
-    pub(super) fn check(&self, command: &[&str], mut scenario: impl FnMut(Site) -> Result<()>) -> Result<()> {
+    pub(super) fn check(
+        &self,
+        command: &[&str],
+        mut scenario: impl FnMut(Site) -> Result<()>,
+    ) -> Result<()> {
         let address = free_address()?;
-        let words: Vec<String> =
-            command.iter().map(|word| word.replace("{port}", &address.port().to_string())).collect();
-        let control = Server::start("control", &mut self.command(&words), address, self.dir.path())?;
+        let words: Vec<String> = command
+            .iter()
+            .map(|word| word.replace("{port}", &address.port().to_string()))
+            .collect();
+        let control = Server::start(
+            "control",
+            &mut self.command(&words),
+            address,
+            self.dir.path(),
+        )?;
         if let Some(path) = self.health["path"].as_str() {
-            let is_ready = || slimfaas_tests::http1::get(address, path).is_ok_and(|answer| answer.status == 200);
-            eventually("the server is ready", TIMEOUT, || Ok(is_ready().then_some(())))?;
+            let is_ready = || {
+                slimfaas_tests::http1::get(address, path).is_ok_and(|answer| answer.status == 200)
+            };
+            eventually("the server is ready", TIMEOUT, || {
+                Ok(is_ready().then_some(()))
+            })?;
         }
-        scenario(Site { port: address.port(), replicas: 1, has_gateway: false })
-            .with_context(|| format!("without the gateway: {}", control.output()))?;
+        scenario(Site {
+            port: address.port(),
+            replicas: 1,
+            has_gateway: false,
+        })
+        .with_context(|| format!("without the gateway: {}", control.output()))?;
         drop(control);
 
-        let gateway = Gateway::local_with(&format!("  app: {}\n", self.function(command)), self.options)?;
+        let gateway = Gateway::local_with(
+            &format!("  app: {}\n", self.function(command)),
+            self.options,
+        )?;
         for replicas in [0, 2] {
             eventually(&format!("{replicas} ready replicas"), TIMEOUT, || {
-                let status: Value = serde_json::from_slice(&gateway.get("/status-function/app")?.body)?;
+                let status: Value =
+                    serde_json::from_slice(&gateway.get("/status-function/app")?.body)?;
                 Ok((status["NumberReady"] == replicas).then_some(()))
             })?;
-            scenario(Site { port: gateway.address.port(), replicas, has_gateway: true })
-                .with_context(|| format!("with {replicas} replicas: {}", gateway.log()))?;
+            scenario(Site {
+                port: gateway.address.port(),
+                replicas,
+                has_gateway: true,
+            })
+            .with_context(|| format!("with {replicas} replicas: {}", gateway.log()))?;
         }
         Ok(())
     }
@@ -125,8 +185,11 @@ impl Application {
         let mut annotations = self.annotations.clone();
         annotations["SlimFaas/Function"] = json!("true");
         annotations["SlimFaas/ReplicasAtStart"] = json!("2");
-        let environment: serde_json::Map<_, _> =
-            self.environment().into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
+        let environment: serde_json::Map<_, _> = self
+            .environment()
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), json!(value)))
+            .collect();
         let mut function = json!({
             "command": command, "workingDirectory": self.dir.path(), "environment": environment,
             "annotations": annotations,

@@ -11,15 +11,26 @@ fn a_call_is_accepted_with_its_id() -> Result<()> {
     for method in ANY7.into_iter().filter(|method| *method != "HEAD") {
         fixture.backend.forget();
         let answer = fixture.call(method, "/async-function/open/a?b=c")?;
-        let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();
+        let id = answer
+            .header("slimfaas-element-id")
+            .context("an id")?
+            .to_owned();
 
-        let expected =
-            format!("HTTP/1.1 202 Accepted\r\nslimfaas-element-id: {id}\r\ncontent-length: 0\r\ndate: \r\n\r\n");
+        let expected = format!(
+            "HTTP/1.1 202 Accepted\r\nslimfaas-element-id: {id}\r\ncontent-length: 0\r\ndate: \r\n\r\n"
+        );
         assert_eq!(answer.without_date(), expected, "{method}");
         let lengths: Vec<usize> = id.split('-').map(str::len).collect();
-        assert_eq!((lengths, id.to_lowercase()), (vec![8, 4, 4, 4, 12], id.clone()));
-        eventually("its delivery", LIMIT, || Ok((!fixture.backend.requests().is_empty()).then_some(())))?;
-        let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
+        assert_eq!(
+            (lengths, id.to_lowercase()),
+            (vec![8, 4, 4, 4, 12], id.clone())
+        );
+        eventually("its delivery", LIMIT, || {
+            Ok((!fixture.backend.requests().is_empty()).then_some(()))
+        })?;
+        let [got] = &fixture.backend.requests()[..] else {
+            panic!("one delivery")
+        };
         assert_eq!(got.line(), format!("{method} /a?b=c HTTP/1.1"));
         for (name, value) in [
             // Differs: SlimFaas (.NET) sends these with a body only.
@@ -32,7 +43,10 @@ fn a_call_is_accepted_with_its_id() -> Result<()> {
             assert_eq!(got.header(name), Some(value), "{method} {name}");
         }
     }
-    assert_eq!(fixture.exact("TRACE", "/async-function/open/x")?, not_allowed(ANY7_ALLOWED));
+    assert_eq!(
+        fixture.exact("TRACE", "/async-function/open/x")?,
+        not_allowed(ANY7_ALLOWED)
+    );
     Ok(())
 }
 
@@ -58,11 +72,28 @@ fn accepts_callbacks() -> Result<()> {
     let ok = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\ndate: \r\n\r\n";
     for status in ["success", "SUCCESS", "failure", "anything"] {
         let id = fixture.enqueue("/async-function/open/status/202")?;
-        assert_eq!(fixture.exact("POST", &format!("/async-function-callback/open/{id}/{status}"))?, ok, "{status}");
+        assert_eq!(
+            fixture.exact(
+                "POST",
+                &format!("/async-function-callback/open/{id}/{status}")
+            )?,
+            ok,
+            "{status}"
+        );
         // Also a second time, and for unknown ids.
-        assert_eq!(fixture.exact("POST", &format!("/async-function-callback/open/{id}/{status}"))?, ok, "{status}");
+        assert_eq!(
+            fixture.exact(
+                "POST",
+                &format!("/async-function-callback/open/{id}/{status}")
+            )?,
+            ok,
+            "{status}"
+        );
     }
-    assert_eq!(fixture.exact("POST", "/async-function-callback/open/unknown/success")?, ok);
+    assert_eq!(
+        fixture.exact("POST", "/async-function-callback/open/unknown/success")?,
+        ok
+    );
     for target in [
         "/async-function-callback/absent/id/success",
         "/async-function-callback/closed/id/success",
@@ -71,6 +102,9 @@ fn accepts_callbacks() -> Result<()> {
     ] {
         assert_eq!(fixture.exact("POST", target)?, NOT_FOUND, "{target}");
     }
-    assert_eq!(fixture.exact("GET", "/async-function-callback/open/id/success")?, not_allowed("POST"));
+    assert_eq!(
+        fixture.exact("GET", "/async-function-callback/open/id/success")?,
+        not_allowed("POST")
+    );
     Ok(())
 }

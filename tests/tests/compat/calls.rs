@@ -22,14 +22,23 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
             fixture.backend.forget();
             if method == "HEAD" {
                 let mut connection = http1::Connection::open(fixture.gateway.address)?;
-                connection.send(format!("HEAD {target} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"))?;
+                connection.send(format!(
+                    "HEAD {target} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"
+                ))?;
                 assert_eq!(http1::status_of(&connection.head()?)?, 200, "{target}");
             } else {
                 let length = seen.len();
-                let expected = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\ndate: \r\n\r\n{seen}");
-                assert_eq!(fixture.exact(method, target)?, expected, "{method} {target}");
+                let expected =
+                    format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\ndate: \r\n\r\n{seen}");
+                assert_eq!(
+                    fixture.exact(method, target)?,
+                    expected,
+                    "{method} {target}"
+                );
             }
-            let [got] = &fixture.backend.requests()[..] else { panic!("one request") };
+            let [got] = &fixture.backend.requests()[..] else {
+                panic!("one request")
+            };
             assert_eq!(got.line(), format!("{method} {seen} HTTP/1.1"));
         }
     }
@@ -37,7 +46,11 @@ fn the_functions_answer_is_passed_on() -> Result<()> {
         let answer = fixture.call("GET", &format!("/function/open/status/{status}"))?;
         // Differs: SlimFaas (.NET) follows redirects itself; here the client gets them.
         assert_eq!((answer.status, answer.header("x-own")), (status, Some("1")));
-        assert_eq!(answer.header("content-type"), None, "no problem of the gateway's own");
+        assert_eq!(
+            answer.header("content-type"),
+            None,
+            "no problem of the gateway's own"
+        );
     }
     Ok(())
 }
@@ -50,9 +63,11 @@ fn unknown_and_private_targets_get_an_empty_404() -> Result<()> {
         "/function/absent/path",
         "/function/closed/x",
         "/function/open/admin",
-        // Differs: SlimFaas (.NET) lower-cases the path but not the rule, so this path can be public there.
+        // Differs: SlimFaas (.NET) lower-cases the path but not the rule, so this path can be
+        // public there.
         "/function/open/ADMIN",
-        // Differs: SlimFaas (.NET) also opens everything to callers that claim the address of a pod.
+        // Differs: SlimFaas (.NET) also opens everything to callers that claim the address of a
+        // pod.
         "/function/open/admin/x?X-Forwarded-For=127.0.0.1",
         "/function/Open/x",
         "/function/",
@@ -63,20 +78,34 @@ fn unknown_and_private_targets_get_an_empty_404() -> Result<()> {
     }
     // `/` has a page for people, which can be switched off.
     let without_pages = Fixed::new().set("SlimFaas__EnableFront", false).start()?;
-    assert_eq!(http1::get(without_pages.address, "/")?.without_date(), NOT_FOUND);
-    assert_eq!(fixture.exact("TRACE", "/function/open/x")?, not_allowed(ANY7_ALLOWED));
+    assert_eq!(
+        http1::get(without_pages.address, "/")?.without_date(),
+        NOT_FOUND
+    );
+    assert_eq!(
+        fixture.exact("TRACE", "/function/open/x")?,
+        not_allowed(ANY7_ALLOWED)
+    );
     Ok(())
 }
 
 /// The routes that pass a path and headers on to the function `open`.
-const ROUTES: [&str; 3] = ["/function/open", "/async-function/open", "/publish-event/reload"];
+const ROUTES: [&str; 3] = [
+    "/function/open",
+    "/async-function/open",
+    "/publish-event/reload",
+];
 
 #[test]
 fn a_private_rule_covers_every_path_that_starts_with_its_text() -> Result<()> {
     let fixture = Fixture::start()?;
     for route in ROUTES {
         for path in ["/admin.json", "/admin2", "/Administrator/x", "/adm%69n-x"] {
-            assert_eq!(fixture.exact("POST", &format!("{route}{path}"))?, NOT_FOUND, "{route}{path}");
+            assert_eq!(
+                fixture.exact("POST", &format!("{route}{path}"))?,
+                NOT_FOUND,
+                "{route}{path}"
+            );
         }
     }
     Ok(())
@@ -87,12 +116,19 @@ fn only_reserved_headers_are_removed() -> Result<()> {
     let fixture = Fixture::start()?;
     for route in ROUTES {
         // A reserved header takes the request off the fast path.
-        for reserved in ["", "X-SlimFaas-Job: forged\r\nSlimFaas_Try_Number: forged\r\n"] {
+        for reserved in [
+            "",
+            "X-SlimFaas-Job: forged\r\nSlimFaas_Try_Number: forged\r\n",
+        ] {
             fixture.backend.forget();
-            let headers = format!("X-SlimFaas-Benchmark-Run-Id: 7\r\nSlimFaas-Tenant: a\r\n{reserved}");
+            let headers =
+                format!("X-SlimFaas-Benchmark-Run-Id: 7\r\nSlimFaas-Tenant: a\r\n{reserved}");
             fixture.send("POST", &format!("{route}/x"), &headers, "body")?;
             let got = fixture.backend.wait_for_requests(1)?.remove(0);
-            let kept = (got.header("x-slimfaas-benchmark-run-id"), got.header("slimfaas-tenant"));
+            let kept = (
+                got.header("x-slimfaas-benchmark-run-id"),
+                got.header("slimfaas-tenant"),
+            );
             assert_eq!(kept, (Some("7"), Some("a")), "{route}: {}", got.head);
             assert!(!got.head.contains("forged"), "{route}: {}", got.head);
         }
@@ -119,13 +155,22 @@ fn a_function_that_cannot_be_reached_is_a_503() -> Result<()> {
 fn browsers_of_every_origin_may_call() -> Result<()> {
     let fixture = Fixture::start()?;
     let answer = fixture.send("GET", "/function/open/x", "Origin: http://app\r\n", "")?;
-    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (200, Some("*")));
+    assert_eq!(
+        (answer.status, answer.header("access-control-allow-origin")),
+        (200, Some("*"))
+    );
     let preflight = fixture.send(
         "OPTIONS",
         "/function/open/x",
         "Origin: http://app\r\nAccess-Control-Request-Method: PUT\r\n",
         "",
     )?;
-    assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (204, Some("*")));
+    assert_eq!(
+        (
+            preflight.status,
+            preflight.header("access-control-allow-origin")
+        ),
+        (204, Some("*"))
+    );
     Ok(())
 }

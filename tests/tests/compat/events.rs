@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use super::fixture::{ANY7, ANY7_ALLOWED, Fixture, NOT_FOUND, not_allowed};
 
 const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
-const CLOUD_EVENT: &str = "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /compat\r\nce-type: reload\r\n";
+const CLOUD_EVENT: &str =
+    "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /compat\r\nce-type: reload\r\n";
 
 #[test]
 fn publishing_is_a_204() -> Result<()> {
@@ -19,9 +20,12 @@ fn publishing_is_a_204() -> Result<()> {
             ("/publish-event/reload/a/", "/a/"),
         ] {
             fixture.backend.forget();
-            let answer = fixture.send(method, target, "X-One: 1\r\nAccept: text/html\r\n", "body")?;
+            let answer =
+                fixture.send(method, target, "X-One: 1\r\nAccept: text/html\r\n", "body")?;
             assert_eq!(answer.without_date(), NO_CONTENT, "{method} {target}");
-            let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
+            let [got] = &fixture.backend.requests()[..] else {
+                panic!("one delivery")
+            };
             assert_eq!(got.line(), format!("{method} {seen} HTTP/1.1"));
             // Differs: SlimFaas (.NET) drops bodies of GET and the like, and many headers.
             assert_eq!(
@@ -31,8 +35,14 @@ fn publishing_is_a_204() -> Result<()> {
         }
     }
     // 204 too when no delivery succeeded.
-    assert_eq!(fixture.exact("POST", "/publish-event/reload/status/500")?, NO_CONTENT);
-    assert_eq!(fixture.exact("TRACE", "/publish-event/reload")?, not_allowed(ANY7_ALLOWED));
+    assert_eq!(
+        fixture.exact("POST", "/publish-event/reload/status/500")?,
+        NO_CONTENT
+    );
+    assert_eq!(
+        fixture.exact("TRACE", "/publish-event/reload")?,
+        not_allowed(ANY7_ALLOWED)
+    );
     Ok(())
 }
 
@@ -43,7 +53,8 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
         "/publish-event/unknown",
         "/publish-event/secret",
         "/publish-event/Reload",
-        // Differs: publishers choose the path, and a path that its owner has closed is closed to them too.
+        // Differs: publishers choose the path, and a path that its owner has closed is closed to
+        // them too.
         "/publish-event/reload/admin",
         "/publish-event/",
         "/publish-event",
@@ -52,7 +63,14 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
     }
     // Differs: SlimFaas (.NET) trusts this header.
     assert_eq!(
-        fixture.send("POST", "/publish-event/secret", "X-Forwarded-For: 127.0.0.1\r\n", "")?.without_date(),
+        fixture
+            .send(
+                "POST",
+                "/publish-event/secret",
+                "X-Forwarded-For: 127.0.0.1\r\n",
+                ""
+            )?
+            .without_date(),
         NOT_FOUND
     );
     Ok(())
@@ -62,36 +80,72 @@ fn without_a_subscriber_for_this_caller_it_is_a_404() -> Result<()> {
 #[test]
 fn returns_delivery_outcomes_on_request() -> Result<()> {
     let fixture = Fixture::start()?;
-    for (path, outcome, status) in
-        [("", "delivered", 200), ("/status/404", "refused", 404), ("/status/503", "refused", 503)]
-    {
+    for (path, outcome, status) in [
+        ("", "delivered", 200),
+        ("/status/404", "refused", 404),
+        ("/status/503", "refused", 503),
+    ] {
         let target = format!("/publish-event/reload{path}");
         let answer = fixture.send("POST", &target, "Prefer: return=representation\r\n", "x")?;
-        assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json; charset=utf-8")));
-        assert_eq!(answer.header("preference-applied"), Some("return=representation"));
+        assert_eq!(
+            (answer.status, answer.header("content-type")),
+            (200, Some("application/json; charset=utf-8"))
+        );
+        assert_eq!(
+            answer.header("preference-applied"),
+            Some("return=representation")
+        );
         let mut report: Value = serde_json::from_slice(&answer.body)?;
         assert!(report["Deliveries"][0]["Milliseconds"].take().as_f64() > Some(0.0));
         let delivery = json!({
             "Function": "open", "Namespace": "default", "Outcome": outcome, "Status": status, "Attempts": 1,
             "Milliseconds": null,
         });
-        assert_eq!(report, json!({"Event": "reload", "Complete": true, "Deliveries": [delivery]}));
+        assert_eq!(
+            report,
+            json!({"Event": "reload", "Complete": true, "Deliveries": [delivery]})
+        );
     }
-    let answer = fixture.send("POST", "/publish-event/reload", "Prefer: respond-async\r\n", "x")?;
-    assert_eq!(answer.without_date(), "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\ndate: \r\n\r\n");
+    let answer = fixture.send(
+        "POST",
+        "/publish-event/reload",
+        "Prefer: respond-async\r\n",
+        "x",
+    )?;
+    assert_eq!(
+        answer.without_date(),
+        "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\ndate: \r\n\r\n"
+    );
     Ok(())
 }
 
 #[test]
 fn cloud_events_are_published_by_their_type() -> Result<()> {
     let fixture = Fixture::start()?;
-    assert_eq!(fixture.send("POST", "/events", CLOUD_EVENT, "data")?.without_date(), NO_CONTENT);
-    let [got] = &fixture.backend.requests()[..] else { panic!("one delivery") };
-    assert_eq!((got.line(), got.header("ce-type"), &*got.body), ("POST / HTTP/1.1", Some("reload"), &b"data"[..]));
+    assert_eq!(
+        fixture
+            .send("POST", "/events", CLOUD_EVENT, "data")?
+            .without_date(),
+        NO_CONTENT
+    );
+    let [got] = &fixture.backend.requests()[..] else {
+        panic!("one delivery")
+    };
+    assert_eq!(
+        (got.line(), got.header("ce-type"), &*got.body),
+        ("POST / HTTP/1.1", Some("reload"), &b"data"[..])
+    );
     let other = CLOUD_EVENT.replace("reload", "secret");
-    assert_eq!(fixture.send("POST", "/events", &other, "")?.without_date(), NOT_FOUND);
+    assert_eq!(
+        fixture.send("POST", "/events", &other, "")?.without_date(),
+        NOT_FOUND
+    );
     for method in ["GET", "PUT", "DELETE"] {
-        assert_eq!(fixture.exact(method, "/events")?, not_allowed("POST"), "{method}");
+        assert_eq!(
+            fixture.exact(method, "/events")?,
+            not_allowed("POST"),
+            "{method}"
+        );
     }
     let missing = CLOUD_EVENT.replace("ce-id: 1\r\n", "");
     let body = r#"{"detail":"the attribute id is missing","status":400,"title":"Bad Request","type":"urn:slimfaas:problem:invalid-event"}"#;

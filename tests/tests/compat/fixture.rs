@@ -17,7 +17,8 @@ pub(super) const TOKEN: &str = "compat-compat-compat-compat-compat";
 /// The exact response for anything that does not exist or that the caller may not see.
 pub(super) const NOT_FOUND: &str = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\ndate: \r\n\r\n";
 
-/// A gateway with two functions: `open`, public except below `/admin`, and `closed`, which is private.
+/// A gateway with two functions: `open`, public except below `/admin`, and `closed`, which is
+/// private.
 pub(super) struct Fixture {
     pub(super) gateway: Gateway,
     pub(super) backend: Backend,
@@ -40,11 +41,22 @@ impl Fixture {
         });
         let gateway = Fixed::new()
             .function("open", &url, &open)
-            .function("closed", &url, &json!({"SlimFaas/DefaultVisibility": "Private"}))
-            .set("SlimFaas__Store__Directory", store.path().join("store").display())
+            .function(
+                "closed",
+                &url,
+                &json!({"SlimFaas/DefaultVisibility": "Private"}),
+            )
+            .set(
+                "SlimFaas__Store__Directory",
+                store.path().join("store").display(),
+            )
             .set("SlimFaas__AdminTokenFile", token.display())
             .start_ready()?;
-        Ok(Self { gateway, backend, _store: store })
+        Ok(Self {
+            gateway,
+            backend,
+            _store: store,
+        })
     }
 
     pub(super) fn call(&self, method: &str, target: &str) -> Result<Answer> {
@@ -56,22 +68,40 @@ impl Fixture {
         Ok(self.call(method, target)?.without_date())
     }
 
-    pub(super) fn send(&self, method: &str, target: &str, headers: &str, body: &str) -> Result<Answer> {
+    pub(super) fn send(
+        &self,
+        method: &str,
+        target: &str,
+        headers: &str,
+        body: &str,
+    ) -> Result<Answer> {
         let length = body.len();
-        let head = format!("{method} {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n{headers}\r\n");
+        let head = format!(
+            "{method} {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n{headers}\r\n"
+        );
         http1::request(self.gateway.address, &(head + body))
     }
 
     pub(super) fn administer(&self, method: &str, target: &str) -> Result<Answer> {
-        self.send(method, target, &format!("Authorization: Bearer {TOKEN}\r\n"), "")
+        self.send(
+            method,
+            target,
+            &format!("Authorization: Bearer {TOKEN}\r\n"),
+            "",
+        )
     }
 
     /// Queues a request, waits until the function has received it, and returns its id.
     pub(super) fn enqueue(&self, target: &str) -> Result<String> {
         self.backend.forget();
         let answer = self.call("POST", target)?;
-        let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();
-        eventually("its delivery", LIMIT, || Ok((!self.backend.requests().is_empty()).then_some(())))?;
+        let id = answer
+            .header("slimfaas-element-id")
+            .context("an id")?
+            .to_owned();
+        eventually("its delivery", LIMIT, || {
+            Ok((!self.backend.requests().is_empty()).then_some(()))
+        })?;
         Ok(id)
     }
 }
@@ -79,7 +109,9 @@ impl Fixture {
 /// `/status/404` is answered with that status, everything else with 200; the body is the target.
 fn answer(request: &slimfaas_tests::backend::Request) -> Reply {
     match request.target().strip_prefix("/status/") {
-        Some(status) => keep(&format!("HTTP/1.1 {status} Any\r\nX-Own: 1\r\nContent-Length: 3\r\n\r\nown")),
+        Some(status) => keep(&format!(
+            "HTTP/1.1 {status} Any\r\nX-Own: 1\r\nContent-Length: 3\r\n\r\nown"
+        )),
         None => ok(request.target()),
     }
 }

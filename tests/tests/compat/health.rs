@@ -14,7 +14,11 @@ fn health_and_readiness() -> Result<()> {
         );
         assert_eq!(fixture.exact("GET", target)?, expected);
         // Differs: SlimFaas (.NET) takes any method; a probe that changes something is a mistake.
-        assert_eq!(fixture.exact("POST", target)?, not_allowed("GET, HEAD"), "{target}");
+        assert_eq!(
+            fixture.exact("POST", target)?,
+            not_allowed("GET, HEAD"),
+            "{target}"
+        );
     }
     Ok(())
 }
@@ -25,7 +29,10 @@ fn metrics_have_the_dotnet_names() -> Result<()> {
     assert_eq!(fixture.call("GET", "/function/open/x")?.status, 200);
     let _id = fixture.enqueue("/async-function/open/x")?;
     let answer = fixture.call("GET", "/metrics")?;
-    assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
+    assert_eq!(
+        answer.header("content-type"),
+        Some("text/plain; version=0.0.4; charset=utf-8")
+    );
     let text = answer.text();
     for name in [
         "slimfaas_function_queue_ready_items",
@@ -39,8 +46,15 @@ fn metrics_have_the_dotnet_names() -> Result<()> {
         // Differs: each has the namespace too.
         assert!(text.contains(&series), "{series} is not in {text}");
     }
-    for name in ["http_requests_received_total", "http_request_duration_seconds_bucket", "http_requests_in_progress"] {
-        assert!(text.lines().any(|line| line.starts_with(name)), "{name} is not in {text}");
+    for name in [
+        "http_requests_received_total",
+        "http_request_duration_seconds_bucket",
+        "http_requests_in_progress",
+    ] {
+        assert!(
+            text.lines().any(|line| line.starts_with(name)),
+            "{name} is not in {text}"
+        );
     }
     Ok(())
 }

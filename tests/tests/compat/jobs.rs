@@ -15,7 +15,8 @@ const TOKEN: &str = "compat-jobs-compat-jobs-compat-jobs";
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\ndate: \r\n\r\n";
 
-/// Manifest with the public job `open`, which never ends and runs one at a time, and the private job `closed`.
+/// Manifest with the public job `open`, which never ends and runs one at a time, and the private
+/// job `closed`.
 const JOBS: &str = "\
 schemaVersion: 1
 name: compat
@@ -49,7 +50,10 @@ impl Fixture {
             ("SlimFaas__Jobs__WaitingPerJob", "2"),
             ("SlimFaas__Jobs__SchedulesPerJob", "1"),
         ];
-        Ok(Self { gateway: Gateway::local_manifest(JOBS, &environment)?, _token: scratch })
+        Ok(Self {
+            gateway: Gateway::local_manifest(JOBS, &environment)?,
+            _token: scratch,
+        })
     }
 
     fn send_as(&self, authorization: &str, method: &str, path: &str, body: &str) -> Result<Answer> {
@@ -62,7 +66,12 @@ impl Fixture {
 
     /// Sends a request as an administrator, with the permissions of an internal caller.
     fn send_as_admin(&self, method: &str, path: &str, body: &str) -> Result<Answer> {
-        self.send_as(&format!("authorization: Bearer {TOKEN}\r\n"), method, path, body)
+        self.send_as(
+            &format!("authorization: Bearer {TOKEN}\r\n"),
+            method,
+            path,
+            body,
+        )
     }
 
     fn send(&self, method: &str, path: &str, body: &str) -> Result<Answer> {
@@ -80,7 +89,12 @@ impl Fixture {
 
     fn wait_running(&self) -> Result<()> {
         eventually("a run runs", LIMIT, || {
-            Ok(self.gateway.get("/job/open")?.text().contains(r#""Status":"Running""#).then_some(()))
+            Ok(self
+                .gateway
+                .get("/job/open")?
+                .text()
+                .contains(r#""Status":"Running""#)
+                .then_some(()))
         })
     }
 }
@@ -98,7 +112,13 @@ fn masked(text: &str) -> String {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         let is_id = rest.get(..36).is_some_and(|id| {
             let dashes = |at: usize| matches!(at, 8 | 13 | 18 | 23);
-            id.bytes().enumerate().all(|(at, byte)| if dashes(at) { byte == b'-' } else { byte.is_ascii_hexdigit() })
+            id.bytes().enumerate().all(|(at, byte)| {
+                if dashes(at) {
+                    byte == b'-'
+                } else {
+                    byte.is_ascii_hexdigit()
+                }
+            })
         });
         let (length, shown) = match digits {
             _ if is_id => (36, "<id>"),
@@ -123,9 +143,13 @@ fn json(status: &str, length: usize, body: &str) -> String {
 fn problem(status: &str, name: &str, more: &str, detail: &str) -> String {
     let (code, title) = status.split_once(' ').unwrap_or_default();
     let detail = Value::from(detail);
-    let body =
-        format!(r#"{{"detail":{detail},"status":{code},"title":"{title}","type":"urn:slimfaas:problem:{name}"}}"#);
-    let head = format!("content-type: application/problem+json\r\n{more}content-length: {}", body.len());
+    let body = format!(
+        r#"{{"detail":{detail},"status":{code},"title":"{title}","type":"urn:slimfaas:problem:{name}"}}"#
+    );
+    let head = format!(
+        "content-type: application/problem+json\r\n{more}content-length: {}",
+        body.len()
+    );
     format!("HTTP/1.1 {status}\r\n{head}\r\ndate: \r\n\r\n{body}")
 }
 
@@ -135,17 +159,32 @@ fn invalid(detail: &str) -> String {
 
 fn full(limit: &str) -> String {
     let detail = format!("too many requests are queued: the limit is {limit}");
-    problem("429 Too Many Requests", "queue-full", "retry-after: 5\r\n", &detail)
+    problem(
+        "429 Too Many Requests",
+        "queue-full",
+        "retry-after: 5\r\n",
+        &detail,
+    )
 }
 
 #[test]
 fn creates_lists_and_deletes_runs() -> Result<()> {
     let fixture = Fixture::start()?;
-    assert_eq!(fixture.exact("GET", "/job/open", "")?, json("200 OK", 2, "[]"));
-    assert_eq!(fixture.exact("POST", "/job/open", "{}")?, json("202 Accepted", 45, r#"{"Id":"<id>"}"#));
+    assert_eq!(
+        fixture.exact("GET", "/job/open", "")?,
+        json("200 OK", 2, "[]")
+    );
+    assert_eq!(
+        fixture.exact("POST", "/job/open", "{}")?,
+        json("202 Accepted", 45, r#"{"Id":"<id>"}"#)
+    );
     fixture.wait_running()?;
     // Names have no case.
-    let second = id_of(&fixture.send_as_admin("POST", "/job/OPEN", r#"{"Args": ["1"], "Image": "repo/open:2"}"#)?)?;
+    let second = id_of(&fixture.send_as_admin(
+        "POST",
+        "/job/OPEN",
+        r#"{"Args": ["1"], "Image": "repo/open:2"}"#,
+    )?)?;
     fixture.send("POST", "/job/open", "{}")?;
     let running = r#"{"Name":"open-slimfaas-job-<run>","Status":"Running","Id":"<id>","PositionInQueue":-1,"InQueueTimestamp":<ticks>,"StartTimestamp":<ticks>}"#;
     let queued = |position: u32| {
@@ -155,15 +194,27 @@ fn creates_lists_and_deletes_runs() -> Result<()> {
     };
     let all = format!("[{running},{},{}]", queued(0), queued(1));
     let listed = fixture.send("GET", "/job/open", "")?;
-    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), &all));
+    assert_eq!(
+        masked(&listed.without_date()),
+        json("200 OK", listed.body.len(), &all)
+    );
     // Differs: SlimFaas (.NET) has no limit.
     assert_eq!(fixture.exact("POST", "/job/open", "{}")?, full("job_runs"));
-    assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, OK);
-    assert_eq!(fixture.exact("DELETE", &format!("/job/open/{second}"), "")?, NOT_FOUND);
+    assert_eq!(
+        fixture.exact("DELETE", &format!("/job/open/{second}"), "")?,
+        OK
+    );
+    assert_eq!(
+        fixture.exact("DELETE", &format!("/job/open/{second}"), "")?,
+        NOT_FOUND
+    );
     assert_eq!(fixture.exact("DELETE", "/job/open/1", "")?, NOT_FOUND);
     let all = format!("[{running},{}]", queued(0));
     let listed = fixture.send("GET", "/job/open", "")?;
-    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), &all));
+    assert_eq!(
+        masked(&listed.without_date()),
+        json("200 OK", listed.body.len(), &all)
+    );
     Ok(())
 }
 
@@ -174,7 +225,12 @@ fn reports_the_state_of_all_jobs() -> Result<()> {
     fixture.wait_running()?;
     assert_eq!(fixture.send("POST", "/job/open", "{}")?.status, 202);
     let body = r#"{"Schedule": "30 2 * * *", "TimeZone": "Europe/Paris", "Image": "repo/open:3"}"#;
-    assert_eq!(fixture.send_as_admin("POST", "/job-schedules/open", body)?.status, 201);
+    assert_eq!(
+        fixture
+            .send_as_admin("POST", "/job-schedules/open", body)?
+            .status,
+        201
+    );
     let closed = r#"{"Name":"closed","Visibility":"Private","Image":"","ImagesWhitelist":[],"NumberParallelJob":1,"Resources":{},"DependsOn":[],"Schedules":[],"RunningJobs":[],"QueueLength":0}"#;
     let yearly = r#"{"Id":"<id>","Schedule":"0 4 1 1 *","Image":"","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
     let daily = r#"{"Id":"<id>","Schedule":"30 2 * * *","TimeZone":"Europe/Paris","Image":"repo/open:3","NextExecutionTimestamp":<seconds>,"Resources":{},"DependsOn":[]}"#;
@@ -193,17 +249,40 @@ fn reports_the_state_of_all_jobs() -> Result<()> {
 #[test]
 fn schedules_are_made_listed_and_deleted() -> Result<()> {
     let fixture = Fixture::start()?;
-    assert_eq!(fixture.exact("GET", "/job-schedules/open", "")?, json("200 OK", 2, "[]"), "the owner's are not here");
-    let id = fixture.id("POST", "/job-schedules/open", r#"{"Schedule": "*/5 * * * 1-5", "Args": ["42"]}"#)?;
+    assert_eq!(
+        fixture.exact("GET", "/job-schedules/open", "")?,
+        json("200 OK", 2, "[]"),
+        "the owner's are not here"
+    );
+    let id = fixture.id(
+        "POST",
+        "/job-schedules/open",
+        r#"{"Schedule": "*/5 * * * 1-5", "Args": ["42"]}"#,
+    )?;
     let row = r#"[{"Id":"<id>","Schedule":"*/5 * * * 1-5","Args":["42"],"Image":"","BackoffLimit":1,"TtlSecondsAfterFinished":600,"RestartPolicy":"Never"}]"#;
     let listed = fixture.send("GET", "/job-schedules/open", "")?;
-    assert_eq!(masked(&listed.without_date()), json("200 OK", listed.body.len(), row));
+    assert_eq!(
+        masked(&listed.without_date()),
+        json("200 OK", listed.body.len(), row)
+    );
     let body = r#"{"Schedule": "* * * * *"}"#;
-    assert_eq!(fixture.exact("POST", "/job-schedules/open", body)?, full("job_schedules"));
+    assert_eq!(
+        fixture.exact("POST", "/job-schedules/open", body)?,
+        full("job_schedules")
+    );
     let gone = "HTTP/1.1 204 No Content\r\ndate: \r\n\r\n";
-    assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, gone);
-    assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?, NOT_FOUND);
-    assert_eq!(fixture.exact("POST", "/job-schedules/open", body)?, json("201 Created", 45, r#"{"Id":"<id>"}"#));
+    assert_eq!(
+        fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?,
+        gone
+    );
+    assert_eq!(
+        fixture.exact("DELETE", &format!("/job-schedules/open/{id}"), "")?,
+        NOT_FOUND
+    );
+    assert_eq!(
+        fixture.exact("POST", "/job-schedules/open", body)?,
+        json("201 Created", 45, r#"{"Id":"<id>"}"#)
+    );
     Ok(())
 }
 
@@ -212,13 +291,21 @@ fn returns_the_log_of_a_run() -> Result<()> {
     let fixture = Fixture::start()?;
     let id = fixture.id("POST", "/job/open", "{}")?;
     fixture.wait_running()?;
-    let head =
-        "HTTP/1.1 200 OK\r\ncontent-type: text/plain; charset=utf-8\r\ntransfer-encoding: chunked\r\ndate: \r\n\r\n";
+    let head = "HTTP/1.1 200 OK\r\ncontent-type: text/plain; charset=utf-8\r\ntransfer-encoding: chunked\r\ndate: \r\n\r\n";
     eventually("its words", LIMIT, || {
-        let log = fixture.send("GET", &format!("/job/open/{id}/logs"), "")?.without_date();
+        let log = fixture
+            .send("GET", &format!("/job/open/{id}/logs"), "")?
+            .without_date();
         Ok((log == format!("{head}begun\n")).then_some(()))
     })?;
-    assert_eq!(fixture.exact("GET", "/job/open/0190a6b0-0000-7000-8000-000000000001/logs", "")?, NOT_FOUND);
+    assert_eq!(
+        fixture.exact(
+            "GET",
+            "/job/open/0190a6b0-0000-7000-8000-000000000001/logs",
+            ""
+        )?,
+        NOT_FOUND
+    );
     Ok(())
 }
 
@@ -228,18 +315,51 @@ fn unauthorized_callers_get_404() -> Result<()> {
     // Differs: SlimFaas (.NET) answers 400 to unauthorized callers, and 202 for undefined jobs.
     for name in ["closed", "absent"] {
         let schedule = r#"{"Schedule": "* * * * *"}"#;
-        assert_eq!(fixture.exact("POST", &format!("/job/{name}"), "{}")?, NOT_FOUND);
-        assert_eq!(fixture.exact("POST", &format!("/job-schedules/{name}"), schedule)?, NOT_FOUND);
-        assert_eq!(fixture.exact("GET", &format!("/job-schedules/{name}"), "")?, NOT_FOUND);
+        assert_eq!(
+            fixture.exact("POST", &format!("/job/{name}"), "{}")?,
+            NOT_FOUND
+        );
+        assert_eq!(
+            fixture.exact("POST", &format!("/job-schedules/{name}"), schedule)?,
+            NOT_FOUND
+        );
+        assert_eq!(
+            fixture.exact("GET", &format!("/job-schedules/{name}"), "")?,
+            NOT_FOUND
+        );
         let some = "0190a6b0-0000-7000-8000-000000000001";
-        assert_eq!(fixture.exact("DELETE", &format!("/job/{name}/{some}"), "")?, NOT_FOUND);
-        assert_eq!(fixture.exact("DELETE", &format!("/job-schedules/{name}/{some}"), "")?, NOT_FOUND);
-        assert_eq!(fixture.exact("GET", &format!("/job/{name}/{some}/logs"), "")?, NOT_FOUND);
+        assert_eq!(
+            fixture.exact("DELETE", &format!("/job/{name}/{some}"), "")?,
+            NOT_FOUND
+        );
+        assert_eq!(
+            fixture.exact("DELETE", &format!("/job-schedules/{name}/{some}"), "")?,
+            NOT_FOUND
+        );
+        assert_eq!(
+            fixture.exact("GET", &format!("/job/{name}/{some}/logs"), "")?,
+            NOT_FOUND
+        );
     }
-    assert_eq!(fixture.exact("GET", "/job/closed", "")?, json("200 OK", 2, "[]"), "lists are public");
+    assert_eq!(
+        fixture.exact("GET", "/job/closed", "")?,
+        json("200 OK", 2, "[]"),
+        "lists are public"
+    );
     assert_eq!(fixture.exact("GET", "/job/absent", "")?, NOT_FOUND);
-    assert_eq!(fixture.send_as_admin("POST", "/job/closed", "{}")?.status, 202);
-    for path in ["/job", "/job/", "/job/open/1/2", "/job-schedules/", "/job-schedules/open/1/2", "/jobs", "/jobs/x"] {
+    assert_eq!(
+        fixture.send_as_admin("POST", "/job/closed", "{}")?.status,
+        202
+    );
+    for path in [
+        "/job",
+        "/job/",
+        "/job/open/1/2",
+        "/job-schedules/",
+        "/job-schedules/open/1/2",
+        "/jobs",
+        "/jobs/x",
+    ] {
         assert_eq!(fixture.exact("GET", path, "")?, NOT_FOUND, "{path}");
     }
     Ok(())
@@ -249,40 +369,92 @@ fn unauthorized_callers_get_404() -> Result<()> {
 fn invalid_requests_get_the_reason() -> Result<()> {
     let fixture = Fixture::start()?;
     let check = |method: &str, path: &str, body: &str, detail: &str| {
-        assert_eq!(fixture.exact(method, path, body)?, invalid(detail), "{path} {body}");
+        assert_eq!(
+            fixture.exact(method, path, body)?,
+            invalid(detail),
+            "{path} {body}"
+        );
         anyhow::Ok(())
     };
     let must = r#"the body must be a JSON object such as {"Args": ["42"]}: "#;
-    let name = |name: &str| format!("{name:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'");
+    let name = |name: &str| {
+        format!("{name:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'")
+    };
     check("POST", "/job/ab", "{}", &name("ab"))?;
     check("GET", "/job/a%20b", "", &name("a%20b"))?;
     check("DELETE", "/job/ab/1", "", &name("ab"))?;
-    check("POST", "/job/open", "", &format!("{must}it is empty; {{}} is enough"))?;
-    check("POST", "/job/open", "null", &format!("{must}it is not an object"))?;
-    check("POST", "/job/open", "{", &format!("{must}EOF while parsing an object at line 1 column 1"))?;
-    let image = r#"Image: "repo/other:1" is neither this job's image nor matched by its ImagesWhitelist"#;
+    check(
+        "POST",
+        "/job/open",
+        "",
+        &format!("{must}it is empty; {{}} is enough"),
+    )?;
+    check(
+        "POST",
+        "/job/open",
+        "null",
+        &format!("{must}it is not an object"),
+    )?;
+    check(
+        "POST",
+        "/job/open",
+        "{",
+        &format!("{must}EOF while parsing an object at line 1 column 1"),
+    )?;
+    let image =
+        r#"Image: "repo/other:1" is neither this job's image nor matched by its ImagesWhitelist"#;
     check("POST", "/job/open", r#"{"Image": "repo/other:1"}"#, image)?;
     let quantity = r#"Resources: cpu: "lots" is not a quantity such as 500m or 128Mi"#;
-    check("POST", "/job/open", r#"{"Resources": {"Requests": {"cpu": "lots"}}}"#, quantity)?;
+    check(
+        "POST",
+        "/job/open",
+        r#"{"Resources": {"Requests": {"cpu": "lots"}}}"#,
+        quantity,
+    )?;
     let reference = r#"{"Environments": [{"Name": "S", "SecretRef": {"Name": "s", "Key": "k"}}]}"#;
-    let inside = r#"Environments: "S" is a reference, which only callers from inside the cluster may use"#;
+    let inside =
+        r#"Environments: "S" is a reference, which only callers from inside the cluster may use"#;
     check("POST", "/job/open", reference, inside)?;
     // Differs: in SlimFaas (.NET), every caller that may start runs may set all of these.
     let variable = r#"{"Environments": [{"Name": "LD_PRELOAD", "Value": "x"}]}"#;
     let unlisted = r#"Environments: "LD_PRELOAD" cannot be set by callers from outside, unless the job's owner lists it in the annotation SlimFaas/JobEnvironmentsWhitelist"#;
     check("POST", "/job/open", variable, unlisted)?;
-    check("POST", "/job/open", r#"{"Image": "repo/open:2"}"#, "Image: callers from outside cannot change it")?;
-    check("POST", "/job/open", r#"{"DependsOn": ["x"]}"#, "DependsOn: callers from outside cannot change it")?;
+    check(
+        "POST",
+        "/job/open",
+        r#"{"Image": "repo/open:2"}"#,
+        "Image: callers from outside cannot change it",
+    )?;
+    check(
+        "POST",
+        "/job/open",
+        r#"{"DependsOn": ["x"]}"#,
+        "DependsOn: callers from outside cannot change it",
+    )?;
     let fields = "Schedule: a schedule has five fields (minute hour day month weekday), found 0";
     check("POST", "/job-schedules/open", "{}", fields)?;
     let minute = r#"Schedule: minute: found "x"; allowed: 0 to 59, *, lists, ranges and steps such as */5 or 1-5"#;
-    check("POST", "/job-schedules/open", r#"{"Schedule": "x * * * *"}"#, minute)?;
-    let zone = r#"Schedule: found the time zone "Mars"; allowed: an IANA name such as Europe/Paris"#;
-    check("POST", "/job-schedules/open", r#"{"Schedule": "* * * * *", "TimeZone": "Mars"}"#, zone)?;
+    check(
+        "POST",
+        "/job-schedules/open",
+        r#"{"Schedule": "x * * * *"}"#,
+        minute,
+    )?;
+    let zone =
+        r#"Schedule: found the time zone "Mars"; allowed: an IANA name such as Europe/Paris"#;
+    check(
+        "POST",
+        "/job-schedules/open",
+        r#"{"Schedule": "* * * * *", "TimeZone": "Mars"}"#,
+        zone,
+    )?;
 
     // Exactly as large as may be, and a byte more.
     let padded = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - 2));
-    assert_eq!(fixture.send("POST", "/job/open", &padded(1024))?.status, 202);
+    assert_eq!(
+        fixture.send("POST", "/job/open", &padded(1024))?.status,
+        202
+    );
     let large = problem(
         "413 Payload Too Large",
         "body-too-large",
@@ -290,13 +462,32 @@ fn invalid_requests_get_the_reason() -> Result<()> {
         "the request's body is larger than 1024 bytes",
     );
     assert_eq!(fixture.exact("POST", "/job/open", &padded(1025))?, large);
-    let unknown = fixture.send("POST", "/job/open", r#"{"args": [], "Resources": {"Request": {"cpu": "1"}}}"#)?;
-    assert_eq!((unknown.status, unknown.header("slimfaas-ignored-fields")), (202, Some("Resources.Request, args")));
+    let unknown = fixture.send(
+        "POST",
+        "/job/open",
+        r#"{"args": [], "Resources": {"Request": {"cpu": "1"}}}"#,
+    )?;
+    assert_eq!(
+        (unknown.status, unknown.header("slimfaas-ignored-fields")),
+        (202, Some("Resources.Request, args"))
+    );
     for method in ["PUT", "PATCH"] {
-        assert_eq!(fixture.exact(method, "/job/open", "{}")?, not_allowed("GET, HEAD, POST"));
-        assert_eq!(fixture.exact(method, "/job-schedules/open", "{}")?, not_allowed("GET, HEAD, POST"));
+        assert_eq!(
+            fixture.exact(method, "/job/open", "{}")?,
+            not_allowed("GET, HEAD, POST")
+        );
+        assert_eq!(
+            fixture.exact(method, "/job-schedules/open", "{}")?,
+            not_allowed("GET, HEAD, POST")
+        );
     }
-    assert_eq!(fixture.exact("GET", "/job/open/1", "")?, not_allowed("DELETE"));
-    assert_eq!(fixture.exact("POST", "/jobs/status", "")?, not_allowed("GET, HEAD"));
+    assert_eq!(
+        fixture.exact("GET", "/job/open/1", "")?,
+        not_allowed("DELETE")
+    );
+    assert_eq!(
+        fixture.exact("POST", "/jobs/status", "")?,
+        not_allowed("GET, HEAD")
+    );
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Queue administration below `/async-functions`. SlimFaas (.NET) does not have these routes, but their clients need
-//! the same stability.
+//! Queue administration below `/async-functions`. SlimFaas (.NET) does not have these routes, but
+//! their clients need the same stability.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -23,7 +23,8 @@ fn value(fixture: &Fixture, method: &str, target: &str) -> Result<Value> {
 fn dead(fixture: &Fixture) -> Result<String> {
     let id = fixture.enqueue("/async-function/open/status/500")?;
     eventually("a dead letter", LIMIT, || {
-        let found = fixture.administer("GET", &format!("/async-functions/open/dead-letters/{id}"))?;
+        let found =
+            fixture.administer("GET", &format!("/async-functions/open/dead-letters/{id}"))?;
         Ok((found.status == 200).then_some(()))
     })?;
     Ok(id)
@@ -55,38 +56,100 @@ fn reports_depths_and_queued_requests() -> Result<()> {
     }
     assert!(depths["DeadBytes"].take().as_u64() > Some(0));
     let known = depths.as_object().map_or(0, serde_json::Map::len);
-    assert_eq!(known, 16, "a further field belongs into this test: {depths}");
-    let queued = value(&fixture, "GET", &format!("/async-functions/open/elements/{id}"))?;
-    assert_eq!((&queued["Id"], &queued["State"], &queued["Tries"]), (&json!(id), &json!("Dead"), &json!(1)));
+    assert_eq!(
+        known, 16,
+        "a further field belongs into this test: {depths}"
+    );
+    let queued = value(
+        &fixture,
+        "GET",
+        &format!("/async-functions/open/elements/{id}"),
+    )?;
+    assert_eq!(
+        (&queued["Id"], &queued["State"], &queued["Tries"]),
+        (&json!(id), &json!("Dead"), &json!(1))
+    );
     let attempt = &queued["Attempts"][0];
-    assert_eq!((&attempt["TryNumber"], &attempt["Status"]), (&json!(1), &json!(500)));
+    assert_eq!(
+        (&attempt["TryNumber"], &attempt["Status"]),
+        (&json!(1), &json!(500))
+    );
     let page = value(&fixture, "GET", "/async-functions/open/dead-letters")?;
-    assert_eq!((&page["DeadLetters"][0]["Id"], &page["Next"]), (&json!(id), &json!(null)));
-    let one = value(&fixture, "GET", &format!("/async-functions/open/dead-letters/{id}"))?;
-    assert_eq!((&one["Request"]["Method"], &one["Request"]["PathAndQuery"]), (&json!("POST"), &json!("/status/500")));
+    assert_eq!(
+        (&page["DeadLetters"][0]["Id"], &page["Next"]),
+        (&json!(id), &json!(null))
+    );
+    let one = value(
+        &fixture,
+        "GET",
+        &format!("/async-functions/open/dead-letters/{id}"),
+    )?;
+    assert_eq!(
+        (&one["Request"]["Method"], &one["Request"]["PathAndQuery"]),
+        (&json!("POST"), &json!("/status/500"))
+    );
     Ok(())
 }
 
 #[test]
 fn replays_deletes_pauses_and_resumes() -> Result<()> {
     let fixture = Fixture::start()?;
-    let change =
-        |method: &str, target: &str| Ok::<_, anyhow::Error>(fixture.administer(method, target)?.without_date());
+    let change = |method: &str, target: &str| {
+        Ok::<_, anyhow::Error>(fixture.administer(method, target)?.without_date())
+    };
     let id = dead(&fixture)?;
-    assert_eq!(change("POST", &format!("/async-functions/open/dead-letters/{id}/replay"))?, NO_CONTENT);
+    assert_eq!(
+        change(
+            "POST",
+            &format!("/async-functions/open/dead-letters/{id}/replay")
+        )?,
+        NO_CONTENT
+    );
     eventually("it is dead again", LIMIT, || {
-        let found = fixture.administer("GET", &format!("/async-functions/open/dead-letters/{id}"))?;
+        let found =
+            fixture.administer("GET", &format!("/async-functions/open/dead-letters/{id}"))?;
         Ok((found.status == 200).then_some(()))
     })?;
-    assert_eq!(change("DELETE", &format!("/async-functions/open/dead-letters/{id}"))?, NO_CONTENT);
-    assert_eq!(change("DELETE", &format!("/async-functions/open/dead-letters/{id}"))?, NOT_FOUND);
-    assert_eq!(value(&fixture, "DELETE", "/async-functions/open/queue")?, json!({"Changed": 0}));
+    assert_eq!(
+        change(
+            "DELETE",
+            &format!("/async-functions/open/dead-letters/{id}")
+        )?,
+        NO_CONTENT
+    );
+    assert_eq!(
+        change(
+            "DELETE",
+            &format!("/async-functions/open/dead-letters/{id}")
+        )?,
+        NOT_FOUND
+    );
+    assert_eq!(
+        value(&fixture, "DELETE", "/async-functions/open/queue")?,
+        json!({"Changed": 0})
+    );
     let _again = dead(&fixture)?;
-    assert_eq!(value(&fixture, "DELETE", "/async-functions/open/dead-letters")?, json!({"Changed": 1}));
-    assert_eq!(value(&fixture, "POST", "/async-functions/open/dead-letters/replay")?, json!({"Changed": 0}));
+    assert_eq!(
+        value(&fixture, "DELETE", "/async-functions/open/dead-letters")?,
+        json!({"Changed": 1})
+    );
+    assert_eq!(
+        value(
+            &fixture,
+            "POST",
+            "/async-functions/open/dead-letters/replay"
+        )?,
+        json!({"Changed": 0})
+    );
     for (action, paused) in [("pause", true), ("resume", false)] {
-        assert_eq!(change("POST", &format!("/async-functions/open/{action}"))?, NO_CONTENT);
-        assert_eq!(value(&fixture, "GET", "/async-functions/open/queue")?["Paused"], json!(paused));
+        assert_eq!(
+            change("POST", &format!("/async-functions/open/{action}"))?,
+            NO_CONTENT
+        );
+        assert_eq!(
+            value(&fixture, "GET", "/async-functions/open/queue")?["Paused"],
+            json!(paused)
+        );
     }
     Ok(())
 }
@@ -106,8 +169,19 @@ fn unauthorized_callers_get_404() -> Result<()> {
     ] {
         assert_eq!(fixture.exact(method, target)?, NOT_FOUND, "{target}");
     }
-    assert_eq!(fixture.administer("GET", "/async-functions/absent/queue")?.without_date(), NOT_FOUND);
-    assert_eq!(fixture.exact("POST", "/async-functions/open/queue")?, not_allowed("GET, HEAD, DELETE"));
-    assert_eq!(fixture.exact("GET", "/async-functions/open/pause")?, not_allowed("POST"));
+    assert_eq!(
+        fixture
+            .administer("GET", "/async-functions/absent/queue")?
+            .without_date(),
+        NOT_FOUND
+    );
+    assert_eq!(
+        fixture.exact("POST", "/async-functions/open/queue")?,
+        not_allowed("GET, HEAD, DELETE")
+    );
+    assert_eq!(
+        fixture.exact("GET", "/async-functions/open/pause")?,
+        not_allowed("POST")
+    );
     Ok(())
 }

@@ -12,15 +12,36 @@ fn waking_is_a_204() -> Result<()> {
     // SlimFaas (.NET) takes POST and documents GET; here both are taken.
     for method in ["POST", "GET"] {
         // Waking a private function reveals nothing beyond its public status.
-        for target in ["/wake-function/open", "/wake-function/closed", "/wake-functions"] {
-            assert_eq!(fixture.exact(method, target)?, NO_CONTENT, "{method} {target}");
+        for target in [
+            "/wake-function/open",
+            "/wake-function/closed",
+            "/wake-functions",
+        ] {
+            assert_eq!(
+                fixture.exact(method, target)?,
+                NO_CONTENT,
+                "{method} {target}"
+            );
         }
-        for target in ["/wake-function/absent", "/wake-function/", "/wake-function/open/x", "/wake-functions/"] {
-            assert_eq!(fixture.exact(method, target)?, NOT_FOUND, "{method} {target}");
+        for target in [
+            "/wake-function/absent",
+            "/wake-function/",
+            "/wake-function/open/x",
+            "/wake-functions/",
+        ] {
+            assert_eq!(
+                fixture.exact(method, target)?,
+                NOT_FOUND,
+                "{method} {target}"
+            );
         }
     }
     for target in ["/wake-function/open", "/wake-functions"] {
-        assert_eq!(fixture.exact("DELETE", target)?, not_allowed("GET, POST"), "{target}");
+        assert_eq!(
+            fixture.exact("DELETE", target)?,
+            not_allowed("GET, POST"),
+            "{target}"
+        );
     }
     Ok(())
 }

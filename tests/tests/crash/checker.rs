@@ -1,4 +1,5 @@
-//! The independent checker: porcupine (`xtask/tools/porcupine`), which reads a scenario's history file.
+//! The independent checker: porcupine (`xtask/tools/porcupine`), which reads a scenario's history
+//! file.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,7 +22,9 @@ pub(super) fn check(scenario: &str, history: &Path, dir: &Path) -> Result<()> {
         Ok(binary) => {
             let (good, output) = run("porcupine", Command::new(binary).arg(history), TIMEOUT, dir)?;
             ensure!(good, "porcupine rejects the history: {output}");
-            let output = output.trim().trim_start_matches(&*history.to_string_lossy());
+            let output = output
+                .trim()
+                .trim_start_matches(&*history.to_string_lossy());
             line(format_args!("crash/{scenario}: porcupine{output}"));
         }
     }
@@ -58,13 +61,20 @@ mod tests {
         let scratch = Scratch::new("history")?;
         let file = scratch.path().join("history.jsonl");
         let last = [(Kind::Ok, Call::Drained, "", 0)];
-        let all = (10..).zip(events.iter().chain(&last)).map(|(at, (kind, call, id, status))| {
-            let mut event = Event::new("test", *kind, *call, id);
-            (event.at, event.status) = (at, (*status > 0).then_some(*status));
-            event
-        });
+        let all = (10..)
+            .zip(events.iter().chain(&last))
+            .map(|(at, (kind, call, id, status))| {
+                let mut event = Event::new("test", *kind, *call, id);
+                (event.at, event.status) = (at, (*status > 0).then_some(*status));
+                event
+            });
         write(&all.collect::<Vec<_>>(), &file)?;
-        run("porcupine", Command::new(binary).arg(&file), TIMEOUT, scratch.path())
+        run(
+            "porcupine",
+            Command::new(binary).arg(&file),
+            TIMEOUT,
+            scratch.path(),
+        )
     }
 
     #[test]
@@ -78,20 +88,42 @@ mod tests {
         };
         let (good, output) = run_checker(&binary, GOOD)?;
         ensure!(good && output.contains("good: 4 requests"), "{output}");
-        let lost = [(Kind::Invoke, Call::Enqueue, "lost", 0), (Kind::Ok, Call::Enqueue, "lost", 202)];
-        let refused = [(Kind::Invoke, Call::Deliver, "d", 0), (Kind::Ok, Call::Deliver, "d", 200)];
+        let lost = [
+            (Kind::Invoke, Call::Enqueue, "lost", 0),
+            (Kind::Ok, Call::Enqueue, "lost", 202),
+        ];
+        let refused = [
+            (Kind::Invoke, Call::Deliver, "d", 0),
+            (Kind::Ok, Call::Deliver, "d", 200),
+        ];
         let early = [
             (Kind::Invoke, Call::Deliver, "e", 0),
             (Kind::Ok, Call::Deliver, "e", 200),
             (Kind::Invoke, Call::Enqueue, "e", 0),
             (Kind::Ok, Call::Enqueue, "e", 202),
         ];
-        let unsent = [(Kind::Invoke, Call::Deliver, "u", 0), (Kind::Ok, Call::Deliver, "u", 200)];
-        let failed =
-            [lost[0], lost[1], (Kind::Invoke, Call::Deliver, "lost", 0), (Kind::Ok, Call::Deliver, "lost", 500)];
-        for (name, bad) in [("lost", &lost[..]), ("d", &refused), ("e", &early), ("u", &unsent), ("lost", &failed)] {
+        let unsent = [
+            (Kind::Invoke, Call::Deliver, "u", 0),
+            (Kind::Ok, Call::Deliver, "u", 200),
+        ];
+        let failed = [
+            lost[0],
+            lost[1],
+            (Kind::Invoke, Call::Deliver, "lost", 0),
+            (Kind::Ok, Call::Deliver, "lost", 500),
+        ];
+        for (name, bad) in [
+            ("lost", &lost[..]),
+            ("d", &refused),
+            ("e", &early),
+            ("u", &unsent),
+            ("lost", &failed),
+        ] {
             let (good, output) = run_checker(&binary, &[GOOD, bad].concat())?;
-            if good || !output.contains(&format!("no order explains {name}:")) || output.lines().count() != 1 {
+            if good
+                || !output.contains(&format!("no order explains {name}:"))
+                || output.lines().count() != 1
+            {
                 bail!("{bad:?}: {output}");
             }
         }

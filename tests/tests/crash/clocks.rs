@@ -25,7 +25,11 @@ const JUMPS: &[&str] = &["+1h", "-1h", "+0", "+30d", "-2m", "+5m"];
 #[test]
 fn wall_clocks_jump() -> Result<()> {
     let Some(library) = LIBRARIES.iter().find(|path| Path::new(path).is_file()) else {
-        skip_or_fail(SUITE, "wall_clocks_jump", "libfaketime is missing: install the package libfaketime");
+        skip_or_fail(
+            SUITE,
+            "wall_clocks_jump",
+            "libfaketime is missing: install the package libfaketime",
+        );
         return Ok(());
     };
     let mut scenario = Scenario::on_loopback("clock-jumps")?;
@@ -50,7 +54,11 @@ fn wall_clocks_jump() -> Result<()> {
     while scenario.has_time_left()? || count < JUMPS.len() {
         // The leader's clock is the one that stamps what is stored.
         let leader = scenario.cluster.leader()?;
-        let node = if count % 2 == 0 { leader } else { scenario.random.below(NODES) };
+        let node = if count % 2 == 0 {
+            leader
+        } else {
+            scenario.random.below(NODES)
+        };
         let jump = JUMPS[count % JUMPS.len()];
         scenario.record_fault(node, &format!("clock {jump}"));
         set(&scenario.cluster, node, jump)?;
@@ -84,10 +92,15 @@ jobs:
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Starts a gateway for [`MANIFEST`], and returns it with the file of its clock's offset. `None`: the test is skipped.
+/// Starts a gateway for [`MANIFEST`], and returns it with the file of its clock's offset. `None`:
+/// the test is skipped.
 fn local_gateway(test: &str) -> Result<Option<(Gateway, Scratch, PathBuf)>> {
     let Some(library) = LIBRARIES.iter().find(|path| Path::new(path).is_file()) else {
-        skip_or_fail(SUITE, test, "libfaketime is missing: install the package libfaketime");
+        skip_or_fail(
+            SUITE,
+            test,
+            "libfaketime is missing: install the package libfaketime",
+        );
         return Ok(None);
     };
     let scratch = Scratch::new("clock")?;
@@ -95,11 +108,18 @@ fn local_gateway(test: &str) -> Result<Option<(Gateway, Scratch, PathBuf)>> {
     write_offset(&file, "+0")?;
     let environment = [
         ("LD_PRELOAD", *library),
-        ("FAKETIME_TIMESTAMP_FILE", file.to_str().context("a path in UTF-8")?),
+        (
+            "FAKETIME_TIMESTAMP_FILE",
+            file.to_str().context("a path in UTF-8")?,
+        ),
         ("FAKETIME_CACHE_DURATION", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    Ok(Some((Gateway::local_manifest(MANIFEST, &environment)?, scratch, file)))
+    Ok(Some((
+        Gateway::local_manifest(MANIFEST, &environment)?,
+        scratch,
+        file,
+    )))
 }
 
 fn runs(gateway: &Gateway) -> Result<usize> {
@@ -109,20 +129,36 @@ fn runs(gateway: &Gateway) -> Result<usize> {
 
 #[test]
 fn local_schedules_do_not_pause_after_a_break() -> Result<()> {
-    let Some((mut gateway, _scratch, file)) = local_gateway("local_schedules")? else { return Ok(()) };
-    let schedules = || Ok(gateway.get("/jobs/status")?.text().contains("* * * * *").then_some(()));
+    let Some((mut gateway, _scratch, file)) = local_gateway("local_schedules")? else {
+        return Ok(());
+    };
+    let schedules = || {
+        Ok(gateway
+            .get("/jobs/status")?
+            .text()
+            .contains("* * * * *")
+            .then_some(()))
+    };
     poll("the schedule exists", MINUTE, schedules)?;
     let before = runs(&gateway)?;
     write_offset(&file, "+10m")?;
     gateway.restart()?;
-    poll("the schedule fires", 4 * MINUTE, || Ok(runs(&gateway).is_ok_and(|runs| runs > before).then_some(())))?;
-    ensure!(!gateway.log().contains("schedules are paused"), "{}", gateway.log());
+    poll("the schedule fires", 4 * MINUTE, || {
+        Ok(runs(&gateway).is_ok_and(|runs| runs > before).then_some(()))
+    })?;
+    ensure!(
+        !gateway.log().contains("schedules are paused"),
+        "{}",
+        gateway.log()
+    );
     Ok(())
 }
 
 #[test]
 fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
-    let Some((gateway, _scratch, file)) = local_gateway("a_clock_that_was_a_month_ahead")? else { return Ok(()) };
+    let Some((gateway, _scratch, file)) = local_gateway("a_clock_that_was_a_month_ahead")? else {
+        return Ok(());
+    };
     let runs = || runs(&gateway);
     // A 404 is not retried.
     ensure!(http1::post(gateway.address, "/async-function/fun/status/404", b"")?.status == 202);
@@ -130,13 +166,21 @@ fn a_clock_that_was_a_month_ahead_for_a_minute_changes_nothing() -> Result<()> {
     poll("a dead letter", MINUTE, || Ok((dead()? == 1).then_some(())))?;
     write_offset(&file, "+30d")?;
     std::thread::sleep(MINUTE);
-    ensure!(dead()? == 1, "the dead letter was deleted after a minute instead of a week");
+    ensure!(
+        dead()? == 1,
+        "the dead letter was deleted after a minute instead of a week"
+    );
     write_offset(&file, "+0")?;
     std::thread::sleep(Duration::from_secs(2));
     let before = runs()?;
     // A schedule that had followed the jump would not fire for a month.
-    poll("the schedule fires again", 2 * MINUTE, || Ok((runs()? > before).then_some(())))?;
-    ensure!(dead()? == 1, "the dead letter was deleted after a minute instead of a week");
+    poll("the schedule fires again", 2 * MINUTE, || {
+        Ok((runs()? > before).then_some(()))
+    })?;
+    ensure!(
+        dead()? == 1,
+        "the dead letter was deleted after a minute instead of a week"
+    );
     Ok(())
 }
 

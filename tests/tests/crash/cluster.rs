@@ -79,13 +79,21 @@ pub(super) fn on_loopback() -> Result<Vec<NodeAddresses>> {
     let addresses = |_| -> Result<NodeAddresses> {
         let port = claim_ports(2)?;
         let (address, peer) = (loopback(port), loopback(port + 1));
-        Ok(NodeAddresses { address, peer, known_as: peer.to_string() })
+        Ok(NodeAddresses {
+            address,
+            peer,
+            known_as: peer.to_string(),
+        })
     };
     (0..NODES).map(addresses).collect()
 }
 
 /// Waits like [`eventually`], at a lower rate, for a condition that is expensive to check.
-pub(super) fn poll<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub(super) fn poll<T>(
+    what: &str,
+    limit: Duration,
+    mut check: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     eventually(what, limit, || {
         let found = check()?;
         if found.is_none() {
@@ -96,7 +104,8 @@ pub(super) fn poll<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Re
 }
 
 impl Cluster {
-    /// Configures the nodes without starting them. `slots` is the function's concurrency limit; all files go to `dir`.
+    /// Configures the nodes without starting them. `slots` is the function's concurrency limit; all
+    /// files go to `dir`.
     pub(super) fn new(
         node_addresses: &[NodeAddresses],
         function: SocketAddr,
@@ -106,7 +115,9 @@ impl Cluster {
     ) -> Result<Self> {
         let key = dir.join("key");
         std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
-        let named = |(number, addresses): (usize, &NodeAddresses)| format!("node-{number}={}", addresses.known_as);
+        let named = |(number, addresses): (usize, &NodeAddresses)| {
+            format!("node-{number}={}", addresses.known_as)
+        };
         let peers: Vec<String> = node_addresses.iter().enumerate().map(named).collect();
         // Enough attempts for requests whose nodes are killed repeatedly.
         let calls = json!({"HttpTimeout": 20, "TimeoutRetries": [1, 1, 1, 1, 1, 1, 1, 1], "HttpStatusRetries": [500]});
@@ -115,8 +126,7 @@ impl Cluster {
             "SlimFaas/LimitSynchronousCalls": limits_synchronous.to_string(),
             "SlimFaas/Configuration": json!({"DefaultAsync": calls}).to_string(),
         });
-        let functions =
-            json!({"Functions": [{"Name": "f", "Url": format!("http://{function}"), "Annotations": annotations}]});
+        let functions = json!({"Functions": [{"Name": "f", "Url": format!("http://{function}"), "Annotations": annotations}]});
         let environment = [
             ("NO_COLOR", "1".to_owned()),
             ("MOCK_KUBERNETES_FUNCTIONS", functions.to_string()),
@@ -137,12 +147,17 @@ impl Cluster {
         Ok(Self {
             nodes: node_addresses.iter().enumerate().map(node).collect(),
             dir: dir.to_owned(),
-            environment: environment.map(|(name, value)| (name.to_owned(), value)).to_vec(),
+            environment: environment
+                .map(|(name, value)| (name.to_owned(), value))
+                .to_vec(),
         })
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.nodes.iter().map(|node| node.addresses.address).collect()
+        self.nodes
+            .iter()
+            .map(|node| node.addresses.address)
+            .collect()
     }
 
     pub(super) fn start_all(&mut self) -> Result<()> {
@@ -158,45 +173,80 @@ impl Cluster {
         std::fs::create_dir_all(&node.dir)?;
         node.starts += 1;
         let binary = node.binary.clone().map_or_else(tools::gateway_binary, Ok)?;
-        let mut words = node.prefix.iter().map(Into::into).chain([binary.into_os_string()]);
+        let mut words = node
+            .prefix
+            .iter()
+            .map(Into::into)
+            .chain([binary.into_os_string()]);
         let mut command = Command::new(words.next().expect("the list ends with the binary"));
         command.args(words).arg("gateway").env_clear();
-        command.envs(self.environment.iter().chain(&node.environment).map(|(name, value)| (name, value)));
+        command.envs(
+            self.environment
+                .iter()
+                .chain(&node.environment)
+                .map(|(name, value)| (name, value)),
+        );
         if let Some(filter) = std::env::var_os(LOG) {
             command.env("SlimFaas__Log__Filter", filter);
         }
         command.env("SlimFaas__Hostname", &node.name);
         command.env("SlimFaas__Store__Directory", &node.dir);
-        command.env("SlimFaas__Listen__Address", node.addresses.address.ip().to_string());
+        command.env(
+            "SlimFaas__Listen__Address",
+            node.addresses.address.ip().to_string(),
+        );
         command.env("SLIMFAAS_PORTS", node.addresses.address.port().to_string());
-        command.env("SlimFaas__Peer__Port", node.addresses.peer.port().to_string());
+        command.env(
+            "SlimFaas__Peer__Port",
+            node.addresses.peer.port().to_string(),
+        );
         let name = format!("{}.{}", node.name, node.starts);
-        node.server = Some(Server::start(&name, &mut command, node.addresses.address, &self.dir)?);
+        node.server = Some(Server::start(
+            &name,
+            &mut command,
+            node.addresses.address,
+            &self.dir,
+        )?);
         Ok(())
     }
 
     /// Kills a node with SIGKILL.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
-        self.nodes[number].server.take().map_or(Ok(()), Server::kill)
+        self.nodes[number]
+            .server
+            .take()
+            .map_or(Ok(()), Server::kill)
     }
 
     /// Detaches a node's running process, so that its replacement can start beside it.
     pub(super) fn take(&mut self, number: usize) -> Result<Server> {
-        self.nodes[number].server.take().context("the node does not run")
+        self.nodes[number]
+            .server
+            .take()
+            .context("the node does not run")
     }
 
     pub(super) fn signal(&self, number: usize, signal: Signal) -> Result<()> {
-        self.nodes[number].server.as_ref().context("the node does not run")?.signal(signal)
+        self.nodes[number]
+            .server
+            .as_ref()
+            .context("the node does not run")?
+            .signal(signal)
     }
 
     /// Waits for a leader and returns its index.
     pub(super) fn leader(&self) -> Result<usize> {
         poll("a leader", READY, || {
-            let metrics =
-                self.nodes.iter().enumerate().filter_map(|(number, node)| Some((number, node.metrics().ok()?)));
+            let metrics = self
+                .nodes
+                .iter()
+                .enumerate()
+                .filter_map(|(number, node)| Some((number, node.metrics().ok()?)));
             let leaders = metrics.filter(|(_, metrics)| metrics.leads);
             // A leader of a former term may not know yet that it was replaced.
-            Ok(leaders.max_by_key(|(_, metrics)| metrics.term).map(|(number, _)| number))
+            Ok(leaders
+                .max_by_key(|(_, metrics)| metrics.term)
+                .map(|(number, _)| number))
         })
     }
 
@@ -204,15 +254,26 @@ impl Cluster {
     pub(super) fn wait_until_healthy(&self) -> Result<()> {
         poll("all nodes in the cluster", READY, || {
             let metrics = self.metrics()?;
-            let all_vote = metrics.iter().all(|node| node.votes && node.voters == NODES as u64);
+            let all_vote = metrics
+                .iter()
+                .all(|node| node.votes && node.voters == NODES as u64);
             let is_sound = metrics.iter().all(|node| node.problems.is_empty());
-            Ok((all_vote && is_sound && metrics.iter().filter(|node| node.leads).count() == 1).then_some(()))
+            Ok(
+                (all_vote && is_sound && metrics.iter().filter(|node| node.leads).count() == 1)
+                    .then_some(()),
+            )
         })
     }
 
     /// Scrapes all nodes; fails if one does not respond.
     pub(super) fn metrics(&self) -> Result<Vec<NodeMetrics>> {
-        self.nodes.iter().map(|node| node.metrics().with_context(|| format!("cannot scrape {}", node.name))).collect()
+        self.nodes
+            .iter()
+            .map(|node| {
+                node.metrics()
+                    .with_context(|| format!("cannot scrape {}", node.name))
+            })
+            .collect()
     }
 }
 
@@ -239,8 +300,13 @@ impl Node {
         connection.send("GET /metrics HTTP/1.1\r\nHost: f\r\nConnection: close\r\n\r\n")?;
         let text = connection.answer()?.text();
         let metric = |name: &str| metrics::sum(&text, name, &[]);
-        ensure!(text.contains("slimfaas_store_leads"), "the store's metrics are missing: {text:.200}");
-        let problems = text.lines().filter_map(|line| line.strip_prefix("slimfaas_store_problem{kind=\""));
+        ensure!(
+            text.contains("slimfaas_store_leads"),
+            "the store's metrics are missing: {text:.200}"
+        );
+        let problems = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("slimfaas_store_problem{kind=\""));
         Ok(NodeMetrics {
             leads: metric("slimfaas_store_leads")? == 1,
             term: metric("slimfaas_store_term")?,
@@ -255,7 +321,10 @@ impl Node {
             enqueued: metric("slimfaas_async_enqueued_total")?,
             succeeded: metric("slimfaas_async_succeeded_total")?,
             failed_attempts: metric("slimfaas_async_failed_attempts_total")?,
-            problems: problems.filter_map(|rest| rest.strip_suffix("\"} 1")).map(str::to_owned).collect(),
+            problems: problems
+                .filter_map(|rest| rest.strip_suffix("\"} 1"))
+                .map(str::to_owned)
+                .collect(),
         })
     }
 }

@@ -23,39 +23,63 @@ fn a_flipped_bit_is_detected_logged_and_repaired() -> Result<()> {
     let dir = scenario.cluster.nodes[node].dir.clone();
     let file = dir.join("log.redb");
     let offsets = offsets(&file, needle.as_bytes())?;
-    ensure!(!offsets.is_empty(), "the node's file does not hold {needle}");
+    ensure!(
+        !offsets.is_empty(),
+        "the node's file does not hold {needle}"
+    );
     // All but one of the pages are outdated copies, which are never read.
     offsets.iter().try_for_each(|offset| flip(&file, *offset))?;
     scenario.restart(node)?;
     scenario.cluster.wait_until_healthy()?;
     let aside = dir.join("log.redb.corrupt");
-    ensure!(aside.exists(), "flipped a bit at each of {offsets:?}; no corruption was detected");
+    ensure!(
+        aside.exists(),
+        "flipped a bit at each of {offsets:?}; no corruption was detected"
+    );
     let output = scenario.cluster.nodes[node].output();
-    let named = output.lines().find(|line| line.contains("ERROR") && line.contains("corrupt"));
+    let named = output
+        .lines()
+        .find(|line| line.contains("ERROR") && line.contains("corrupt"));
     let named = named.with_context(|| format!("the log does not name the corruption: {output}"))?;
-    ensure!(named.contains(&*aside.to_string_lossy()), "the log does not say where the corrupt file is: {named}");
+    ensure!(
+        named.contains(&*aside.to_string_lossy()),
+        "the log does not say where the corrupt file is: {named}"
+    );
     line(format_args!("crash/flipped-bit: {}", named.trim()));
     // Without the leader, the repaired node is needed for a quorum.
     scenario.kill(leader)?;
-    scenario.wait_for_accepted(100).context("the repaired node does not complete a quorum")?;
+    scenario
+        .wait_for_accepted(100)
+        .context("the repaired node does not complete a quorum")?;
     scenario.restart(leader)?;
     scenario.cluster.wait_until_healthy()?;
     scenario.finish().map(drop)
 }
 
-/// Returns part of an acknowledged body, once `node` has it in its log and further writes after it: corruption in the
-/// last write looks like an interrupted write.
+/// Returns part of an acknowledged body, once `node` has it in its log and further writes after it:
+/// corruption in the last write looks like an interrupted write.
 fn replicated_body(scenario: &Scenario, node: usize) -> Result<String> {
     let events = scenario.history.events();
-    let accepted = events.iter().rfind(|event| event.call == Call::Enqueue && event.kind == Kind::Ok);
+    let accepted = events
+        .iter()
+        .rfind(|event| event.call == Call::Enqueue && event.kind == Kind::Ok);
     for _ in 0..3 {
         scenario.wait_for_accepted(50)?;
-        let index = scenario.cluster.metrics()?.iter().map(|node| node.applied).max().unwrap_or(0);
+        let index = scenario
+            .cluster
+            .metrics()?
+            .iter()
+            .map(|node| node.applied)
+            .max()
+            .unwrap_or(0);
         poll("the node has caught up", PROGRESS_TIMEOUT, || {
             Ok((scenario.cluster.nodes[node].metrics()?.applied >= index).then_some(()))
         })?;
     }
-    Ok(format!(";{};", accepted.context("nothing was accepted")?.id))
+    Ok(format!(
+        ";{};",
+        accepted.context("nothing was accepted")?.id
+    ))
 }
 
 /// Returns one offset of `needle` for each page that contains it.
@@ -64,7 +88,9 @@ fn offsets(file: &Path, needle: &[u8]) -> Result<Vec<u64>> {
     let bytes = std::fs::read(file)?;
     let mut found: Vec<u64> = Vec::new();
     for (number, page) in bytes.chunks(PAGE).enumerate() {
-        let within = page.windows(needle.len()).position(|window| window == needle);
+        let within = page
+            .windows(needle.len())
+            .position(|window| window == needle);
         found.extend(within.map(|at| (number * PAGE + at + 1) as u64));
     }
     Ok(found)

@@ -1,4 +1,5 @@
-//! Injects faults into the disks of nodes: through a preloaded library (`disk_faults.c`), or by filling a tmpfs.
+//! Injects faults into the disks of nodes: through a preloaded library (`disk_faults.c`), or by
+//! filling a tmpfs.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -28,24 +29,35 @@ pub(super) enum DiskFault {
 }
 
 impl DiskFault {
-    pub(super) const ALL: [Self; 4] = [Self::SlowSyncs, Self::HangingSyncs, Self::HangingIo, Self::NoSpace];
+    pub(super) const ALL: [Self; 4] = [
+        Self::SlowSyncs,
+        Self::HangingSyncs,
+        Self::HangingIo,
+        Self::NoSpace,
+    ];
 
     /// Builds the library, and preloads it into the nodes from their next start on.
     pub(super) fn prepare(cluster: &mut Cluster) -> Result<()> {
         let library = cluster.dir.join("disk_faults.so");
         let mut command = Command::new("cc");
-        command.args(["-shared", "-fPIC", SOURCE, "-o"]).arg(&library);
+        command
+            .args(["-shared", "-fPIC", SOURCE, "-o"])
+            .arg(&library);
         let (succeeded, output) = run("cc", &mut command, COMPILE_TIMEOUT, &cluster.dir)?;
         ensure!(succeeded, "failed to compile {SOURCE}: {output}");
         for node in &mut cluster.nodes {
-            node.environment.push(("LD_PRELOAD".to_owned(), library.display().to_string()));
+            node.environment
+                .push(("LD_PRELOAD".to_owned(), library.display().to_string()));
         }
         Ok(())
     }
 
     /// Starts the fault, which outlasts restarts of the node.
     pub(super) fn inject(self, node: &Node) -> Result<()> {
-        Ok(std::os::unix::fs::symlink(format!("{self:?}"), node.dir.with_extension("fault"))?)
+        Ok(std::os::unix::fs::symlink(
+            format!("{self:?}"),
+            node.dir.with_extension("fault"),
+        )?)
     }
 
     /// Ends the node's fault, and with it the operations that hang.
@@ -64,7 +76,13 @@ impl SmallDisk {
     /// Mounts the file system, which needs root.
     pub(super) fn mount() -> Result<Self> {
         let scratch = Scratch::new("disk")?;
-        mount("tmpfs", scratch.path(), "tmpfs", MountFlags::empty(), c"size=64m")?;
+        mount(
+            "tmpfs",
+            scratch.path(),
+            "tmpfs",
+            MountFlags::empty(),
+            c"size=64m",
+        )?;
         Ok(Self(scratch))
     }
 
@@ -77,7 +95,12 @@ impl SmallDisk {
         let ballast = std::fs::File::create(self.0.path().join("ballast"))?;
         loop {
             let system = fstatvfs(&ballast)?;
-            match fallocate(&ballast, FallocateFlags::empty(), 0, system.f_bavail * system.f_frsize - free_bytes) {
+            match fallocate(
+                &ballast,
+                FallocateFlags::empty(),
+                0,
+                system.f_bavail * system.f_frsize - free_bytes,
+            ) {
                 // The node has written something meanwhile.
                 Err(rustix::io::Errno::NOSPC) => {}
                 filled => return Ok(filled?),

@@ -1,4 +1,5 @@
-//! Slow, hanging and full disks. They stop neither synchronous calls nor the other nodes, and need no restart.
+//! Slow, hanging and full disks. They stop neither synchronous calls nor the other nodes, and need
+//! no restart.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use super::load::CLIENTS;
 use super::scenario::{SUITE, Scenario};
 use super::sink::SYNCHRONOUS;
 
-/// Timeout of each expected state. The simulation checks the exact bounds, which a busy machine may miss.
+/// Timeout of each expected state. The simulation checks the exact bounds, which a busy machine may
+/// miss.
 const TIMEOUT: Duration = Duration::from_secs(45);
 
 #[test]
@@ -26,9 +28,17 @@ fn elects_a_leader_with_syncs_of_500_ms() -> Result<()> {
     let leader = scenario.cluster.leader()?;
     scenario.kill(leader)?;
     let (began, in_flight) = (Instant::now(), scenario.history.accepted() + CLIENTS);
-    poll("a new leader that stores", TIMEOUT, || Ok((scenario.history.accepted() > in_flight).then_some(())))?;
-    line(format_args!("crash/slow-disks: stored again {} ms after the kill", began.elapsed().as_millis()));
-    ensure!(began.elapsed() > Duration::from_secs(1), "the syncs were not delayed");
+    poll("a new leader that stores", TIMEOUT, || {
+        Ok((scenario.history.accepted() > in_flight).then_some(()))
+    })?;
+    line(format_args!(
+        "crash/slow-disks: stored again {} ms after the kill",
+        began.elapsed().as_millis()
+    ));
+    ensure!(
+        began.elapsed() > Duration::from_secs(1),
+        "the syncs were not delayed"
+    );
     scenario.cluster.nodes.iter().try_for_each(DiskFault::end)?;
     scenario.restart(leader)?;
     scenario.finish().map(drop)
@@ -109,50 +119,79 @@ fn inject(scenario: &Scenario, node: usize, fault: DiskFault) -> Result<()> {
     fault.inject(&scenario.cluster.nodes[node])
 }
 
-/// Checks that a node reports one of `problems` and keeps serving, while its peers store and deliver without it.
+/// Checks that a node reports one of `problems` and keeps serving, while its peers store and
+/// deliver without it.
 fn check_impaired(scenario: &Scenario, node: usize, problems: &[&str]) -> Result<()> {
     let until = |what: &str, reached: &dyn Fn() -> Result<bool>| {
         let checked = poll(what, TIMEOUT, || {
             for path in ["/health", "/metrics", &format!("/function/f/{SYNCHRONOUS}")] {
                 let status = get(scenario, node, path)?;
-                ensure!(status == 200, "{path} of the impaired node responded with {status}");
+                ensure!(
+                    status == 200,
+                    "{path} of the impaired node responded with {status}"
+                );
             }
             Ok(reached()?.then_some(()))
         });
-        checked.with_context(|| format!("node-{node} is impaired: {:?}", scenario.cluster.metrics()))
+        checked
+            .with_context(|| format!("node-{node} is impaired: {:?}", scenario.cluster.metrics()))
     };
     until("the problem, and exactly one leader", &|| {
         let metrics = scenario.cluster.metrics()?;
-        let is_reported = metrics[node].problems.iter().any(|kind| problems.contains(&kind.as_str()));
-        Ok(is_reported && !metrics[node].leads && metrics.iter().filter(|metrics| metrics.leads).count() == 1)
+        let is_reported = metrics[node]
+            .problems
+            .iter()
+            .any(|kind| problems.contains(&kind.as_str()));
+        Ok(is_reported
+            && !metrics[node].leads
+            && metrics.iter().filter(|metrics| metrics.leads).count() == 1)
     })?;
     for other in 0..NODES {
-        until("only the peers are ready", &|| Ok((get(scenario, other, "/ready")? == 200) == (other != node)))?;
+        until("only the peers are ready", &|| {
+            Ok((get(scenario, other, "/ready")? == 200) == (other != node))
+        })?;
     }
     let enough = scenario.history.accepted() + 100;
-    until("the peers store requests", &|| Ok(scenario.history.accepted() >= enough))?;
+    until("the peers store requests", &|| {
+        Ok(scenario.history.accepted() >= enough)
+    })?;
     let ids = |call: Call, status: u16| -> BTreeSet<String> {
         let events = scenario.history.events().into_iter();
-        events.filter(|event| event.call == call && event.status == Some(status)).map(|event| event.id).collect()
+        events
+            .filter(|event| event.call == call && event.status == Some(status))
+            .map(|event| event.id)
+            .collect()
     };
     let accepted = ids(Call::Enqueue, 202);
-    until("the peers deliver all requests", &|| Ok(accepted.is_subset(&ids(Call::Deliver, 200))))
+    until("the peers deliver all requests", &|| {
+        Ok(accepted.is_subset(&ids(Call::Deliver, 200)))
+    })
 }
 
-/// Checks that a node's process becomes ready and stores requests again, with the files that it had.
+/// Checks that a node's process becomes ready and stores requests again, with the files that it
+/// had.
 fn check_recovered(scenario: &Scenario, node: usize) -> Result<()> {
     scenario.record_note(node, "disk healed");
     scenario.cluster.wait_until_healthy()?;
-    poll("the node is ready", TIMEOUT, || Ok((get(scenario, node, "/ready")? == 200).then_some(())))?;
-    ensure!(!scenario.cluster.nodes[node].dir.join("log.redb.corrupt").exists(), "the fault was taken for corruption");
+    poll("the node is ready", TIMEOUT, || {
+        Ok((get(scenario, node, "/ready")? == 200).then_some(()))
+    })?;
+    ensure!(
+        !scenario.cluster.nodes[node]
+            .dir
+            .join("log.redb.corrupt")
+            .exists(),
+        "the fault was taken for corruption"
+    );
     wait_for_status(scenario, node, 202)
 }
 
 /// Waits until a node responds to an asynchronous call with this status.
 fn wait_for_status(scenario: &Scenario, node: usize, status: u16) -> Result<()> {
     let (since, name) = (scenario.history.now(), &scenario.cluster.nodes[node].name);
-    let is_match =
-        |event: &Event| event.at > since && event.status == Some(status) && event.note.as_ref() == Some(name);
+    let is_match = |event: &Event| {
+        event.at > since && event.status == Some(status) && event.note.as_ref() == Some(name)
+    };
     poll(&format!("a {status} from {name}"), TIMEOUT, || {
         Ok(scenario.history.events().iter().any(is_match).then_some(()))
     })
@@ -160,5 +199,7 @@ fn wait_for_status(scenario: &Scenario, node: usize, status: u16) -> Result<()> 
 
 fn get(scenario: &Scenario, node: usize, path: &str) -> Result<u16> {
     let answer = client::get(scenario.cluster.nodes[node].addresses.address, path);
-    Ok(answer.with_context(|| format!("node-{node} did not respond to {path}"))?.status)
+    Ok(answer
+        .with_context(|| format!("node-{node} did not respond to {path}"))?
+        .status)
 }

@@ -1,4 +1,5 @@
-//! Durable calls under kills and partitions: clients resend keyed calls through random nodes until they get a 202.
+//! Durable calls under kills and partitions: clients resend keyed calls through random nodes until
+//! they get a 202.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -50,17 +51,25 @@ impl Observed {
     }
 
     fn now_ms(&self) -> u64 {
-        self.began.elapsed().as_millis().try_into().expect("a short time")
+        self.began
+            .elapsed()
+            .as_millis()
+            .try_into()
+            .expect("a short time")
     }
 
     /// The function, and the receiver of callbacks. No two responses are the same.
     fn serve(&self, request: &Request) -> Reply {
         let header = |name| request.header(name).unwrap_or_default();
         let Ok(key) = request.target()[1..].parse::<u64>() else {
-            self.callbacks.lock().expect("no thread panics").insert(header("x-call-id").to_owned());
+            self.callbacks
+                .lock()
+                .expect("no thread panics")
+                .insert(header("x-call-id").to_owned());
             return ok("");
         };
-        self.ledger().delivered(key, header("slimfaas-element-id"), self.now_ms());
+        self.ledger()
+            .delivered(key, header("slimfaas-element-id"), self.now_ms());
         if key % 499 == 0 && header("slimfaas-try-number") == "1" {
             return keep("HTTP/1.1 500 So\r\ncontent-length: 0\r\n\r\n");
         }
@@ -92,10 +101,13 @@ impl KeyedClient<'_> {
         while Instant::now() < deadline {
             let node = self.random.below(NODES);
             let open = || Connection::open_within(self.nodes[node], CLIENT_TIMEOUT);
-            let answered = self.connections[node].take().map_or_else(open, Ok).and_then(|mut connection| {
-                connection.send(request)?;
-                Ok((connection.answer()?, connection))
-            });
+            let answered = self.connections[node]
+                .take()
+                .map_or_else(open, Ok)
+                .and_then(|mut connection| {
+                    connection.send(request)?;
+                    Ok((connection.answer()?, connection))
+                });
             match answered {
                 Ok((answer, connection)) if !matches!(answer.status, 429 | 503) => {
                     self.connections[node] = Some(connection);
@@ -108,24 +120,44 @@ impl KeyedClient<'_> {
     }
 
     fn call(&mut self, key: u64) -> Result<Stored> {
-        let (line, delay_ms) =
-            (self.number.is_multiple_of(2).then_some(self.number), key.is_multiple_of(50).then_some(300));
+        let (line, delay_ms) = (
+            self.number.is_multiple_of(2).then_some(self.number),
+            key.is_multiple_of(50).then_some(300),
+        );
         let has_callback = key % 10 == 1;
         let mut headers = format!("Idempotency-Key: {key}\r\n");
         headers.extend(line.map(|line| format!("SlimFaas-Ordering-Key: {line}\r\n")));
         headers.extend(delay_ms.map(|delay| format!("SlimFaas-Delay: 0.{delay}\r\n")));
-        headers.extend(has_callback.then(|| format!("X-Callback-Url: http://{}/done\r\n", Namespaces::function())));
-        self.observed.ledger().begin(key, self.observed.now_ms() + delay_ms.unwrap_or(0), line);
-        let request =
-            format!("POST /async-function/f/{key} HTTP/1.1\r\nHost: f\r\n{headers}Content-Length: 1\r\n\r\nx");
+        headers.extend(
+            has_callback
+                .then(|| format!("X-Callback-Url: http://{}/done\r\n", Namespaces::function())),
+        );
+        self.observed
+            .ledger()
+            .begin(key, self.observed.now_ms() + delay_ms.unwrap_or(0), line);
+        let request = format!(
+            "POST /async-function/f/{key} HTTP/1.1\r\nHost: f\r\n{headers}Content-Length: 1\r\n\r\nx"
+        );
         loop {
             let answer = self.send(&request)?;
-            ensure!(answer.status == 202, "call {key}: {}{}", answer.head, answer.text());
+            ensure!(
+                answer.status == 202,
+                "call {key}: {}{}",
+                answer.head,
+                answer.text()
+            );
             let header = |name| answer.header(name).map(str::to_owned).context(name);
-            let stored =
-                Stored { key, id: header("slimfaas-element-id")?, location: header("location")?, has_callback };
+            let stored = Stored {
+                key,
+                id: header("slimfaas-element-id")?,
+                location: header("location")?,
+                has_callback,
+            };
             self.observed.ledger().acknowledged(key, &stored.id);
-            self.observed.replays.fetch_add(header("idempotent-replayed").is_ok().into(), Ordering::Relaxed);
+            self.observed.replays.fetch_add(
+                header("idempotent-replayed").is_ok().into(),
+                Ordering::Relaxed,
+            );
             // One response in ten counts as lost.
             if self.random.below(10) > 0 {
                 return Ok(stored);
@@ -135,9 +167,18 @@ impl KeyedClient<'_> {
 
     /// Reads a result from any node, and returns whether there is one.
     fn read(&mut self, call: &Stored, wait_secs: u32) -> Result<bool> {
-        let request = format!("GET {}/result HTTP/1.1\r\nHost: f\r\nPrefer: wait={wait_secs}\r\n\r\n", call.location);
+        let request = format!(
+            "GET {}/result HTTP/1.1\r\nHost: f\r\nPrefer: wait={wait_secs}\r\n\r\n",
+            call.location
+        );
         let answer = self.send(&request)?;
-        ensure!(matches!(answer.status, 200 | 202), "result of call {}: {}{}", call.key, answer.head, answer.text());
+        ensure!(
+            matches!(answer.status, 200 | 202),
+            "result of call {}: {}{}",
+            call.key,
+            answer.head,
+            answer.text()
+        );
         if answer.status == 200 {
             self.observed.ledger().result(call.key, true, answer.text());
         }
@@ -157,7 +198,9 @@ impl KeyedClient<'_> {
             self.read(&stored[stored.len().saturating_sub(10)], 0)?;
         }
         for call in &stored {
-            poll("a result", PROGRESS_TIMEOUT, || Ok(self.read(call, 2)?.then_some(())))?;
+            poll("a result", PROGRESS_TIMEOUT, || {
+                Ok(self.read(call, 2)?.then_some(()))
+            })?;
         }
         Ok(stored)
     }
@@ -173,21 +216,35 @@ fn cluster(namespaces: &Namespaces, dir: &Path) -> Result<Cluster> {
         "SlimFaas/ResultTtlSeconds": "86400",
         "SlimFaas/CallbackUrls": format!("http://{function}/done"),
     });
-    let functions =
-        json!({"Functions": [{"Name": "f", "Url": format!("http://{function}"), "Annotations": annotations}]});
+    let functions = json!({"Functions": [{"Name": "f", "Url": format!("http://{function}"), "Annotations": annotations}]});
     for (number, node) in cluster.nodes.iter_mut().enumerate() {
         node.prefix = namespaces.prefix(number);
         node.environment = vec![
-            ("MOCK_KUBERNETES_FUNCTIONS".to_owned(), functions.to_string()),
-            ("SlimFaas__Queue__CallbackNetworks".to_owned(), function.ip().to_string()),
+            (
+                "MOCK_KUBERNETES_FUNCTIONS".to_owned(),
+                functions.to_string(),
+            ),
+            (
+                "SlimFaas__Queue__CallbackNetworks".to_owned(),
+                function.ip().to_string(),
+            ),
         ];
     }
     cluster.start_all().map(|()| cluster)
 }
 
 /// Kills or partitions a node for a while; every second time the leader.
-fn inject(cluster: &mut Cluster, namespaces: &Namespaces, random: &mut Random, round: usize) -> Result<()> {
-    let node = if round % 4 < 2 { cluster.leader()? } else { random.below(NODES) };
+fn inject(
+    cluster: &mut Cluster,
+    namespaces: &Namespaces,
+    random: &mut Random,
+    round: usize,
+) -> Result<()> {
+    let node = if round % 4 < 2 {
+        cluster.leader()?
+    } else {
+        random.below(NODES)
+    };
     if round.is_multiple_of(2) {
         cluster.kill(node)?;
         std::thread::sleep(random.millis(50, 2000));
@@ -204,8 +261,14 @@ fn inject(cluster: &mut Cluster, namespaces: &Namespaces, random: &mut Random, r
 }
 
 fn scenario() -> Result<()> {
-    let calls = std::env::var(CALLS).map_or(Ok(CALLS_DEFAULT), |text| text.parse()).context(CALLS)?;
-    let (namespaces, dir, mut random) = (Namespaces::new()?, Scratch::new("durable")?, Random::from_environment(SEED)?);
+    let calls = std::env::var(CALLS)
+        .map_or(Ok(CALLS_DEFAULT), |text| text.parse())
+        .context(CALLS)?;
+    let (namespaces, dir, mut random) = (
+        Namespaces::new()?,
+        Scratch::new("durable")?,
+        Random::from_environment(SEED)?,
+    );
     namespaces.enter()?;
     line(format_args!("crash/durable: seed {}", random.seed));
     let (ledger, callbacks, next_key, responses, replays, has_enough_faults) = Default::default();
@@ -219,47 +282,93 @@ fn scenario() -> Result<()> {
         has_enough_faults,
     });
     let function = Arc::clone(observed);
-    let _function = Backend::start_at(Namespaces::function(), move |request| function.serve(request))?;
+    let _function = Backend::start_at(Namespaces::function(), move |request| {
+        function.serve(request)
+    })?;
     let mut cluster = cluster(&namespaces, dir.path())?;
     let (nodes, mut faults) = (&cluster.addresses(), 0);
     let stored = std::thread::scope(|scope| -> Result<Vec<Stored>> {
         let start = |number| {
             let (connections, random) = (Default::default(), Random::new(random.seed + number + 1));
-            scope.spawn(move || KeyedClient { number, observed, nodes, connections, random }.run(calls))
+            scope.spawn(move || {
+                KeyedClient {
+                    number,
+                    observed,
+                    nodes,
+                    connections,
+                    random,
+                }
+                .run(calls)
+            })
         };
-        let clients: Vec<_> = (0..(calls / 400).clamp(*CLIENTS.start(), *CLIENTS.end())).map(start).collect();
-        let is_sending =
-            || observed.next_key.load(Ordering::Relaxed) < calls && !clients.iter().any(|it| it.is_finished());
+        let clients: Vec<_> = (0..(calls / 400).clamp(*CLIENTS.start(), *CLIENTS.end()))
+            .map(start)
+            .collect();
+        let is_sending = || {
+            observed.next_key.load(Ordering::Relaxed) < calls
+                && !clients.iter().any(|it| it.is_finished())
+        };
         let mut injected = Ok(());
         while injected.is_ok() && (faults < FAULTS_MIN || is_sending()) {
             injected = inject(&mut cluster, &namespaces, &mut random, faults);
             faults += 1;
             if faults % 10 == 0 {
-                line(format_args!("crash/durable: {} of {calls} keys", observed.next_key.load(Ordering::Relaxed)));
+                line(format_args!(
+                    "crash/durable: {} of {calls} keys",
+                    observed.next_key.load(Ordering::Relaxed)
+                ));
             }
         }
         observed.has_enough_faults.store(true, Ordering::Relaxed);
         injected?;
-        let stored = clients.into_iter().map(|client| client.join().expect("errors are returned"));
-        Ok(stored.collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
+        let stored = clients
+            .into_iter()
+            .map(|client| client.join().expect("errors are returned"));
+        Ok(stored
+            .collect::<Result<Vec<_>>>()?
+            .into_iter()
+            .flatten()
+            .collect())
     })?;
-    poll("a callback for each call that asked for one", PROGRESS_TIMEOUT, || {
-        let arrived = observed.callbacks.lock().expect("no thread panics");
-        Ok(stored.iter().filter(|call| call.has_callback).all(|call| arrived.contains(&call.id)).then_some(()))
-    })?;
+    poll(
+        "a callback for each call that asked for one",
+        PROGRESS_TIMEOUT,
+        || {
+            let arrived = observed.callbacks.lock().expect("no thread panics");
+            Ok(stored
+                .iter()
+                .filter(|call| call.has_callback)
+                .all(|call| arrived.contains(&call.id))
+                .then_some(()))
+        },
+    )?;
     let (violations, keys) = (observed.ledger().violations(), stored.len() as u64);
-    let [responses, replays] = [&observed.responses, &observed.replays].map(|count| count.load(Ordering::Relaxed));
-    line(format_args!("crash/durable: {keys} keys, {replays} replayed 202s, {responses} deliveries, {faults} faults"));
-    ensure!(violations.is_empty(), "{} violations: {:#?}", violations.len(), &violations[..violations.len().min(20)]);
+    let [responses, replays] =
+        [&observed.responses, &observed.replays].map(|count| count.load(Ordering::Relaxed));
+    line(format_args!(
+        "crash/durable: {keys} keys, {replays} replayed 202s, {responses} deliveries, {faults} faults"
+    ));
+    ensure!(
+        violations.is_empty(),
+        "{} violations: {:#?}",
+        violations.len(),
+        &violations[..violations.len().min(20)]
+    );
     Ok(())
 }
 
 #[test]
 fn keyed_calls_are_stored_once_in_order_and_with_one_result() -> Result<()> {
     if let Some(reason) = unavailable_reason() {
-        skip_or_fail(SUITE, "keyed_calls_are_stored_once_in_order_and_with_one_result", reason);
+        skip_or_fail(
+            SUITE,
+            "keyed_calls_are_stored_once_in_order_and_with_one_result",
+            reason,
+        );
         return Ok(());
     }
     // Entering a namespace affects the calling thread, so the harness's thread must not do it.
-    std::thread::spawn(scenario).join().expect("errors are returned")
+    std::thread::spawn(scenario)
+        .join()
+        .expect("errors are returned")
 }

@@ -92,7 +92,9 @@ impl Event {
         put("type", kind.into());
         put("f", call.into());
         put("id", self.id.clone().into());
-        self.request_id.clone().and_then(|request_id| put("element", request_id.into()));
+        self.request_id
+            .clone()
+            .and_then(|request_id| put("element", request_id.into()));
         self.try_number.and_then(|number| put("try", number.into()));
         self.status.and_then(|status| put("status", status.into()));
         self.note.clone().and_then(|note| put("note", note.into()));
@@ -107,7 +109,10 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), events: Mutex::default() }
+        Self {
+            began: Instant::now(),
+            events: Mutex::default(),
+        }
     }
 
     /// Records an event with its time. The clock is read under the lock, so lines are in order.
@@ -126,17 +131,24 @@ impl History {
     /// Counts the requests that were acknowledged with 202.
     pub(super) fn accepted(&self) -> usize {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        events.iter().filter(|event| event.call == Call::Enqueue && event.kind == Kind::Ok).count()
+        events
+            .iter()
+            .filter(|event| event.call == Call::Enqueue && event.kind == Kind::Ok)
+            .count()
     }
 
     pub(super) fn events(&self) -> Vec<Event> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.events
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
 /// Writes the events as JSON lines.
 pub(super) fn write(events: &[Event], file: &Path) -> Result<()> {
-    let create = || std::fs::File::create(file).with_context(|| format!("cannot create {}", file.display()));
+    let create =
+        || std::fs::File::create(file).with_context(|| format!("cannot create {}", file.display()));
     let mut out = BufWriter::new(create()?);
     for event in events {
         writeln!(out, "{}", event.to_json())?;

@@ -19,9 +19,16 @@ fn nothing_is_redelivered_without_faults() -> Result<()> {
     scenario.load(BODY);
     scenario.wait_for_accepted(2000)?;
     let summary = scenario.finish()?;
-    ensure!(summary.unknown == 0 && summary.refused.is_empty(), "not everything was accepted");
+    ensure!(
+        summary.unknown == 0 && summary.refused.is_empty(),
+        "not everything was accepted"
+    );
     ensure!(summary.retries > 0, "no first attempt failed");
-    ensure!(summary.repeats == 0, "{} calls were repeated for no reason", summary.repeats);
+    ensure!(
+        summary.repeats == 0,
+        "{} calls were repeated for no reason",
+        summary.repeats
+    );
     Ok(())
 }
 
@@ -62,7 +69,11 @@ fn accepts_requests_after_each_leader_kill() -> Result<()> {
     let (median, max) = (millis(LEADER_KILLS / 2), millis(LEADER_KILLS - 1));
     line("time without an accepted call after kill -9 of the leader, in ms:");
     line("| kills | min | p50 | p90 | max |\n|---|---|---|---|---|");
-    line(format_args!("| {LEADER_KILLS} | {} | {median} | {} | {max} |", millis(0), millis(LEADER_KILLS * 9 / 10)));
+    line(format_args!(
+        "| {LEADER_KILLS} | {} | {median} | {} | {max} |",
+        millis(0),
+        millis(LEADER_KILLS * 9 / 10)
+    ));
     Ok(())
 }
 

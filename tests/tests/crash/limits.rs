@@ -1,5 +1,5 @@
-//! A concurrency limit holds across all gateways, for synchronous and asynchronous calls together, while gateways are
-//! killed or links are cut.
+//! A concurrency limit holds across all gateways, for synchronous and asynchronous calls together,
+//! while gateways are killed or links are cut.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -53,7 +53,10 @@ impl Counter {
         loop {
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
-                ensure!(reader.read_until(b'\n', &mut head)? > 0, "the connection ended");
+                ensure!(
+                    reader.read_until(b'\n', &mut head)? > 0,
+                    "the connection ended"
+                );
             }
             let now = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
             self.most.fetch_max(now, Ordering::SeqCst);
@@ -115,7 +118,9 @@ fn call(nodes: &[SocketAddr], number: usize, stop: &AtomicBool) -> usize {
 }
 
 fn empty_directory(name: &str) -> Result<PathBuf> {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash").join(name);
+    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR"))
+        .join("crash")
+        .join(name);
     match std::fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
         _ => std::fs::create_dir_all(&dir)?,
@@ -145,7 +150,9 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
                 std::thread::sleep(random.millis(200, 1500));
                 let served = || counter.served.load(Ordering::Relaxed);
                 let enough = served() + 10 * LIMIT;
-                poll("calls between two kills", PROGRESS_TIMEOUT, || Ok((served() >= enough).then_some(())))?;
+                poll("calls between two kills", PROGRESS_TIMEOUT, || {
+                    Ok((served() >= enough).then_some(()))
+                })?;
                 let node = random.below(NODES);
                 cluster.kill(node)?;
                 kills += 1;
@@ -154,22 +161,34 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
             }
             // No permit was leaked: the function reaches its limit again after the last kill.
             let most = counter.most.swap(0, Ordering::SeqCst);
-            ensure!(most <= LIMIT, "the function had {most} calls at once; its limit is {LIMIT}");
+            ensure!(
+                most <= LIMIT,
+                "the function had {most} calls at once; its limit is {LIMIT}"
+            );
             poll("all permits in use", PROGRESS_TIMEOUT, || {
                 Ok((counter.most.load(Ordering::SeqCst) >= LIMIT).then_some(()))
             })
         };
         let disturbed = inject_faults();
         stop.store(true, Ordering::Relaxed);
-        let answered = callers.into_iter().map(|caller| caller.join().expect("a caller returns")).sum();
+        let answered = callers
+            .into_iter()
+            .map(|caller| caller.join().expect("a caller returns"))
+            .sum();
         disturbed.map(|()| answered)
     })?;
-    let (most, served) = (counter.most.load(Ordering::SeqCst), counter.served.load(Ordering::Relaxed));
+    let (most, served) = (
+        counter.most.load(Ordering::SeqCst),
+        counter.served.load(Ordering::Relaxed),
+    );
     line(format_args!(
         "crash/limits: {served} calls served and {answered} answered in {:?} with {kills} kills; at most {most} at once",
         began.elapsed()
     ));
-    ensure!(most == LIMIT, "the function had {most} calls at once; its limit is {LIMIT}");
+    ensure!(
+        most == LIMIT,
+        "the function had {most} calls at once; its limit is {LIMIT}"
+    );
     drop(cluster);
     std::fs::remove_dir_all(&dir).context("cannot remove the stores")
 }
@@ -177,14 +196,21 @@ fn function_never_has_more_calls_than_its_limit() -> Result<()> {
 #[test]
 fn all_gateways_serve_a_limit_of_one_while_a_link_is_cut() -> Result<()> {
     if let Some(reason) = unavailable_reason() {
-        skip_or_fail(SUITE, "all_gateways_serve_a_limit_of_one_while_a_link_is_cut", reason);
+        skip_or_fail(
+            SUITE,
+            "all_gateways_serve_a_limit_of_one_while_a_link_is_cut",
+            reason,
+        );
         return Ok(());
     }
     // Entering a namespace affects the calling thread, so the harness's thread must not do it.
-    std::thread::spawn(cut_each_link).join().expect("errors are returned")
+    std::thread::spawn(cut_each_link)
+        .join()
+        .expect("errors are returned")
 }
 
-/// Cuts each link for a third of the scenario. The first is the leader's, and the last fails in one direction only.
+/// Cuts each link for a third of the scenario. The first is the leader's, and the last fails in one
+/// direction only.
 fn cut_each_link() -> Result<()> {
     let (dir, namespaces) = (empty_directory("limits-cut")?, Namespaces::new()?);
     namespaces.enter()?;
@@ -203,12 +229,19 @@ fn cut_each_link() -> Result<()> {
         }
         let (began, mut rounds) = (Instant::now(), 0);
         while rounds < 10 || began.elapsed() < duration {
-            call_all(&nodes).with_context(|| format!("link {one}-{other}, round {rounds}; see {}", dir.display()))?;
+            call_all(&nodes).with_context(|| {
+                format!("link {one}-{other}, round {rounds}; see {}", dir.display())
+            })?;
             rounds += 1;
         }
         let most = counter.most.load(Ordering::SeqCst);
-        ensure!(most == 1, "the function had {most} calls at once while link {one}-{other} was cut");
-        line(format_args!("crash/limits: link {one}-{other} cut for {duration:?}: {rounds} calls on each node"));
+        ensure!(
+            most == 1,
+            "the function had {most} calls at once while link {one}-{other} was cut"
+        );
+        line(format_args!(
+            "crash/limits: link {one}-{other} cut for {duration:?}: {rounds} calls on each node"
+        ));
         namespaces.heal()?;
     }
     drop(cluster);
@@ -225,7 +258,12 @@ fn call_all(nodes: &[SocketAddr]) -> Result<()> {
     }
     for (node, mut connection) in connections.into_iter().enumerate() {
         let answer = connection.answer()?;
-        ensure!(answer.status == 200, "node-{node} answered {}: {}", answer.status, answer.text());
+        ensure!(
+            answer.status == 200,
+            "node-{node} answered {}: {}",
+            answer.status,
+            answer.text()
+        );
     }
     Ok(())
 }

@@ -29,13 +29,26 @@ pub(super) struct Load {
 
 impl Load {
     /// Starts the clients, which send bodies of `body_bytes` to all `nodes`.
-    pub(super) fn start(nodes: &[SocketAddr], history: &Arc<History>, body_bytes: usize, timeout: Duration) -> Self {
+    pub(super) fn start(
+        nodes: &[SocketAddr],
+        history: &Arc<History>,
+        body_bytes: usize,
+        timeout: Duration,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let nodes = Arc::new(RwLock::new(nodes.to_vec()));
         let start = |number| {
-            let (nodes, stop, history) = (Arc::clone(&nodes), Arc::clone(&stop), Arc::clone(history));
+            let (nodes, stop, history) =
+                (Arc::clone(&nodes), Arc::clone(&stop), Arc::clone(history));
             std::thread::spawn(move || {
-                let mut sender = Client { number, nodes, node: number, connection: None, timeout, history };
+                let mut sender = Client {
+                    number,
+                    nodes,
+                    node: number,
+                    connection: None,
+                    timeout,
+                    history,
+                };
                 for count in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
@@ -48,7 +61,11 @@ impl Load {
             })
         };
         let clients = (0..CLIENTS).map(start).collect();
-        Self { nodes, stop, clients }
+        Self {
+            nodes,
+            stop,
+            clients,
+        }
     }
 
     /// Updates the address of a node.
@@ -81,10 +98,16 @@ impl Client {
     }
 
     fn send(&mut self, count: u64, body_bytes: usize) {
-        let (process, id) = (format!("client-{}", self.number), format!("{}-{count}", self.number));
+        let (process, id) = (
+            format!("client-{}", self.number),
+            format!("{}-{count}", self.number),
+        );
         let node = self.node % NODES;
-        self.history.add(Event::new(&process, Kind::Invoke, Call::Enqueue, &id).note(format!("node-{node}")));
-        let mut event = Event::new(&process, Kind::Fail, Call::Enqueue, &id).note(format!("node-{node}"));
+        self.history.add(
+            Event::new(&process, Kind::Invoke, Call::Enqueue, &id).note(format!("node-{node}")),
+        );
+        let mut event =
+            Event::new(&process, Kind::Fail, Call::Enqueue, &id).note(format!("node-{node}"));
         let answer = self.open().map(|mut connection| {
             let answer = post(&mut connection, &id, body_bytes);
             self.connection = answer.is_ok().then_some(connection);
@@ -114,7 +137,9 @@ impl Client {
 
     fn open(&mut self) -> Result<Connection> {
         let address = self.nodes.read().unwrap_or_else(PoisonError::into_inner)[self.node % NODES];
-        self.connection.take().map_or_else(|| Connection::open_within(address, self.timeout), Ok)
+        self.connection
+            .take()
+            .map_or_else(|| Connection::open_within(address, self.timeout), Ok)
     }
 }
 

@@ -68,27 +68,32 @@ impl CrashFault {
 
 #[test]
 fn survives_concurrent_faults() -> Result<()> {
-    in_namespaces("survives_concurrent_faults", "mixed", |scenario, namespaces| {
-        while scenario.has_time_left()? {
-            let node = scenario.random.below(NODES);
-            let first = CrashFault::any(scenario, true);
-            first.inject(scenario, namespaces, node)?;
-            std::thread::sleep(scenario.random.millis(0, 1500));
-            let other = (node + 1 + scenario.random.below(NODES - 1)) % NODES;
-            let second = (scenario.random.below(2) == 0).then(|| CrashFault::any(scenario, false));
-            if let Some(second) = second {
-                second.inject(scenario, namespaces, other)?;
-                std::thread::sleep(scenario.random.millis(0, 3000));
+    in_namespaces(
+        "survives_concurrent_faults",
+        "mixed",
+        |scenario, namespaces| {
+            while scenario.has_time_left()? {
+                let node = scenario.random.below(NODES);
+                let first = CrashFault::any(scenario, true);
+                first.inject(scenario, namespaces, node)?;
+                std::thread::sleep(scenario.random.millis(0, 1500));
+                let other = (node + 1 + scenario.random.below(NODES - 1)) % NODES;
+                let second =
+                    (scenario.random.below(2) == 0).then(|| CrashFault::any(scenario, false));
+                if let Some(second) = second {
+                    second.inject(scenario, namespaces, other)?;
+                    std::thread::sleep(scenario.random.millis(0, 3000));
+                }
+                // If both nodes are partitioned, this heals both.
+                first.end(scenario, namespaces, node)?;
+                std::thread::sleep(scenario.random.millis(0, 1000));
+                if let Some(second) = second {
+                    second.end(scenario, namespaces, other)?;
+                }
+                scenario.cluster.wait_until_healthy()?;
+                std::thread::sleep(Duration::from_millis(300));
             }
-            // If both nodes are partitioned, this heals both.
-            first.end(scenario, namespaces, node)?;
-            std::thread::sleep(scenario.random.millis(0, 1000));
-            if let Some(second) = second {
-                second.end(scenario, namespaces, other)?;
-            }
-            scenario.cluster.wait_until_healthy()?;
-            std::thread::sleep(Duration::from_millis(300));
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
 }

@@ -24,8 +24,13 @@ pub(super) enum Partition {
     Unplugged,
 }
 
-pub(super) const PARTITIONS: &[Partition] =
-    &[Partition::Isolated, Partition::Inbound, Partition::Outbound, Partition::OneLink, Partition::Unplugged];
+pub(super) const PARTITIONS: &[Partition] = &[
+    Partition::Isolated,
+    Partition::Inbound,
+    Partition::Outbound,
+    Partition::OneLink,
+    Partition::Unplugged,
+];
 
 impl Partition {
     pub(super) fn inject(self, namespaces: &Namespaces, node: usize) -> Result<()> {
@@ -47,32 +52,47 @@ fn both(namespaces: &Namespaces, one: usize, other: usize) -> Result<()> {
 
 #[test]
 fn links_between_nodes_fail_in_every_way() -> Result<()> {
-    in_namespaces("links_between_nodes_fail_in_every_way", "partitions", |scenario, namespaces| {
-        // Each cut once at the leader and once elsewhere, however short the scenario.
-        let mut rounds: Vec<(Partition, bool)> =
-            PARTITIONS.iter().flat_map(|cut| [(*cut, true), (*cut, false)]).collect();
-        while !rounds.is_empty() || scenario.has_time_left()? {
-            let next = scenario.random.below(rounds.len().max(1));
-            let (cut, of_leader) = match rounds.is_empty() {
-                false => rounds.swap_remove(next),
-                true => (PARTITIONS[scenario.random.below(PARTITIONS.len())], scenario.random.below(2) == 0),
-            };
-            let leader = scenario.cluster.leader()?;
-            let node = if of_leader { leader } else { (leader + 1 + scenario.random.below(NODES - 1)) % NODES };
-            let role = if of_leader { "leader" } else { "follower" };
-            scenario.record_fault(node, &format!("{cut:?}, {role}"));
-            cut.inject(namespaces, node)?;
-            // Only the longer partitions outlast the peers' failure detection.
-            std::thread::sleep(scenario.random.millis(500, 5000));
-            namespaces.heal()?;
-            namespaces.plug(node, true)?;
-            scenario.record_note(node, "healed");
-            let begin = Instant::now();
-            scenario.cluster.wait_until_healthy()?;
-            let took = begin.elapsed().as_millis();
-            line(format_args!("crash/partitions: {cut:?} of a {role}: recovered {took} ms after the cut"));
-            std::thread::sleep(Duration::from_millis(300));
-        }
-        Ok(())
-    })
+    in_namespaces(
+        "links_between_nodes_fail_in_every_way",
+        "partitions",
+        |scenario, namespaces| {
+            // Each cut once at the leader and once elsewhere, however short the scenario.
+            let mut rounds: Vec<(Partition, bool)> = PARTITIONS
+                .iter()
+                .flat_map(|cut| [(*cut, true), (*cut, false)])
+                .collect();
+            while !rounds.is_empty() || scenario.has_time_left()? {
+                let next = scenario.random.below(rounds.len().max(1));
+                let (cut, of_leader) = match rounds.is_empty() {
+                    false => rounds.swap_remove(next),
+                    true => (
+                        PARTITIONS[scenario.random.below(PARTITIONS.len())],
+                        scenario.random.below(2) == 0,
+                    ),
+                };
+                let leader = scenario.cluster.leader()?;
+                let node = if of_leader {
+                    leader
+                } else {
+                    (leader + 1 + scenario.random.below(NODES - 1)) % NODES
+                };
+                let role = if of_leader { "leader" } else { "follower" };
+                scenario.record_fault(node, &format!("{cut:?}, {role}"));
+                cut.inject(namespaces, node)?;
+                // Only the longer partitions outlast the peers' failure detection.
+                std::thread::sleep(scenario.random.millis(500, 5000));
+                namespaces.heal()?;
+                namespaces.plug(node, true)?;
+                scenario.record_note(node, "healed");
+                let begin = Instant::now();
+                scenario.cluster.wait_until_healthy()?;
+                let took = begin.elapsed().as_millis();
+                line(format_args!(
+                    "crash/partitions: {cut:?} of a {role}: recovered {took} ms after the cut"
+                ));
+                std::thread::sleep(Duration::from_millis(300));
+            }
+            Ok(())
+        },
+    )
 }

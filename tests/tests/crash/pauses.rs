@@ -14,7 +14,11 @@ fn survives_pauses_longer_than_an_election() -> Result<()> {
     while scenario.has_time_left()? || count < 4 {
         // The leader every other time.
         let leader = scenario.cluster.leader()?;
-        let node = if count % 2 == 0 { leader } else { scenario.random.below(NODES) };
+        let node = if count % 2 == 0 {
+            leader
+        } else {
+            scenario.random.below(NODES)
+        };
         count += 1;
         scenario.record_fault(node, "stop");
         scenario.cluster.signal(node, Signal::STOP)?;

@@ -29,7 +29,8 @@ const SECONDS_DEFAULT: u64 = 15;
 const QUICK: Duration = Duration::from_millis(20);
 /// Timeout for a cluster with a quorum to accept or deliver requests.
 pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
-/// Default timeout of clients: longer than an election, but short enough to move on from a stopped node.
+/// Default timeout of clients: longer than an election, but short enough to move on from a stopped
+/// node.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The nodes, clients, function and history of one scenario.
@@ -60,8 +61,14 @@ impl Scenario {
     }
 
     /// Starts the function and configures the nodes, at these addresses.
-    fn prepare(name: &'static str, node_addresses: &[NodeAddresses], function: SocketAddr) -> Result<Self> {
-        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("crash").join(name);
+    fn prepare(
+        name: &'static str,
+        node_addresses: &[NodeAddresses],
+        function: SocketAddr,
+    ) -> Result<Self> {
+        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR"))
+            .join("crash")
+            .join(name);
         match std::fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
             _ => std::fs::create_dir_all(&dir)?,
@@ -72,19 +79,39 @@ impl Scenario {
         let random = Random::from_environment(SEED)?;
         line(format_args!("crash/{name}: seed {}", random.seed));
         let client_timeout = CLIENT_TIMEOUT;
-        Ok(Self { cluster, history, sink, random, client_timeout, name, dir, load: None, began: Instant::now() })
+        Ok(Self {
+            cluster,
+            history,
+            sink,
+            random,
+            client_timeout,
+            name,
+            dir,
+            load: None,
+            began: Instant::now(),
+        })
     }
 
     /// Starts the clients.
     pub(super) fn load(&mut self, body_bytes: usize) {
-        self.load = Some(Load::start(&self.cluster.addresses(), &self.history, body_bytes, self.client_timeout));
+        self.load = Some(Load::start(
+            &self.cluster.addresses(),
+            &self.history,
+            body_bytes,
+            self.client_timeout,
+        ));
         self.began = Instant::now();
     }
 
     /// Waits until the cluster has accepted `count` more requests.
     pub(super) fn wait_for_accepted(&self, count: usize) -> Result<()> {
-        let (what, total) = (format!("{count} more accepted requests"), self.history.accepted() + count);
-        poll(&what, PROGRESS_TIMEOUT, || Ok((self.history.accepted() >= total).then_some(())))
+        let (what, total) = (
+            format!("{count} more accepted requests"),
+            self.history.accepted() + count,
+        );
+        poll(&what, PROGRESS_TIMEOUT, || {
+            Ok((self.history.accepted() >= total).then_some(()))
+        })
     }
 
     /// Returns whether the scenario has time left.
@@ -94,12 +121,21 @@ impl Scenario {
 
     /// Records a fault after which the node's deliveries may be reassigned.
     pub(super) fn record_fault(&self, node: usize, what: &str) -> u64 {
-        self.history.add(Event::new("nemesis", Kind::Info, Call::Disturb, &format!("node-{node}")).note(what))
+        self.history.add(
+            Event::new(
+                "nemesis",
+                Kind::Info,
+                Call::Disturb,
+                &format!("node-{node}"),
+            )
+            .note(what),
+        )
     }
 
     /// Records an event that has no effect on requests.
     pub(super) fn record_note(&self, node: usize, what: &str) -> u64 {
-        self.history.add(Event::new("nemesis", Kind::Ok, Call::Disturb, &format!("node-{node}")).note(what))
+        self.history
+            .add(Event::new("nemesis", Kind::Ok, Call::Disturb, &format!("node-{node}")).note(what))
     }
 
     pub(super) fn kill(&mut self, node: usize) -> Result<u64> {
@@ -128,7 +164,8 @@ impl Scenario {
         }
     }
 
-    /// Stops the load, waits until all queues are empty, and checks the history. All nodes must be running.
+    /// Stops the load, waits until all queues are empty, and checks the history. All nodes must be
+    /// running.
     pub(super) fn finish(mut self) -> Result<Summary> {
         self.stop_load();
         let drained = self.drain();
@@ -141,13 +178,21 @@ impl Scenario {
             Ok(enqueued) => {
                 let most = summary.accepted + summary.unknown;
                 if !(summary.accepted..=most).contains(&enqueued) {
-                    violations.push(format!("{enqueued} requests were stored: not {} to {most}", summary.accepted));
+                    violations.push(format!(
+                        "{enqueued} requests were stored: not {} to {most}",
+                        summary.accepted
+                    ));
                 }
             }
             Err(error) => violations.insert(0, format!("{error:#}")),
         }
         violations.truncate(20);
-        ensure!(violations.is_empty(), "{} (history and logs: {})", violations.join("\n"), self.dir.display());
+        ensure!(
+            violations.is_empty(),
+            "{} (history and logs: {})",
+            violations.join("\n"),
+            self.dir.display()
+        );
         checker::check(self.name, &file, &self.dir)?;
         for node in &mut self.cluster.nodes {
             // The stores are large and no longer needed.
@@ -158,28 +203,52 @@ impl Scenario {
         Ok(summary)
     }
 
-    /// Waits until all queues are empty, and all nodes have the same counters and no problem. Returns how many requests
-    /// were stored.
+    /// Waits until all queues are empty, and all nodes have the same counters and no problem.
+    /// Returns how many requests were stored.
     fn drain(&self) -> Result<usize> {
         let begin = Instant::now();
         let mut last = Vec::new();
-        let all = poll("empty queues and equal counters on all nodes", PROGRESS_TIMEOUT, || {
-            let metrics = self.cluster.metrics()?;
-            let first = &metrics[0];
-            let same = |node: &super::cluster::NodeMetrics| {
-                let of =
-                    |n: &super::cluster::NodeMetrics| (n.pending, n.dead, n.enqueued, n.succeeded, n.failed_attempts);
-                of(node) == of(first) && node.votes && node.problems.is_empty()
-            };
-            let is_done = first.pending == 0 && metrics.iter().all(same);
-            last.clone_from(&metrics);
-            Ok(is_done.then_some(metrics))
-        })
+        let all = poll(
+            "empty queues and equal counters on all nodes",
+            PROGRESS_TIMEOUT,
+            || {
+                let metrics = self.cluster.metrics()?;
+                let first = &metrics[0];
+                let same = |node: &super::cluster::NodeMetrics| {
+                    let of = |n: &super::cluster::NodeMetrics| {
+                        (
+                            n.pending,
+                            n.dead,
+                            n.enqueued,
+                            n.succeeded,
+                            n.failed_attempts,
+                        )
+                    };
+                    of(node) == of(first) && node.votes && node.problems.is_empty()
+                };
+                let is_done = first.pending == 0 && metrics.iter().all(same);
+                last.clone_from(&metrics);
+                Ok(is_done.then_some(metrics))
+            },
+        )
         .with_context(|| format!("{last:?}"))?;
-        ensure!(all[0].dead == 0, "{} dead letters, though the function never fails a last attempt", all[0].dead);
-        ensure!(all[0].succeeded == all[0].enqueued, "some queued requests never completed: {:?}", all[0]);
-        self.history.add(Event::new("nemesis", Kind::Ok, Call::Drained, ""));
-        line(format_args!("crash/{}: drained {} ms after the last call", self.name, begin.elapsed().as_millis()));
+        ensure!(
+            all[0].dead == 0,
+            "{} dead letters, though the function never fails a last attempt",
+            all[0].dead
+        );
+        ensure!(
+            all[0].succeeded == all[0].enqueued,
+            "some queued requests never completed: {:?}",
+            all[0]
+        );
+        self.history
+            .add(Event::new("nemesis", Kind::Ok, Call::Drained, ""));
+        line(format_args!(
+            "crash/{}: drained {} ms after the last call",
+            self.name,
+            begin.elapsed().as_millis()
+        ));
         Ok(usize::try_from(all[0].enqueued)?)
     }
 }
@@ -187,13 +256,16 @@ impl Scenario {
 /// Returns the duration of a scenario's load.
 pub(super) fn seconds() -> Result<Duration> {
     let seconds = match std::env::var(SECONDS) {
-        Ok(text) if !text.is_empty() => text.parse().with_context(|| format!("{SECONDS} is a number"))?,
+        Ok(text) if !text.is_empty() => text
+            .parse()
+            .with_context(|| format!("{SECONDS} is a number"))?,
         _ => SECONDS_DEFAULT,
     };
     Ok(Duration::from_secs(seconds))
 }
 
-/// Runs three nodes under load, each in its own network namespace. They find each other by host name.
+/// Runs three nodes under load, each in its own network namespace. They find each other by host
+/// name.
 pub(super) fn in_namespaces(
     test: &str,
     name: &'static str,
@@ -206,7 +278,8 @@ pub(super) fn in_namespaces(
     let run = move || -> Result<()> {
         let mut namespaces = Namespaces::new()?;
         namespaces.enter()?;
-        let mut scenario = Scenario::prepare(name, &namespaces.node_addresses(), Namespaces::function())?;
+        let mut scenario =
+            Scenario::prepare(name, &namespaces.node_addresses(), Namespaces::function())?;
         for (number, node) in scenario.cluster.nodes.iter_mut().enumerate() {
             node.prefix = namespaces.prefix(number);
         }

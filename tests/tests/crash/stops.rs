@@ -9,7 +9,14 @@ use slimfaas_tests::report::line;
 use super::cluster::NODES;
 use super::scenario::Scenario;
 
-const ORDERS: [[usize; NODES]; 6] = [[0, 1, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [2, 1, 0], [1, 0, 2]];
+const ORDERS: [[usize; NODES]; 6] = [
+    [0, 1, 2],
+    [1, 2, 0],
+    [2, 0, 1],
+    [0, 2, 1],
+    [2, 1, 0],
+    [1, 0, 2],
+];
 
 /// Delays between two SIGTERMs, in milliseconds.
 const GAPS_MS: [u64; 4] = [400, 0, 50, 2000];

@@ -8,7 +8,8 @@ use slimfaas_tests::process::Signal;
 use super::cluster::{NODES, poll};
 use super::scenario::{PROGRESS_TIMEOUT, Scenario};
 
-/// Environment variable with the binary of a former commit. Without it, this build is held at version 1.
+/// Environment variable with the binary of a former commit. Without it, this build is held at
+/// version 1.
 const FORMER_BINARY: &str = "SLIMFAAS_FORMER_BIN";
 
 #[test]
@@ -16,13 +17,23 @@ fn rolling_upgrade_raises_the_version_and_loses_nothing() -> Result<()> {
     let mut scenario = Scenario::on_loopback("upgrade")?;
     for node in &mut scenario.cluster.nodes {
         node.binary = std::env::var_os(FORMER_BINARY).map(Into::into);
-        node.environment.push(("SlimFaas__Store__MaxClusterVersion".to_owned(), "1".to_owned()));
+        node.environment.push((
+            "SlimFaas__Store__MaxClusterVersion".to_owned(),
+            "1".to_owned(),
+        ));
     }
     scenario.cluster.start_all()?;
     scenario.load(512);
     for number in (0..NODES).rev() {
         scenario.wait_for_accepted(300)?;
-        ensure!(scenario.cluster.metrics()?.iter().all(|node| node.version == 1), "the version was raised too early");
+        ensure!(
+            scenario
+                .cluster
+                .metrics()?
+                .iter()
+                .all(|node| node.version == 1),
+            "the version was raised too early"
+        );
         scenario.record_fault(number, "SIGTERM");
         scenario.cluster.signal(number, Signal::TERM)?;
         let node = &mut scenario.cluster.nodes[number];
@@ -32,7 +43,12 @@ fn rolling_upgrade_raises_the_version_and_loses_nothing() -> Result<()> {
         scenario.cluster.wait_until_healthy()?;
     }
     poll("the new cluster version", PROGRESS_TIMEOUT, || {
-        Ok(scenario.cluster.metrics()?.iter().all(|node| node.version > 1).then_some(()))
+        Ok(scenario
+            .cluster
+            .metrics()?
+            .iter()
+            .all(|node| node.version > 1)
+            .then_some(()))
     })?;
     scenario.wait_for_accepted(300)?;
     scenario.finish().map(drop)

@@ -32,7 +32,11 @@ pub(super) struct Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let refused: usize = self.refused.values().sum();
-        let by_status: Vec<String> = self.refused.iter().map(|(status, count)| format!("{status}: {count}")).collect();
+        let by_status: Vec<String> = self
+            .refused
+            .iter()
+            .map(|(status, count)| format!("{status}: {count}"))
+            .collect();
         write!(
             f,
             "{} accepted, {refused} refused ({}), {} unknown ({} of them delivered); {} delivered in {} calls: {} \
@@ -62,8 +66,8 @@ struct Request<'a> {
     failed_attempts: BTreeSet<u32>,
 }
 
-/// Returns the summary of a run and all violations. `slots` is the concurrency limit, and so the maximum number of
-/// redeliveries per fault.
+/// Returns the summary of a run and all violations. `slots` is the concurrency limit, and so the
+/// maximum number of redeliveries per fault.
 pub(super) fn check_history(events: &[Event], slots: usize) -> (Summary, Vec<String>) {
     let (requests, mut summary) = gather(events);
     let mut violations = Vec::new();
@@ -72,8 +76,10 @@ pub(super) fn check_history(events: &[Event], slots: usize) -> (Summary, Vec<Str
     }
     let most = slots * summary.faults;
     if summary.repeats > most {
-        violations
-            .push(format!("{} repeated calls, and {} faults explain {most} at most", summary.repeats, summary.faults));
+        violations.push(format!(
+            "{} repeated calls, and {} faults explain {most} at most",
+            summary.repeats, summary.faults
+        ));
     }
     (summary, violations)
 }
@@ -106,7 +112,12 @@ fn gather(events: &[Event]) -> (BTreeMap<&str, Request<'_>>, Summary) {
     (requests, summary)
 }
 
-fn check_request(id: &str, request: &Request<'_>, summary: &mut Summary, violations: &mut Vec<String>) {
+fn check_request(
+    id: &str,
+    request: &Request<'_>,
+    summary: &mut Summary,
+    violations: &mut Vec<String>,
+) {
     count_calls(request, summary);
     let Some(sent) = request.sent else {
         violations.push(format!("{id} was delivered and never sent"));
@@ -114,7 +125,9 @@ fn check_request(id: &str, request: &Request<'_>, summary: &mut Summary, violati
     };
     let request_ids: BTreeSet<_> = request.calls.iter().map(|call| &call.request_id).collect();
     if request_ids.len() > 1 {
-        violations.push(format!("{id} was sent once and delivered as {request_ids:?}"));
+        violations.push(format!(
+            "{id} was sent once and delivered as {request_ids:?}"
+        ));
     }
     if request.calls.iter().any(|call| call.at < sent.at) {
         violations.push(format!("{id} was delivered before it was sent"));
@@ -124,18 +137,32 @@ fn check_request(id: &str, request: &Request<'_>, summary: &mut Summary, violati
         Some((Kind::Ok, reply)) => {
             summary.accepted += 1;
             match request.done_at {
-                None => violations.push(format!("{id} ({:?}) was acknowledged and is lost", reply.request_id)),
+                None => violations.push(format!(
+                    "{id} ({:?}) was acknowledged and is lost",
+                    reply.request_id
+                )),
                 Some(done) => summary.slowest = summary.slowest.max(done.saturating_sub(reply.at)),
             }
-            if request_ids.iter().any(|request_id| **request_id != reply.request_id) {
-                violations
-                    .push(format!("{id} was acknowledged as {:?} and delivered as {request_ids:?}", reply.request_id));
+            if request_ids
+                .iter()
+                .any(|request_id| **request_id != reply.request_id)
+            {
+                violations.push(format!(
+                    "{id} was acknowledged as {:?} and delivered as {request_ids:?}",
+                    reply.request_id
+                ));
             }
         }
         Some((Kind::Fail, reply)) => {
-            *summary.refused.entry(reply.status.unwrap_or(0)).or_default() += 1;
+            *summary
+                .refused
+                .entry(reply.status.unwrap_or(0))
+                .or_default() += 1;
             if !request.calls.is_empty() {
-                violations.push(format!("{id} was refused ({:?}) and delivered", reply.status));
+                violations.push(format!(
+                    "{id} was refused ({:?}) and delivered",
+                    reply.status
+                ));
             }
         }
         _ => {
@@ -145,13 +172,16 @@ fn check_request(id: &str, request: &Request<'_>, summary: &mut Summary, violati
     }
 }
 
-/// Classifies each delivery as the first one, a retry (a new attempt number after a failed attempt), or a repeat.
+/// Classifies each delivery as the first one, a retry (a new attempt number after a failed
+/// attempt), or a repeat.
 fn count_calls(request: &Request<'_>, summary: &mut Summary) {
     summary.deliveries += request.calls.len();
     let mut seen = BTreeSet::new();
     for (count, call) in request.calls.iter().enumerate() {
         let number = call.try_number.unwrap_or(0);
-        let is_retry = number > 1 && request.failed_attempts.contains(&(number - 1)) && !seen.contains(&number);
+        let is_retry = number > 1
+            && request.failed_attempts.contains(&(number - 1))
+            && !seen.contains(&number);
         if is_retry {
             summary.retries += 1;
         } else if count > 0 {
@@ -161,19 +191,27 @@ fn count_calls(request: &Request<'_>, summary: &mut Summary) {
     }
 }
 
-/// Returns the longest time without a 202 after each of `kills`, in microseconds, sorted. Looks `window` ahead, or
-/// until the next kill.
+/// Returns the longest time without a 202 after each of `kills`, in microseconds, sorted. Looks
+/// `window` ahead, or until the next kill.
 pub(super) fn outages(events: &[Event], kills: &[u64], window: u64) -> Vec<u64> {
     let is_accepted = |event: &&Event| event.call == Call::Enqueue && event.kind == Kind::Ok;
-    let accepted: Vec<u64> = events.iter().filter(is_accepted).map(|event| event.at).collect();
+    let accepted: Vec<u64> = events
+        .iter()
+        .filter(is_accepted)
+        .map(|event| event.at)
+        .collect();
     let ends = kills.iter().skip(1).copied().chain([u64::MAX]);
     let mut longest: Vec<u64> = kills
         .iter()
         .zip(ends)
         .map(|(kill, end)| {
-            let within = accepted.iter().filter(|at| (*kill..end.min(kill + window)).contains(*at));
+            let within = accepted
+                .iter()
+                .filter(|at| (*kill..end.min(kill + window)).contains(*at));
             let mut last = *kill;
-            let gaps = within.map(|at| at - std::mem::replace(&mut last, *at)).max();
+            let gaps = within
+                .map(|at| at - std::mem::replace(&mut last, *at))
+                .max();
             // Without any 202 the outage is the whole window.
             gaps.unwrap_or(window)
         })
@@ -189,7 +227,8 @@ mod tests {
     fn event(at: u64, kind: Kind, call: Call, id: &str) -> Event {
         let mut event = Event::new("test", kind, call, id);
         event.at = at;
-        event.request_id = (call != Call::Enqueue || kind == Kind::Ok).then(|| "request".to_owned());
+        event.request_id =
+            (call != Call::Enqueue || kind == Kind::Ok).then(|| "request".to_owned());
         event.try_number = (call == Call::Deliver).then_some(1);
         event.status = match (call, kind) {
             (Call::Enqueue, Kind::Ok) => Some(202),
@@ -202,7 +241,10 @@ mod tests {
 
     #[track_caller]
     fn check(events: &[(Kind, Call, &str)], violations: &[&str]) -> Summary {
-        let events: Vec<Event> = (0..).zip(events).map(|(at, (kind, call, id))| event(at, *kind, *call, id)).collect();
+        let events: Vec<Event> = (0..)
+            .zip(events)
+            .map(|(at, (kind, call, id))| event(at, *kind, *call, id))
+            .collect();
         let (summary, found) = check_history(&events, 1);
         assert_eq!(found, violations, "{events:?}");
         summary
@@ -212,18 +254,40 @@ mod tests {
     fn detects_lost_and_phantom_requests() {
         use Call::{Deliver, Enqueue};
         use Kind::{Fail, Info, Invoke, Ok};
-        let whole = [(Invoke, Enqueue, "a"), (Ok, Enqueue, "a"), (Invoke, Deliver, "a"), (Ok, Deliver, "a")];
+        let whole = [
+            (Invoke, Enqueue, "a"),
+            (Ok, Enqueue, "a"),
+            (Invoke, Deliver, "a"),
+            (Ok, Deliver, "a"),
+        ];
         let summary = check(&whole, &[]);
-        assert_eq!((summary.accepted, summary.delivered, summary.deliveries, summary.repeats), (1, 1, 1, 0));
+        assert_eq!(
+            (
+                summary.accepted,
+                summary.delivered,
+                summary.deliveries,
+                summary.repeats
+            ),
+            (1, 1, 1, 0)
+        );
         let lost = r#"a (Some("request")) was acknowledged and is lost"#;
         check(&whole[..2], &[lost]);
         check(&whole[..3], &[lost]);
         check(&whole[2..], &["a was delivered and never sent"]);
         let sent = whole[0];
-        check(&[whole[2], whole[3], sent], &["a was delivered before it was sent"]);
-        check(&[sent, (Fail, Enqueue, "a"), whole[2]], &["a was refused (Some(429)) and delivered"]);
+        check(
+            &[whole[2], whole[3], sent],
+            &["a was delivered before it was sent"],
+        );
+        check(
+            &[sent, (Fail, Enqueue, "a"), whole[2]],
+            &["a was refused (Some(429)) and delivered"],
+        );
         assert_eq!(check(&[sent, (Info, Enqueue, "a")], &[]).unknown, 1);
-        assert_eq!(check(&[sent, (Info, Enqueue, "a"), whole[2], whole[3]], &[]).unknown_delivered, 1);
+        assert_eq!(
+            check(&[sent, (Info, Enqueue, "a"), whole[2], whole[3]], &[]).unknown_delivered,
+            1
+        );
     }
 
     #[test]
@@ -231,8 +295,15 @@ mod tests {
         use Call::{Deliver, Disturb, Enqueue};
         use Kind::{Info, Invoke, Ok};
         let mut events = vec![(Invoke, Enqueue, "a"), (Ok, Enqueue, "a")];
-        events.extend([(Invoke, Deliver, "a"), (Ok, Deliver, "a"), (Invoke, Deliver, "a")]);
-        check(&events, &["1 repeated calls, and 0 faults explain 0 at most"]);
+        events.extend([
+            (Invoke, Deliver, "a"),
+            (Ok, Deliver, "a"),
+            (Invoke, Deliver, "a"),
+        ]);
+        check(
+            &events,
+            &["1 repeated calls, and 0 faults explain 0 at most"],
+        );
         events.push((Info, Disturb, "node-0"));
         assert_eq!(check(&events, &[]).repeats, 1);
     }

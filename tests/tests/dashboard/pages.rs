@@ -1,5 +1,5 @@
-//! Every page in every layout: no message on the console, no request to anywhere else, nothing cut off, and no finding
-//! of axe-core, which checks accessibility.
+//! Every page in every layout: no message on the console, no request to anywhere else, nothing cut
+//! off, and no finding of axe-core, which checks accessibility.
 
 use anyhow::{Result, ensure};
 use slimfaas_tests::browser::{Browser, Screen};
@@ -23,17 +23,45 @@ const PAGES: &[(&str, &str)] = &[
     ("api", "serve an OpenAPI document"),
 ];
 const SCREENS: &[Screen] = &[
-    Screen { width: 320, height: 640, is_dark: false },
-    Screen { width: 390, height: 844, is_dark: true },
-    Screen { width: 768, height: 1024, is_dark: false },
-    Screen { width: 1440, height: 900, is_dark: false },
-    Screen { width: 1440, height: 900, is_dark: true },
+    Screen {
+        width: 320,
+        height: 640,
+        is_dark: false,
+    },
+    Screen {
+        width: 390,
+        height: 844,
+        is_dark: true,
+    },
+    Screen {
+        width: 768,
+        height: 1024,
+        is_dark: false,
+    },
+    Screen {
+        width: 1440,
+        height: 900,
+        is_dark: false,
+    },
+    Screen {
+        width: 1440,
+        height: 900,
+        is_dark: true,
+    },
 ];
 
 #[test]
 fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
     let test = "every_page_fits_every_screen_and_is_accessible";
-    let Some(Dashboard { mut browser, gateway, url, link }) = open(test, MANIFEST)? else { return Ok(()) };
+    let Some(Dashboard {
+        mut browser,
+        gateway,
+        url,
+        link,
+    }) = open(test, MANIFEST)?
+    else {
+        return Ok(());
+    };
     let axe = match tools::find("axe.js") {
         Ok(path) => std::fs::read_to_string(path)?,
         Err(missing) => {
@@ -48,7 +76,8 @@ fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
     for screen in SCREENS {
         browser.set_screen(*screen)?;
         for (page, text) in PAGES {
-            // The traffic page shows only recent calls, and a busy machine needs minutes for all pages.
+            // The traffic page shows only recent calls, and a busy machine needs minutes for all
+            // pages.
             http1::get(gateway.address, "/function/catalog/hello/x")?;
             browser.open(&link)?;
             browser.evaluate(format!("location.hash = '#/{page}'"))?;
@@ -62,7 +91,13 @@ fn every_page_fits_every_screen_and_is_accessible() -> Result<()> {
 
 #[test]
 fn asks_for_a_token() -> Result<()> {
-    let Some(Dashboard { mut browser, gateway, url, link }) = open("asks_for_a_token", MANIFEST)? else {
+    let Some(Dashboard {
+        mut browser,
+        gateway,
+        url,
+        link,
+    }) = open("asks_for_a_token", MANIFEST)?
+    else {
         return Ok(());
     };
     browser.evaluate("sessionStorage.clear()")?;
@@ -76,7 +111,12 @@ fn asks_for_a_token() -> Result<()> {
     browser.click("main button", "Sign in")?;
     browser.see("tr", "catalog")?;
     // The token must not end up in the browser's history.
-    ensure!(!browser.evaluate("location.href")?.to_string().contains(token));
+    ensure!(
+        !browser
+            .evaluate("location.href")?
+            .to_string()
+            .contains(token)
+    );
     drop(gateway);
     browser.see("#live", "No connection since")?;
     Ok(())
@@ -85,16 +125,28 @@ fn asks_for_a_token() -> Result<()> {
 /// Long names and reasons, a thousand functions, and none.
 #[test]
 fn layout_fits_extreme_content() -> Result<()> {
-    let Some(binary) = chromium("layout_fits_extreme_content") else { return Ok(()) };
+    let Some(binary) = chromium("layout_fits_extreme_content") else {
+        return Ok(());
+    };
     let mut browser = Browser::start(&binary)?;
     let long = || {
-        shop().into_iter().map(|one| Example { name: one.name.repeat(6), reason: one.reason.replace(' ', "-"), ..one })
+        shop().into_iter().map(|one| Example {
+            name: one.name.repeat(6),
+            reason: one.reason.replace(' ', "-"),
+            ..one
+        })
     };
-    let many = (0..1000)
-        .flat_map(|index| shop().into_iter().take(1).map(move |one| Example { name: format!("f{index}"), ..one }));
-    for (functions, text) in
-        [(long().collect(), "catalogcatalog"), (many.collect(), "Show 200 more"), (Vec::new(), "No functions yet")]
-    {
+    let many = (0..1000).flat_map(|index| {
+        shop().into_iter().take(1).map(move |one| Example {
+            name: format!("f{index}"),
+            ..one
+        })
+    });
+    for (functions, text) in [
+        (long().collect(), "catalogcatalog"),
+        (many.collect(), "Show 200 more"),
+        (Vec::new(), "No functions yet"),
+    ] {
         let stage = stage::start(&functions)?;
         let url = format!("http://{}/", stage.address);
         for screen in SCREENS {
@@ -110,10 +162,12 @@ fn layout_fits_extreme_content() -> Result<()> {
 fn check(browser: &mut Browser, url: &str, axe: &str, context: &str) -> Result<()> {
     ensure_clean(browser, url, context)?;
     browser.evaluate(format!("{axe};0"))?;
-    let findings =
-        "axe.run().then(({ violations }) => violations.map(({ id, nodes }) => [id, nodes.map((node) => node.html)]))";
+    let findings = "axe.run().then(({ violations }) => violations.map(({ id, nodes }) => [id, nodes.map((node) => node.html)]))";
     let findings = browser.evaluate(findings)?;
-    ensure!(findings.as_array().is_some_and(Vec::is_empty), "{context}: {findings:#}");
+    ensure!(
+        findings.as_array().is_some_and(Vec::is_empty),
+        "{context}: {findings:#}"
+    );
     Ok(())
 }
 
@@ -121,6 +175,9 @@ fn ensure_clean(browser: &mut Browser, url: &str, context: &str) -> Result<()> {
     let problems = browser.problems(url);
     ensure!(problems.is_empty(), "{context}: {problems:#?}");
     let surplus = browser.evaluate("document.documentElement.scrollWidth - innerWidth")?;
-    ensure!(surplus.as_i64().is_some_and(|surplus| surplus <= 0), "{context} is {surplus} px too wide");
+    ensure!(
+        surplus.as_i64().is_some_and(|surplus| surplus <= 0),
+        "{context} is {surplus} px too wide"
+    );
     Ok(())
 }

@@ -11,20 +11,37 @@ use super::{chromium, stage};
 /// Maximum size of a screenshot in bytes, which keeps the repository small.
 const BYTES_MAX: usize = 150_000;
 
-const DESK: Screen = Screen { width: 1280, height: 800, is_dark: false };
-const PHONE: Screen = Screen { width: 390, height: 844, is_dark: false };
+const DESK: Screen = Screen {
+    width: 1280,
+    height: 800,
+    is_dark: false,
+};
+const PHONE: Screen = Screen {
+    width: 390,
+    height: 844,
+    is_dark: false,
+};
 
 /// Name, page, and screen.
 const PICTURES: &[(&str, &str, Screen)] = &[
     ("dashboard-light", "functions", DESK),
-    ("dashboard-dark", "functions", Screen { is_dark: true, ..DESK }),
+    (
+        "dashboard-dark",
+        "functions",
+        Screen {
+            is_dark: true,
+            ..DESK
+        },
+    ),
     ("dashboard-details", "functions/shop/catalog", DESK),
     ("dashboard-phone", "functions", PHONE),
 ];
 
 #[test]
 fn pictures_are_small() -> Result<()> {
-    let Some(binary) = chromium("pictures_are_small") else { return Ok(()) };
+    let Some(binary) = chromium("pictures_are_small") else {
+        return Ok(());
+    };
     let stage = stage::start(&stage::shop())?;
     let mut browser = Browser::start(&binary)?;
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images");
@@ -36,7 +53,11 @@ fn pictures_are_small() -> Result<()> {
             browser.see("aside .log", "Scaled")?;
         }
         let screenshot = browser.screenshot()?;
-        ensure!(screenshot.len() <= BYTES_MAX, "{name} has {} bytes", screenshot.len());
+        ensure!(
+            screenshot.len() <= BYTES_MAX,
+            "{name} has {} bytes",
+            screenshot.len()
+        );
         if std::env::var_os("SLIMFAAS_PICTURES").is_some() {
             std::fs::create_dir_all(&dir)?;
             let file = dir.join(format!("{name}.webp"));

@@ -11,7 +11,9 @@ use super::{MANIFEST, open};
 
 #[test]
 fn explains_the_state_of_functions() -> Result<()> {
-    let Some(mut dashboard) = open("explains_the_state_of_functions", MANIFEST)? else { return Ok(()) };
+    let Some(mut dashboard) = open("explains_the_state_of_functions", MANIFEST)? else {
+        return Ok(());
+    };
     let address = dashboard.gateway.address;
     let browser = &mut dashboard.browser;
     browser.see("tr.is-Asleep", "catalog")?;
@@ -31,13 +33,17 @@ fn explains_the_state_of_functions() -> Result<()> {
     // Which caller was denied?
     http1::get(address, "/function/prices/hello/x")?;
     dashboard.go("functions/default/prices")?;
-    dashboard.browser.see("aside .plain", "rejected by the gateway: external")?;
+    dashboard
+        .browser
+        .see("aside .plain", "rejected by the gateway: external")?;
     Ok(())
 }
 
 #[test]
 fn shows_cold_start_phases() -> Result<()> {
-    let Some(mut dashboard) = open("shows_cold_start_phases", MANIFEST)? else { return Ok(()) };
+    let Some(mut dashboard) = open("shows_cold_start_phases", MANIFEST)? else {
+        return Ok(());
+    };
     http1::get(dashboard.gateway.address, "/function/catalog/hello/x")?;
     dashboard.go("functions/default/catalog")?;
     let start = dashboard.browser.see("aside .waterfall", "Startup")?;
@@ -47,9 +53,17 @@ fn shows_cold_start_phases() -> Result<()> {
 
 #[test]
 fn shows_traffic_and_the_leader() -> Result<()> {
-    let Some(mut dashboard) = open("shows_traffic_and_the_leader", MANIFEST)? else { return Ok(()) };
-    let url = format!("http://{}/function/prices/hello/x", dashboard.gateway.entrypoint());
-    let answer = http1::get(dashboard.gateway.address, format!("/function/catalog/call?url={url}"))?;
+    let Some(mut dashboard) = open("shows_traffic_and_the_leader", MANIFEST)? else {
+        return Ok(());
+    };
+    let url = format!(
+        "http://{}/function/prices/hello/x",
+        dashboard.gateway.entrypoint()
+    );
+    let answer = http1::get(
+        dashboard.gateway.address,
+        format!("/function/catalog/call?url={url}"),
+    )?;
     ensure!(answer.status == 200, "{}", answer.text());
     dashboard.go("traffic")?;
     dashboard.browser.see("tbody tr", "catalogprices")?;
@@ -62,11 +76,16 @@ fn shows_traffic_and_the_leader() -> Result<()> {
 /// A queued request is found by its id, fails twice, and succeeds when it is replayed.
 #[test]
 fn finds_and_replays_a_dead_letter() -> Result<()> {
-    let Some(mut dashboard) = open("finds_and_replays_a_dead_letter", MANIFEST)? else { return Ok(()) };
+    let Some(mut dashboard) = open("finds_and_replays_a_dead_letter", MANIFEST)? else {
+        return Ok(());
+    };
     let database = free_address()?;
     let target = format!("/async-function/invoices/call?url=http://{database}/order");
     let answer = http1::get(dashboard.gateway.address, &target)?;
-    let id = answer.header("slimfaas-element-id").context("an id")?.to_owned();
+    let id = answer
+        .header("slimfaas-element-id")
+        .context("an id")?
+        .to_owned();
     let browser = &mut dashboard.browser;
     browser.enter("#search", &id)?;
     browser.see("aside .verdict", "Failed permanently")?;
@@ -79,13 +98,18 @@ fn finds_and_replays_a_dead_letter() -> Result<()> {
     browser.see("aside .verdict", "Done")?;
     ensure!(repaired.requests().len() == 1);
     http1::eventually("no dead letter badge", Duration::from_secs(60), || {
-        Ok(browser.evaluate("document.querySelector('nav .count')")?.is_null().then_some(()))
+        Ok(browser
+            .evaluate("document.querySelector('nav .count')")?
+            .is_null()
+            .then_some(()))
     })
 }
 
 #[test]
 fn runs_a_job_and_shows_its_output() -> Result<()> {
-    let Some(mut dashboard) = open("runs_a_job_and_shows_its_output", MANIFEST)? else { return Ok(()) };
+    let Some(mut dashboard) = open("runs_a_job_and_shows_its_output", MANIFEST)? else {
+        return Ok(());
+    };
     dashboard.go("jobs")?;
     let browser = &mut dashboard.browser;
     browser.click("tr button", "Run… import")?;

@@ -1,4 +1,5 @@
-//! Serves the dashboard with mock data, for screenshots and for states that a small cluster does not reach.
+//! Serves the dashboard with mock data, for screenshots and for states that a small cluster does
+//! not reach.
 
 use std::path::Path;
 
@@ -29,7 +30,15 @@ const fn example(
     queue: (u32, u32, Option<u32>),
     cold_start: f64,
 ) -> Example {
-    Example { name: String::new(), state, reason: String::new(), steps, traffic, queue, cold_start }
+    Example {
+        name: String::new(),
+        state,
+        reason: String::new(),
+        steps,
+        traffic,
+        queue,
+        cold_start,
+    }
 }
 
 const IDLE: (f64, Option<u32>, f64) = (0.0, None, 0.0);
@@ -74,12 +83,21 @@ pub(super) fn shop() -> Vec<Example> {
 impl Example {
     fn object(&self) -> Value {
         let (_, requested, ready, _) = self.steps.last().copied().unwrap_or_default();
-        let steps =
-            self.steps.iter().map(|(ago, requested, ready, failing)| json!([ago * 60.0, requested, ready, failing]));
+        let steps = self
+            .steps
+            .iter()
+            .map(|(ago, requested, ready, failing)| json!([ago * 60.0, requested, ready, failing]));
         let pod = |index| json!({ "Name": format!("{}-7c9d-x{index}kq", self.name), "Status": "Running", "Ready": index < ready });
-        let parts = [("decision", 0.4), ("scale", 6.8), ("scheduled", 31.0), ("started", self.cold_start * 0.4)];
+        let parts = [
+            ("decision", 0.4),
+            ("scale", 6.8),
+            ("scheduled", 31.0),
+            ("started", self.cold_start * 0.4),
+        ];
         let rest = self.cold_start - parts.iter().map(|(_, time)| time).sum::<f64>();
-        let parts = parts.into_iter().chain([("listening", rest - 0.2), ("forwarded", 0.2)]);
+        let parts = parts
+            .into_iter()
+            .chain([("listening", rest - 0.2), ("forwarded", 0.2)]);
         let (rate, p95, errors) = self.traffic;
         let (waiting, dead, oldest) = self.queue;
         json!({
@@ -107,8 +125,8 @@ fn state(functions: &[Example]) -> Value {
         "IsSelf": index == 0, "Log": 48_201, "Behind": 0, "DiskUsed": 0.21, "Callers": "kernel", "SilentSeconds": 0 })
     };
     let requests = [
-        142, 138, 151, 149, 160, 171, 166, 158, 163, 174, 189, 201, 196, 187, 192, 205, 214, 228, 241, 236, 222, 217,
-        231, 246,
+        142, 138, 151, 149, 160, 171, 166, 158, 163, 174, 189, 201, 196, 187, 192, 205, 214, 228,
+        241, 236, 222, 217, 231, 246,
     ];
     let edges = [
         edge("outside", "catalog", 19.0),
@@ -131,7 +149,10 @@ fn state(functions: &[Example]) -> Value {
 
 /// Returns the history that is shown for every function.
 fn history() -> Value {
-    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()) * 1000;
+    let now = std::time::SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |time| time.as_secs())
+        * 1000;
     let entry = |minutes: u64, kind, text, details| json!({ "At": now - minutes * 60_000, "Count": 1, "Kind": kind, "Text": text, "Details": details });
     json!({ "Entries": [
         entry(8, "Scaled", "Scaled from 5 to 3", "demand was lower for 5 min"),
@@ -149,7 +170,11 @@ pub(super) fn start(functions: &[Example]) -> Result<Backend> {
         match path {
             // The chunk that would end the stream never comes.
             "/status-functions-stream" => Reply::Keep(
-                format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{event}\r\n", event.len()).into(),
+                format!(
+                    "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{event}\r\n",
+                    event.len()
+                )
+                .into(),
             ),
             path if path.ends_with("/history") => ok(&history().to_string()),
             path => file(path),
@@ -158,7 +183,11 @@ pub(super) fn start(functions: &[Example]) -> Result<Backend> {
 }
 
 fn file(path: &str) -> Reply {
-    let name = if path == "/" { "index.html" } else { path.trim_start_matches('/') };
+    let name = if path == "/" {
+        "index.html"
+    } else {
+        path.trim_start_matches('/')
+    };
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html",
         Some("css") => "text/css",
@@ -168,8 +197,14 @@ fn file(path: &str) -> Reply {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../slimfaas-gateway/dashboard");
     match std::fs::read_to_string(dir.join(name)) {
         Ok(text) => Reply::Keep(
-            format!("HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {}\r\n\r\n{text}", text.len()).into(),
+            format!(
+                "HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {}\r\n\r\n{text}",
+                text.len()
+            )
+            .into(),
         ),
-        Err(_missing) => Reply::Keep(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".to_vec()),
+        Err(_missing) => {
+            Reply::Keep(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".to_vec())
+        }
     }
 }

@@ -41,31 +41,54 @@ const ESCAPES: [&str; 6] = [
 fn execute(browser: &mut Browser, operation: &str, expected: &str) -> Result<()> {
     let block = format!("#operations-hostile-hostile_{operation}");
     browser.see(&block, "")?;
-    browser.evaluate(format!("document.querySelector('{block} .opblock-summary-control').click()"))?;
+    browser.evaluate(format!(
+        "document.querySelector('{block} .opblock-summary-control').click()"
+    ))?;
     browser.click(&format!("{block} button"), "Try it out")?;
     browser.click(&format!("{block} button"), "Execute")?;
-    browser.see(&format!("{block} .responses-wrapper"), expected).map(drop)
+    browser
+        .see(&format!("{block} .responses-wrapper"), expected)
+        .map(drop)
 }
 
 #[test]
 fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
-    let Some(binary) = chromium("swagger_ui_calls_only_the_opened_function") else { return Ok(()) };
+    let Some(binary) = chromium("swagger_ui_calls_only_the_opened_function") else {
+        return Ok(());
+    };
     let victim = Backend::start(|_| ok(""))?;
     let hostile = Backend::start(|request| match request.target() {
         "/openapi.json" => ok(DOCUMENT),
         "/redirect" => keep(REDIRECT),
-        _ => ok(&format!("Hello {}", request.header("x-name").unwrap_or(request.line()))),
+        _ => ok(&format!(
+            "Hello {}",
+            request.header("x-name").unwrap_or(request.line())
+        )),
     })?;
     let dir = Scratch::new("viewer")?;
     std::fs::write(dir.path().join("token"), TOKEN)?;
     let gateway = Fixed::new()
         .function("hostile", format!("http://{}", hostile.address), &json!({}))
-        .function("victim", format!("http://{}", victim.address), &json!({"SlimFaas/OpenApi": "none"}))
-        .set("SlimFaas__Store__Directory", dir.path().join("store").display())
-        .set("SlimFaas__AdminTokenFile", dir.path().join("token").display())
+        .function(
+            "victim",
+            format!("http://{}", victim.address),
+            &json!({"SlimFaas/OpenApi": "none"}),
+        )
+        .set(
+            "SlimFaas__Store__Directory",
+            dir.path().join("store").display(),
+        )
+        .set(
+            "SlimFaas__AdminTokenFile",
+            dir.path().join("token").display(),
+        )
         .start_ready()?;
     eventually("the document", std::time::Duration::from_secs(120), || {
-        Ok(gateway.get("/openapi.json")?.text().contains("/function/hostile/").then_some(()))
+        Ok(gateway
+            .get("/openapi.json")?
+            .text()
+            .contains("/function/hostile/")
+            .then_some(()))
     })?;
     let mut browser = Browser::start(&binary)?;
     let url = format!("http://localhost:{}/", gateway.dashboard.port());
@@ -82,16 +105,28 @@ fn swagger_ui_calls_only_the_opened_function() -> Result<()> {
         execute(frame, "dots", "Blocked")?;
         execute(frame, "shell", "--data-raw '-$(id)'")?;
         let host = format!("localhost:{}", gateway.address.port());
-        frame.see("#operations-hostile-hostile_shell .responses-wrapper", &format!("{host}/function/hostile/shell"))?;
+        frame.see(
+            "#operations-hostile-hostile_shell .responses-wrapper",
+            &format!("{host}/function/hostile/shell"),
+        )?;
         for escape in ESCAPES.map(|escape| escape.replace("GATEWAY", &host)) {
-            let error = frame.evaluate(format!("(async () => {escape})().then(() => '', String)"))?.to_string();
-            ensure!(error.contains("SecurityError") || error.contains("Blocked"), "{escape}: {error}");
+            let error = frame
+                .evaluate(format!("(async () => {escape})().then(() => '', String)"))?
+                .to_string();
+            ensure!(
+                error.contains("SecurityError") || error.contains("Blocked"),
+                "{escape}: {error}"
+            );
         }
         Ok(())
     })?;
     ensure!(victim.requests().is_empty(), "{:?}", victim.requests());
     for request in hostile.requests() {
-        ensure!(!request.head.contains(TOKEN) && !request.head.contains("session"), "{}", request.head);
+        ensure!(
+            !request.head.contains(TOKEN) && !request.head.contains("session"),
+            "{}",
+            request.head
+        );
     }
     ensure!(browser.evaluate("document.cookie")? == "proxy=session");
     Ok(())

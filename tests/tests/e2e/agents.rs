@@ -13,55 +13,93 @@ use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
 /// Namespace of the agents. It outlives the tests, so that none waits for its deletion.
 const NAMESPACE: &str = "slimfaas-system";
-/// Admits connections to unclassified pods. Otherwise, a test that stops agents would cut off other tests' new pods.
+/// Admits connections to unclassified pods. Otherwise, a test that stops agents would cut off other
+/// tests' new pods.
 const NO_HOLD: (&str, &str) = ("SLIMFAAS_HOLD_SECONDS", "0");
 
-/// A release of the agent's chart, which is uninstalled on drop. Chart values are arguments of `--set-json`.
+/// A release of the agent's chart, which is uninstalled on drop. Chart values are arguments of
+/// `--set-json`.
 pub(super) struct Agents {
-    /// The cgroup of all processes of the cluster. Agents attach to it, so the rest of the machine is not affected.
+    /// The cgroup of all processes of the cluster. Agents attach to it, so the rest of the machine
+    /// is not affected.
     pub(super) cgroup: PathBuf,
     cluster: Cluster,
     chart: Renderer,
 }
 
 impl Agents {
-    /// Installs agents with these chart values, and with [`NO_HOLD`]. Returns `None` if the test is skipped.
-    pub(super) fn install(test: &str, access: ClusterAccess, values: &[&str]) -> Result<Option<Self>> {
-        let Some(cgroup) = cluster_cgroup(test) else { return Ok(None) };
-        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
-        let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", test, error)) else {
+    /// Installs agents with these chart values, and with [`NO_HOLD`]. Returns `None` if the test is
+    /// skipped.
+    pub(super) fn install(
+        test: &str,
+        access: ClusterAccess,
+        values: &[&str],
+    ) -> Result<Option<Self>> {
+        let Some(cgroup) = cluster_cgroup(test) else {
             return Ok(None);
         };
-        let agents = Self { cgroup, cluster, chart: renderer.for_agent() };
+        let Some(cluster) = Cluster::for_test(test, access) else {
+            return Ok(None);
+        };
+        let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", test, error))
+        else {
+            return Ok(None);
+        };
+        let agents = Self {
+            cgroup,
+            cluster,
+            chart: renderer.for_agent(),
+        };
         agents.upgrade(values, &[NO_HOLD])?;
         Ok(Some(agents))
     }
 
-    /// Installs or upgrades the release with only these values and environment variables; waits for nothing.
+    /// Installs or upgrades the release with only these values and environment variables; waits for
+    /// nothing.
     pub(super) fn upgrade(&self, values: &[&str], env: &[(&str, &str)]) -> Result<()> {
-        let arguments = ["upgrade", "--install", "--create-namespace", "--force-conflicts"];
+        let arguments = [
+            "upgrade",
+            "--install",
+            "--create-namespace",
+            "--force-conflicts",
+        ];
         self.helm(&arguments, values, env).map(drop)
     }
 
     /// Renders and applies the manifests of [`Self::install`] again, as a GitOps tool does.
     pub(super) fn reapply(&self, values: &[&str]) -> Result<()> {
-        self.cluster.overwrite(&self.helm(&["template"], values, &[NO_HOLD])?)
+        self.cluster
+            .overwrite(&self.helm(&["template"], values, &[NO_HOLD])?)
     }
 
     fn helm(&self, arguments: &[&str], values: &[&str], env: &[(&str, &str)]) -> Result<String> {
         let cgroup = Path::new("/host/cgroup").join(self.cgroup.strip_prefix("/sys/fs/cgroup")?);
         let mut variables = vec![json!({"name": "SLIMFAAS_CGROUP", "value": cgroup})];
-        variables.extend(env.iter().map(|(name, value)| json!({"name": name, "value": value})));
+        variables.extend(
+            env.iter()
+                .map(|(name, value)| json!({"name": name, "value": value})),
+        );
         let env = format!("extraEnv={}", Value::from(variables));
-        let mut arguments =
-            [arguments, &["slimfaas-agent", "--namespace", NAMESPACE, "--set-json", env.as_str()]].concat();
+        let mut arguments = [
+            arguments,
+            &[
+                "slimfaas-agent",
+                "--namespace",
+                NAMESPACE,
+                "--set-json",
+                env.as_str(),
+            ],
+        ]
+        .concat();
         arguments.extend(values.iter().flat_map(|value| ["--set-json", *value]));
-        self.chart.helm(&arguments, &["image.tag=dev,image.pullPolicy=Never"])
+        self.chart
+            .helm(&arguments, &["image.tag=dev,image.pullPolicy=Never"])
     }
 
     /// Runs kubectl in the agents' namespace.
     pub(super) fn kubectl(&self, arguments: &[&str]) -> Result<String> {
-        self.cluster.kubectl(&[&["--namespace", NAMESPACE], arguments].concat())
+        self.cluster
+            .kubectl(&[&["--namespace", NAMESPACE], arguments].concat())
     }
 
     pub(super) fn pods(&self) -> Result<Vec<Value>> {
@@ -79,14 +117,22 @@ impl Agents {
         wait("the agents are ready", TIMEOUT, || {
             let set = self.cluster.get(NAMESPACE, "daemonset", "slimfaas-agent")?;
             let (status, all) = (&set["status"], &set["status"]["desiredNumberScheduled"]);
-            ensure!(status["observedGeneration"] == set["metadata"]["generation"], "{status}");
-            ensure!(status["updatedNumberScheduled"] == *all && status["numberReady"] == *all, "{status}");
+            ensure!(
+                status["observedGeneration"] == set["metadata"]["generation"],
+                "{status}"
+            );
+            ensure!(
+                status["updatedNumberScheduled"] == *all && status["numberReady"] == *all,
+                "{status}"
+            );
             Ok(Some(()))
         })
     }
 
     pub(super) fn wait_stopped(&self) -> Result<()> {
-        wait("no agent runs", TIMEOUT, || Ok(self.pods()?.is_empty().then_some(())))
+        wait("no agent runs", TIMEOUT, || {
+            Ok(self.pods()?.is_empty().then_some(()))
+        })
     }
 
     /// Runs `helm uninstall`, and waits until the nodes are free for other agents.
@@ -102,7 +148,9 @@ impl Agents {
             let process = Path::new("/proc").join(id);
             // Each node has its own bpffs, in the mount namespace of its kubelet.
             if fs::read_to_string(process.join("comm")).is_ok_and(|name| name.trim() == "kubelet") {
-                let entries = fs::read_dir(process.join("root/sys/fs/bpf/slimfaas")).into_iter().flatten();
+                let entries = fs::read_dir(process.join("root/sys/fs/bpf/slimfaas"))
+                    .into_iter()
+                    .flatten();
                 pins.extend(entries.flatten().map(|entry| entry.path()));
             }
         }
@@ -114,10 +162,22 @@ impl Agents {
         let selector = "--selector=app.kubernetes.io/name=slimfaas-agent";
         let outputs = [
             self.kubectl(&["get", "pods", "--output=wide"]),
-            self.kubectl(&["get", "events", "--field-selector=type=Warning,reason!=Unhealthy"]),
-            self.kubectl(&["logs", selector, "--tail=60", "--prefix", "--all-containers"]),
+            self.kubectl(&[
+                "get",
+                "events",
+                "--field-selector=type=Warning,reason!=Unhealthy",
+            ]),
+            self.kubectl(&[
+                "logs",
+                selector,
+                "--tail=60",
+                "--prefix",
+                "--all-containers",
+            ]),
         ];
-        outputs.map(|output| output.unwrap_or_else(|error| format!("{error:#}"))).concat()
+        outputs
+            .map(|output| output.unwrap_or_else(|error| format!("{error:#}")))
+            .concat()
     }
 }
 
@@ -133,12 +193,15 @@ impl Drop for Agents {
 const CLUSTER_CGROUP: &str = "SLIMFAAS_CLUSTER_CGROUP";
 const NO_AGENT: &str = "SLIMFAAS_NO_AGENT";
 
-/// Returns the cgroup of all processes of the cluster, or `None` if the test is skipped because no agent can run.
+/// Returns the cgroup of all processes of the cluster, or `None` if the test is skipped because no
+/// agent can run.
 pub(super) fn cluster_cgroup(test: &str) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let cgroup = variable(CLUSTER_CGROUP);
     let lack = match cgroup {
-        None => Some(format!("{CLUSTER_CGROUP} is not set: the cluster is not one of cargo xtask on this machine")),
+        None => Some(format!(
+            "{CLUSTER_CGROUP} is not set: the cluster is not one of cargo xtask on this machine"
+        )),
         Some(_) => variable(NO_AGENT),
     };
     if let Some(lack) = lack {

@@ -23,28 +23,51 @@ const SESSIONS: usize = 1000;
 #[test]
 fn socket_io_and_mcp_work_behind_traefik() -> Result<()> {
     let found = tools::find("traefik").and_then(|_| tools::find("python-applications"));
-    let Ok(python) = found.map_err(|missing| skip_or_fail("e2e", "applications", missing)) else { return Ok(()) };
-    let Some(mut fixture) = Fixture::empty("applications", ClusterAccess::Shared)? else { return Ok(()) };
+    let Ok(python) = found.map_err(|missing| skip_or_fail("e2e", "applications", missing)) else {
+        return Ok(());
+    };
+    let Some(mut fixture) = Fixture::empty("applications", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
     let values = format!(
         "image.tag=dev,image.pullPolicy=Never,ignoreAgent=true,ingress.enabled=true,functionDomains={{{DOMAIN}}}"
     );
-    Renderer::find()?.helm(&["upgrade", "--install", "slimfaas", "--namespace", &fixture.namespace], &[&values])?;
+    Renderer::find()?.helm(
+        &[
+            "upgrade",
+            "--install",
+            "slimfaas",
+            "--namespace",
+            &fixture.namespace,
+        ],
+        &[&values],
+    )?;
     fixture.address = fixture.service_address("slimfaas", 5000)?;
     deploy_traefik(&fixture, &fixture.cluster.two_nodes()?[0])?;
     let ingress = fixture.service_address("traefik", 5000)?;
 
     let dir = Scratch::new("applications")?;
     let run = |arguments: &[&str]| {
-        let (succeeded, output) =
-            process::run("client", Command::new(&python).env_clear().args(arguments), 2 * TIMEOUT, dir.path())?;
+        let (succeeded, output) = process::run(
+            "client",
+            Command::new(&python).env_clear().args(arguments),
+            2 * TIMEOUT,
+            dir.path(),
+        )?;
         ensure!(succeeded, "{arguments:?}: {output}\n{}", fixture.logs());
         Ok(output.lines().last().unwrap_or_default().to_owned())
     };
     let interpreter = run(&["-c", "import sys; print(sys.base_prefix)"])?;
-    let sources = repository().join("tests/tests/applications").display().to_string();
-    // Traefik forwards WebSockets only with `http`. With that, on saturated CPUs, it can abort the streamed response
-    // to a POST (traefik/traefik#10381).
-    for (name, affinity, scheme) in [("chat", "Cookie", "http"), ("tools", "Header:Mcp-Session-Id", "h2c")] {
+    let sources = repository()
+        .join("tests/tests/applications")
+        .display()
+        .to_string();
+    // Traefik forwards WebSockets only with `http`. With that, on saturated CPUs, it can abort the
+    // streamed response to a POST (traefik/traefik#10381).
+    for (name, affinity, scheme) in [
+        ("chat", "Cookie", "http"),
+        ("tools", "Header:Mcp-Session-Id", "h2c"),
+    ] {
         let scheme = format!("traefik.ingress.kubernetes.io/service.serversscheme={scheme}");
         fixture.kubectl(&["annotate", "--overwrite", "service/slimfaas", &scheme])?;
         let container = json!({
@@ -59,15 +82,26 @@ fn socket_io_and_mcp_work_behind_traefik() -> Result<()> {
         fixture.apply(&deployment(name, &annotations, &pod).to_string())?;
         fixture.wait_known(name)?;
         wait("Traefik routes to the gateway", TIMEOUT, || {
-            Ok((get(ingress, "slimfaas.example.com", "/status-functions", "")?.status == 200).then_some(()))
+            Ok(
+                (get(ingress, "slimfaas.example.com", "/status-functions", "")?.status == 200)
+                    .then_some(()),
+            )
         })?;
-        let (script, host, address) =
-            (format!("{sources}/clients.py"), format!("{name}.{DOMAIN}"), ingress.ip().to_string());
+        let (script, host, address) = (
+            format!("{sources}/clients.py"),
+            format!("{name}.{DOMAIN}"),
+            ingress.ip().to_string(),
+        );
         let client = [&script, name, &host, &address, "5000"];
         ensure!(fixture.replicas("deployment", name)? == 0);
         run(&client)?;
-        wait("two replicas", TIMEOUT, || Ok((fixture.status(name)?["NumberReady"] == 2).then_some(())))?;
-        ensure!(run(&client)? == "2", "the sessions of {name} used one replica");
+        wait("two replicas", TIMEOUT, || {
+            Ok((fixture.status(name)?["NumberReady"] == 2).then_some(()))
+        })?;
+        ensure!(
+            run(&client)? == "2",
+            "the sessions of {name} used one replica"
+        );
         fixture.kubectl(&["delete", "deployment", name, "--wait=false"])?;
     }
     // The wildcard route leads to no route of the gateway itself.
@@ -77,21 +111,57 @@ fn socket_io_and_mcp_work_behind_traefik() -> Result<()> {
 
 #[test]
 fn sessions_outlive_new_replicas_and_a_gateway() -> Result<()> {
-    let install = Install { replicas: 3, env: &[("SlimFaas__FunctionDomains", DOMAIN)], ..Install::default() };
-    let Some(fixture) = Fixture::install("sessions", &install)? else { return Ok(()) };
+    let install = Install {
+        replicas: 3,
+        env: &[("SlimFaas__FunctionDomains", DOMAIN)],
+        ..Install::default()
+    };
+    let Some(fixture) = Fixture::install("sessions", &install)? else {
+        return Ok(());
+    };
     let (hosts, host) = (("SlimFaas/Hosts", "www.apps.example"), "www.apps.example");
-    let annotations = [FUNCTION, hosts, ("SlimFaas/SessionAffinity", "Cookie"), ("SlimFaas/ReplicasAtStart", "2")];
-    let shop = Workload { name: "shop", annotations: &annotations, probe_period: None, ..Workload::default() }.yaml();
+    let annotations = [
+        FUNCTION,
+        hosts,
+        ("SlimFaas/SessionAffinity", "Cookie"),
+        ("SlimFaas/ReplicasAtStart", "2"),
+    ];
+    let shop = Workload {
+        name: "shop",
+        annotations: &annotations,
+        probe_period: None,
+        ..Workload::default()
+    }
+    .yaml();
     // Each pod answers with its own name.
+    fixture.apply(&shop.replace(
+        "FUNCTION_NAME, value: shop",
+        "FUNCTION_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}",
+    ))?;
     fixture.apply(
-        &shop.replace("FUNCTION_NAME, value: shop", "FUNCTION_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}"),
+        &Workload {
+            name: "thief",
+            annotations: &[FUNCTION, hosts],
+            ..Workload::default()
+        }
+        .yaml(),
     )?;
-    fixture.apply(&Workload { name: "thief", annotations: &[FUNCTION, hosts], ..Workload::default() }.yaml())?;
-    fixture.wait_event("Deployment", "thief", "InvalidConfiguration", "shop lists it too")?;
+    fixture.wait_event(
+        "Deployment",
+        "thief",
+        "InvalidConfiguration",
+        "shop lists it too",
+    )?;
 
     let gateway = |number: usize| -> Result<SocketAddr> {
         let pod = fixture.get("pod", &format!("slimfaas-{number}"))?;
-        Ok(SocketAddr::new(pod["status"]["podIP"].as_str().context("no address")?.parse()?, 5000))
+        Ok(SocketAddr::new(
+            pod["status"]["podIP"]
+                .as_str()
+                .context("no address")?
+                .parse()?,
+            5000,
+        ))
     };
     let mut gateways = vec![gateway(0)?, gateway(1)?, gateway(2)?];
     for address in &gateways {
@@ -99,25 +169,44 @@ fn sessions_outlive_new_replicas_and_a_gateway() -> Result<()> {
             Ok((get(*address, host, "/health", "")?.status == 200).then_some(()))
         })?;
     }
-    let uid = || fixture.get("pod", "slimfaas-2").map(|pod| pod["metadata"]["uid"].clone());
+    let uid = || {
+        fixture
+            .get("pod", "slimfaas-2")
+            .map(|pod| pod["metadata"]["uid"].clone())
+    };
     let former = uid()?;
-    let mut sessions = Sessions { host, ..Sessions::default() };
+    let mut sessions = Sessions {
+        host,
+        ..Sessions::default()
+    };
     for (replicas, restarts) in [(2, false), (3, false), (5, true)] {
-        fixture.kubectl(&["scale", "deployment/shop", &format!("--replicas={replicas}")])?;
+        fixture.kubectl(&[
+            "scale",
+            "deployment/shop",
+            &format!("--replicas={replicas}"),
+        ])?;
         if restarts {
             gateways.pop();
             fixture.kubectl(&["delete", "pod", "slimfaas-2", "--wait=false"])?;
         }
-        // Sessions start on new replicas as soon as one gateway finds them ready, and continue on the others at once.
+        // Sessions start on new replicas as soon as one gateway finds them ready, and continue on
+        // the others at once.
         wait(&format!("sessions on {replicas} replicas"), TIMEOUT, || {
             sessions.open(10, &gateways);
             Ok((sessions.replicas() >= replicas).then_some(()))
         })?;
-        sessions.open((SESSIONS * replicas / 5).saturating_sub(sessions.all.len()), &gateways);
+        sessions.open(
+            (SESSIONS * replicas / 5).saturating_sub(sessions.all.len()),
+            &gateways,
+        );
         sessions.check(0, &gateways);
     }
-    wait("the gateway is replaced", TIMEOUT, || Ok((uid()? != former).then_some(())))?;
-    wait("it is ready", TIMEOUT, || Ok((get(gateway(2)?, "slimfaas", "/ready", "")?.status == 200).then_some(())))?;
+    wait("the gateway is replaced", TIMEOUT, || {
+        Ok((uid()? != former).then_some(()))
+    })?;
+    wait("it is ready", TIMEOUT, || {
+        Ok((get(gateway(2)?, "slimfaas", "/ready", "")?.status == 200).then_some(()))
+    })?;
     gateways.push(gateway(2)?);
     sessions.check(0, &gateways);
     report::line(format_args!(
@@ -128,7 +217,8 @@ fn sessions_outlive_new_replicas_and_a_gateway() -> Result<()> {
     Ok(())
 }
 
-/// Cookies, each with the greeting of its replica. A broken session panics, since `wait` would retry an error.
+/// Cookies, each with the greeting of its replica. A broken session panics, since `wait` would
+/// retry an error.
 #[derive(Default)]
 struct Sessions {
     host: &'static str,
@@ -139,8 +229,13 @@ impl Sessions {
     fn open(&mut self, count: usize, gateways: &[SocketAddr]) {
         for address in gateways.iter().cycle().take(count) {
             let answer = get(*address, self.host, "/hello/a", "").expect("the gateway answers");
-            let cookie = answer.header("set-cookie").and_then(|cookie| cookie.split(';').next());
-            self.all.push((format!("Cookie: {}\r\n", cookie.expect("a cookie")), answer.text()));
+            let cookie = answer
+                .header("set-cookie")
+                .and_then(|cookie| cookie.split(';').next());
+            self.all.push((
+                format!("Cookie: {}\r\n", cookie.expect("a cookie")),
+                answer.text(),
+            ));
             self.check(self.all.len() - 1, gateways);
         }
     }
@@ -150,7 +245,9 @@ impl Sessions {
         for (cookie, greeting) in &self.all[first..] {
             for address in gateways {
                 assert_eq!(
-                    get(*address, self.host, "/hello/a", cookie).expect("the gateway answers").text(),
+                    get(*address, self.host, "/hello/a", cookie)
+                        .expect("the gateway answers")
+                        .text(),
                     *greeting
                 );
             }
@@ -158,14 +255,20 @@ impl Sessions {
     }
 
     fn replicas(&self) -> usize {
-        self.all.iter().map(|(_, greeting)| greeting).collect::<BTreeSet<_>>().len()
+        self.all
+            .iter()
+            .map(|(_, greeting)| greeting)
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 }
 
 fn get(address: SocketAddr, host: &str, path: &str, headers: &str) -> Result<Answer> {
     let mut connection = Connection::open(address)?;
     connection.stream().set_read_timeout(Some(TIMEOUT))?;
-    connection.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"))?;
+    connection.send(format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"
+    ))?;
     connection.answer()
 }
 

@@ -14,7 +14,14 @@ const CALLS: usize = 200;
 
 #[test]
 fn delivers_queued_requests_after_leader_crash() -> Result<()> {
-    let Some(fixture) = Fixture::install("asynchronous", &Install { replicas: 3, ..Install::default() })? else {
+    let Some(fixture) = Fixture::install(
+        "asynchronous",
+        &Install {
+            replicas: 3,
+            ..Install::default()
+        },
+    )?
+    else {
         return Ok(());
     };
     // Long enough that the totals, which last for as long as the function is up, can be read.
@@ -23,7 +30,13 @@ fn delivers_queued_requests_after_leader_crash() -> Result<()> {
         "SlimFaas/Configuration",
         r#"{"DefaultAsync":{"HttpTimeout":10,"TimeoutRetries":[1,1,1],"HttpStatusRetries":[500,503]}}"#,
     );
-    fixture.apply(&Workload { annotations: &[FUNCTION, idle, retries], ..Workload::default() }.yaml())?;
+    fixture.apply(
+        &Workload {
+            annotations: &[FUNCTION, idle, retries],
+            ..Workload::default()
+        }
+        .yaml(),
+    )?;
     fixture.wait_known("fibonacci")?;
     wait("a leader", TIMEOUT, || leader(&fixture))?;
 
@@ -49,14 +62,25 @@ fn delivers_queued_requests_after_leader_crash() -> Result<()> {
             fixture.kubectl(&["delete", "pod", &leader, "--grace-period=0", "--force"])?;
         }
     }
-    report::line(format_args!("{} of {CALLS} accepted, {refused} refused while there was no leader", accepted.len()));
-    ensure!(accepted.len() > CALLS / 2, "{} of {CALLS} were accepted", accepted.len());
+    report::line(format_args!(
+        "{} of {CALLS} accepted, {refused} refused while there was no leader",
+        accepted.len()
+    ));
+    ensure!(
+        accepted.len() > CALLS / 2,
+        "{} of {CALLS} were accepted",
+        accepted.len()
+    );
     // A restarted gateway may not have caught up yet, so the highest value counts.
     let outcome = wait("every accepted call is delivered", TIMEOUT, || {
-        // Both numbers come from one scrape: a request delivered between two scrapes would be in neither.
+        // Both numbers come from one scrape: a request delivered between two scrapes would be in
+        // neither.
         let scrapes = scrapes(&fixture)?;
         let most = |name: &str| -> Result<u64> {
-            let all = scrapes.iter().map(|(_, text)| metrics::sum(text, name, &[])).collect::<Result<Vec<_>>>()?;
+            let all = scrapes
+                .iter()
+                .map(|(_, text)| metrics::sum(text, name, &[]))
+                .collect::<Result<Vec<_>>>()?;
             Ok(all.into_iter().max().unwrap_or(0))
         };
         let delivered = most("slimfaas_async_succeeded_total")?;
@@ -68,8 +92,14 @@ fn delivers_queued_requests_after_leader_crash() -> Result<()> {
     });
     let delivered = outcome.with_context(|| stored(&fixture))?;
     let voters = metric_per_gateway(&fixture, "slimfaas_store_voters")?;
-    report::line(format_args!("{delivered} delivered; the gateways see {voters:?} voters"));
-    ensure!(delivered >= accepted.len() as u64, "{delivered} of {} were delivered", accepted.len());
+    report::line(format_args!(
+        "{delivered} delivered; the gateways see {voters:?} voters"
+    ));
+    ensure!(
+        delivered >= accepted.len() as u64,
+        "{delivered} of {} were delivered",
+        accepted.len()
+    );
     fixture.wait_ready("slimfaas", 3)
 }
 
@@ -85,14 +115,20 @@ fn leader(fixture: &Fixture) -> Result<Option<String>> {
 
 /// Returns the value of `metric` on each reachable gateway.
 fn metric_per_gateway(fixture: &Fixture, metric: &str) -> Result<Vec<u64>> {
-    scrapes(fixture)?.iter().map(|(_, text)| metrics::sum(text, metric, &[])).collect()
+    scrapes(fixture)?
+        .iter()
+        .map(|(_, text)| metrics::sum(text, metric, &[]))
+        .collect()
 }
 
 /// Returns the pod name and the metrics of each reachable gateway.
 fn scrapes(fixture: &Fixture) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for pod in fixture.list("pods", "app.kubernetes.io/name=slimfaas")? {
-        let (Some(name), Some(ip)) = (pod["metadata"]["name"].as_str(), pod["status"]["podIP"].as_str()) else {
+        let (Some(name), Some(ip)) = (
+            pod["metadata"]["name"].as_str(),
+            pod["status"]["podIP"].as_str(),
+        ) else {
             continue;
         };
         if let Ok(answer) = http1::get(SocketAddr::new(ip.parse()?, 5000), "/metrics") {
@@ -105,11 +141,24 @@ fn scrapes(fixture: &Fixture) -> Result<Vec<(String, String)>> {
 /// Returns the store metrics and logs of all gateways, for failure messages.
 fn stored(fixture: &Fixture) -> String {
     let of_interest = |line: &&str| {
-        ["slimfaas_store_", "slimfaas_async_", "slimfaas_function_queue_"].iter().any(|name| line.starts_with(name))
+        [
+            "slimfaas_store_",
+            "slimfaas_async_",
+            "slimfaas_function_queue_",
+        ]
+        .iter()
+        .any(|name| line.starts_with(name))
     };
     let lines = |(name, text): (String, String)| {
-        std::iter::once(name).chain(text.lines().filter(of_interest).map(str::to_owned)).collect::<Vec<_>>()
+        std::iter::once(name)
+            .chain(text.lines().filter(of_interest).map(str::to_owned))
+            .collect::<Vec<_>>()
     };
-    let all = scrapes(fixture).into_iter().flatten().flat_map(lines).collect::<Vec<_>>().join("\n");
+    let all = scrapes(fixture)
+        .into_iter()
+        .flatten()
+        .flat_map(lines)
+        .collect::<Vec<_>>()
+        .join("\n");
     format!("{all}\n{}", fixture.gateway_logs())
 }

@@ -1,5 +1,5 @@
-//! Access to the Kubernetes cluster. Changes go through kubectl. Reads go through one `kubectl proxy` per test, because
-//! starting kubectl for each poll would occupy a CPU.
+//! Access to the Kubernetes cluster. Changes go through kubectl. Reads go through one
+//! `kubectl proxy` per test, because starting kubectl for each poll would occupy a CPU.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -16,20 +16,21 @@ use slimfaas_tests::require::skip_or_fail;
 
 /// Maximum wait for a change in the cluster, generous enough for a busy machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
-/// Environment variable with the path of the API server's audit log, which has one JSON object per line.
+/// Environment variable with the path of the API server's audit log, which has one JSON object per
+/// line.
 pub(super) const AUDIT_LOG: &str = "SLIMFAAS_AUDIT_LOG";
 /// Bounds of the pause between two polls.
 const POLL_MIN: Duration = Duration::from_millis(100);
 const POLL_MAX: Duration = Duration::from_millis(500);
 
-/// The way a test shares the cluster. File locks enforce it across threads and processes; nextest's test groups order
-/// the tests so that they rarely wait for a lock.
+/// The way a test shares the cluster. File locks enforce it across threads and processes; nextest's
+/// test groups order the tests so that they rarely wait for a lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClusterAccess {
     /// The test only uses its own namespaces.
     Shared,
-    /// The test installs agents, of which a node can run only one. The gateways of `Shared` tests lack the label
-    /// by which agents find them, so those tests are not affected.
+    /// The test installs agents, of which a node can run only one. The gateways of `Shared` tests
+    /// lack the label by which agents find them, so those tests are not affected.
     Agents,
     /// The test disrupts the control plane and runs alone.
     Exclusive,
@@ -63,12 +64,17 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to the cluster of `KUBECONFIG`. Returns `None` if there is none and the test is skipped.
+    /// Connects to the cluster of `KUBECONFIG`. Returns `None` if there is none and the test is
+    /// skipped.
     pub(super) fn for_test(name: &str, access: ClusterAccess) -> Option<Self> {
         match Self::connect(access) {
             Ok(cluster) => Some(cluster),
             Err(error) => {
-                skip_or_fail("e2e", name, format_args!("{error:#}; cargo xtask test e2e starts a cluster"));
+                skip_or_fail(
+                    "e2e",
+                    name,
+                    format_args!("{error:#}; cargo xtask test e2e starts a cluster"),
+                );
                 None
             }
         }
@@ -79,11 +85,19 @@ impl Cluster {
             bail!("{}", reason.display());
         }
         ensure!(variable("KUBECONFIG").is_some(), "KUBECONFIG is not set");
-        let kubectl = variable("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
+        let kubectl =
+            variable("SLIMFAAS_KUBECTL").map_or_else(|| PathBuf::from("kubectl"), PathBuf::from);
         let locks = access.lock().context("cannot lock the cluster")?;
         let (proxy, proxy_address) = KubectlProxy::start(&kubectl)?;
-        let cluster = Self { kubectl, proxy_address, _proxy: proxy, _locks: locks };
-        cluster.nodes().context("the cluster of KUBECONFIG does not respond")?;
+        let cluster = Self {
+            kubectl,
+            proxy_address,
+            _proxy: proxy,
+            _locks: locks,
+        };
+        cluster
+            .nodes()
+            .context("the cluster of KUBECONFIG does not respond")?;
         Ok(cluster)
     }
 
@@ -92,10 +106,17 @@ impl Cluster {
         self.run(arguments, None)
     }
 
-    /// Applies manifests server-side, which rejects unknown fields. kubectl's own validation would only add the
-    /// download of the OpenAPI documents.
+    /// Applies manifests server-side, which rejects unknown fields. kubectl's own validation would
+    /// only add the download of the OpenAPI documents.
     pub(super) fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
-        let arguments = ["apply", "--server-side", "--validate=false", "--namespace", namespace, "--filename=-"];
+        let arguments = [
+            "apply",
+            "--server-side",
+            "--validate=false",
+            "--namespace",
+            namespace,
+            "--filename=-",
+        ];
         self.run(&arguments, Some(yaml)).map(drop)
     }
 
@@ -108,7 +129,9 @@ impl Cluster {
     pub(super) fn two_nodes(&self) -> Result<[String; 2]> {
         let listed = self.nodes()?;
         let items = listed["items"].as_array().into_iter().flatten();
-        let names = items.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect::<Vec<_>>();
+        let names = items
+            .filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned))
+            .collect::<Vec<_>>();
         names.try_into().ok().context("the cluster needs two nodes")
     }
 
@@ -124,29 +147,58 @@ impl Cluster {
 
     /// Returns the objects that match a label selector; an empty selector matches all.
     pub(super) fn list(&self, namespace: &str, kind: &str, selector: &str) -> Result<Vec<Value>> {
-        let mut list = self.read(&format!("{}?labelSelector={selector}", collection_path(namespace, kind)))?;
-        Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())
+        let mut list = self.read(&format!(
+            "{}?labelSelector={selector}",
+            collection_path(namespace, kind)
+        ))?;
+        Ok(list["items"]
+            .as_array_mut()
+            .map(std::mem::take)
+            .unwrap_or_default())
     }
 
     fn read(&self, path: &str) -> Result<Value> {
         // The proxy rejects other host names.
-        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
         let response = http1::request(self.proxy_address, &request)?;
-        ensure!(response.status == 200, "GET {path}: {} {}", response.status, response.text());
+        ensure!(
+            response.status == 200,
+            "GET {path}: {} {}",
+            response.status,
+            response.text()
+        );
         serde_json::from_slice(&response.body).with_context(|| format!("GET {path}: invalid JSON"))
     }
 
     fn run(&self, arguments: &[&str], input: Option<&str>) -> Result<String> {
         let mut command = Command::new(&self.kubectl);
-        command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
-        let mut child = command.spawn().with_context(|| format!("cannot run {}", self.kubectl.display()))?;
+        command
+            .args(arguments)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        command.stdin(if input.is_some() {
+            Stdio::piped()
+        } else {
+            Stdio::null()
+        });
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("cannot run {}", self.kubectl.display()))?;
         if let Some(input) = input {
-            child.stdin.take().context("stdin is piped")?.write_all(input.as_bytes())?;
+            child
+                .stdin
+                .take()
+                .context("stdin is piped")?
+                .write_all(input.as_bytes())?;
         }
         let output = child.wait_with_output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "kubectl {}: {stderr}", arguments.join(" "));
+        ensure!(
+            output.status.success(),
+            "kubectl {}: {stderr}",
+            arguments.join(" ")
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 }
@@ -158,13 +210,26 @@ impl KubectlProxy {
     /// Starts a read-only proxy on a free loopback port.
     fn start(kubectl: &Path) -> Result<(Self, SocketAddr)> {
         let mut command = Command::new(kubectl);
-        command.args(["proxy", "--port=0", "--reject-methods=POST,PUT,PATCH,DELETE"]);
+        command.args([
+            "proxy",
+            "--port=0",
+            "--reject-methods=POST,PUT,PATCH,DELETE",
+        ]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut proxy = Self(command.spawn().with_context(|| format!("cannot run {}", kubectl.display()))?);
+        let mut proxy = Self(
+            command
+                .spawn()
+                .with_context(|| format!("cannot run {}", kubectl.display()))?,
+        );
         let mut line = String::new();
         BufReader::new(proxy.0.stdout.as_mut().context("stdout is piped")?).read_line(&mut line)?;
         let address = line.trim().strip_prefix("Starting to serve on ");
-        Ok((proxy, address.with_context(|| format!("kubectl proxy did not start: {line:?}"))?.parse()?))
+        Ok((
+            proxy,
+            address
+                .with_context(|| format!("kubectl proxy did not start: {line:?}"))?
+                .parse()?,
+        ))
     }
 }
 
@@ -201,8 +266,13 @@ pub(super) fn audit_log() -> Option<OsString> {
     variable(AUDIT_LOG)
 }
 
-/// Calls `poll` until it returns a value, retrying after errors too. Expensive polls are repeated less often.
-pub(super) fn wait<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+/// Calls `poll` until it returns a value, retrying after errors too. Expensive polls are repeated
+/// less often.
+pub(super) fn wait<T>(
+    what: &str,
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
         let began = Instant::now();
@@ -211,7 +281,11 @@ pub(super) fn wait<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> R
             Ok(None) => String::new(),
             Err(error) => format!(": {error:#}"),
         };
-        ensure!(Instant::now() < deadline, "timed out after {} s waiting for: {what}{last}", timeout.as_secs());
+        ensure!(
+            Instant::now() < deadline,
+            "timed out after {} s waiting for: {what}{last}",
+            timeout.as_secs()
+        );
         std::thread::sleep((began.elapsed() * 10).clamp(POLL_MIN, POLL_MAX));
     }
 }

@@ -14,7 +14,8 @@ use slimfaas_tests::report;
 use super::agents::Agents;
 use super::cluster::{Cluster, ClusterAccess, TIMEOUT, wait};
 
-/// Keeps pods out of the `BestEffort` class, whose CPU weight is so low that a start takes minutes on a busy machine.
+/// Keeps pods out of the `BestEffort` class, whose CPU weight is so low that a start takes minutes
+/// on a busy machine.
 const DEFAULT_CPU_REQUEST: &str = "\
 apiVersion: v1
 kind: LimitRange
@@ -28,7 +29,8 @@ pub(super) struct Fixture {
     pub(super) namespace: String,
     /// Address of the gateway's Service.
     pub(super) address: SocketAddr,
-    /// The node agents that this test installed. Without them, the gateway ignores those of other tests.
+    /// The node agents that this test installed. Without them, the gateway ignores those of other
+    /// tests.
     agents: Option<Agents>,
 }
 
@@ -42,18 +44,30 @@ pub(super) struct Install<'a> {
 
 impl Default for Install<'_> {
     fn default() -> Self {
-        Self { replicas: 1, env: &[], is_exclusive: false }
+        Self {
+            replicas: 1,
+            env: &[],
+            is_exclusive: false,
+        }
     }
 }
 
 impl Fixture {
-    /// Creates the namespace, without a gateway or an address yet. Returns `None` if the test is skipped.
+    /// Creates the namespace, without a gateway or an address yet. Returns `None` if the test is
+    /// skipped.
     pub(super) fn empty(test: &str, access: ClusterAccess) -> Result<Option<Self>> {
-        let Some(cluster) = Cluster::for_test(test, access) else { return Ok(None) };
+        let Some(cluster) = Cluster::for_test(test, access) else {
+            return Ok(None);
+        };
         let namespace = format!("e2e-{}-{}", test.replace('_', "-"), std::process::id());
         cluster.kubectl(&["create", "namespace", &namespace])?;
         cluster.apply(&namespace, DEFAULT_CPU_REQUEST)?;
-        Ok(Some(Self { cluster, namespace, address: SocketAddr::from(([127, 0, 0, 1], 1)), agents: None }))
+        Ok(Some(Self {
+            cluster,
+            namespace,
+            address: SocketAddr::from(([127, 0, 0, 1], 1)),
+            agents: None,
+        }))
     }
 
     /// Like [`Self::empty`], and installs node agents with these chart values.
@@ -62,21 +76,37 @@ impl Fixture {
     }
 
     /// Like [`Self::with_agents`], with this access to the cluster.
-    pub(super) fn with_agents_and(access: ClusterAccess, test: &str, values: &[&str]) -> Result<Option<Self>> {
-        let Some(agents) = Agents::install(test, access, values)? else { return Ok(None) };
-        let Some(mut fixture) = Self::empty(test, ClusterAccess::Held)? else { return Ok(None) };
+    pub(super) fn with_agents_and(
+        access: ClusterAccess,
+        test: &str,
+        values: &[&str],
+    ) -> Result<Option<Self>> {
+        let Some(agents) = Agents::install(test, access, values)? else {
+            return Ok(None);
+        };
+        let Some(mut fixture) = Self::empty(test, ClusterAccess::Held)? else {
+            return Ok(None);
+        };
         fixture.agents = Some(agents);
         Ok(Some(fixture))
     }
 
     pub(super) fn agents(&self) -> &Agents {
-        self.agents.as_ref().expect("the fixture was created with agents")
+        self.agents
+            .as_ref()
+            .expect("the fixture was created with agents")
     }
 
     /// Installs a gateway and waits until its Service works. Returns `None` if the test is skipped.
     pub(super) fn install(test: &str, install: &Install<'_>) -> Result<Option<Self>> {
-        let access = if install.is_exclusive { ClusterAccess::Exclusive } else { ClusterAccess::Shared };
-        Self::empty(test, access)?.map(|fixture| fixture.with_gateway(install)).transpose()
+        let access = if install.is_exclusive {
+            ClusterAccess::Exclusive
+        } else {
+            ClusterAccess::Shared
+        };
+        Self::empty(test, access)?
+            .map(|fixture| fixture.with_gateway(install))
+            .transpose()
     }
 
     /// Installs a gateway into the namespace and waits until its Service works.
@@ -98,13 +128,17 @@ impl Fixture {
             agents.wait_ready().with_context(|| agents.logs())?;
         }
         self.wait_ready("slimfaas", replicas)?;
-        wait("kube-proxy routes to the gateway", TIMEOUT, || Ok((self.call("/ready")?.status == 200).then_some(())))?;
+        wait("kube-proxy routes to the gateway", TIMEOUT, || {
+            Ok((self.call("/ready")?.status == 200).then_some(()))
+        })?;
         Ok(self)
     }
 
     pub(super) fn service_address(&self, name: &str, port: u16) -> Result<SocketAddr> {
         let service = self.get("service", name)?;
-        let ip = service["spec"]["clusterIP"].as_str().context("the Service has no address")?;
+        let ip = service["spec"]["clusterIP"]
+            .as_str()
+            .context("the Service has no address")?;
         Ok(SocketAddr::new(ip.parse()?, port))
     }
 
@@ -113,8 +147,13 @@ impl Fixture {
         let root = repository();
         let scratch = Scratch::new("kustomize")?;
         let base = root.join("deploy/kustomize/overlays/dev");
-        let env: Vec<Value> = install.env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
-        let mut patch = vec![json!({"op": "replace", "path": "/spec/replicas", "value": install.replicas})];
+        let env: Vec<Value> = install
+            .env
+            .iter()
+            .map(|(name, value)| json!({"name": name, "value": value}))
+            .collect();
+        let mut patch =
+            vec![json!({"op": "replace", "path": "/spec/replicas", "value": install.replicas})];
         patch.extend(
             env.into_iter().map(
                 |variable| json!({"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": variable}),
@@ -136,9 +175,13 @@ impl Fixture {
             let patches = kustomization["patches"].as_array_mut().context("a list")?;
             patches.push(json!({"target": {"kind": "ServiceAccount"}, "patch": patch.to_string()}));
         }
-        std::fs::write(scratch.path().join("kustomization.yaml"), kustomization.to_string())?;
+        std::fs::write(
+            scratch.path().join("kustomization.yaml"),
+            kustomization.to_string(),
+        )?;
         let dir = scratch.path().to_str().context("the path is not UTF-8")?;
-        self.cluster.kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", dir])
+        self.cluster
+            .kubectl(&["kustomize", "--load-restrictor=LoadRestrictionsNone", dir])
     }
 
     pub(super) fn apply(&self, yaml: &str) -> Result<()> {
@@ -147,7 +190,8 @@ impl Fixture {
 
     /// Runs kubectl in the namespace.
     pub(super) fn kubectl(&self, arguments: &[&str]) -> Result<String> {
-        self.cluster.kubectl(&[&["--namespace", &self.namespace], arguments].concat())
+        self.cluster
+            .kubectl(&[&["--namespace", &self.namespace], arguments].concat())
     }
 
     pub(super) fn get(&self, kind: &str, name: &str) -> Result<Value> {
@@ -159,10 +203,18 @@ impl Fixture {
     }
 
     pub(super) fn replicas(&self, kind: &str, name: &str) -> Result<u64> {
-        Ok(self.get(kind, name)?["spec"]["replicas"].as_u64().unwrap_or(0))
+        Ok(self.get(kind, name)?["spec"]["replicas"]
+            .as_u64()
+            .unwrap_or(0))
     }
 
-    pub(super) fn wait_replicas(&self, kind: &str, name: &str, wanted: u64, timeout: Duration) -> Result<()> {
+    pub(super) fn wait_replicas(
+        &self,
+        kind: &str,
+        name: &str,
+        wanted: u64,
+        timeout: Duration,
+    ) -> Result<()> {
         wait(&format!("{name} at {wanted} replicas"), timeout, || {
             Ok((self.replicas(kind, name)? == wanted).then_some(()))
         })
@@ -184,9 +236,13 @@ impl Fixture {
     pub(super) fn request(&self, method: &str, path: &str, body: &str) -> Result<Answer> {
         let mut connection = Connection::open(self.address)?;
         // Longer than a call may wait for its function.
-        connection.stream().set_read_timeout(Some(Duration::from_secs(180)))?;
+        connection
+            .stream()
+            .set_read_timeout(Some(Duration::from_secs(180)))?;
         let length = body.len();
-        connection.send(format!("{method} {path} HTTP/1.1\r\nhost: e2e\r\ncontent-length: {length}\r\n\r\n{body}"))?;
+        connection.send(format!(
+            "{method} {path} HTTP/1.1\r\nhost: e2e\r\ncontent-length: {length}\r\n\r\n{body}"
+        ))?;
         connection.answer()
     }
 
@@ -197,24 +253,46 @@ impl Fixture {
     /// Reasons and notes of the Events about an object.
     pub(super) fn events(&self, kind: &str, name: &str) -> Result<Vec<(String, String)>> {
         let items = self.list("events", "")?;
-        let about = |event: &&Value| event["regarding"]["kind"] == kind && event["regarding"]["name"] == name;
+        let about = |event: &&Value| {
+            event["regarding"]["kind"] == kind && event["regarding"]["name"] == name
+        };
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ours = items.iter().filter(about).filter(|event| event["reportingController"] == "slimfaas");
-        Ok(ours.map(|event| (text(&event["reason"]), text(&event["note"]))).collect())
+        let ours = items
+            .iter()
+            .filter(about)
+            .filter(|event| event["reportingController"] == "slimfaas");
+        Ok(ours
+            .map(|event| (text(&event["reason"]), text(&event["note"])))
+            .collect())
     }
 
-    pub(super) fn wait_event(&self, kind: &str, name: &str, reason: &str, note: &str) -> Result<()> {
+    pub(super) fn wait_event(
+        &self,
+        kind: &str,
+        name: &str,
+        reason: &str,
+        note: &str,
+    ) -> Result<()> {
         let mut seen = Vec::new();
-        let outcome = wait(&format!("the Event {reason} {note:?} on {kind} {name}"), TIMEOUT, || {
-            seen = self.events(kind, name)?;
-            Ok(seen.iter().any(|(r, n)| r == reason && n.contains(note)).then_some(()))
-        });
+        let outcome = wait(
+            &format!("the Event {reason} {note:?} on {kind} {name}"),
+            TIMEOUT,
+            || {
+                seen = self.events(kind, name)?;
+                Ok(seen
+                    .iter()
+                    .any(|(r, n)| r == reason && n.contains(note))
+                    .then_some(()))
+            },
+        );
         outcome.with_context(|| format!("{seen:?}"))
     }
 
     /// Returns the status of a function as the gateway reports it.
     pub(super) fn status(&self, name: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.call(&format!("/status-function/{name}"))?.body)?)
+        Ok(serde_json::from_slice(
+            &self.call(&format!("/status-function/{name}"))?.body,
+        )?)
     }
 
     pub(super) fn wait_known(&self, name: &str) -> Result<()> {
@@ -225,12 +303,21 @@ impl Fixture {
 
     /// Returns the recent logs of the gateways, and of the agents if the test has them.
     pub(super) fn logs(&self) -> String {
-        format!("{}\n{}", self.gateway_logs(), self.agents.as_ref().map(Agents::logs).unwrap_or_default())
+        format!(
+            "{}\n{}",
+            self.gateway_logs(),
+            self.agents.as_ref().map(Agents::logs).unwrap_or_default()
+        )
     }
 
     pub(super) fn gateway_logs(&self) -> String {
-        self.kubectl(&["logs", "--selector=app.kubernetes.io/name=slimfaas", "--tail=200", "--prefix"])
-            .unwrap_or_default()
+        self.kubectl(&[
+            "logs",
+            "--selector=app.kubernetes.io/name=slimfaas",
+            "--tail=200",
+            "--prefix",
+        ])
+        .unwrap_or_default()
     }
 }
 
@@ -239,7 +326,9 @@ impl Drop for Fixture {
         if std::thread::panicking() {
             report::line(format_args!("{}", self.logs()));
         }
-        let deleted = self.cluster.kubectl(&["delete", "namespace", &self.namespace, "--wait=false"]);
+        let deleted =
+            self.cluster
+                .kubectl(&["delete", "namespace", &self.namespace, "--wait=false"]);
         if let Err(error) = deleted {
             report::line(format_args!("{error:#}"));
         }
@@ -247,7 +336,9 @@ impl Drop for Fixture {
 }
 
 pub(super) fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the package is in the repository")
 }
 
 /// Returns `path` relative to `dir`, because kustomize rejects absolute paths.
@@ -255,5 +346,9 @@ fn pathdiff(path: &Path, dir: &Path) -> Result<String> {
     let (path, dir) = (path.canonicalize()?, dir.canonicalize()?);
     let up = dir.components().count() - 1;
     let down = path.strip_prefix("/")?;
-    Ok(Path::new(&"../".repeat(up)).join(down).to_str().context("the path is not UTF-8")?.to_owned())
+    Ok(Path::new(&"../".repeat(up))
+        .join(down)
+        .to_str()
+        .context("the path is not UTF-8")?
+        .to_owned())
 }

@@ -1,4 +1,5 @@
-//! Installs freezing agents and freezable functions. Shared by the `freezing` tests and the `cluster` benchmark.
+//! Installs freezing agents and freezable functions. Shared by the `freezing` tests and the
+//! `cluster` benchmark.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,13 +16,17 @@ pub(super) const NEVER_PAGE_OUT: &str = "freezing.pageOutSeconds=1000000";
 pub(super) const PAGE_OUT_AT_ONCE: &str = "freezing.pageOutSeconds=0";
 pub(super) const QUIET: &str = "freezing.quietSeconds=1";
 
-/// Installs a gateway, and freezing agents with these chart values. Returns `None` if the test is skipped.
+/// Installs a gateway, and freezing agents with these chart values. Returns `None` if the test is
+/// skipped.
 pub(super) fn install(test: &str, values: &[&str]) -> Result<Option<Fixture>> {
     let fixture = Fixture::with_agents(test, &[values, &["freezing.enabled=true"]].concat())?;
-    fixture.map(|fixture| fixture.with_gateway(&Install::default())).transpose()
+    fixture
+        .map(|fixture| fixture.with_gateway(&Install::default()))
+        .transpose()
 }
 
-/// Returns a Deployment with one pod, and its Service. The fields of `container` override those of its container.
+/// Returns a Deployment with one pod, and its Service. The fields of `container` override those of
+/// its container.
 pub(super) fn function(name: &str, container: &Value) -> Value {
     let labels = json!({"app": name});
     let mut main = json!({
@@ -51,8 +56,16 @@ pub(super) fn function(name: &str, container: &Value) -> Value {
 
 /// Waits until the gateway reports all pods of the function as frozen.
 pub(super) fn wait_frozen(fixture: &Fixture, name: &str) -> Result<()> {
-    let outcome = wait(&format!("{name} is frozen"), TIMEOUT, || Ok(is_frozen(fixture, name)?.then_some(())));
-    outcome.with_context(|| format!("{}\n{}", fixture.status(name).unwrap_or_default(), fixture.logs()))
+    let outcome = wait(&format!("{name} is frozen"), TIMEOUT, || {
+        Ok(is_frozen(fixture, name)?.then_some(()))
+    });
+    outcome.with_context(|| {
+        format!(
+            "{}\n{}",
+            fixture.status(name).unwrap_or_default(),
+            fixture.logs()
+        )
+    })
 }
 
 pub(super) fn is_frozen(fixture: &Fixture, name: &str) -> Result<bool> {
@@ -66,7 +79,8 @@ pub(super) fn deploy(fixture: &Fixture, name: &str, container: &Value) -> Result
     wait_serving(fixture, name)
 }
 
-/// Waits until a function responds through the gateway and through its Service. Returns the Service's address.
+/// Waits until a function responds through the gateway and through its Service. Returns the
+/// Service's address.
 pub(super) fn wait_serving(fixture: &Fixture, name: &str) -> Result<SocketAddr> {
     fixture.wait_known(name)?;
     wait(&format!("{name} is ready"), TIMEOUT, || {
@@ -88,12 +102,23 @@ pub(super) fn pod_of(fixture: &Fixture, name: &str) -> Result<Value> {
 
 /// Returns the manifests of an application that runs `command` from this machine's directories.
 pub(super) fn application(name: &str, command: &[String], replicas: u64) -> Result<Value> {
-    let binary = Path::new(command.last().filter(|last| last.ends_with(".jar")).unwrap_or(&command[0]));
-    let own = binary.parent().context("a binary is in a directory")?.display().to_string();
-    let dirs =
-        ["/usr", "/lib", "/lib64", "/etc"].into_iter().chain([&*own].into_iter().filter(|own| *own != "/usr/bin"));
+    let binary = Path::new(
+        command
+            .last()
+            .filter(|last| last.ends_with(".jar"))
+            .unwrap_or(&command[0]),
+    );
+    let own = binary
+        .parent()
+        .context("a binary is in a directory")?
+        .display()
+        .to_string();
+    let dirs = ["/usr", "/lib", "/lib64", "/etc"]
+        .into_iter()
+        .chain([&*own].into_iter().filter(|own| *own != "/usr/bin"));
     let dirs: Vec<&str> = dirs.collect();
-    let volume = |(at, path): (usize, &&str)| json!({"name": format!("v{at}"), "hostPath": {"path": path}});
+    let volume =
+        |(at, path): (usize, &&str)| json!({"name": format!("v{at}"), "hostPath": {"path": path}});
     let mount = |(at, path): (usize, &&str)| json!({"name": format!("v{at}"), "mountPath": path, "readOnly": true});
     let mut objects = function(
         name,
@@ -115,8 +140,12 @@ pub(super) fn application(name: &str, command: &[String], replicas: u64) -> Resu
 pub(super) fn processes(fixture: &Fixture, name: &str) -> Result<Vec<PathBuf>> {
     let pod = pod_of(fixture, name)?;
     let uid = pod["metadata"]["uid"].as_str().context("a UID")?;
-    let dirs = std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
-    let is_in_pod = |dir: &PathBuf| std::fs::read_to_string(dir.join("cgroup")).is_ok_and(|text| text.contains(uid));
+    let dirs = std::fs::read_dir("/proc")?
+        .flatten()
+        .map(|entry| entry.path());
+    let is_in_pod = |dir: &PathBuf| {
+        std::fs::read_to_string(dir.join("cgroup")).is_ok_and(|text| text.contains(uid))
+    };
     Ok(dirs.filter(is_in_pod).collect())
 }
 
@@ -127,7 +156,8 @@ pub(super) fn memory(fixture: &Fixture, name: &str) -> Result<(u64, u64)> {
         let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
         let kib = |name: &str| -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
-            line.and_then(|line| line.trim().split(' ').next()?.parse().ok()).unwrap_or(0)
+            line.and_then(|line| line.trim().split(' ').next()?.parse().ok())
+                .unwrap_or(0)
         };
         sums = (sums.0 + kib("RssAnon:"), sums.1 + kib("VmSwap:"));
     }
@@ -139,9 +169,15 @@ pub(super) struct Zram;
 
 impl Zram {
     pub(super) fn start(size: &str) -> Result<Self> {
-        let commands = format!("echo {size} > /sys/block/zram0/disksize && mkswap /dev/zram0 && swapon /dev/zram0");
+        let commands = format!(
+            "echo {size} > /sys/block/zram0/disksize && mkswap /dev/zram0 && swapon /dev/zram0"
+        );
         let done = Command::new("sh").args(["-euc", &commands]).output()?;
-        ensure!(done.status.success(), "no zram: {}", String::from_utf8_lossy(&done.stderr));
+        ensure!(
+            done.status.success(),
+            "no zram: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         Ok(Self)
     }
 }

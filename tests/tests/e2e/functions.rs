@@ -21,8 +21,9 @@ pub(super) struct Workload<'a> {
     pub(super) start_delay: u32,
     /// CPU request of the container in millicores; zero for none.
     pub(super) cpu_request: u32,
-    /// Delays SIGTERM with a `preStop` hook. Without one, the function closes its connections at the same time as the
-    /// gateway learns that the pod is terminating, and a POST that is sent in between fails.
+    /// Delays SIGTERM with a `preStop` hook. Without one, the function closes its connections at
+    /// the same time as the gateway learns that the pod is terminating, and a POST that is sent in
+    /// between fails.
     pub(super) pre_stop: bool,
 }
 
@@ -47,7 +48,12 @@ impl Default for Workload<'_> {
 
 impl Workload<'_> {
     pub(super) fn yaml(&self) -> String {
-        let Self { kind, name, replicas, .. } = self;
+        let Self {
+            kind,
+            name,
+            replicas,
+            ..
+        } = self;
         let mut yaml = format!(
             "apiVersion: apps/v1\nkind: {kind}\nmetadata:\n  name: {name}\nspec:\n  replicas: {replicas}\n  selector:\n    \
              matchLabels: {{app: {name}}}\n"
@@ -55,7 +61,9 @@ impl Workload<'_> {
         if *kind == "StatefulSet" {
             yaml += &format!("  serviceName: {name}\n");
         }
-        yaml += &format!("  template:\n    metadata:\n      labels: {{app: {name}}}\n      annotations:\n");
+        yaml += &format!(
+            "  template:\n    metadata:\n      labels: {{app: {name}}}\n      annotations:\n"
+        );
         yaml += "        example.com/owner: tests\n";
         for (key, value) in self.annotations {
             // JSON strings are YAML strings.
@@ -68,7 +76,10 @@ impl Workload<'_> {
             self.start_delay
         );
         if self.cpu_request > 0 {
-            yaml += &format!("        resources: {{requests: {{cpu: {}m}}}}\n", self.cpu_request);
+            yaml += &format!(
+                "        resources: {{requests: {{cpu: {}m}}}}\n",
+                self.cpu_request
+            );
         }
         if self.pre_stop {
             yaml += "        lifecycle: {preStop: {sleep: {seconds: 5}}}\n";
@@ -86,17 +97,38 @@ impl Workload<'_> {
     }
 }
 
-/// Returns the spec of a pod whose `container` runs a `tool` of this machine, which may need further `directories`.
-pub(super) fn with_host_directories(mut container: Value, tool: &Path, directories: &[&str]) -> Result<Value> {
-    let tools = tool.parent().and_then(Path::parent).and_then(Path::to_str).context("a tool is in a directory")?;
+/// Returns the spec of a pod whose `container` runs a `tool` of this machine, which may need
+/// further `directories`.
+pub(super) fn with_host_directories(
+    mut container: Value,
+    tool: &Path,
+    directories: &[&str],
+) -> Result<Value> {
+    let tools = tool
+        .parent()
+        .and_then(Path::parent)
+        .and_then(Path::to_str)
+        .context("a tool is in a directory")?;
     let mut all = vec!["/usr", "/bin", "/lib", "/lib64", "/etc"];
-    all.extend([&tools].into_iter().chain(directories).filter(|dir| !Path::new(dir).starts_with("/usr")));
-    let named = || all.iter().enumerate().map(|(at, dir)| (format!("v{at}"), dir));
+    all.extend(
+        [&tools]
+            .into_iter()
+            .chain(directories)
+            .filter(|dir| !Path::new(dir).starts_with("/usr")),
+    );
+    let named = || {
+        all.iter()
+            .enumerate()
+            .map(|(at, dir)| (format!("v{at}"), dir))
+    };
     container["image"] = json!("slimfaas-example:dev");
     container["imagePullPolicy"] = json!("Never");
     container["securityContext"] = json!({"runAsUser": 0});
-    container["volumeMounts"] =
-        named().map(|(name, dir)| json!({"name": name, "mountPath": dir, "readOnly": true})).collect();
-    let volumes: Value = named().map(|(name, dir)| json!({"name": name, "hostPath": {"path": dir}})).collect();
+    container["volumeMounts"] = named()
+        .map(|(name, dir)| json!({"name": name, "mountPath": dir, "readOnly": true}))
+        .collect();
+    let volumes: Value = named()
+        .map(|(name, dir)| json!({"name": name, "hostPath": {"path": dir}}))
+        .collect();
     Ok(json!({"containers": [container], "volumes": volumes}))
 }

@@ -1,4 +1,5 @@
-//! Runs `deploy/examples/kafka.yaml` unchanged, except that the broker comes from this machine instead of its image.
+//! Runs `deploy/examples/kafka.yaml` unchanged, except that the broker comes from this machine
+//! instead of its image.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -29,17 +30,34 @@ KAFKA_LOG_LEVEL=info exec "$0" kafka.Kafka /tmp/server.properties
 
 #[test]
 fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
-    let Some(fixture) = Fixture::install("kafka", &Install::default())? else { return Ok(()) };
-    let read = |path: &str| std::fs::read_to_string(repository().join(path)).with_context(|| path.to_owned());
+    let Some(fixture) = Fixture::install("kafka", &Install::default())? else {
+        return Ok(());
+    };
+    let read = |path: &str| {
+        std::fs::read_to_string(repository().join(path)).with_context(|| path.to_owned())
+    };
     let connector = read("deploy/kustomize/components/kafka/kafka.yaml")?;
-    let connector = connector.replace("slimfaas-kafka:0.1.0", "slimfaas-kafka:dev").replace(", namespace: default", "");
-    let example = read("deploy/examples/kafka.yaml")?.replace("slimfaas-example:0.1.0", "slimfaas-example:dev");
+    let connector = connector
+        .replace("slimfaas-kafka:0.1.0", "slimfaas-kafka:dev")
+        .replace(", namespace: default", "");
+    let example = read("deploy/examples/kafka.yaml")?
+        .replace("slimfaas-example:0.1.0", "slimfaas-example:dev");
     fixture.apply(&example)?;
     fixture.apply(&connector)?;
-    fixture.kubectl(&["patch", "deployment", "kafka", "--patch", &broker()?.to_string()])?;
-    wait("the broker is ready", TIMEOUT, || Ok(is_ready(&fixture, "kafka")?.then_some(()))).with_context(|| {
+    fixture.kubectl(&[
+        "patch",
+        "deployment",
+        "kafka",
+        "--patch",
+        &broker()?.to_string(),
+    ])?;
+    wait("the broker is ready", TIMEOUT, || {
+        Ok(is_ready(&fixture, "kafka")?.then_some(()))
+    })
+    .with_context(|| {
         let output = |arguments: &[&str]| fixture.kubectl(arguments).unwrap_or_default();
-        output(&["describe", "pods", "--selector=app=kafka"]) + &output(&["logs", "deployment/kafka", "--tail=20"])
+        output(&["describe", "pods", "--selector=app=kafka"])
+            + &output(&["logs", "deployment/kafka", "--tail=20"])
     })?;
     fixture.wait_replicas("deployment", "checkout", 0, TIMEOUT)?;
     let produce = format!(
@@ -47,22 +65,38 @@ fn a_record_starts_a_function_that_publishes_an_event() -> Result<()> {
         tools::find("kafka")?.display()
     );
     wait("a record is stored", TIMEOUT, || {
-        fixture.kubectl(&["exec", "deployment/kafka", "--", "/bin/sh", "-c", &produce]).map(Some)
+        fixture
+            .kubectl(&["exec", "deployment/kafka", "--", "/bin/sh", "-c", &produce])
+            .map(Some)
     })?;
-    let outcome = wait("the function got the record, and its own event", TIMEOUT, || {
-        let logs = fixture.kubectl(&["logs", "deployment/checkout"]).unwrap_or_default();
-        let metrics = fixture.call("/metrics")?.text();
-        let delivered = r#"slimfaas_event_deliveries_total{event="com.example.paid",outcome="delivered"}"#;
-        Ok(metrics.lines().any(|line| line.starts_with(delivered) && !line.ends_with(" 0")).then_some(logs))
-    });
+    let outcome = wait(
+        "the function got the record, and its own event",
+        TIMEOUT,
+        || {
+            let logs = fixture
+                .kubectl(&["logs", "deployment/checkout"])
+                .unwrap_or_default();
+            let metrics = fixture.call("/metrics")?.text();
+            let delivered =
+                r#"slimfaas_event_deliveries_total{event="com.example.paid",outcome="delivered"}"#;
+            Ok(metrics
+                .lines()
+                .any(|line| line.starts_with(delivered) && !line.ends_with(" 0"))
+                .then_some(logs))
+        },
+    );
     outcome.map(drop).with_context(|| {
-        fixture.kubectl(&["logs", "deployment/slimfaas-kafka", "--tail=20"]).unwrap_or_default()
+        fixture
+            .kubectl(&["logs", "deployment/slimfaas-kafka", "--tail=20"])
+            .unwrap_or_default()
             + &fixture.gateway_logs()
     })
 }
 
 fn is_ready(fixture: &Fixture, name: &str) -> Result<bool> {
-    Ok(fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64().is_some_and(|ready| ready > 0))
+    Ok(fixture.get("deployment", name)?["status"]["readyReplicas"]
+        .as_u64()
+        .is_some_and(|ready| ready > 0))
 }
 
 /// Returns the patch with which the broker's Deployment runs without its image.
@@ -70,7 +104,8 @@ fn broker() -> Result<Value> {
     let binary = tools::find("kafka")?;
     let container = json!({
         "name": "kafka", "command": ["/bin/sh", "-euc", BROKER, binary],
-        // On saturated CPUs a pod runs in proportion to its request. These options halve the work of a JVM's start.
+        // On saturated CPUs a pod runs in proportion to its request. These options halve the work
+        // of a JVM's start.
         "resources": {"requests": {"cpu": "500m"}},
         "env": [{"name": "KAFKA_OPTS", "value": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xverify:none"}],
     });

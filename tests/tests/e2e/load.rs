@@ -32,7 +32,14 @@ pub(super) struct Outcome {
 
 impl Load {
     pub(super) fn new(address: SocketAddr, path: &'static str, per_second: u32) -> Self {
-        Self { address, path, per_second, clients: CLIENTS, over: AtomicBool::new(false), failures: Mutex::default() }
+        Self {
+            address,
+            path,
+            per_second,
+            clients: CLIENTS,
+            over: AtomicBool::new(false),
+            failures: Mutex::default(),
+        }
     }
 
     /// Sets the number of clients, which bounds the backlog that an overloaded function can have.
@@ -45,14 +52,21 @@ impl Load {
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
     ) -> Vec<ScopedJoinHandle<'scope, (u64, Duration)>> {
-        (0..self.clients).map(|number| scope.spawn(move || self.client(number))).collect()
+        (0..self.clients)
+            .map(|number| scope.spawn(move || self.client(number)))
+            .collect()
     }
 
-    pub(super) fn stop(&self, clients: Vec<ScopedJoinHandle<'_, (u64, Duration)>>) -> Result<Outcome> {
+    pub(super) fn stop(
+        &self,
+        clients: Vec<ScopedJoinHandle<'_, (u64, Duration)>>,
+    ) -> Result<Outcome> {
         self.over.store(true, Ordering::SeqCst);
         let mut outcome = Outcome::default();
         for client in clients {
-            let Ok((requests, slowest)) = client.join() else { bail!("a client panicked") };
+            let Ok((requests, slowest)) = client.join() else {
+                bail!("a client panicked")
+            };
             outcome.requests += requests;
             outcome.slowest = outcome.slowest.max(slowest);
         }
@@ -80,8 +94,15 @@ impl Load {
                 Ok(answer) => format!("{} {}", answer.status, answer.text()),
                 Err(error) => format!("{error:#}"),
             };
-            let failure = format!("{:.2} s, after {:?}: {failure}", began.elapsed().as_secs_f64(), sent.elapsed());
-            self.failures.lock().expect("no client panicked").push(failure);
+            let failure = format!(
+                "{:.2} s, after {:?}: {failure}",
+                began.elapsed().as_secs_f64(),
+                sent.elapsed()
+            );
+            self.failures
+                .lock()
+                .expect("no client panicked")
+                .push(failure);
             kept = None;
         }
         (requests, slowest)
@@ -94,9 +115,13 @@ impl Load {
         };
         let path = self.path;
         if number.is_multiple_of(4) {
-            connection.send(format!("POST {path}/echo HTTP/1.1\r\nhost: e2e\r\ncontent-length: 5\r\n\r\nhello"))?;
+            connection.send(format!(
+                "POST {path}/echo HTTP/1.1\r\nhost: e2e\r\ncontent-length: 5\r\n\r\nhello"
+            ))?;
         } else {
-            connection.send(format!("GET {path}/slow?ms=20 HTTP/1.1\r\nhost: e2e\r\n\r\n"))?;
+            connection.send(format!(
+                "GET {path}/slow?ms=20 HTTP/1.1\r\nhost: e2e\r\n\r\n"
+            ))?;
         }
         let answer = connection.answer()?;
         if answer.header("connection") != Some("close") {

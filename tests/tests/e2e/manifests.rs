@@ -1,4 +1,5 @@
-//! The API server accepts every manifest of `deploy/` in a dry run, and Helm installs and upgrades a release.
+//! The API server accepts every manifest of `deploy/` in a dry run, and Helm installs and upgrades
+//! a release.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,11 +19,18 @@ const FOREIGN: &str = "monitoring.coreos.com/";
 /// Sets of chart values to validate.
 const VALUES: &[&[&str]] = &[
     &[],
-    &["replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%"],
-    &["service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate"],
+    &[
+        "replicas=3,spread.nodes=DoNotSchedule,spread.zones=ScheduleAnyway,disruptionBudget.maxUnavailable=50%",
+    ],
+    &[
+        "service.type=NodePort,service.nodePort=30021,ingress.enabled=true,ingress.tlsSecret=certificate",
+    ],
     &["persistence.storageClass=fast,peerKey.existingSecret=mine"],
     &["monitoring.enabled=true"],
-    &["extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json", "namespaces={functions}"],
+    &[
+        "extraEnv[0].name=SlimFaas__Log__Format,extraEnv[0].value=json",
+        "namespaces={functions}",
+    ],
     &[
         "resources.limits.cpu=2,tolerations[0].operator=Exists,nodeSelector.a=b,podLabels.a=b,disruptionBudget.enabled=false",
     ],
@@ -38,7 +46,9 @@ struct Namespaces {
 impl Namespaces {
     /// Creates the namespaces. Returns `None` if the test is skipped.
     fn create(test: &str) -> Result<Option<(Self, Renderer)>> {
-        let Some(cluster) = Cluster::for_test(test, ClusterAccess::Shared) else { return Ok(None) };
+        let Some(cluster) = Cluster::for_test(test, ClusterAccess::Shared) else {
+            return Ok(None);
+        };
         let renderer = match Renderer::find() {
             Ok(renderer) => renderer,
             Err(error) => {
@@ -47,13 +57,20 @@ impl Namespaces {
             }
         };
         let own = format!("e2e-{test}-{}", std::process::id());
-        let namespaces = Self { cluster, functions: format!("{own}-functions"), own };
+        let namespaces = Self {
+            cluster,
+            functions: format!("{own}-functions"),
+            own,
+        };
         for name in [&namespaces.own, &namespaces.functions] {
             namespaces.cluster.kubectl(&["create", "namespace", name])?;
         }
         // Pods are rejected until a controller has created the ServiceAccount.
         wait("the default ServiceAccount", TIMEOUT, || {
-            namespaces.cluster.get(&namespaces.own, "serviceaccount", "default").map(Some)
+            namespaces
+                .cluster
+                .get(&namespaces.own, "serviceaccount", "default")
+                .map(Some)
         })?;
         Ok(Some((namespaces, renderer)))
     }
@@ -83,23 +100,46 @@ impl Namespaces {
         let scratch = Scratch::new("dry-run")?;
         let file = scratch.path().join("objects.json");
         let mut objects = objects(yaml)?;
-        objects.retain(|object| !object["apiVersion"].as_str().is_some_and(|version| version.starts_with(FOREIGN)));
+        objects.retain(|object| {
+            !object["apiVersion"]
+                .as_str()
+                .is_some_and(|version| version.starts_with(FOREIGN))
+        });
         let list = self.moved(objects);
         fs::write(&file, list.to_string())?;
         let file = file.to_str().context("the path is not UTF-8")?;
         // A concurrent test may have installed the agents' cluster-wide objects.
-        let arguments = ["apply", "--server-side", "--force-conflicts", "--dry-run=server", "--filename", file];
+        let arguments = [
+            "apply",
+            "--server-side",
+            "--force-conflicts",
+            "--dry-run=server",
+            "--filename",
+            file,
+        ];
         let taken = self.cluster.kubectl(&arguments);
         let taken = taken.with_context(|| name.to_owned())?;
-        let count = taken.lines().filter(|line| line.ends_with("serverside-applied (server dry run)")).count();
-        ensure!(count == list["items"].as_array().map_or(0, Vec::len), "{name}: {taken}");
+        let count = taken
+            .lines()
+            .filter(|line| line.ends_with("serverside-applied (server dry run)"))
+            .count();
+        ensure!(
+            count == list["items"].as_array().map_or(0, Vec::len),
+            "{name}: {taken}"
+        );
         Ok(())
     }
 }
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        let deleted = self.cluster.kubectl(&["delete", "namespace", &self.own, &self.functions, "--wait=false"]);
+        let deleted = self.cluster.kubectl(&[
+            "delete",
+            "namespace",
+            &self.own,
+            &self.functions,
+            "--wait=false",
+        ]);
         if let Err(error) = deleted {
             report::line(format_args!("{error:#}"));
         }
@@ -108,13 +148,21 @@ impl Drop for Namespaces {
 
 #[test]
 fn the_api_server_accepts_every_kustomization() -> Result<()> {
-    let Some((namespaces, renderer)) = Namespaces::create("kustomizations")? else { return Ok(()) };
+    let Some((namespaces, renderer)) = Namespaces::create("kustomizations")? else {
+        return Ok(());
+    };
     let mut dirs: Vec<PathBuf> = Vec::new();
     for overlays in ["kustomize/overlays", "examples/overlays"] {
         let listed = fs::read_dir(deploy().join(overlays))?;
-        dirs.extend(listed.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?);
+        dirs.extend(
+            listed
+                .map(|entry| entry.map(|entry| entry.path()))
+                .collect::<Result<Vec<_>, _>>()?,
+        );
     }
-    dirs.extend(["kustomize/base", "kustomize/agent/base", "examples/base"].map(|dir| deploy().join(dir)));
+    dirs.extend(
+        ["kustomize/base", "kustomize/agent/base", "examples/base"].map(|dir| deploy().join(dir)),
+    );
     assert!(dirs.len() >= 12, "{dirs:?}");
     for dir in dirs {
         namespaces.dry_run(&dir.display().to_string(), &renderer.kustomize(&dir)?)?;
@@ -124,20 +172,32 @@ fn the_api_server_accepts_every_kustomization() -> Result<()> {
 
 #[test]
 fn the_api_server_accepts_the_chart() -> Result<()> {
-    let Some((namespaces, renderer)) = Namespaces::create("chart")? else { return Ok(()) };
+    let Some((namespaces, renderer)) = Namespaces::create("chart")? else {
+        return Ok(());
+    };
     for values in VALUES {
-        namespaces.dry_run(&format!("the chart with {values:?}"), &renderer.chart("default", values)?)?;
+        namespaces.dry_run(
+            &format!("the chart with {values:?}"),
+            &renderer.chart("default", values)?,
+        )?;
     }
     Ok(())
 }
 
 #[test]
 fn the_gateways_pod_is_allowed_where_pods_are_restricted() -> Result<()> {
-    let Some((namespaces, renderer)) = Namespaces::create("restricted")? else { return Ok(()) };
+    let Some((namespaces, renderer)) = Namespaces::create("restricted")? else {
+        return Ok(());
+    };
     let enforce = "pod-security.kubernetes.io/enforce=restricted";
-    namespaces.cluster.kubectl(&["label", "namespace", &namespaces.own, enforce])?;
+    namespaces
+        .cluster
+        .kubectl(&["label", "namespace", &namespaces.own, enforce])?;
     let all = objects(&renderer.kustomize(&deploy().join("kustomize/base"))?)?;
-    let set = all.iter().find(|object| object["kind"] == "StatefulSet").context("a StatefulSet")?;
+    let set = all
+        .iter()
+        .find(|object| object["kind"] == "StatefulSet")
+        .context("a StatefulSet")?;
     let mut pod = set["spec"]["template"].clone();
     pod["apiVersion"] = json!("v1");
     pod["kind"] = json!("Pod");
@@ -145,23 +205,37 @@ fn the_gateways_pod_is_allowed_where_pods_are_restricted() -> Result<()> {
     pod["metadata"]["namespace"] = json!("default");
     // The StatefulSet controller adds this volume.
     let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data-slimfaas-0"}});
-    pod["spec"]["volumes"].as_array_mut().context("a list of volumes")?.push(claim);
+    pod["spec"]["volumes"]
+        .as_array_mut()
+        .context("a list of volumes")?
+        .push(claim);
     // A dry run finds no account that another dry run made.
     pod["spec"]["serviceAccountName"] = json!("default");
     namespaces.dry_run("the gateway's pod", &pod.to_string())?;
     pod["spec"]["containers"][0]["securityContext"]["capabilities"] = json!({});
-    let refused = namespaces.dry_run("with capabilities", &pod.to_string()).err().context("the pod was accepted")?;
-    ensure!(format!("{refused:#}").contains("violates PodSecurity"), "{refused:#}");
+    let refused = namespaces
+        .dry_run("with capabilities", &pod.to_string())
+        .err()
+        .context("the pod was accepted")?;
+    ensure!(
+        format!("{refused:#}").contains("violates PodSecurity"),
+        "{refused:#}"
+    );
     Ok(())
 }
 
 #[test]
 fn a_release_starts_and_its_upgrades_keep_the_peer_key() -> Result<()> {
-    let Some((namespaces, renderer)) = Namespaces::create("release")? else { return Ok(()) };
+    let Some((namespaces, renderer)) = Namespaces::create("release")? else {
+        return Ok(());
+    };
     let own = &namespaces.own;
     let key = || {
         let secret = namespaces.cluster.get(own, "secret", "slimfaas-peer")?;
-        secret["data"]["key"].as_str().map(str::to_owned).context("the Secret has no key")
+        secret["data"]["key"]
+            .as_str()
+            .map(str::to_owned)
+            .context("the Secret has no key")
     };
     // The ids are like those that OpenShift assigns.
     let values = "image.tag=dev,image.pullPolicy=Never,ignoreAgent=true,podSecurityContext.runAsUser=1000810000,\
@@ -178,13 +252,36 @@ fn a_release_starts_and_its_upgrades_keep_the_peer_key() -> Result<()> {
 
 #[test]
 fn helm_3_and_4_upgrade_a_release_that_was_scaled_by_hand() -> Result<()> {
-    let Some((namespaces, helm4)) = Namespaces::create("helm")? else { return Ok(()) };
-    let Ok(helm3) = helm4.with_helm_3().inspect_err(|error| skip_or_fail("e2e", "helm", error)) else { return Ok(()) };
+    let Some((namespaces, helm4)) = Namespaces::create("helm")? else {
+        return Ok(());
+    };
+    let Ok(helm3) = helm4
+        .with_helm_3()
+        .inspect_err(|error| skip_or_fail("e2e", "helm", error))
+    else {
+        return Ok(());
+    };
     // No node matches, so no pod starts and no volume is used.
     let values = ["nodeSelector.absent=label,persistence.storageClass=absent"];
-    let Namespaces { cluster, own, functions } = &namespaces;
-    let scale = |name: &str| cluster.kubectl(&["scale", "--namespace", name, "statefulset/slimfaas", "--replicas=0"]);
-    let replicas = |name: &str| cluster.get(name, "statefulset", "slimfaas").map(|set| set["spec"]["replicas"].clone());
+    let Namespaces {
+        cluster,
+        own,
+        functions,
+    } = &namespaces;
+    let scale = |name: &str| {
+        cluster.kubectl(&[
+            "scale",
+            "--namespace",
+            name,
+            "statefulset/slimfaas",
+            "--replicas=0",
+        ])
+    };
+    let replicas = |name: &str| {
+        cluster
+            .get(name, "statefulset", "slimfaas")
+            .map(|set| set["spec"]["replicas"].clone())
+    };
 
     // Helm 4 keeps client-side apply for a release of Helm 3.
     helm3.install(own, &values)?;
@@ -197,7 +294,16 @@ fn helm_3_and_4_upgrade_a_release_that_was_scaled_by_hand() -> Result<()> {
     // With server-side apply, both documented remedies for the conflict work.
     helm4.install(functions, &values)?;
     scale(functions)?;
-    helm4.helm(&["upgrade", "slimfaas", "--force-conflicts", "--namespace", functions], &values)?;
+    helm4.helm(
+        &[
+            "upgrade",
+            "slimfaas",
+            "--force-conflicts",
+            "--namespace",
+            functions,
+        ],
+        &values,
+    )?;
     assert_eq!(replicas(functions)?, 1);
     scale(functions)?;
     helm4.install(functions, &[values[0], "replicas=null"])?;

@@ -1,4 +1,5 @@
-//! Migration: a manifest for three gateways of SlimFaas (.NET) works with this project's image and Role.
+//! Migration: a manifest for three gateways of SlimFaas (.NET) works with this project's image and
+//! Role.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +18,9 @@ const ORDERED: Duration = Duration::from_secs(180);
 
 #[test]
 fn gateways_of_a_dotnet_manifest_form_one_store() -> Result<()> {
-    let Some(mut fixture) = Fixture::empty("migration", ClusterAccess::Shared)? else { return Ok(()) };
+    let Some(mut fixture) = Fixture::empty("migration", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
     fixture.apply(&role(&fixture.namespace)?)?;
     fixture.apply(include_str!("migration.yaml"))?;
     let ready = wait("three ready gateways", ORDERED, || {
@@ -43,18 +46,30 @@ fn gateways_of_a_dotnet_manifest_form_one_store() -> Result<()> {
     fixture.apply(&Workload::default().yaml())?;
     fixture.wait_known("fibonacci")?;
     for gateway in &gateways {
-        assert_eq!(http1::post(*gateway, "/async-function/fibonacci/hello/x", b"")?.status, 202);
+        assert_eq!(
+            http1::post(*gateway, "/async-function/fibonacci/hello/x", b"")?.status,
+            202
+        );
     }
     assert_eq!(fixture.call("/function/fibonacci/hello/x")?.status, 200);
-    assert_eq!(fixture.call("/job/report")?.status, 200, "the ConfigMap's jobs are known");
+    assert_eq!(
+        fixture.call("/job/report")?.status,
+        200,
+        "the ConfigMap's jobs are known"
+    );
     Ok(())
 }
 
 /// The Role of `deploy/`, and its binding.
 fn role(namespace: &str) -> Result<String> {
-    let mut items = objects(&std::fs::read_to_string(deploy().join("kustomize/base/rbac.yaml"))?)?;
+    let mut items = objects(&std::fs::read_to_string(
+        deploy().join("kustomize/base/rbac.yaml"),
+    )?)?;
     items.retain(|object| object["kind"] != "ServiceAccount");
-    for binding in items.iter_mut().filter(|object| object["kind"] == "RoleBinding") {
+    for binding in items
+        .iter_mut()
+        .filter(|object| object["kind"] == "RoleBinding")
+    {
         binding["subjects"][0]["namespace"] = json!(namespace);
     }
     Ok(json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())
@@ -62,12 +77,20 @@ fn role(namespace: &str) -> Result<String> {
 
 fn gateways(fixture: &Fixture) -> Result<Vec<SocketAddr>> {
     let address = |pod: &Value| -> Result<SocketAddr> {
-        let ip = pod["status"]["podIP"].as_str().context("a ready pod has an address")?;
+        let ip = pod["status"]["podIP"]
+            .as_str()
+            .context("a ready pod has an address")?;
         Ok(SocketAddr::new(ip.parse()?, 5000))
     };
-    fixture.list("pods", "app=slimfaas")?.iter().map(address).collect()
+    fixture
+        .list("pods", "app=slimfaas")?
+        .iter()
+        .map(address)
+        .collect()
 }
 
 fn logs(fixture: &Fixture) -> String {
-    fixture.kubectl(&["logs", "--selector=app=slimfaas", "--tail=100", "--prefix"]).unwrap_or_default()
+    fixture
+        .kubectl(&["logs", "--selector=app=slimfaas", "--tail=100", "--prefix"])
+        .unwrap_or_default()
 }

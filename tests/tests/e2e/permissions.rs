@@ -17,8 +17,13 @@ type Permissions = BTreeSet<(String, String, String)>;
 fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
     let jobs = r#"{"Configurations": {"report":
         {"Image": "slimfaas:dev", "Visibility": "Public", "TtlSecondsAfterFinished": 10}}}"#;
-    let install = Install { env: &[("SLIMFAAS_JOBS_CONFIGURATION", jobs)], ..Install::default() };
-    let Some(fixture) = Fixture::install("permissions", &install)? else { return Ok(()) };
+    let install = Install {
+        env: &[("SLIMFAAS_JOBS_CONFIGURATION", jobs)],
+        ..Install::default()
+    };
+    let Some(fixture) = Fixture::install("permissions", &install)? else {
+        return Ok(());
+    };
     let Some(log) = audit_log() else {
         skip_or_fail("e2e", "permissions", format_args!("{AUDIT_LOG} is not set"));
         return Ok(());
@@ -27,21 +32,39 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
     let idle = ("SlimFaas/TimeoutSecondBeforeSetReplicasMin", "2");
     let workloads = [("Deployment", "fibonacci"), ("StatefulSet", "ledger")];
     for (kind, name) in workloads {
-        fixture.apply(&Workload { kind, name, annotations: &[FUNCTION, idle], ..Workload::default() }.yaml())?;
+        fixture.apply(
+            &Workload {
+                kind,
+                name,
+                annotations: &[FUNCTION, idle],
+                ..Workload::default()
+            }
+            .yaml(),
+        )?;
         fixture.wait_known(name)?;
     }
     // Twice, since the second Event of a kind is counted into the first.
     for _ in 0..2 {
         for (kind, name) in workloads {
-            assert_eq!(fixture.call(&format!("/function/{name}/hello/x"))?.status, 200);
+            assert_eq!(
+                fixture.call(&format!("/function/{name}/hello/x"))?.status,
+                200
+            );
             fixture.wait_replicas(kind, name, 0, TIMEOUT)?;
         }
     }
     // A run is created, listed, read and deleted.
     let id = super::jobs::run(&fixture, "report", r#"{"Args": ["example-job", "done"]}"#)?;
     super::jobs::wait_status(&fixture, "report", &id, "Succeeded")?;
-    assert_eq!(fixture.call(&format!("/job/report/{id}/logs"))?.text(), "done\n");
-    wait("the run is forgotten", TIMEOUT, || Ok(super::jobs::rows(&fixture, "report")?.is_empty().then_some(())))?;
+    assert_eq!(
+        fixture.call(&format!("/job/report/{id}/logs"))?.text(),
+        "done\n"
+    );
+    wait("the run is forgotten", TIMEOUT, || {
+        Ok(super::jobs::rows(&fixture, "report")?
+            .is_empty()
+            .then_some(()))
+    })?;
     let granted = granted(&fixture.get("role", "slimfaas")?)?;
     let (used, refused) = wait("every permission is used", TIMEOUT, || {
         let (used, refused) = used(&fixture, &std::fs::read_to_string(&log)?)?;
@@ -56,14 +79,18 @@ fn the_role_holds_exactly_the_verbs_that_are_used() -> Result<()> {
 fn granted(role: &Value) -> Result<Permissions> {
     let words = |rule: &Value, key: &str| -> Vec<String> {
         let list = rule[key].as_array().into_iter().flatten();
-        list.filter_map(|word| word.as_str().map(str::to_owned)).collect()
+        list.filter_map(|word| word.as_str().map(str::to_owned))
+            .collect()
     };
     let mut permissions = Permissions::new();
     for rule in role["rules"].as_array().context("a Role has rules")? {
         for group in words(rule, "apiGroups") {
             for resource in words(rule, "resources") {
-                permissions
-                    .extend(words(rule, "verbs").into_iter().map(|verb| (group.clone(), resource.clone(), verb)));
+                permissions.extend(
+                    words(rule, "verbs")
+                        .into_iter()
+                        .map(|verb| (group.clone(), resource.clone(), verb)),
+                );
             }
         }
     }
@@ -76,7 +103,9 @@ fn used(fixture: &Fixture, log: &str) -> Result<(Permissions, Permissions)> {
     let (mut used, mut refused) = (Permissions::new(), Permissions::new());
     for line in log.lines().filter(|line| line.contains(&user)) {
         // The last line may be half written.
-        let Ok(event) = serde_json::from_str::<Value>(line) else { continue };
+        let Ok(event) = serde_json::from_str::<Value>(line) else {
+            continue;
+        };
         let object = &event["objectRef"];
         if event["user"]["username"] != user.as_str() || object.is_null() {
             continue;

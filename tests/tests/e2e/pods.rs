@@ -1,4 +1,5 @@
-//! Running pods, and their cgroups and processes on this machine. `cluster` is the cgroup of the whole cluster.
+//! Running pods, and their cgroups and processes on this machine. `cluster` is the cgroup of the
+//! whole cluster.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -45,8 +46,10 @@ impl PodInfo {
 
     /// Returns the cgroup of one of the pod's containers, and the pod's network namespace.
     pub(super) fn container(&self, cluster: &Path) -> Result<(PathBuf, PathBuf)> {
-        let (cgroup, id) =
-            pod_processes(&self.cgroup(cluster)?).into_iter().next().context("the pod has no process")?;
+        let (cgroup, id) = pod_processes(&self.cgroup(cluster)?)
+            .into_iter()
+            .next()
+            .context("the pod has no process")?;
         Ok((cgroup, PathBuf::from(format!("/proc/{id}/ns/net"))))
     }
 
@@ -60,8 +63,16 @@ impl PodInfo {
 /// Finds the cgroup of the pod `uid` in the tree `below`.
 pub(super) fn pod_cgroup(below: &Path, uid: &str) -> Option<PathBuf> {
     let entries = fs::read_dir(below).ok()?.flatten();
-    let mut dirs = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
-    dirs.find_map(|dir| if dir.ends_with(format!("pod{uid}")) { Some(dir) } else { pod_cgroup(&dir, uid) })
+    let mut dirs = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir());
+    dirs.find_map(|dir| {
+        if dir.ends_with(format!("pod{uid}")) {
+            Some(dir)
+        } else {
+            pod_cgroup(&dir, uid)
+        }
+    })
 }
 
 /// Returns the container's cgroup and the id of each process in the cgroup `pod`.
@@ -69,13 +80,18 @@ pub(super) fn pod_processes(pod: &Path) -> Vec<(PathBuf, i32)> {
     let mut processes = Vec::new();
     for container in fs::read_dir(pod).into_iter().flatten().flatten() {
         let ids = fs::read_to_string(container.path().join("cgroup.procs")).unwrap_or_default();
-        processes.extend(ids.lines().filter_map(|id| Some((container.path(), id.parse::<i32>().ok()?))));
+        processes.extend(
+            ids.lines()
+                .filter_map(|id| Some((container.path(), id.parse::<i32>().ok()?))),
+        );
     }
     processes
 }
 
 /// Returns whether the kernel reports a container in the cgroup `pod` as frozen.
 pub(super) fn is_stopped(pod: &Path) -> Result<bool> {
-    let mut files = fs::read_dir(pod)?.flatten().map(|container| container.path().join("cgroup.events"));
+    let mut files = fs::read_dir(pod)?
+        .flatten()
+        .map(|container| container.path().join("cgroup.events"));
     Ok(files.any(|file| fs::read_to_string(file).is_ok_and(|events| events.contains("frozen 1"))))
 }

@@ -1,5 +1,6 @@
-//! A Helm release for tests of durability. Its function has real pods, but `SlimFaas__BaseFunctionUrl` directs the
-//! deliveries to the test's process, which compares them with the acknowledged calls.
+//! A Helm release for tests of durability. Its function has real pods, but
+//! `SlimFaas__BaseFunctionUrl` directs the deliveries to the test's process, which compares them
+//! with the acknowledged calls.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -34,29 +35,57 @@ pub(super) struct HelmRelease {
 }
 
 impl HelmRelease {
-    /// Runs `scenario` against a ready release whose function cannot start yet. Adds the gateways' logs to a failure.
+    /// Runs `scenario` against a ready release whose function cannot start yet. Adds the gateways'
+    /// logs to a failure.
     pub(super) fn test(
         name: &str,
         replicas: u32,
         values: &[&str],
         scenario: impl FnOnce(&Self) -> Result<()>,
     ) -> Result<()> {
-        let Some(fixture) = Fixture::empty(name, ClusterAccess::Shared)? else { return Ok(()) };
-        let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", name, error)) else {
+        let Some(fixture) = Fixture::empty(name, ClusterAccess::Shared)? else {
+            return Ok(());
+        };
+        let Ok(renderer) = Renderer::find().inspect_err(|error| skip_or_fail("e2e", name, error))
+        else {
             return Ok(());
         };
         let delivered = Arc::new(Mutex::new(Calls::new()));
         let recorded = Arc::clone(&delivered);
         let function = Backend::start_at(address_for_pods(&fixture)?, move |request| {
-            let call = request.header(ELEMENT_ID).map(|id| (id.to_owned(), request.body.len()));
+            let call = request
+                .header(ELEMENT_ID)
+                .map(|id| (id.to_owned(), request.body.len()));
             recorded.lock().expect("no thread panicked").extend(call);
             ok("done")
         })?;
         let annotations = &[FUNCTION, ("SlimFaas/DependsOn", "database")];
-        fixture.apply(&Workload { annotations, ..Workload::default() }.yaml())?;
-        fixture.apply(&Workload { name: "database", annotations: &[], ..Workload::default() }.yaml())?;
-        let release = Self { fixture, function, delivered, renderer, replicas };
-        let outcome = release.upgrade(values).and_then(|()| release.wait_ready()).and_then(|()| scenario(&release));
+        fixture.apply(
+            &Workload {
+                annotations,
+                ..Workload::default()
+            }
+            .yaml(),
+        )?;
+        fixture.apply(
+            &Workload {
+                name: "database",
+                annotations: &[],
+                ..Workload::default()
+            }
+            .yaml(),
+        )?;
+        let release = Self {
+            fixture,
+            function,
+            delivered,
+            renderer,
+            replicas,
+        };
+        let outcome = release
+            .upgrade(values)
+            .and_then(|()| release.wait_ready())
+            .and_then(|()| scenario(&release));
         outcome.with_context(|| release.fixture.gateway_logs())
     }
 
@@ -67,14 +96,18 @@ impl HelmRelease {
              extraEnv[0].name=SlimFaas__BaseFunctionUrl,extraEnv[0].value=http://{}",
             self.replicas, self.function.address
         );
-        self.renderer.install(&self.fixture.namespace, &[&[own.as_str()], values].concat())
+        self.renderer
+            .install(&self.fixture.namespace, &[&[own.as_str()], values].concat())
     }
 
     /// Waits until all gateways are ready, and are voters of the recorded store.
     pub(super) fn wait_ready(&self) -> Result<()> {
         self.fixture.wait_ready("slimfaas", self.replicas)?;
         wait("all voters are recorded", TIMEOUT, || {
-            Ok((self.recorded("voters")?.split(',').count() == self.replicas as usize).then_some(()))
+            Ok(
+                (self.recorded("voters")?.split(',').count() == self.replicas as usize)
+                    .then_some(()),
+            )
         })
     }
 
@@ -82,12 +115,20 @@ impl HelmRelease {
     pub(super) fn recorded(&self, field: &str) -> Result<String> {
         let lease = self.fixture.get("lease", "slimfaas-store")?;
         let value = lease["metadata"]["annotations"][format!("slimfaas/{field}")].as_str();
-        value.map(str::to_owned).with_context(|| format!("no {field} in {lease}"))
+        value
+            .map(str::to_owned)
+            .with_context(|| format!("no {field} in {lease}"))
     }
 
     pub(super) fn gateway(&self, ordinal: usize) -> Result<SocketAddr> {
         let pod = self.fixture.get("pod", &format!("slimfaas-{ordinal}"))?;
-        Ok(SocketAddr::new(pod["status"]["podIP"].as_str().context("the pod has no address")?.parse()?, 5000))
+        Ok(SocketAddr::new(
+            pod["status"]["podIP"]
+                .as_str()
+                .context("the pod has no address")?
+                .parse()?,
+            5000,
+        ))
     }
 
     /// Queues calls on the first gateway. Every tenth body is large enough to be stored as a file.
@@ -105,33 +146,64 @@ impl HelmRelease {
 
     /// Starts the function's dependency, so that the gateways can wake the function.
     pub(super) fn allow_deliveries(&self) -> Result<()> {
-        ensure!(self.delivered.lock().expect("no thread panicked").is_empty(), "calls were delivered too early");
-        self.fixture.kubectl(&["scale", "deployment/database", "--replicas=1"]).map(drop)
+        ensure!(
+            self.delivered
+                .lock()
+                .expect("no thread panicked")
+                .is_empty(),
+            "calls were delivered too early"
+        );
+        self.fixture
+            .kubectl(&["scale", "deployment/database", "--replicas=1"])
+            .map(drop)
     }
 
     pub(super) fn wait_delivered(&self, calls: &Calls) -> Result<()> {
         wait("every acknowledged call is delivered", TIMEOUT, || {
-            let missing = calls.difference(&self.delivered.lock().expect("no thread panicked")).count();
+            let missing = calls
+                .difference(&self.delivered.lock().expect("no thread panicked"))
+                .count();
             ensure!(missing == 0, "{missing} of {} are missing", calls.len());
             Ok(Some(()))
         })
     }
 
     pub(super) fn wait_log(&self, pod: &str, text: &str) -> Result<()> {
-        let has_logged = || Ok(self.fixture.kubectl(&["logs", pod])?.contains(text).then_some(()));
+        let has_logged = || {
+            Ok(self
+                .fixture
+                .kubectl(&["logs", pod])?
+                .contains(text)
+                .then_some(()))
+        };
         wait(&format!("{pod} logs {text:?}"), TIMEOUT, has_logged)
     }
 
     pub(super) fn wait_no_gateway(&self) -> Result<()> {
-        wait("no gateway is left", TIMEOUT, || Ok(self.fixture.list("pods", GATEWAYS)?.is_empty().then_some(())))
+        wait("no gateway is left", TIMEOUT, || {
+            Ok(self
+                .fixture
+                .list("pods", GATEWAYS)?
+                .is_empty()
+                .then_some(()))
+        })
     }
 
     /// Deletes the StatefulSet, kills its pods, and deletes the volumes of `ordinals`.
     pub(super) fn destroy(&self, ordinals: &[usize]) -> Result<()> {
-        self.fixture.kubectl(&["delete", "statefulset", "slimfaas"])?;
-        self.fixture.kubectl(&["delete", "pods", "--selector", GATEWAYS, "--now", "--ignore-not-found"])?;
+        self.fixture
+            .kubectl(&["delete", "statefulset", "slimfaas"])?;
+        self.fixture.kubectl(&[
+            "delete",
+            "pods",
+            "--selector",
+            GATEWAYS,
+            "--now",
+            "--ignore-not-found",
+        ])?;
         for ordinal in ordinals {
-            self.fixture.kubectl(&["delete", "pvc", &format!("data-slimfaas-{ordinal}")])?;
+            self.fixture
+                .kubectl(&["delete", "pvc", &format!("data-slimfaas-{ordinal}")])?;
         }
         Ok(())
     }
@@ -140,13 +212,18 @@ impl HelmRelease {
 /// Returns the id of a queued request; fails for any other response.
 pub(super) fn accepted_id(answer: &Answer) -> Result<String> {
     ensure!(answer.status == 202, "{} {}", answer.status, answer.text());
-    answer.header(ELEMENT_ID).map(str::to_owned).context("a 202 has an id")
+    answer
+        .header(ELEMENT_ID)
+        .map(str::to_owned)
+        .context("a 202 has an id")
 }
 
 /// Returns this machine's address on the route to the nodes, with port 0.
 fn address_for_pods(fixture: &Fixture) -> Result<SocketAddr> {
     let nodes = fixture.cluster.nodes()?;
-    let node = nodes["items"][0]["status"]["addresses"][0]["address"].as_str().context("a node has an address")?;
+    let node = nodes["items"][0]["status"]["addresses"][0]["address"]
+        .as_str()
+        .context("a node has an address")?;
     // Connecting a UDP socket sends nothing.
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.connect((node, 9))?;

@@ -10,28 +10,41 @@ use super::fixture::{Fixture, repository};
 use super::functions::Workload;
 use super::release::HelmRelease;
 
-/// Runs the first shell block of a section in `dir`, with the fixture's namespace in place of the reader's.
+/// Runs the first shell block of a section in `dir`, with the fixture's namespace in place of the
+/// reader's.
 fn execute(fixture: &Fixture, heading: &str, dir: &Scratch) -> Result<()> {
     let read = |page: &str| std::fs::read_to_string(repository().join("docs").join(page));
     let pages = [read("operations.md")?, read("kubernetes.md")?];
-    let section = pages.iter().flat_map(|page| page.split("\n##")).find_map(|section| {
-        let (title, text) = section.split_once('\n')?;
-        (title.trim_start_matches(['#', ' ']) == heading).then_some(text)
-    });
+    let section = pages
+        .iter()
+        .flat_map(|page| page.split("\n##"))
+        .find_map(|section| {
+            let (title, text) = section.split_once('\n')?;
+            (title.trim_start_matches(['#', ' ']) == heading).then_some(text)
+        });
     let block = section.and_then(|text| text.split_once("```sh\n")?.1.split_once("```"));
-    let (commands, _) = block.with_context(|| format!("no commands under the heading {heading:?}"))?;
-    let commands = commands.replace("kubectl --namespace functions", r#""$KUBECTL" --namespace "$NAMESPACE""#);
-    let script = format!(r#"kubectl() {{ command "$KUBECTL" --namespace "$NAMESPACE" "$@"; }}; {commands}"#);
+    let (commands, _) =
+        block.with_context(|| format!("no commands under the heading {heading:?}"))?;
+    let commands = commands.replace(
+        "kubectl --namespace functions",
+        r#""$KUBECTL" --namespace "$NAMESPACE""#,
+    );
+    let script =
+        format!(r#"kubectl() {{ command "$KUBECTL" --namespace "$NAMESPACE" "$@"; }}; {commands}"#);
     let mut shell = Command::new("sh");
     shell.args(["-exc", &script]).current_dir(dir.path());
-    shell.env("KUBECTL", &fixture.cluster.kubectl).env("NAMESPACE", &fixture.namespace);
+    shell
+        .env("KUBECTL", &fixture.cluster.kubectl)
+        .env("NAMESPACE", &fixture.namespace);
     let (succeeded, output) = process::run("runbook", &mut shell, 2 * TIMEOUT, dir.path())?;
     ensure!(succeeded, "{heading}: {output}");
     Ok(())
 }
 
 fn wait_for_new_record(release: &HelmRelease, former: &str) -> Result<()> {
-    wait("a new cluster id is recorded", TIMEOUT, || Ok((release.recorded("cluster-id")? != former).then_some(())))
+    wait("a new cluster id is recorded", TIMEOUT, || {
+        Ok((release.recorded("cluster-id")? != former).then_some(()))
+    })
 }
 
 #[test]
@@ -85,7 +98,9 @@ fn the_survivor_is_recovered_after_the_loss_of_two_volumes() -> Result<()> {
 
 #[test]
 fn one_command_starts_all_sleeping_functions() -> Result<()> {
-    let Some(fixture) = Fixture::empty("uninstall", ClusterAccess::Shared)? else { return Ok(()) };
+    let Some(fixture) = Fixture::empty("uninstall", ClusterAccess::Shared)? else {
+        return Ok(());
+    };
     let (heading, dir) = ("Start all sleeping functions", Scratch::new("runbook")?);
     execute(&fixture, heading, &dir).context("without functions")?;
     let cases = [
@@ -97,7 +112,14 @@ fn one_command_starts_all_sleeping_functions() -> Result<()> {
     ];
     let manifests = cases.map(|(kind, name, value, replicas, _)| {
         let annotation = value.map(|value| ("SlimFaas/Function", value));
-        Workload { kind, name, replicas, annotations: annotation.as_slice(), ..Workload::default() }.yaml()
+        Workload {
+            kind,
+            name,
+            replicas,
+            annotations: annotation.as_slice(),
+            ..Workload::default()
+        }
+        .yaml()
     });
     // Only the requested replicas matter, so no pod needs to start.
     fixture.kubectl(&["create", "quota", "none", "--hard=pods=0"])?;

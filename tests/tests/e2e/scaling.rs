@@ -1,4 +1,5 @@
-//! Scaling between one and many replicas fails no request, and leaves an autoscaler's replica count alone.
+//! Scaling between one and many replicas fails no request, and leaves an autoscaler's replica count
+//! alone.
 
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ const PER_SECOND: u32 = 100;
 
 #[test]
 fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
-    let Some(fixture) = Fixture::install("demand", &Install::default())? else { return Ok(()) };
+    let Some(fixture) = Fixture::install("demand", &Install::default())? else {
+        return Ok(());
+    };
     // Three quarters of 100 requests a second take 20 ms: more than one of them at a time.
     let annotations = [
         FUNCTION,
@@ -25,8 +28,15 @@ fn demand_adds_replicas_unless_an_autoscaler_decides() -> Result<()> {
         ("SlimFaas/NumberParallelRequestPerPod", "1"),
         ("SlimFaas/LimitSynchronousCalls", "true"),
     ];
-    fixture
-        .apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
+    fixture.apply(
+        &Workload {
+            replicas: 1,
+            annotations: &annotations,
+            pre_stop: true,
+            ..Workload::default()
+        }
+        .yaml(),
+    )?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, "fibonacci", 1)?;
     let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND).with_clients(200);
@@ -67,26 +77,47 @@ fn check_demand(fixture: &Fixture) -> Result<()> {
     fixture.wait_replicas("deployment", "fibonacci", 1, TIMEOUT)?;
     wait("the gateway recommends more replicas", TIMEOUT, || {
         let status = fixture.status("fibonacci")?;
-        Ok((status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1)).then_some(()))
+        Ok(
+            (status["NumberRequested"] == 1 && status["WantedReplicas"].as_u64() > Some(1))
+                .then_some(()),
+        )
     })?;
     std::thread::sleep(Duration::from_secs(5));
-    ensure!(fixture.replicas("deployment", "fibonacci")? == 1, "{}", fixture.status("fibonacci")?);
+    ensure!(
+        fixture.replicas("deployment", "fibonacci")? == 1,
+        "{}",
+        fixture.status("fibonacci")?
+    );
     Ok(())
 }
 
 #[test]
 fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
-    let Some(fixture) = Fixture::install("steps", &Install::default())? else { return Ok(()) };
-    let rounds = std::env::var(ROUNDS).map_or(Ok(4), |rounds| rounds.parse()).context(ROUNDS)?;
+    let Some(fixture) = Fixture::install("steps", &Install::default())? else {
+        return Ok(());
+    };
+    let rounds = std::env::var(ROUNDS)
+        .map_or(Ok(4), |rounds| rounds.parse())
+        .context(ROUNDS)?;
     // The other function scales on this function's metric.
     let dial = [FUNCTION, ("SlimFaas/ReplicasMin", "1")];
-    fixture.apply(&Workload { name: "dial", replicas: 1, annotations: &dial, ..Workload::default() }.yaml())?;
+    fixture.apply(
+        &Workload {
+            name: "dial",
+            replicas: 1,
+            annotations: &dial,
+            ..Workload::default()
+        }
+        .yaml(),
+    )?;
     fixture.wait_known("dial")?;
     ready(&fixture, "dial", 1)?;
     let pods = fixture.list("pods", "app=dial")?;
-    let address = pods.first().and_then(|pod| pod["status"]["podIP"].as_str()).context("the pod has no address")?;
-    let at_once =
-        json!({"StabilizationWindowSeconds": 0, "Policies": [{"Type": "Pods", "Value": 4, "PeriodSeconds": 1}]});
+    let address = pods
+        .first()
+        .and_then(|pod| pod["status"]["podIP"].as_str())
+        .context("the pod has no address")?;
+    let at_once = json!({"StabilizationWindowSeconds": 0, "Policies": [{"Type": "Pods", "Value": 4, "PeriodSeconds": 1}]});
     let scale = json!({
         "ReplicaMax": 5, "ScrapeIntervalMilliseconds": 1000,
         "Sources": [{"Name": "dial", "Url": format!("http://{address}:8080/metrics")}],
@@ -94,14 +125,22 @@ fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
         "Behavior": {"ScaleUp": at_once, "ScaleDown": at_once},
     });
     let annotations = [FUNCTION, ("SlimFaas/Scale", &*scale.to_string())];
-    fixture
-        .apply(&Workload { replicas: 1, annotations: &annotations, pre_stop: true, ..Workload::default() }.yaml())?;
+    fixture.apply(
+        &Workload {
+            replicas: 1,
+            annotations: &annotations,
+            pre_stop: true,
+            ..Workload::default()
+        }
+        .yaml(),
+    )?;
     fixture.wait_known("fibonacci")?;
     ready(&fixture, "fibonacci", 1)?;
     let load = Load::new(fixture.address, "/function/fibonacci", PER_SECOND);
     let outcome = std::thread::scope(|scope| {
         let clients = load.start(scope);
-        let stepped = (0..rounds).try_for_each(|_: u32| step(&fixture, 5).and_then(|()| step(&fixture, 1)));
+        let stepped =
+            (0..rounds).try_for_each(|_: u32| step(&fixture, 5).and_then(|()| step(&fixture, 1)));
         let outcome = load.stop(clients);
         stepped?;
         outcome
@@ -113,7 +152,11 @@ fn pods_that_are_scaled_down_fail_no_request() -> Result<()> {
         outcome.failures.len(),
         outcome.slowest
     ));
-    ensure!(outcome.failures.is_empty(), "{:#?}", outcome.failures.iter().take(10).collect::<Vec<_>>());
+    ensure!(
+        outcome.failures.is_empty(),
+        "{:#?}",
+        outcome.failures.iter().take(10).collect::<Vec<_>>()
+    );
     Ok(())
 }
 

@@ -10,11 +10,20 @@ use super::release::{CALL, HelmRelease};
 fn helm_upgrade_keeps_queued_requests_by_default() -> Result<()> {
     HelmRelease::test("upgrade", 1, &[], |release| {
         let calls = release.enqueue(60)?;
-        let refused = release.upgrade(&["persistence.enabled=false"]).err().context("the volumes were changed")?;
-        ensure!(format!("{refused:#}").contains("set persistence.enabled=true"), "{refused:#}");
+        let refused = release
+            .upgrade(&["persistence.enabled=false"])
+            .err()
+            .context("the volumes were changed")?;
+        ensure!(
+            format!("{refused:#}").contains("set persistence.enabled=true"),
+            "{refused:#}"
+        );
         release.upgrade(&["podAnnotations.revision=two"])?;
         release.wait_ready()?;
-        assert_eq!(release.fixture.get("pod", "slimfaas-0")?["metadata"]["annotations"]["revision"], "two");
+        assert_eq!(
+            release.fixture.get("pod", "slimfaas-0")?["metadata"]["annotations"]["revision"],
+            "two"
+        );
         release.allow_deliveries()?;
         release.wait_delivered(&calls)
     })
@@ -26,7 +35,9 @@ fn ephemeral_gateways_that_terminate_together_deliver_first() -> Result<()> {
     let values = ["persistence.enabled=false,terminationGracePeriodSeconds=600"];
     HelmRelease::test("last-copy", 3, &values, |release| {
         let calls = release.enqueue(60)?;
-        release.fixture.kubectl(&["scale", "statefulset/slimfaas", "--replicas=0"])?;
+        release
+            .fixture
+            .kubectl(&["scale", "statefulset/slimfaas", "--replicas=0"])?;
         release.wait_log("slimfaas-0", "terminating with the last copy")?;
         assert_eq!(http1::post(release.gateway(0)?, CALL, b"")?.status, 503);
         release.allow_deliveries()?;
@@ -47,9 +58,14 @@ fn an_empty_gateway_of_a_recreated_stateful_set_bootstraps_no_second_store() -> 
         set["spec"]["minReadySeconds"] = json!(3600);
         set["metadata"] = json!({"name": "slimfaas"});
         release.fixture.apply(&set.to_string())?;
-        release.wait_log("slimfaas-0", "waiting for peers that may have it: slimfaas-1, slimfaas-2")?;
+        release.wait_log(
+            "slimfaas-0",
+            "waiting for peers that may have it: slimfaas-1, slimfaas-2",
+        )?;
 
-        release.fixture.kubectl(&["delete", "statefulset", "slimfaas", "--cascade=orphan"])?;
+        release
+            .fixture
+            .kubectl(&["delete", "statefulset", "slimfaas", "--cascade=orphan"])?;
         release.upgrade(&[])?;
         release.wait_ready()?;
         assert_eq!(release.recorded("cluster-id")?, cluster);

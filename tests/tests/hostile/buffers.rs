@@ -17,7 +17,8 @@ use slimfaas_tests::process::Scratch;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;
-/// Option that ends stalled bodies. The tests set it to an hour, so that no attack ends by a timeout.
+/// Option that ends stalled bodies. The tests set it to an hour, so that no attack ends by a
+/// timeout.
 const BODY_GRACE: &str = "SlimFaas__Limits__BodyRateGraceSeconds";
 
 const ATTACKER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -27,7 +28,8 @@ const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 fn gateway<'a>(backend: &Backend, dir: &Scratch) -> Fixed<'a> {
     let once = json!({"HttpTimeout": 60, "TimeoutRetries": [], "HttpStatusRetries": []});
     let configuration = json!({"DefaultAsync": once, "DefaultPublish": once}).to_string();
-    let annotations: Value = json!({"SlimFaas/Configuration": configuration, "SlimFaas/SubscribeEvents": "e"});
+    let annotations: Value =
+        json!({"SlimFaas/Configuration": configuration, "SlimFaas/SubscribeEvents": "e"});
     let url = format!("http://{}", backend.address);
     Fixed::new()
         .function("f", &url, &annotations)
@@ -36,17 +38,28 @@ fn gateway<'a>(backend: &Backend, dir: &Scratch) -> Fixed<'a> {
         .set("SlimFaas__Store__Directory", dir.path().display())
 }
 
-/// Starts the gateway and waits for its store and directories, which are ready shortly after its port.
+/// Starts the gateway and waits for its store and directories, which are ready shortly after its
+/// port.
 fn start(fixed: Fixed<'_>) -> Result<Gateway> {
     let gateway = fixed.start()?;
-    eventually("ready", LIMIT, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+    eventually("ready", LIMIT, || {
+        Ok((gateway.get("/ready")?.status == 200).then_some(()))
+    })?;
     Ok(gateway)
 }
 
 /// Begins a request that announces `announced` bytes, and sends fewer.
-fn begin(client: IpAddr, gateway: &Gateway, target: &str, announced: usize, sent: usize) -> Result<Connection> {
+fn begin(
+    client: IpAddr,
+    gateway: &Gateway,
+    target: &str,
+    announced: usize,
+    sent: usize,
+) -> Result<Connection> {
     let mut connection = Connection::open_from(client, gateway.address)?;
-    connection.send(format!("POST {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {announced}\r\n\r\n"))?;
+    connection.send(format!(
+        "POST {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {announced}\r\n\r\n"
+    ))?;
     // The rejection may arrive before the last byte is sent.
     let _sent = connection.send(vec![b'x'; sent]).is_ok();
     Ok(connection)
@@ -69,18 +82,25 @@ fn body_files(dir: &Scratch) -> Result<usize> {
 #[test]
 fn announced_uploads_do_not_block_others() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
-    let limited =
-        gateway(&backend, &dir).set("SlimFaas__Queue__Bytes", "8MiB").set("SlimFaas__Queue__BytesPerFunction", "4MiB");
+    let limited = gateway(&backend, &dir)
+        .set("SlimFaas__Queue__Bytes", "8MiB")
+        .set("SlimFaas__Queue__BytesPerFunction", "4MiB");
     let gateway = start(limited)?;
-    let attack: Vec<_> = (0..8).map(|_| begin(ATTACKER, &gateway, "/async-function/f/x", MIB, 300)).collect();
-    eventually("the uploads have begun", LIMIT, || Ok((body_files(&dir)? >= 8).then_some(())))?;
+    let attack: Vec<_> = (0..8)
+        .map(|_| begin(ATTACKER, &gateway, "/async-function/f/x", MIB, 300))
+        .collect();
+    eventually("the uploads have begun", LIMIT, || {
+        Ok((body_files(&dir)? >= 8).then_some(()))
+    })?;
     for client in [OTHER, ATTACKER] {
         for (target, bytes) in [("/async-function/f/x", 100), ("/async-function/g/x", MIB)] {
             check(post(client, &gateway, target, bytes), 202);
         }
     }
     drop(attack);
-    eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
+    eventually("nothing is left", LIMIT, || {
+        Ok((body_files(&dir)? == 0).then_some(()))
+    })
 }
 
 #[test]
@@ -91,21 +111,35 @@ fn unfinished_uploads_are_evicted_and_deleted() -> Result<()> {
     let begin = |_| begin(ATTACKER, &gateway, "/async-function/f/x", part + 1, part);
     let mut attack = (0..3).map(begin).collect::<Result<Vec<_>>>()?;
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="uploads""#]);
-    eventually("all is in use", LIMIT, || Ok((used()? >= 3 * part as u64).then_some(())))?;
+    eventually("all is in use", LIMIT, || {
+        Ok((used()? >= 3 * part as u64).then_some(()))
+    })?;
     check(post(OTHER, &gateway, "/async-function/g/x", MIB), 202);
     let revoked = || gateway.metric("slimfaas_budget_revoked_total", &[r#"budget="uploads""#]);
     assert_eq!(revoked()?, 1);
     // One of the clients got the rejection.
     let refused = eventually("a rejected upload", LIMIT, || {
         Ok(attack.iter_mut().find_map(|connection| {
-            connection.stream().set_read_timeout(Some(Duration::from_millis(200))).ok()?;
+            connection
+                .stream()
+                .set_read_timeout(Some(Duration::from_millis(200)))
+                .ok()?;
             connection.answer().ok()
         }))
     })?;
-    assert_eq!((refused.status, refused.header("retry-after")), (429, Some("5")), "{}", refused.text());
-    eventually("its file is gone", LIMIT, || Ok((body_files(&dir)? == 2).then_some(())))?;
+    assert_eq!(
+        (refused.status, refused.header("retry-after")),
+        (429, Some("5")),
+        "{}",
+        refused.text()
+    );
+    eventually("its file is gone", LIMIT, || {
+        Ok((body_files(&dir)? == 2).then_some(()))
+    })?;
     drop(attack);
-    eventually("nothing is left", LIMIT, || Ok((body_files(&dir)? == 0).then_some(())))
+    eventually("nothing is left", LIMIT, || {
+        Ok((body_files(&dir)? == 0).then_some(()))
+    })
 }
 
 /// Unfinished requests of one HTTP/2 connection, which end on drop.
@@ -114,7 +148,12 @@ struct Unfinished {
     _bodies: Vec<Sender<Bytes, Infallible>>,
 }
 
-async fn unfinished(gateway: SocketAddr, target: &str, count: usize, bytes: usize) -> Result<Unfinished> {
+async fn unfinished(
+    gateway: SocketAddr,
+    target: &str,
+    count: usize,
+    bytes: usize,
+) -> Result<Unfinished> {
     let stream = TokioIo::new(tokio::net::TcpStream::connect(gateway).await?);
     let (mut connection, driver) = http2::handshake(TokioExecutor::new(), stream).await?;
     tokio::spawn(driver);
@@ -128,7 +167,10 @@ async fn unfinished(gateway: SocketAddr, target: &str, count: usize, bytes: usiz
         sender.send_data(vec![b'x'; bytes].into()).await?;
         bodies.push(sender);
     }
-    Ok(Unfinished { _connection: connection, _bodies: bodies })
+    Ok(Unfinished {
+        _connection: connection,
+        _bodies: bodies,
+    })
 }
 
 #[test]
@@ -138,21 +180,35 @@ fn unfinished_requests_fit_the_memory_and_let_others_through() -> Result<()> {
     let gateway = start(gateway(&backend, &dir).set("SlimFaas__Limits__BufferedBytes", BUFFERED))?;
     check(post(OTHER, &gateway, "/async-function/f/x", 100), 202);
     let before = gateway.peak_memory()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     let mut attack = Vec::new();
     for _ in 0..4 {
         // 142 MiB in all.
-        attack.push(runtime.block_on(unfinished(gateway.address, "/async-function/f/x", 250, 149_000))?);
+        attack.push(runtime.block_on(unfinished(
+            gateway.address,
+            "/async-function/f/x",
+            250,
+            149_000,
+        ))?);
     }
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="body_memory""#]);
-    eventually("the memory is in use", LIMIT, || Ok((used()? > BUFFERED / 2).then_some(())))?;
+    eventually("the memory is in use", LIMIT, || {
+        Ok((used()? > BUFFERED / 2).then_some(()))
+    })?;
     for client in [OTHER, ATTACKER] {
         check(post(client, &gateway, "/async-function/g/x", 100_000), 202);
         check(post(client, &gateway, "/publish-event/e", 10_000), 204);
         // The call shares its address and function with the flood, so it may be rejected at first.
         eventually("a call of the flooded function is queued", LIMIT, || {
             let answer = post(client, &gateway, "/async-function/f/x", 100_000)?;
-            ensure!(answer.status == 202 || client == ATTACKER && answer.status == 429, "{}", answer.text());
+            ensure!(
+                answer.status == 202 || client == ATTACKER && answer.status == 429,
+                "{}",
+                answer.text()
+            );
             Ok((answer.status == 202).then_some(()))
         })?;
     }
@@ -160,27 +216,42 @@ fn unfinished_requests_fit_the_memory_and_let_others_through() -> Result<()> {
     let taken = gateway.peak_memory()? - before;
     ensure!(taken < 64 * 1024, "memory grew by {taken} KiB");
     drop(attack);
-    eventually("all is released", LIMIT, || Ok((used()? == 0).then_some(())))
+    eventually(
+        "all is released",
+        LIMIT,
+        || Ok((used()? == 0).then_some(())),
+    )
 }
 
 #[test]
 fn no_body_is_read_for_a_job_that_the_caller_cannot_run() -> Result<()> {
     let job = |name: &str, visibility: &str| {
-        let annotations = format!("{{ SlimFaas/Job: \"true\", SlimFaas/DefaultVisibility: {visibility} }}");
+        let annotations =
+            format!("{{ SlimFaas/Job: \"true\", SlimFaas/DefaultVisibility: {visibility} }}");
         format!("  {name}:\n    command: [/bin/true]\n    annotations: {annotations}\n")
     };
     let jobs = job("closed", "Private") + &job("open", "Public");
     let manifest = format!("schemaVersion: 1\nname: jobs\njobs:\n{jobs}");
     let gateway = Gateway::local_manifest(&manifest, &[(BODY_GRACE, "3600")])?;
-    for target in ["/job/nothing", "/job/closed", "/job-schedules/nothing", "/job-schedules/closed"] {
+    for target in [
+        "/job/nothing",
+        "/job/closed",
+        "/job-schedules/nothing",
+        "/job-schedules/closed",
+    ] {
         check(begin(ATTACKER, &gateway, target, 60_000, 0)?.answer(), 404);
     }
     let mut unfinished = begin(ATTACKER, &gateway, "/job/open", 2, 1)?;
     let mut whole = begin(OTHER, &gateway, "/job/open", 2, 0)?;
     whole.send("{}")?;
     check(whole.answer(), 202);
-    unfinished.stream().set_read_timeout(Some(Duration::from_millis(100)))?;
-    ensure!(unfinished.answer().is_err(), "an incomplete request was answered");
+    unfinished
+        .stream()
+        .set_read_timeout(Some(Duration::from_millis(100)))?;
+    ensure!(
+        unfinished.answer().is_err(),
+        "an incomplete request was answered"
+    );
     Ok(())
 }
 
@@ -188,9 +259,13 @@ fn no_body_is_read_for_a_job_that_the_caller_cannot_run() -> Result<()> {
 fn slow_event_bodies_hold_no_permits() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok("done"))?, Scratch::new("store")?);
     let gateway = start(gateway(&backend, &dir).set("SlimFaas__Events__AtOnce", 3))?;
-    let attack = (0..5).map(|_| begin(ATTACKER, &gateway, "/publish-event/e", 100, 1)).collect::<Result<Vec<_>>>()?;
+    let attack = (0..5)
+        .map(|_| begin(ATTACKER, &gateway, "/publish-event/e", 100, 1))
+        .collect::<Result<Vec<_>>>()?;
     let used = || gateway.metric("slimfaas_budget_used", &[r#"budget="body_memory""#]);
-    eventually("they are being read", LIMIT, || Ok((used()? >= 5 * 16 * 1024).then_some(())))?;
+    eventually("they are being read", LIMIT, || {
+        Ok((used()? >= 5 * 16 * 1024).then_some(()))
+    })?;
     for client in [OTHER, ATTACKER] {
         check(post(client, &gateway, "/publish-event/e", 100), 204);
     }
@@ -198,7 +273,8 @@ fn slow_event_bodies_hold_no_permits() -> Result<()> {
     Ok(())
 }
 
-/// A client may use half of the space for event bodies. `X-Forwarded-For` identifies it only behind a trusted proxy.
+/// A client may use half of the space for event bodies. `X-Forwarded-For` identifies it only behind
+/// a trusted proxy.
 #[test]
 fn large_events_leave_room_for_those_of_others() -> Result<()> {
     for (trusted, status) in [("127.0.0.0/8", 204), ("10.0.0.1", 429)] {
@@ -210,7 +286,9 @@ fn large_events_leave_room_for_those_of_others() -> Result<()> {
         let gateway = start(limited)?;
         let begin = |client: &str, announced: usize, sent: usize| -> Result<Connection> {
             let mut connection = Connection::open(gateway.address)?;
-            let head = format!("Host: h\r\nX-Forwarded-For: 192.0.2.9, {client}\r\nContent-Length: {announced}\r\n");
+            let head = format!(
+                "Host: h\r\nX-Forwarded-For: 192.0.2.9, {client}\r\nContent-Length: {announced}\r\n"
+            );
             connection.send(format!("POST /publish-event/e HTTP/1.1\r\n{head}\r\n"))?;
             let _sent = connection.send(vec![b'x'; sent]).is_ok();
             Ok(connection)
@@ -218,7 +296,9 @@ fn large_events_leave_room_for_those_of_others() -> Result<()> {
         let _attack = begin("192.0.2.1", 400_001, 400_000)?;
         let until_it_is_all = || {
             let used = || gateway.metric("slimfaas_event_body_file_bytes", &[]);
-            eventually("it is all in files", LIMIT, || Ok((used()? == 400_000).then_some(())))
+            eventually("it is all in files", LIMIT, || {
+                Ok((used()? == 400_000).then_some(()))
+            })
         };
         until_it_is_all()?;
         check(begin("192.0.2.1", 200_000, 200_000)?.answer(), 429);
@@ -238,12 +318,16 @@ fn event_bodies_of_a_killed_gateway_are_removed() -> Result<()> {
     };
     let dirs = || -> Result<Vec<_>> {
         let entries = std::fs::read_dir(temporary.path())?;
-        Ok(entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<_>>()?)
+        Ok(entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<std::io::Result<_>>()?)
     };
     let first = start()?;
     let _unfinished = begin(ATTACKER, &first, "/publish-event/e", 100_001, 100_000)?;
     let dir = dirs()?.pop().context("no directory")?;
-    eventually("it is in a file", LIMIT, || Ok((std::fs::read_dir(&dir)?.count() == 1).then_some(())))?;
+    eventually("it is in a file", LIMIT, || {
+        Ok((std::fs::read_dir(&dir)?.count() == 1).then_some(()))
+    })?;
     // Dropping a gateway is a kill -9.
     drop(first);
     ensure!(dir.exists());
@@ -261,21 +345,35 @@ fn event_bodies_of_a_killed_gateway_are_removed() -> Result<()> {
 fn a_function_that_fails_leaves_room_for_others() -> Result<()> {
     let backend = Backend::start(|request| {
         let fails = request.target() == "/fails";
-        if fails { keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n") } else { ok("done") }
+        if fails {
+            keep("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n")
+        } else {
+            ok("done")
+        }
     })?;
     let dir = Scratch::new("store")?;
-    let limited =
-        gateway(&backend, &dir).set("SlimFaas__Queue__BytesPerFunction", "1MiB").set("SlimFaas__Queue__Bytes", "4MiB");
+    let limited = gateway(&backend, &dir)
+        .set("SlimFaas__Queue__BytesPerFunction", "1MiB")
+        .set("SlimFaas__Queue__Bytes", "4MiB");
     let gateway = start(limited)?;
     let metric = |name| gateway.metric(name, &[r#"function="f""#]);
     for number in 1..=60 {
         // Together these exceed the total quota.
-        check(post(ATTACKER, &gateway, "/async-function/f/fails", 100_000), 202);
+        check(
+            post(ATTACKER, &gateway, "/async-function/f/fails", 100_000),
+            202,
+        );
         let failed = || metric("slimfaas_async_failed_attempts_total");
-        eventually("it has failed", LIMIT, || Ok((failed()? == number).then_some(())))?;
+        eventually("it has failed", LIMIT, || {
+            Ok((failed()? == number).then_some(()))
+        })?;
     }
     check(post(OTHER, &gateway, "/async-function/g/x", 700_000), 202);
-    assert_eq!(metric("slimfaas_function_dead_letters")?, 10, "a MiB holds ten");
+    assert_eq!(
+        metric("slimfaas_function_dead_letters")?,
+        10,
+        "a MiB holds ten"
+    );
     assert_eq!(metric("slimfaas_async_dead_letters_evicted_total")?, 50);
     gateway.wait_for_log("evicted the oldest dead letters")
 }

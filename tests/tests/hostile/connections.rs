@@ -22,7 +22,8 @@ const CLIENT: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const CALL: &str = "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n";
-const UPGRADE: &str = "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
+const UPGRADE: &str =
+    "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
 
 /// Connects from `source`, with a read timeout.
 pub(super) fn connect(source: Ipv4Addr, gateway: SocketAddr) -> Result<Connection> {
@@ -50,7 +51,8 @@ fn request(source: Ipv4Addr, gateway: &Gateway, target: &str) -> Result<Answer> 
     connection.answer()
 }
 
-/// Starts a function that echoes on upgraded connections, never answers `/held`, and answers `/big` with 32 MiB.
+/// Starts a function that echoes on upgraded connections, never answers `/held`, and answers `/big`
+/// with 32 MiB.
 fn function() -> Result<Backend> {
     Backend::raw(|mut stream, head| {
         // The tests break connections on purpose.
@@ -62,9 +64,13 @@ fn function() -> Result<Backend> {
         } else if head.starts_with("GET /big") {
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", 32 << 20);
             let mut pieces = (0..512).map(|_| [b'a'; 64 << 10]);
-            stream.write_all(head.as_bytes()).and_then(|()| pieces.try_for_each(|piece| stream.write_all(&piece)))
+            stream
+                .write_all(head.as_bytes())
+                .and_then(|()| pieces.try_for_each(|piece| stream.write_all(&piece)))
         } else {
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\nconnection: close\r\n\r\nserved")
+            stream.write_all(
+                b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\nconnection: close\r\n\r\nserved",
+            )
         };
     })
 }
@@ -80,7 +86,11 @@ fn echo(stream: &mut std::net::TcpStream) -> std::io::Result<()> {
 }
 
 /// Opens an HTTP/2 connection whose streams have a receive window of `window` bytes.
-pub(super) async fn http2<B>(source: Ipv4Addr, address: SocketAddr, window: u32) -> Result<SendRequest<B>>
+pub(super) async fn http2<B>(
+    source: Ipv4Addr,
+    address: SocketAddr,
+    window: u32,
+) -> Result<SendRequest<B>>
 where
     B: hyper::body::Body<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -89,7 +99,10 @@ where
     socket.bind(SocketAddr::from((source, 0)))?;
     let stream = TokioIo::new(socket.connect(address).await?);
     let mut builder = Builder::new(TokioExecutor::new());
-    let (sender, connection) = builder.initial_stream_window_size(window).handshake(stream).await?;
+    let (sender, connection) = builder
+        .initial_stream_window_size(window)
+        .handshake(stream)
+        .await?;
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -99,7 +112,10 @@ fn get(target: &str) -> Result<Request<Full<Bytes>>> {
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("no runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("no runtime")
 }
 
 #[test]
@@ -108,28 +124,49 @@ fn idle_connections_are_evicted_for_other_clients() -> Result<()> {
     let function = function()?;
     let gateway = limited(&function, LIMIT)?;
     let mut kept = open(CLIENT, &gateway)?;
-    for (what, sent, is_answered) in
-        [("idle", CALL, true), ("half a head", "GET /function/f/x HTTP/1.1\r\nX: ", false), ("nothing", "", false)]
-    {
+    for (what, sent, is_answered) in [
+        ("idle", CALL, true),
+        ("half a head", "GET /function/f/x HTTP/1.1\r\nX: ", false),
+        ("nothing", "", false),
+    ] {
         let mut held = Vec::new();
         for number in 0..2 * LIMIT {
             let mut connection = open(ATTACKER, &gateway)?;
             connection.send(sent)?;
             if is_answered {
-                assert_eq!(connection.answer().with_context(|| format!("{what} {number}"))?.text(), "served");
+                assert_eq!(
+                    connection
+                        .answer()
+                        .with_context(|| format!("{what} {number}"))?
+                        .text(),
+                    "served"
+                );
             }
             held.push(connection);
         }
         for _ in 0..LIMIT {
-            assert_eq!(request(CLIENT, &gateway, "/function/f/x").context(what)?.text(), "served");
+            assert_eq!(
+                request(CLIENT, &gateway, "/function/f/x")
+                    .context(what)?
+                    .text(),
+                "served"
+            );
         }
         assert_eq!(request(CLIENT, &gateway, "/health")?.status, 200);
         // A connection of a client that holds few is not closed for one that holds many.
         kept.send(CALL)?;
-        assert_eq!(kept.answer().with_context(|| format!("kept beside {what}"))?.text(), "served");
+        assert_eq!(
+            kept.answer()
+                .with_context(|| format!("kept beside {what}"))?
+                .text(),
+            "served"
+        );
     }
     assert!(gateway.metric("slimfaas_budget_used", &["budget=\"connections\""])? <= LIMIT as u64);
-    assert!(gateway.metric("slimfaas_budget_revoked_total", &["budget=\"connections\""])? >= LIMIT as u64);
+    assert!(
+        gateway.metric("slimfaas_budget_revoked_total", &["budget=\"connections\""])?
+            >= LIMIT as u64
+    );
     Ok(())
 }
 
@@ -144,21 +181,41 @@ fn probes_are_answered_while_all_connections_are_in_use() -> Result<()> {
         connection.send("GET /function/f/held HTTP/1.1\r\nHost: h\r\n\r\n")?;
         busy.push(connection);
         // A connection whose request was not read yet may give way to the next one.
-        eventually("in use", TIMEOUT, || Ok((function.requests().len() == number).then_some(())))?;
+        eventually("in use", TIMEOUT, || {
+            Ok((function.requests().len() == number).then_some(()))
+        })?;
     }
     // More connections than the reserve for probes holds.
-    let silent = (0..100).map(|_| open(CLIENT, &gateway)).collect::<Result<Vec<_>>>()?;
+    let silent = (0..100)
+        .map(|_| open(CLIENT, &gateway))
+        .collect::<Result<Vec<_>>>()?;
     for probe in ["/health", "/ready"] {
         let answer = request(CLIENT, &gateway, probe).context(probe)?;
-        assert_eq!((answer.status, answer.header("connection")), (200, Some("close")), "{probe}");
+        assert_eq!(
+            (answer.status, answer.header("connection")),
+            (200, Some("close")),
+            "{probe}"
+        );
     }
     let refused = request(CLIENT, &gateway, "/function/f/x")?;
-    assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
-    assert!(refused.text().contains("too-many-connections"), "{}", refused.text());
+    assert_eq!(
+        (refused.status, refused.header("connection")),
+        (503, Some("close"))
+    );
+    assert!(
+        refused.text().contains("too-many-connections"),
+        "{}",
+        refused.text()
+    );
     let refused = request(CLIENT, &gateway, "/async-function/f/x")?;
-    assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
+    assert_eq!(
+        (refused.status, refused.header("retry-after")),
+        (429, Some("1"))
+    );
     drop((silent, busy));
-    eventually("room again", TIMEOUT, || Ok((request(CLIENT, &gateway, "/function/f/x")?.status == 200).then_some(())))
+    eventually("room again", TIMEOUT, || {
+        Ok((request(CLIENT, &gateway, "/function/f/x")?.status == 200).then_some(()))
+    })
 }
 
 #[test]
@@ -174,10 +231,30 @@ fn active_connections_are_evicted_only_for_a_client_with_fewer() -> Result<()> {
         chats.push(chat);
     }
     let lives = |chat: &mut Connection| chat.send("x").and_then(|()| chat.bytes(1)).is_ok();
-    assert_eq!(request(CLIENT, &gateway, "/function/f/x")?.status, 503, "the same client gets no more");
-    assert_eq!(chats.iter_mut().filter_map(|chat| lives(chat).then_some(())).count(), LIMIT);
-    assert_eq!(request(ATTACKER, &gateway, "/function/f/x")?.text(), "served", "another client gets its share");
-    assert_eq!(chats.iter_mut().filter_map(|chat| lives(chat).then_some(())).count(), LIMIT - 1);
+    assert_eq!(
+        request(CLIENT, &gateway, "/function/f/x")?.status,
+        503,
+        "the same client gets no more"
+    );
+    assert_eq!(
+        chats
+            .iter_mut()
+            .filter_map(|chat| lives(chat).then_some(()))
+            .count(),
+        LIMIT
+    );
+    assert_eq!(
+        request(ATTACKER, &gateway, "/function/f/x")?.text(),
+        "served",
+        "another client gets its share"
+    );
+    assert_eq!(
+        chats
+            .iter_mut()
+            .filter_map(|chat| lives(chat).then_some(()))
+            .count(),
+        LIMIT - 1
+    );
     eventually("the closed one's slot is free", TIMEOUT, || {
         let in_flight = gateway.metric("slimfaas_function_requests_in_flight", &[])?;
         Ok((in_flight == LIMIT as u64 - 1).then_some(()))
@@ -217,12 +294,16 @@ fn http2_requests_leave_descriptors_for_others() -> Result<()> {
             });
             assert_eq!(answers.await??, (200, 200));
         }
-        assert!(most < FILES as usize * 7 / 8, "{most} of {FILES} descriptors are open");
+        assert!(
+            most < FILES as usize * 7 / 8,
+            "{most} of {FILES} descriptors are open"
+        );
         Ok(())
     })
 }
 
-/// Starts a gateway whose function has one slot, and whose clients may stop reading for at most a second.
+/// Starts a gateway whose function has one slot, and whose clients may stop reading for at most a
+/// second.
 fn one_slot(function: &Backend) -> Result<Gateway> {
     Fixed::new()
         .function(
@@ -243,7 +324,10 @@ fn an_unread_response_releases_its_slot() -> Result<()> {
     silent.send("GET /function/f/big HTTP/1.1\r\nHost: h\r\n\r\n")?;
     assert_eq!(status_of(&silent.head()?)?, 200);
     assert_eq!(request(CLIENT, &gateway, "/function/f/x")?.text(), "served");
-    assert_eq!(gateway.metric("slimfaas_responses_not_taken_total", &[])?, 1);
+    assert_eq!(
+        gateway.metric("slimfaas_responses_not_taken_total", &[])?,
+        1
+    );
     Ok(())
 }
 
@@ -256,19 +340,28 @@ fn an_unread_http2_response_ends_without_the_others_of_its_connection() -> Resul
         runtime()?.block_on(async {
             let mut sender = http2(ATTACKER, gateway.address, window).await?;
             let silent = sender.send_request(get("/function/f/big")?).await?;
-            let waiting = tokio::time::timeout(TIMEOUT, sender.send_request(get("/function/f/x")?)).await;
-            assert_eq!(waiting.context("the slot does not come back")??.status(), StatusCode::OK);
+            let waiting =
+                tokio::time::timeout(TIMEOUT, sender.send_request(get("/function/f/x")?)).await;
+            assert_eq!(
+                waiting.context("the slot does not come back")??.status(),
+                StatusCode::OK
+            );
             assert!(silent.into_body().collect().await.is_err(), "it is reset");
             Ok::<_, anyhow::Error>(())
         })?;
-        assert_eq!(gateway.metric("slimfaas_responses_not_taken_total", &[])?, before + 1, "window {window}");
+        assert_eq!(
+            gateway.metric("slimfaas_responses_not_taken_total", &[])?,
+            before + 1,
+            "window {window}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn a_websocket_whose_client_vanished_gives_its_slot_back() -> Result<()> {
-    /// Drops every packet that arrives for a socket (`BPF_RET` with 0), so that its peer gets no more answers.
+    /// Drops every packet that arrives for a socket (`BPF_RET` with 0), so that its peer gets no
+    /// more answers.
     const DROP_ALL: socket2::SockFilter = socket2::SockFilter::new(6, 0, 0, 0);
     let function = function()?;
     let gateway = one_slot(&function)?;
@@ -290,11 +383,15 @@ fn streams_with_long_pauses_live_on() -> Result<()> {
             stream.write_all(switch).and_then(|()| echo(&mut stream))
         } else {
             let head = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n";
-            let event = |mut stream: &std::net::TcpStream| stream.write_all(b"9\r\ndata: a\n\n\r\n");
-            (&stream).write_all(head).and_then(|()| event(&stream)).and_then(|()| {
-                std::thread::sleep(PAUSE);
-                event(&stream).and_then(|()| stream.write_all(b"0\r\n\r\n"))
-            })
+            let event =
+                |mut stream: &std::net::TcpStream| stream.write_all(b"9\r\ndata: a\n\n\r\n");
+            (&stream)
+                .write_all(head)
+                .and_then(|()| event(&stream))
+                .and_then(|()| {
+                    std::thread::sleep(PAUSE);
+                    event(&stream).and_then(|()| stream.write_all(b"0\r\n\r\n"))
+                })
         };
     })?;
     let gateway = Fixed::at(function.address)
@@ -306,7 +403,10 @@ fn streams_with_long_pauses_live_on() -> Result<()> {
     assert_eq!(status_of(&chat.head()?)?, 101);
     let mut events = open(CLIENT, &gateway)?;
     events.send("GET /function/f/events HTTP/1.1\r\nHost: h\r\n\r\n")?;
-    assert_eq!(header(&events.head()?, "content-type"), Some("text/event-stream"));
+    assert_eq!(
+        header(&events.head()?, "content-type"),
+        Some("text/event-stream")
+    );
     let over_http2 = runtime()?.block_on(async {
         let mut sender = http2(CLIENT, gateway.address, 65_535).await?;
         let response = sender.send_request(get("/function/f/events")?).await?;

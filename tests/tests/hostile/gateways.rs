@@ -1,5 +1,5 @@
-//! Several gateways without a configured peer key, with a fake API server that lists objects and stores Secrets. Each
-//! gateway has its own address, as in a cluster.
+//! Several gateways without a configured peer key, with a fake API server that lists objects and
+//! stores Secrets. Each gateway has its own address, as in a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
@@ -51,7 +51,13 @@ impl Cluster {
         let scratch = Scratch::new("gateways")?;
         std::fs::write(scratch.path().join("kubeconfig"), api.kubeconfig())?;
         let http = claim_ports(2)?;
-        Ok(Self { api, scratch, http, peer: http + 1, _function: function })
+        Ok(Self {
+            api,
+            scratch,
+            http,
+            peer: http + 1,
+            _function: function,
+        })
     }
 
     fn address(&self, number: u8) -> SocketAddr {
@@ -75,10 +81,16 @@ impl Cluster {
         std::fs::create_dir(&dir)?;
         let mut command = Command::new(tools::gateway_binary()?);
         command.env_clear().env("NO_COLOR", "1").arg("gateway");
-        command.env("KUBECONFIG", self.scratch.path().join("kubeconfig")).env("NAMESPACE", NAMESPACE);
-        command.env("HOSTNAME", &name).env("SlimData__Directory", dir.join("database"));
+        command
+            .env("KUBECONFIG", self.scratch.path().join("kubeconfig"))
+            .env("NAMESPACE", NAMESPACE);
+        command
+            .env("HOSTNAME", &name)
+            .env("SlimData__Directory", dir.join("database"));
         command.env("SlimFaas__Listen__Address", address.ip().to_string());
-        command.env("SLIMFAAS_PORTS", self.http.to_string()).env("SlimFaas__Peer__Port", self.peer.to_string());
+        command
+            .env("SLIMFAAS_PORTS", self.http.to_string())
+            .env("SlimFaas__Peer__Port", self.peer.to_string());
         Server::start(&name, &mut command, address, &dir)
     }
 }
@@ -88,7 +100,9 @@ fn store(gateway: &Server) -> Result<Answer> {
 }
 
 fn wait_stored(gateway: &Server) -> Result<()> {
-    let stored = eventually("stored", LIMIT, || Ok((store(gateway)?.status == 202).then_some(())));
+    let stored = eventually("stored", LIMIT, || {
+        Ok((store(gateway)?.status == 202).then_some(()))
+    });
     stored.with_context(|| gateway.output())
 }
 
@@ -104,7 +118,9 @@ fn wait_voters(gateway: &Server, voters: u64) -> Result<()> {
 fn gateways_that_start_together_share_one_key_and_one_store() -> Result<()> {
     let cluster = Cluster::start()?;
     (0..3).for_each(|number| cluster.show(number));
-    let gateways = (0..3).map(|number| cluster.start_gateway(number)).collect::<Result<Vec<_>>>()?;
+    let gateways = (0..3)
+        .map(|number| cluster.start_gateway(number))
+        .collect::<Result<Vec<_>>>()?;
     for gateway in &gateways {
         wait_voters(gateway, 3)?;
         wait_stored(gateway)?;
@@ -123,8 +139,15 @@ fn a_gateway_that_cannot_reach_another_stores_nothing_and_serves_on() -> Result<
     wait_stored(&first)?;
     cluster.show(1);
     let second = cluster.start_gateway(1)?;
-    let refused = eventually("refused", LIMIT, || Ok(Some(store(&first)?).filter(|answer| answer.status != 202)))?;
-    assert_eq!((refused.status, refused.text().contains("gateway-unreached")), (503, true), "{}", refused.text());
+    let refused = eventually("refused", LIMIT, || {
+        Ok(Some(store(&first)?).filter(|answer| answer.status != 202))
+    })?;
+    assert_eq!(
+        (refused.status, refused.text().contains("gateway-unreached")),
+        (503, true),
+        "{}",
+        refused.text()
+    );
     // The second gateway does not bootstrap its own store, and both are ready for other requests.
     eventually("ready", LIMIT, || {
         let stored = store(&second)?;
@@ -132,8 +155,16 @@ fn a_gateway_that_cannot_reach_another_stores_nothing_and_serves_on() -> Result<
         Ok((http1::get(second.address, "/ready")?.status == 200).then_some(()))
     })?;
     for gateway in [&first, &second] {
-        assert_eq!(http1::get(gateway.address, "/function/f/x")?.status, 200, "{}", gateway.output());
-        let reports = gateway.output().matches("resources: [secrets], verbs: [get]").count();
+        assert_eq!(
+            http1::get(gateway.address, "/function/f/x")?.status,
+            200,
+            "{}",
+            gateway.output()
+        );
+        let reports = gateway
+            .output()
+            .matches("resources: [secrets], verbs: [get]")
+            .count();
         assert_eq!(reports, 1, "{}", gateway.output());
     }
     // Granting the permission is enough; no restart is needed.

@@ -6,8 +6,8 @@ use slimfaas_tests::backend::{Backend, ok};
 use slimfaas_tests::gateway::{Fixed, Gateway};
 use slimfaas_tests::http1::{self, Connection};
 
-/// Starts a public function with private paths, a private one with a public path, and one with a base path on the same
-/// server.
+/// Starts a public function with private paths, a private one with a public path, and one with a
+/// base path on the same server.
 fn start() -> Result<(Gateway, Backend)> {
     let backend = Backend::start(|request| ok(request.target()))?;
     let url = format!("http://{}", backend.address);
@@ -15,8 +15,7 @@ fn start() -> Result<(Gateway, Backend)> {
         "SlimFaas/PathsStartWithVisibility": "Private:/admin,Private:/api/admin",
         "SlimFaas/SubscribeEvents": "Public:e",
     });
-    let closed =
-        json!({ "SlimFaas/DefaultVisibility": "Private", "SlimFaas/PathsStartWithVisibility": "Public:/open" });
+    let closed = json!({ "SlimFaas/DefaultVisibility": "Private", "SlimFaas/PathsStartWithVisibility": "Public:/open" });
     let gateway = Fixed::new()
         .function("open", &url, &open)
         .function("closed", &url, &closed)
@@ -30,7 +29,11 @@ fn start() -> Result<(Gateway, Backend)> {
 fn assert_hidden(gateway: &Gateway, backend: &Backend, targets: &[&str]) {
     for target in targets {
         let answer = gateway.get(target).expect("the gateway answers");
-        assert_eq!((answer.status, answer.text().as_str()), (404, ""), "{target}");
+        assert_eq!(
+            (answer.status, answer.text().as_str()),
+            (404, ""),
+            "{target}"
+        );
         assert_eq!(backend.requests(), [], "{target}");
     }
 }
@@ -106,7 +109,18 @@ fn ordinary_paths_of_a_function_with_private_ones_stay_public() -> Result<()> {
 #[test]
 fn a_target_does_not_climb_out_of_a_base_path() -> Result<()> {
     let (gateway, backend) = start()?;
-    for up in ["..", "%2e%2e", ".%2E", "..%2f..", "..\\..", "..%5c..", "..;x", "..%3bx", "%252e%252e", "a/../.."] {
+    for up in [
+        "..",
+        "%2e%2e",
+        ".%2E",
+        "..%2f..",
+        "..\\..",
+        "..%5c..",
+        "..;x",
+        "..%3bx",
+        "%252e%252e",
+        "a/../..",
+    ] {
         assert_hidden(
             &gateway,
             &backend,
@@ -128,17 +142,28 @@ fn a_target_that_an_ingress_takes_for_another_route_is_not_found() -> Result<()>
     for (method, target) in [
         ("POST", "/publish-event/e/../../function/open"),
         ("POST", "/publish-event/e/%2e%2e/%2e%2e/function/open"),
-        ("POST", "/async-function-callback/open/1/x%2f..%2f..%2f..%2f..%2ffunction%2fopen"),
+        (
+            "POST",
+            "/async-function-callback/open/1/x%2f..%2f..%2f..%2f..%2ffunction%2fopen",
+        ),
         ("DELETE", "/job/open/..%2f..%2ffunction%2fopen"),
-        ("GET", "/status-function/open%2f..%2f..%2f..%2ffunction%2fopen"),
+        (
+            "GET",
+            "/status-function/open%2f..%2f..%2f..%2ffunction%2fopen",
+        ),
     ] {
-        assert_eq!(http1::call(gateway.address, method, target)?.status, 404, "{target}");
+        assert_eq!(
+            http1::call(gateway.address, method, target)?.status,
+            404,
+            "{target}"
+        );
         assert_eq!(backend.requests(), [], "{target}");
     }
     Ok(())
 }
 
-/// Guards against a timing side channel. Compares CPU time, which excludes the time spent waiting for a busy CPU.
+/// Guards against a timing side channel. Compares CPU time, which excludes the time spent waiting
+/// for a busy CPU.
 #[test]
 fn a_long_path_does_not_reveal_private_functions() -> Result<()> {
     let (gateway, _backend) = start()?;
@@ -149,7 +174,9 @@ fn a_long_path_does_not_reveal_private_functions() -> Result<()> {
         for (function, samples) in ["closed", "absent"].iter().zip(&mut samples) {
             let before = gateway.cpu_time()?;
             for _ in 0..20 {
-                connection.send(format!("GET /function/{function}{path} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+                connection.send(format!(
+                    "GET /function/{function}{path} HTTP/1.1\r\nHost: h\r\n\r\n"
+                ))?;
                 assert_eq!(connection.answer()?.status, 404);
             }
             samples.push(gateway.cpu_time()?.saturating_sub(before));
@@ -159,8 +186,12 @@ fn a_long_path_does_not_reveal_private_functions() -> Result<()> {
         samples.sort_unstable();
         samples[samples.len() / 2]
     });
-    // The factor allows for noise; matching each rule against the whole path would cost 40 times as much.
-    assert!(private < unknown * 3, "private: {private:?}, unknown: {unknown:?}");
+    // The factor allows for noise; matching each rule against the whole path would cost 40 times as
+    // much.
+    assert!(
+        private < unknown * 3,
+        "private: {private:?}, unknown: {unknown:?}"
+    );
     Ok(())
 }
 
@@ -168,10 +199,15 @@ fn a_long_path_does_not_reveal_private_functions() -> Result<()> {
 #[test]
 fn an_upgrade_to_http2_opens_no_tunnel() -> Result<()> {
     let backend = Backend::start(|request| {
-        ok(&format!("{:?}", ["connection", "upgrade", "http2-settings"].map(|name| request.header(name))))
+        ok(&format!(
+            "{:?}",
+            ["connection", "upgrade", "http2-settings"].map(|name| request.header(name))
+        ))
     })?;
     let lists = json!({ "SlimFaas/UpgradeProtocols": "h2c,H2C,echo/1" });
-    let gateway = Fixed::new().function("f", format!("http://{}", backend.address), &lists).start()?;
+    let gateway = Fixed::new()
+        .function("f", format!("http://{}", backend.address), &lists)
+        .start()?;
     for upgrade in [
         "h2c",
         "H2C",
@@ -186,15 +222,22 @@ fn an_upgrade_to_http2_opens_no_tunnel() -> Result<()> {
         "other",
     ] {
         for connection in ["Upgrade", "Upgrade, HTTP2-Settings"] {
-            let lines = format!("Connection: {connection}\r\nUpgrade: {upgrade}\r\nHTTP2-Settings: AAMAAABk\r\n");
+            let lines = format!(
+                "Connection: {connection}\r\nUpgrade: {upgrade}\r\nHTTP2-Settings: AAMAAABk\r\n"
+            );
             let request = format!("GET /function/f/ HTTP/1.1\r\nHost: h\r\n{lines}\r\n");
             let answer = http1::request(gateway.address, &request)?;
-            assert_eq!((answer.status, answer.text().as_str()), (200, "[None, None, None]"), "{lines}");
+            assert_eq!(
+                (answer.status, answer.text().as_str()),
+                (200, "[None, None, None]"),
+                "{lines}"
+            );
         }
     }
     for upgrade in ["websocket", "WebSocket", "echo/1"] {
-        let request =
-            format!("GET /function/f/ HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: {upgrade}\r\n\r\n");
+        let request = format!(
+            "GET /function/f/ HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: {upgrade}\r\n\r\n"
+        );
         let seen = format!("{:?}", [Some("upgrade"), Some(upgrade), None]);
         assert_eq!(http1::request(gateway.address, &request)?.text(), seen);
     }

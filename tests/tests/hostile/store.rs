@@ -1,4 +1,5 @@
-//! Store files that are corrupt, missing, locked or hang: no data is lost silently, and synchronous calls are served.
+//! Store files that are corrupt, missing, locked or hang: no data is lost silently, and synchronous
+//! calls are served.
 
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -21,7 +22,11 @@ const BODY: &str = "a queued request that must not be lost";
 fn gateway(backend: &Backend, dir: &Path) -> Result<Gateway> {
     let calls = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [86400], "HttpStatusRetries": [500]}});
     Fixed::new()
-        .function("f", format!("http://{}", backend.address), &json!({"SlimFaas/Configuration": calls.to_string()}))
+        .function(
+            "f",
+            format!("http://{}", backend.address),
+            &json!({"SlimFaas/Configuration": calls.to_string()}),
+        )
         .set("SlimFaas__Store__Directory", dir.display())
         .start()
 }
@@ -39,7 +44,10 @@ fn enqueue(gateway: &Gateway, body: &[u8]) -> Result<u16> {
 
 fn wait_for_retries(gateway: &Gateway, count: u64) -> Result<()> {
     eventually("queued requests that wait for a retry", LIMIT, || {
-        Ok((gateway.metric("slimfaas_function_queue_retry_pending_items", &[])? == count).then_some(()))
+        Ok(
+            (gateway.metric("slimfaas_function_queue_retry_pending_items", &[])? == count)
+                .then_some(()),
+        )
     })
 }
 
@@ -49,7 +57,10 @@ fn check_impaired(gateway: &Gateway) -> Result<()> {
     let answer = gateway.get("/function/f/hello")?;
     assert_eq!((answer.status, answer.text()), (200, "served".to_owned()));
     assert_eq!(enqueue(gateway, b"more")?, 503);
-    assert_eq!(gateway.get("/ready")?.text(), "READY\nstore impaired (corrupt): see `slimfaas store status`");
+    assert_eq!(
+        gateway.get("/ready")?.text(),
+        "READY\nstore impaired (corrupt): see `slimfaas store status`"
+    );
     Ok(())
 }
 
@@ -79,17 +90,25 @@ fn a_missing_store_file_is_reported_and_not_recreated() -> Result<()> {
     wait_for_retries(&gateway(&backend, &dir)?, 1)
 }
 
-/// Queues a request, stops the gateway, and flips a bit in every copy of the request, as redb keeps outdated pages too.
+/// Queues a request, stops the gateway, and flips a bit in every copy of the request, as redb keeps
+/// outdated pages too.
 fn store_and_corrupt(mut gateway: Gateway, dir: &Path) -> Result<()> {
     gateway.wait_until_ready()?;
     assert_eq!(enqueue(&gateway, BODY.as_bytes())?, 202);
     // After a crash, corruption of the last commit looks like an interrupted write.
     ensure!(gateway.terminate()?.success(), "{}", gateway.log());
     let log = dir.join("log.redb");
-    let (bytes, file) = (std::fs::read(&log)?, std::fs::OpenOptions::new().write(true).open(&log)?);
-    let copies: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(BODY.as_bytes())).collect();
+    let (bytes, file) = (
+        std::fs::read(&log)?,
+        std::fs::OpenOptions::new().write(true).open(&log)?,
+    );
+    let copies: Vec<usize> = (0..bytes.len())
+        .filter(|at| bytes[*at..].starts_with(BODY.as_bytes()))
+        .collect();
     ensure!(!copies.is_empty(), "the body is not in the log");
-    Ok(copies.into_iter().try_for_each(|at| file.write_all_at(&[bytes[at] ^ 1], at as u64))?)
+    Ok(copies
+        .into_iter()
+        .try_for_each(|at| file.write_all_at(&[bytes[at] ^ 1], at as u64))?)
 }
 
 #[test]
@@ -105,27 +124,44 @@ fn the_advice_for_a_corrupt_store_works_without_a_restart() -> Result<()> {
     reset.args(["store", "reset", "--directory"]).arg(&dir);
     assert!(!reset.output()?.status.success());
     gateway.wait_for_store_problem("corrupt", 200)?;
-    assert!(!gateway.log().contains("store problem resolved"), "{}", gateway.log());
+    assert!(
+        !gateway.log().contains("store problem resolved"),
+        "{}",
+        gateway.log()
+    );
     reset.arg("--force");
     let (is_reset, output) = run("reset", &mut reset, LIMIT, scratch.path())?;
     assert!(is_reset, "{output}");
-    eventually("calls are stored again", LIMIT, || Ok((enqueue(&gateway, b"new")? == 202).then_some(())))?;
+    eventually("calls are stored again", LIMIT, || {
+        Ok((enqueue(&gateway, b"new")? == 202).then_some(()))
+    })?;
     wait_for_retries(&gateway, 1)?;
     gateway.wait_for_metric("slimfaas_store_problem", &[], 0)?;
     for name in ["version", "free_bytes", "queued_bytes", "quota_bytes"] {
-        assert!(gateway.metric(&format!("slimfaas_store_{name}"), &[])? > 0, "{name}");
+        assert!(
+            gateway.metric(&format!("slimfaas_store_{name}"), &[])? > 0,
+            "{name}"
+        );
     }
-    eventually("no impairment", LIMIT, || Ok((gateway.get("/ready")?.text() == "READY").then_some(())))
+    eventually("no impairment", LIMIT, || {
+        Ok((gateway.get("/ready")?.text() == "READY").then_some(()))
+    })
 }
 
-/// Returns a function that starts one of `count` peers. Its number names its directory below `root`.
+/// Returns a function that starts one of `count` peers. Its number names its directory below
+/// `root`.
 fn peers(backend: &Backend, root: &Path, count: u16) -> Result<impl Fn(u16) -> Result<Gateway>> {
     let (key, port) = (root.join("key"), claim_ports(count)?);
     std::fs::write(&key, "a peer key for tests, which is not a secret\n")?;
-    let nodes: Vec<String> = (0..count).map(|node| format!("node-{node}=127.0.0.1:{}", port + node)).collect();
+    let nodes: Vec<String> = (0..count)
+        .map(|node| format!("node-{node}=127.0.0.1:{}", port + node))
+        .collect();
     Ok(move |node: u16| {
         Fixed::at(backend.address)
-            .set("SlimFaas__Store__Directory", root.join(node.to_string()).display())
+            .set(
+                "SlimFaas__Store__Directory",
+                root.join(node.to_string()).display(),
+            )
             .set("SlimFaas__Hostname", format!("node-{node}"))
             .set("SlimFaas__Peer__KeyFile", key.display())
             .set("SlimFaas__Peer__Port", port + node)
@@ -148,7 +184,8 @@ fn a_gateway_without_a_store_is_ready_only_while_no_peer_can_store() -> Result<(
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let start = peers(&backend, scratch.path(), 3)?;
     let all = [start(0)?, start(1)?, start(2)?];
-    all.iter().try_for_each(|gateway| gateway.wait_for_metric("slimfaas_store_voters", &[], 3))?;
+    all.iter()
+        .try_for_each(|gateway| gateway.wait_for_metric("slimfaas_store_voters", &[], 3))?;
     all.iter().try_for_each(Gateway::wait_until_ready)?;
     drop(all);
     // This file marks a store of format 2, which stays closed.
@@ -167,9 +204,17 @@ fn starts_serves_and_stops_while_its_files_hang() -> Result<()> {
     let (backend, scratch) = (failing()?, Scratch::new("store")?);
     let dir = scratch.path().join("store");
     gateway(&backend, &dir)?.wait_for_metric("slimfaas_store_leads", &[], 1)?;
-    // Opening a FIFO blocks until its other end is opened. The store looks for `store.corrupt` first.
+    // Opening a FIFO blocks until its other end is opened. The store looks for `store.corrupt`
+    // first.
     let fifos = ["store.corrupt", "history", "history.new"];
-    ensure!(Command::new("mkfifo").args(fifos).current_dir(&dir).status()?.success(), "mkfifo failed");
+    ensure!(
+        Command::new("mkfifo")
+            .args(fifos)
+            .current_dir(&dir)
+            .status()?
+            .success(),
+        "mkfifo failed"
+    );
     let mut hanging = gateway(&backend, &dir)?;
     hanging.wait_for_store_problem("opening", 200)?;
     for path in ["/function/f/hello", "/health", "/status-functions"] {
@@ -214,7 +259,10 @@ fn open_to_others(dir: &Path, found: &mut Vec<String>) -> Result<()> {
 
 /// Makes the files world-readable, as an earlier release left them.
 fn open_up(path: &Path) -> Result<()> {
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 }))?;
+    std::fs::set_permissions(
+        path,
+        std::fs::Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 }),
+    )?;
     if path.is_dir() {
         for entry in std::fs::read_dir(path)? {
             open_up(&entry?.path())?;

@@ -1,7 +1,8 @@
-//! All resource exhaustion attacks at once, from few and from many connections, while another client is served.
+//! All resource exhaustion attacks at once, from few and from many connections, while another
+//! client is served.
 //!
-//! Attackers release nothing while that client waits, so a request that they block times out and fails the test.
-//! Latencies are printed, not asserted.
+//! Attackers release nothing while that client waits, so a request that they block times out and
+//! fails the test. Latencies are printed, not asserted.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -43,16 +44,25 @@ enum Attack {
     Silent(&'static str, usize),
     /// Sends the head and then 300 bytes each second.
     Drip(&'static str),
-    /// Opens [`STREAMS`] HTTP/2 requests: method, target, bytes of a body that never ends, and window.
+    /// Opens [`STREAMS`] HTTP/2 requests: method, target, bytes of a body that never ends, and
+    /// window.
     Streams(&'static str, &'static str, usize, u32),
 }
 
 const ATTACKS: &[Attack] = &[
     Attack::Silent("GET /health HTTP/1.1\r\nHost: h\r\n\r\n", 0),
-    Attack::Silent("GET /function/few/x HTTP/1.1\r\nHost: h\r\nX-Long: ", 60_000),
+    Attack::Silent(
+        "GET /function/few/x HTTP/1.1\r\nHost: h\r\nX-Long: ",
+        60_000,
+    ),
     Attack::Silent("GET /function/few/big HTTP/1.1\r\nHost: h\r\n\r\n", 0),
-    Attack::Silent("GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n", 0),
-    Attack::Drip("POST /async-function/few/x HTTP/1.1\r\nHost: h\r\nContent-Length: 1073741824\r\n\r\n"),
+    Attack::Silent(
+        "GET /function/f/chat HTTP/1.1\r\nHost: h\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
+        0,
+    ),
+    Attack::Drip(
+        "POST /async-function/few/x HTTP/1.1\r\nHost: h\r\nContent-Length: 1073741824\r\n\r\n",
+    ),
     Attack::Streams("GET", "/function/f/held", 0, 65_535),
     Attack::Streams("GET", "/function/few/big", 0, 0),
     Attack::Streams("POST", "/async-function/few/x", 190_000, 65_535),
@@ -61,7 +71,8 @@ const ATTACKS: &[Attack] = &[
 ];
 
 impl Attack {
-    /// Runs the attack once: until the gateway ends it, or the other client is `served` after [`HOLD`].
+    /// Runs the attack once: until the gateway ends it, or the other client is `served` after
+    /// [`HOLD`].
     async fn run(self, gateway: SocketAddr, served: &Notify) -> Result<()> {
         match self {
             Self::Silent(text, further) => {
@@ -81,11 +92,15 @@ impl Attack {
                 }
             }
             Self::Streams(method, target, bytes, window) => {
-                let mut sender = http2::<Channel<Bytes, Infallible>>(ATTACKER, gateway, window).await?;
+                let mut sender =
+                    http2::<Channel<Bytes, Infallible>>(ATTACKER, gateway, window).await?;
                 let mut open = Vec::new();
                 for _ in 0..STREAMS {
                     let (mut body, rest) = Channel::new(1);
-                    let request = Request::builder().method(method).uri(format!("http://h{target}")).body(rest)?;
+                    let request = Request::builder()
+                        .method(method)
+                        .uri(format!("http://h{target}"))
+                        .body(rest)?;
                     let response = tokio::spawn(sender.send_request(request));
                     if bytes > 0 {
                         body.send_data(vec![b'a'; bytes].into()).await?;
@@ -114,9 +129,19 @@ pub(super) async fn connect(source: Ipv4Addr, gateway: SocketAddr) -> Result<Tcp
 }
 
 /// Repeats every attack on `connections` connections until the returned runtime is dropped.
-pub(super) fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notify>) -> Result<tokio::runtime::Runtime> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    for (attack, _) in ATTACKS.iter().flat_map(|attack| (0..connections).map(move |number| (*attack, number))) {
+pub(super) fn attack(
+    gateway: SocketAddr,
+    connections: usize,
+    served: &Arc<Notify>,
+) -> Result<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    for (attack, _) in ATTACKS
+        .iter()
+        .flat_map(|attack| (0..connections).map(move |number| (*attack, number)))
+    {
         let served = Arc::clone(served);
         runtime.spawn(async move {
             loop {
@@ -129,9 +154,13 @@ pub(super) fn attack(gateway: SocketAddr, connections: usize, served: &Arc<Notif
     Ok(runtime)
 }
 
-/// Starts a function with a task per connection instead of a thread: `/held` is never answered, `/big` is large.
+/// Starts a function with a task per connection instead of a thread: `/held` is never answered,
+/// `/big` is large.
 pub(super) fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
     let address = listener.local_addr()?;
     runtime.spawn(async move {
@@ -145,8 +174,11 @@ pub(super) fn function() -> Result<(tokio::runtime::Runtime, SocketAddr)> {
 /// Returns a gateway with the functions that the attacks call, served by [`function`] at `address`.
 pub(super) fn targets<'a>(address: SocketAddr) -> Fixed<'a> {
     let url = format!("http://{address}");
-    let limited = json!({ "SlimFaas/NumberParallelRequest": "4", "SlimFaas/LimitSynchronousCalls": "true" });
-    Fixed::new().function("f", &url, &json!({ "SlimFaas/SubscribeEvents": "e" })).function("few", &url, &limited)
+    let limited =
+        json!({ "SlimFaas/NumberParallelRequest": "4", "SlimFaas/LimitSynchronousCalls": "true" });
+    Fixed::new()
+        .function("f", &url, &json!({ "SlimFaas/SubscribeEvents": "e" }))
+        .function("few", &url, &limited)
 }
 
 async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
@@ -167,12 +199,16 @@ async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
             return stream.read_u8().await.map(drop);
         }
         if head.starts_with(b"GET /big") {
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 16777216\r\n\r\n").await?;
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 16777216\r\n\r\n")
+                .await?;
             for _ in 0..256 {
                 stream.write_all(&[b'a'; 64 << 10]).await?;
             }
         } else {
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await?;
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok")
+                .await?;
         }
         head.clear();
     }
@@ -189,7 +225,12 @@ struct StormResults {
 }
 
 /// Sends one request on `kept`, or on a new connection, and returns its latency.
-fn timed(gateway: &Gateway, kept: &mut Option<Connection>, request: &str, status: u16) -> Result<Duration> {
+fn timed(
+    gateway: &Gateway,
+    kept: &mut Option<Connection>,
+    request: &str,
+    status: u16,
+) -> Result<Duration> {
     let begin = Instant::now();
     let mut connection = match kept.take() {
         Some(connection) => connection,
@@ -198,7 +239,12 @@ fn timed(gateway: &Gateway, kept: &mut Option<Connection>, request: &str, status
     connection.send(request)?;
     let answer = connection.answer()?;
     let took = begin.elapsed();
-    ensure!(answer.status == status, "{} instead of {status}: {}", answer.status, answer.text());
+    ensure!(
+        answer.status == status,
+        "{} instead of {status}: {}",
+        answer.status,
+        answer.text()
+    );
     *kept = Some(connection);
     Ok(took)
 }
@@ -214,30 +260,51 @@ fn storm(connections: usize, lasts: Duration) -> Result<StormResults> {
         .set("SlimFaas__Limits__ResponseRateGraceSeconds", 3600)
         .files(FILES)
         .start()?;
-    eventually("ready", READY, || Ok((gateway.get("/ready")?.status == 200).then_some(())))?;
+    eventually("ready", READY, || {
+        Ok((gateway.get("/ready")?.status == 200).then_some(()))
+    })?;
     let served = Arc::new(Notify::new());
     let attackers = attack(gateway.address, connections, &served)?;
-    let mut results =
-        StormResults { calls: vec![], probes: vec![], stored: 0, failures: vec![], peak_kib: 0, files: 0 };
+    let mut results = StormResults {
+        calls: vec![],
+        probes: vec![],
+        stored: 0,
+        failures: vec![],
+        peak_kib: 0,
+        files: 0,
+    };
     let (mut kept, begin) = (None, Instant::now());
     for round in 0_usize.. {
         if begin.elapsed() > lasts && (round >= ROUNDS_MIN || !results.failures.is_empty()) {
             break;
         }
-        match timed(&gateway, &mut kept, "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n", 200) {
+        match timed(
+            &gateway,
+            &mut kept,
+            "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n",
+            200,
+        ) {
             Ok(took) => results.calls.push(took),
             Err(error) => results.failures.push(format!("call {round}: {error:#}")),
         }
         if round.is_multiple_of(20) {
             // A kubelet opens a connection for each probe.
-            match timed(&gateway, &mut None, "GET /health HTTP/1.1\r\nHost: h\r\n\r\n", 200) {
+            match timed(
+                &gateway,
+                &mut None,
+                "GET /health HTTP/1.1\r\nHost: h\r\n\r\n",
+                200,
+            ) {
                 Ok(took) => results.probes.push(took),
                 Err(error) => results.failures.push(format!("probe {round}: {error:#}")),
             }
-            let stored = "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nbody";
+            let stored =
+                "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nbody";
             match timed(&gateway, &mut None, stored, 202) {
                 Ok(_) => results.stored += 1,
-                Err(error) => results.failures.push(format!("asynchronous call {round}: {error:#}")),
+                Err(error) => results
+                    .failures
+                    .push(format!("asynchronous call {round}: {error:#}")),
             }
             results.files = results.files.max(gateway.open_files()?);
         }
@@ -252,7 +319,10 @@ fn storm(connections: usize, lasts: Duration) -> Result<StormResults> {
 
 #[test]
 fn another_client_is_served_during_all_attacks_at_once() -> Result<()> {
-    let seconds = std::env::var(SECONDS).ok().map_or(Ok(SECONDS_DEFAULT), |text| text.parse()).context(SECONDS)?;
+    let seconds = std::env::var(SECONDS)
+        .ok()
+        .map_or(Ok(SECONDS_DEFAULT), |text| text.parse())
+        .context(SECONDS)?;
     let mut rows = String::new();
     let mut problems = Vec::new();
     for connections in [4, 64] {
@@ -265,8 +335,19 @@ fn another_client_is_served_during_all_attacks_at_once() -> Result<()> {
                 .copied()
                 .unwrap_or(Duration::MAX)
         };
-        let (half, most, probe) = (at(&results.calls, 50), at(&results.calls, 99), at(&results.probes, 100));
-        let StormResults { calls, stored, failures, peak_kib, files, .. } = results;
+        let (half, most, probe) = (
+            at(&results.calls, 50),
+            at(&results.calls, 99),
+            at(&results.probes, 100),
+        );
+        let StormResults {
+            calls,
+            stored,
+            failures,
+            peak_kib,
+            files,
+            ..
+        } = results;
         rows += &format!(
             "| {connections} | {} | {half:.1?} | {most:.1?} | {probe:.1?} | {stored} | {} | {} MiB | {files} |\n",
             calls.len(),
@@ -278,9 +359,19 @@ fn another_client_is_served_during_all_attacks_at_once() -> Result<()> {
                 problems.push(format!("{connections} connections for each attack: {what}"));
             }
         };
-        check(failures.is_empty(), format!("{} requests failed, first {:?}", failures.len(), failures.first()));
+        check(
+            failures.is_empty(),
+            format!(
+                "{} requests failed, first {:?}",
+                failures.len(),
+                failures.first()
+            ),
+        );
         check(peak_kib < RSS_MAX_KIB, format!("{peak_kib} KiB of memory"));
-        check(files < FILES as usize * 7 / 8, format!("{files} descriptors"));
+        check(
+            files < FILES as usize * 7 / 8,
+            format!("{files} descriptors"),
+        );
     }
     println!(
         "{seconds} s each\n| connections for each attack | calls | p50 | p99 | slowest probe | stored | failures | peak \

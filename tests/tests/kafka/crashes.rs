@@ -20,7 +20,8 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Timeout for the function to start.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The process to restart: the connector and the gateway are killed, the broker is stopped gracefully.
+/// The process to restart: the connector and the gateway are killed, the broker is stopped
+/// gracefully.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Connector,
@@ -30,11 +31,16 @@ enum Fault {
 
 const FAULTS: [Fault; 8] = {
     use Fault::{Broker, Connector, Gateway};
-    [Connector, Gateway, Connector, Broker, Connector, Connector, Gateway, Connector]
+    [
+        Connector, Gateway, Connector, Broker, Connector, Connector, Gateway, Connector,
+    ]
 };
 
 pub(super) fn records() -> usize {
-    std::env::var("SLIMFAAS_KAFKA_RECORDS").ok().and_then(|text| text.parse().ok()).unwrap_or(10_000)
+    std::env::var("SLIMFAAS_KAFKA_RECORDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(10_000)
 }
 
 #[test]
@@ -47,7 +53,10 @@ fn every_record_is_queued_once() -> Result<()> {
 #[test]
 fn records_of_a_key_stay_in_order() -> Result<()> {
     let out_of_order = survive("InOrder", records() / 5)?.out_of_order;
-    ensure!(out_of_order == 0, "{out_of_order} records came before an earlier one of their key");
+    ensure!(
+        out_of_order == 0,
+        "{out_of_order} records came before an earlier one of their key"
+    );
     Ok(())
 }
 
@@ -58,7 +67,8 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     broker.create_topic("orders", PARTITIONS)?;
     let mut function = RecordingFunction::start(0, "")?;
     let (servers, url) = (broker.address.to_string(), function.url());
-    // The lowest session timeout that the broker allows: a killed connector keeps its partitions for this long.
+    // The lowest session timeout that the broker allows: a killed connector keeps its partitions
+    // for this long.
     let dir = Scratch::new("client")?;
     let properties = dir.path().join("properties").display().to_string();
     std::fs::write(&properties, "session.timeout.ms=6000\n")?;
@@ -81,14 +91,18 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     };
     let share = count / (FAULTS.len() + 1);
     write(share)?;
-    eventually("the first record wakes the function", START_LIMIT, || Ok((function.calls()? > 0).then_some(())))?;
+    eventually("the first record wakes the function", START_LIMIT, || {
+        Ok((function.calls()? > 0).then_some(()))
+    })?;
     for fault in FAULTS {
         // The fault hits while the connector delivers, not while it waits for its partitions.
         let delivered = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
         let enough = delivered()? + u64::try_from(share / 2)?;
         write(share)?;
-        eventually("further records", LIMIT, || Ok((delivered()? >= enough).then_some(())))
-            .with_context(|| format!("before {fault:?}: {}", connector.log()))?;
+        eventually("further records", LIMIT, || {
+            Ok((delivered()? >= enough).then_some(()))
+        })
+        .with_context(|| format!("before {fault:?}: {}", connector.log()))?;
         match fault {
             Fault::Connector => connector.restart()?,
             Fault::Gateway => function.gateway.restart()?,
@@ -100,7 +114,10 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
 
     let ends = broker.ends("orders")?;
     let produced = usize::try_from(ends.values().sum::<i64>())?;
-    ensure!(produced >= count, "the broker has {produced} of {count} records");
+    ensure!(
+        produced >= count,
+        "the broker has {produced} of {count} records"
+    );
     let arrived = eventually("all records", LIMIT, || {
         // Each poll parses the whole file.
         std::thread::sleep(Duration::from_millis(200));
@@ -108,9 +125,17 @@ fn survive(deliver: &str, count: usize) -> Result<Recorded> {
     });
     let recorded = function.recorded()?;
     for (partition, end) in ends {
-        let found = recorded.offsets.get(&partition).cloned().unwrap_or_default();
+        let found = recorded
+            .offsets
+            .get(&partition)
+            .cloned()
+            .unwrap_or_default();
         let missing: BTreeSet<i64> = (0..end).filter(|offset| !found.contains(offset)).collect();
-        ensure!(missing.is_empty(), "partition {partition} lacks {missing:?}: {}", connector.log());
+        ensure!(
+            missing.is_empty(),
+            "partition {partition} lacks {missing:?}: {}",
+            connector.log()
+        );
     }
     arrived?;
     report::line(format!(

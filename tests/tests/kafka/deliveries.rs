@@ -1,4 +1,5 @@
-//! The requests that functions receive, and the handling of records that the gateway or a function rejects.
+//! The requests that functions receive, and the handling of records that the gateway or a function
+//! rejects.
 
 use std::io::{Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,13 +23,22 @@ fn gateway(backend: &Backend, dir: &Scratch, options: &[(&str, &str)]) -> Result
     });
     let fixed = Fixed::new().function("shop", format!("http://{}", backend.address), &annotations);
     let fixed = fixed.set("SlimFaas__Store__Directory", dir.path().display());
-    options.iter().fold(fixed, |fixed, (name, value)| fixed.set(name, value)).start()
+    options
+        .iter()
+        .fold(fixed, |fixed, (name, value)| fixed.set(name, value))
+        .start()
 }
 
 fn connector(broker: &Broker, gateway: &Gateway, bindings: &[&str]) -> Result<Connector> {
-    let (servers, url) = (broker.address.to_string(), format!("http://{}", gateway.address));
-    let options =
-        [("Kafka__BootstrapServers", &*servers), ("SlimFaas__BaseUrl", &*url), ("Kafka__CheckIntervalSeconds", "1")];
+    let (servers, url) = (
+        broker.address.to_string(),
+        format!("http://{}", gateway.address),
+    );
+    let options = [
+        ("Kafka__BootstrapServers", &*servers),
+        ("SlimFaas__BaseUrl", &*url),
+        ("Kafka__CheckIntervalSeconds", "1"),
+    ];
     Connector::start(&options, bindings)
 }
 
@@ -37,26 +47,41 @@ fn numbered(values: std::ops::Range<usize>) -> impl Iterator<Item = (String, Str
 }
 
 fn wait_for(backend: &Backend, body: &[u8]) -> Result<Request> {
-    eventually("a delivery", LIMIT, || Ok(backend.requests().into_iter().find(|request| request.body == body)))
+    eventually("a delivery", LIMIT, || {
+        Ok(backend
+            .requests()
+            .into_iter()
+            .find(|request| request.body == body))
+    })
 }
 
 #[test]
 fn records_arrive_as_cloud_events() -> Result<()> {
-    let (broker, dir, backend) = (Broker::start()?, Scratch::new("store")?, Backend::start(|_| ok(""))?);
+    let (broker, dir, backend) = (
+        Broker::start()?,
+        Scratch::new("store")?,
+        Backend::start(|_| ok(""))?,
+    );
     broker.create_topic("orders", 1)?;
     let gateway = gateway(&backend, &dir, &[])?;
-    let called =
-        "Topic=orders ConsumerGroupId=a FunctionName=shop Deliver=Async Path=/in?x=1 EventType=com.example.order";
+    let called = "Topic=orders ConsumerGroupId=a FunctionName=shop Deliver=Async Path=/in?x=1 EventType=com.example.order";
     let published = "Topic=orders ConsumerGroupId=b EventName=paid Deliver=Event";
     let _connector = connector(&broker, &gateway, &[called, published])?;
     let mut producer = broker.producer_with("orders", &["--property", "parse.headers=true"])?;
     producer.write("shop:1,content-type:text/plain\tkey 1", "plain")?;
-    producer.write("ce_id:7,ce_source:/s,ce_type:paid,ce_specversion:1.0\tkey2", "event")?;
+    producer.write(
+        "ce_id:7,ce_source:/s,ce_type:paid,ce_specversion:1.0\tkey2",
+        "event",
+    )?;
     producer.finish()?;
-    eventually("four deliveries", LIMIT, || Ok((backend.requests().len() == 4).then_some(())))?;
+    eventually("four deliveries", LIMIT, || {
+        Ok((backend.requests().len() == 4).then_some(()))
+    })?;
     let requests = backend.requests();
     let find = |body: &[u8], path: &str| {
-        let found = requests.iter().find(|request| request.body == body && request.target() == path);
+        let found = requests
+            .iter()
+            .find(|request| request.body == body && request.target() == path);
         found.with_context(|| format!("no request to {path}"))
     };
     for (path, event_type) in [("/in?x=1", "com.example.order"), ("/", "paid")] {
@@ -77,7 +102,15 @@ fn records_arrive_as_cloud_events() -> Result<()> {
         let attributes = event.head.lines().filter(|line| line.starts_with("ce-"));
         let mut attributes: Vec<&str> = attributes.collect();
         attributes.sort_unstable();
-        assert_eq!(attributes, ["ce-id: 7", "ce-source: /s", "ce-specversion: 1.0", "ce-type: paid"]);
+        assert_eq!(
+            attributes,
+            [
+                "ce-id: 7",
+                "ce-source: /s",
+                "ce-specversion: 1.0",
+                "ce-type: paid"
+            ]
+        );
     }
     Ok(())
 }
@@ -100,24 +133,45 @@ fn a_rejected_record_does_not_block_others() -> Result<()> {
     broker.produce("large", records)?;
     wait_for(&backend, b"after")?;
     let outcome = |topic: &str, outcome: &str| {
-        let labels = [format!("topic=\"{topic}\""), format!("outcome=\"{outcome}\"")];
+        let labels = [
+            format!("topic=\"{topic}\""),
+            format!("outcome=\"{outcome}\""),
+        ];
         connector.metric("slimfaaskafka_records_total", &[&labels[0], &labels[1]])
     };
     // The connector counts a record only after the gateway's response.
     let one_of_each = |topic: &str, rejected: &str| {
-        let counted = || Ok(((outcome(topic, rejected)?, outcome(topic, "delivered")?) == (1, 1)).then_some(()));
-        eventually(&format!("one record {rejected} and one delivered"), LIMIT, counted).with_context(|| connector.log())
+        let counted = || {
+            Ok(((outcome(topic, rejected)?, outcome(topic, "delivered")?) == (1, 1)).then_some(()))
+        };
+        eventually(
+            &format!("one record {rejected} and one delivered"),
+            LIMIT,
+            counted,
+        )
+        .with_context(|| connector.log())
     };
     one_of_each("large", "skipped")?;
-    ensure!(connector.log().contains("skipped a record that the gateway rejects"), "{}", connector.log());
+    ensure!(
+        connector
+            .log()
+            .contains("skipped a record that the gateway rejects"),
+        "{}",
+        connector.log()
+    );
 
-    broker.produce("ordered", ["poison", "next"].map(|value| ("key".to_owned(), value.to_owned())))?;
+    broker.produce(
+        "ordered",
+        ["poison", "next"].map(|value| ("key".to_owned(), value.to_owned())),
+    )?;
     wait_for(&backend, b"next")?;
     eventually("a dead letter", LIMIT, || {
         Ok((gateway.metric("slimfaas_function_dead_letters", &[])? == 1).then_some(()))
     })?;
     one_of_each("ordered", "set_aside")?;
-    eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))
+    eventually("no lag", LIMIT, || {
+        Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(()))
+    })
 }
 
 #[test]
@@ -134,16 +188,25 @@ fn an_ordered_record_is_delivered_only_when_its_handler_finishes() -> Result<()>
             _ if head.starts_with("POST /items/ ") => ("200 OK", 0, 0),
             _ => ("307 Moved\r\nlocation: /items/", 0, 0),
         };
-        let head = format!("HTTP/1.1 {start}\r\nconnection: close\r\ncontent-length: {declared}\r\n\r\n");
-        stream.write_all((head + &"x".repeat(sent)).as_bytes()).expect("the response is read");
+        let head =
+            format!("HTTP/1.1 {start}\r\nconnection: close\r\ncontent-length: {declared}\r\n\r\n");
+        stream
+            .write_all((head + &"x".repeat(sent)).as_bytes())
+            .expect("the response is read");
     })?;
     let gateway = gateway(&backend, &dir, &[])?;
     gateway.wait_until_ready()?;
     let binding = "Topic=ordered ConsumerGroupId=g FunctionName=shop Deliver=InOrder Path=/items";
     let _connector = connector(&broker, &gateway, &[binding])?;
     broker.produce("ordered", [("key".to_owned(), "1".to_owned())])?;
-    let (first, second) = (called_at.recv_timeout(LIMIT)?, called_at.recv_timeout(LIMIT)?);
-    ensure!(second - first >= Duration::from_secs(1), "the retry did not wait for Retry-After");
+    let (first, second) = (
+        called_at.recv_timeout(LIMIT)?,
+        called_at.recv_timeout(LIMIT)?,
+    );
+    ensure!(
+        second - first >= Duration::from_secs(1),
+        "the retry did not wait for Retry-After"
+    );
     // The third call is redirected. The record then goes to the queue, which follows the redirect.
     assert_eq!(backend.wait_for_requests(5)?[4].target(), "/items/");
     gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)
@@ -164,25 +227,39 @@ fn a_full_queue_pauses_partitions_and_loses_nothing() -> Result<()> {
         ok("")
     })?;
     let gateway = gateway(&backend, &dir, &[("SlimFaas__Queue__Elements", "500")])?;
-    let mut connector =
-        connector(&broker, &gateway, &["Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async"])?;
+    let mut connector = connector(
+        &broker,
+        &gateway,
+        &["Topic=orders ConsumerGroupId=g FunctionName=shop Deliver=Async"],
+    )?;
     broker.produce("orders", numbered(0..RECORDS))?;
     eventually("two paused partitions", LIMIT, || {
         Ok((connector.metric("slimfaaskafka_paused_partitions", &[])? == 2).then_some(()))
     })?;
     let waits = || connector.metric("slimfaaskafka_waits_total", &["status=\"429\""]);
-    let before = eventually("a 429 from the gateway", LIMIT, || Ok(Some(waits()?).filter(|waits| *waits > 0)))?;
+    let before = eventually("a 429 from the gateway", LIMIT, || {
+        Ok(Some(waits()?).filter(|waits| *waits > 0))
+    })?;
     let begin = Instant::now();
     // The connector backs off. A busy machine can only lower this rate.
     std::thread::sleep(Duration::from_secs(5));
     let per_second = (waits()? - before) / begin.elapsed().as_secs();
-    ensure!(per_second < 100, "{per_second} attempts per second while the queue is full");
+    ensure!(
+        per_second < 100,
+        "{per_second} attempts per second while the queue is full"
+    );
     eventually("most records still pending", LIMIT, || {
-        Ok((9000..10_000).contains(&connector.metric("slimfaaskafka_pending_messages", &[])?).then_some(()))
+        Ok((9000..10_000)
+            .contains(&connector.metric("slimfaaskafka_pending_messages", &[])?)
+            .then_some(()))
     })?;
     OPEN.store(true, Ordering::SeqCst);
-    eventually("all records", LIMIT, || Ok((CALLS.load(Ordering::SeqCst) >= RECORDS).then_some(())))?;
-    eventually("no lag", LIMIT, || Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(())))?;
+    eventually("all records", LIMIT, || {
+        Ok((CALLS.load(Ordering::SeqCst) >= RECORDS).then_some(()))
+    })?;
+    eventually("no lag", LIMIT, || {
+        Ok((connector.metric("slimfaaskafka_pending_messages", &[])? == 0).then_some(()))
+    })?;
     assert_eq!(CALLS.load(Ordering::SeqCst), RECORDS);
     // A graceful shutdown commits the delivered offsets.
     ensure!(connector.terminate()?.success());

@@ -24,7 +24,16 @@ fn memory_is_bounded_while_the_function_hangs() -> Result<()> {
     broker.create_topic("orders", 6)?;
     let (server, number) = (broker.address.to_string(), count.to_string());
     let bootstrap = format!("bootstrap.servers={server}");
-    let produce = ["--topic", "orders", "--num-records", &number, "--record-size", "1024", "--throughput", "-1"];
+    let produce = [
+        "--topic",
+        "orders",
+        "--num-records",
+        &number,
+        "--record-size",
+        "1024",
+        "--throughput",
+        "-1",
+    ];
     broker.tool(
         "org.apache.kafka.tools.ProducerPerformance",
         &[&produce[..], &["--producer-props", &bootstrap]].concat(),
@@ -34,16 +43,29 @@ fn memory_is_bounded_while_the_function_hangs() -> Result<()> {
         std::thread::sleep(LIMIT);
         ok("")
     })?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__Store__Directory", dir.path().display()).start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Store__Directory", dir.path().display())
+        .start()?;
     let url = format!("http://{}", gateway.address);
     let begin = Instant::now();
-    let options = [("Kafka__BootstrapServers", &*server), ("SlimFaas__BaseUrl", &*url)];
-    let connector = Connector::start(&options, &["Topic=orders ConsumerGroupId=g FunctionName=f Deliver=Async"])?;
+    let options = [
+        ("Kafka__BootstrapServers", &*server),
+        ("SlimFaas__BaseUrl", &*url),
+    ];
+    let connector = Connector::start(
+        &options,
+        &["Topic=orders ConsumerGroupId=g FunctionName=f Deliver=Async"],
+    )?;
     let stored = || connector.metric("slimfaaskafka_records_total", &["delivered"]);
-    eventually("all records in the queue", LIMIT, || Ok((stored()? >= count as u64).then_some(())))?;
+    eventually("all records in the queue", LIMIT, || {
+        Ok((stored()? >= count as u64).then_some(()))
+    })?;
     let (elapsed, memory) = (begin.elapsed(), connector.memory("VmHWM")?);
     let rate = count as f64 / elapsed.as_secs_f64();
-    report::line(format!("{count} records of 1 KiB: {rate:.0}/s into the queue; peak memory {} MiB", memory >> 10));
+    report::line(format!(
+        "{count} records of 1 KiB: {rate:.0}/s into the queue; peak memory {} MiB",
+        memory >> 10
+    ));
     ensure!(memory < MEMORY_KIB_MAX, "the connector used {memory} KiB");
     Ok(())
 }

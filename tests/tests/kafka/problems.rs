@@ -28,7 +28,11 @@ fn problems_are_named_and_recovered_from() -> Result<()> {
     ];
     let binding = "Topic=orders ConsumerGroupId=shop FunctionName=shop Deliver=Async";
     let connector = Connector::start(&options, &[binding])?;
-    let logged = |text: &str| eventually(text, LIMIT, || Ok(connector.log().contains(text).then_some(())));
+    let logged = |text: &str| {
+        eventually(text, LIMIT, || {
+            Ok(connector.log().contains(text).then_some(()))
+        })
+    };
 
     logged("failed to connect to Kafka: check Kafka__BootstrapServers")?;
     let broker = broker.started()?;
@@ -40,15 +44,23 @@ fn problems_are_named_and_recovered_from() -> Result<()> {
     logged("the topic does not exist")?;
     broker.create_topic("orders", 2)?;
     let deliver = |from: usize, to: usize| -> Result<()> {
-        broker.produce("orders", (from..to).map(|number| (number.to_string(), "x".to_owned())))?;
-        eventually("all records", LIMIT, || Ok((function.records()? == to).then_some(())))
+        broker.produce(
+            "orders",
+            (from..to).map(|number| (number.to_string(), "x".to_owned())),
+        )?;
+        eventually("all records", LIMIT, || {
+            Ok((function.records()? == to).then_some(()))
+        })
     };
     deliver(0, 10)?;
     logged("connected to Kafka again")?;
 
     for (resource, message) in [
         (["--topic", "orders"], "the user may not read the topic"),
-        (["--group", "shop"], "the user may not use the consumer group"),
+        (
+            ["--group", "shop"],
+            "the user may not use the consumer group",
+        ),
     ] {
         broker.change_permissions("--remove", "reader", resource)?;
         logged(message)?;
@@ -60,18 +72,40 @@ fn problems_are_named_and_recovered_from() -> Result<()> {
 #[test]
 fn invalid_options_are_reported_at_once() -> Result<()> {
     let dir = Scratch::new("options")?;
-    std::fs::write(dir.path().join("client"), "socket.timeout.ms=soon\nsecurity.protocol=tls\n")?;
+    std::fs::write(
+        dir.path().join("client"),
+        "socket.timeout.ms=soon\nsecurity.protocol=tls\n",
+    )?;
     let binding = |field: &str| format!("SlimFaasKafka__Bindings__0__{field}");
     let check = |options: &[(&str, &str)], expected: &[&str]| -> Result<()> {
         let mut command = Command::new(tools::connector_binary()?);
-        command.env_clear().current_dir(dir.path()).envs(options.iter().copied());
-        command.envs([("Topic", "t"), ("ConsumerGroupId", "g")].map(|(field, value)| (binding(field), value)));
+        command
+            .env_clear()
+            .current_dir(dir.path())
+            .envs(options.iter().copied());
+        command.envs(
+            [("Topic", "t"), ("ConsumerGroupId", "g")]
+                .map(|(field, value)| (binding(field), value)),
+        );
         let (succeeded, text) = run("connector", &mut command, LIMIT, dir.path())?;
-        ensure!(!succeeded && expected.iter().all(|part| text.contains(part)), "{text}");
+        ensure!(
+            !succeeded && expected.iter().all(|part| text.contains(part)),
+            "{text}"
+        );
         Ok(())
     };
-    check(&[("Kafka__Bootstrap", "k")], &["0__FunctionName: is required", "Kafka__Bootstrap: is not an option"])?;
+    check(
+        &[("Kafka__Bootstrap", "k")],
+        &[
+            "0__FunctionName: is required",
+            "Kafka__Bootstrap: is not an option",
+        ],
+    )?;
     let function = binding("FunctionName");
-    let given = [("Kafka__BootstrapServers", "k:9092"), (&*function, "shop"), ("Kafka__PropertiesFile", "client")];
+    let given = [
+        ("Kafka__BootstrapServers", "k:9092"),
+        (&*function, "shop"),
+        ("Kafka__PropertiesFile", "client"),
+    ];
     check(&given, &["socket.timeout.ms: ", "security.protocol: "])
 }

@@ -39,7 +39,11 @@ impl RecordingFunction {
             "  shop:\n    command: [\"{binary}\", \"{path}\", \"{millis}\"]\n    annotations:\n      \
              SlimFaas/Function: \"true\"\n{annotations}"
         ))?;
-        Ok(Self { gateway, file, _dir: dir })
+        Ok(Self {
+            gateway,
+            file,
+            _dir: dir,
+        })
     }
 
     pub(super) fn url(&self) -> String {
@@ -47,7 +51,11 @@ impl RecordingFunction {
     }
 
     pub(super) fn calls(&self) -> Result<usize> {
-        Ok(std::fs::read(&self.file).unwrap_or_default().iter().filter(|byte| **byte == b'\n').count())
+        Ok(std::fs::read(&self.file)
+            .unwrap_or_default()
+            .iter()
+            .filter(|byte| **byte == b'\n')
+            .count())
     }
 
     pub(super) fn recorded(&self) -> Result<Recorded> {
@@ -56,8 +64,13 @@ impl RecordingFunction {
         let (mut request_ids, mut last_of_key) = (BTreeSet::new(), BTreeMap::new());
         for line in text.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [partition, offset, key, request_id] = fields[..] else { anyhow::bail!("not a record: {line:?}") };
-            let (partition, offset) = (partition.parse()?, offset.parse::<i64>().context("an offset")?);
+            let [partition, offset, key, request_id] = fields[..] else {
+                anyhow::bail!("not a record: {line:?}")
+            };
+            let (partition, offset) = (
+                partition.parse()?,
+                offset.parse::<i64>().context("an offset")?,
+            );
             found.calls += 1;
             let is_redelivery = request_id != "-" && !request_ids.insert(request_id);
             if found.offsets.entry(partition).or_default().insert(offset) {

@@ -33,12 +33,22 @@ impl Actor {
     pub(crate) fn start_at(network: &Path, cgroup: &Path) -> Result<Self> {
         // Not "ip netns exec", which mounts a /sys without cgroups.
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", network.display())).arg(env!("CARGO_BIN_EXE_kernel-actor")).arg(cgroup);
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start an actor")?;
+        command
+            .arg(format!("--net={}", network.display()))
+            .arg(env!("CARGO_BIN_EXE_kernel-actor"))
+            .arg(cgroup);
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot start an actor")?;
         let input = child.stdin.take().context("stdin is piped")?;
         let output = BufReader::new(child.stdout.take().context("stdout is piped")?);
-        let mut actor = Self { child, input, output };
+        let mut actor = Self {
+            child,
+            input,
+            output,
+        };
         ensure!(actor.read()? == "ready", "the actor does not start");
         Ok(actor)
     }

@@ -47,7 +47,12 @@ impl AgentSetup {
         for kind in ["daemonsets", "serviceaccounts"] {
             api.add_object(kind, json!({"metadata": {"name": AGENT, "uid": AGENT}}));
         }
-        Ok(Self { bpffs: Bpffs::mount()?, dir, node, api })
+        Ok(Self {
+            bpffs: Bpffs::mount()?,
+            dir,
+            node,
+            api,
+        })
     }
 
     /// Adds an installation in `faas` with authority over `shop`, and its gateway on another node.
@@ -66,11 +71,20 @@ impl AgentSetup {
     pub(super) fn start_agent_with(&self, options: &[&str]) -> Result<Server> {
         let status = free_address()?;
         let mut command = self.command()?;
-        command.args(["run", "--node", "n1", "--listen"]).arg(status.to_string());
-        command.arg("--cgroup").arg(&self.node).arg("--pins").arg(self.bpffs.pins()).args(options);
+        command
+            .args(["run", "--node", "n1", "--listen"])
+            .arg(status.to_string());
+        command
+            .arg("--cgroup")
+            .arg(&self.node)
+            .arg("--pins")
+            .arg(self.bpffs.pins())
+            .args(options);
         let agent = Server::start("agent", &mut command, status, self.dir.path())?;
-        wait("the agent attaches", || Ok(agent.output().contains("enforcing identity")))
-            .with_context(|| agent.output())?;
+        wait("the agent attaches", || {
+            Ok(agent.output().contains("enforcing identity"))
+        })
+        .with_context(|| agent.output())?;
         Ok(agent)
     }
 
@@ -91,7 +105,8 @@ pub(super) fn wait(what: &str, mut is_done: impl FnMut() -> Result<bool>) -> Res
     Ok(())
 }
 
-/// Returns whether a connection to the private function succeeds. Over loopback, the handshake needs no other process.
+/// Returns whether a connection to the private function succeeds. Over loopback, the handshake
+/// needs no other process.
 fn reaches(from: &mut Actor, port: u16) -> Result<bool> {
     loop {
         // A stalled actor may make no attempt.
@@ -112,9 +127,17 @@ struct Shop {
 
 impl Shop {
     fn open(fixture: &Fixture) -> Result<Self> {
-        let (setup, gateway) = (AgentSetup::new(fixture.cgroup("node")?)?, FakeGateway::start()?);
+        let (setup, gateway) = (
+            AgentSetup::new(fixture.cgroup("node")?)?,
+            FakeGateway::start()?,
+        );
         setup.add_gateway(gateway.address);
-        let mut shop = Self { listeners: Vec::new(), setup, network: fixture.network("n")?, gateway };
+        let mut shop = Self {
+            listeners: Vec::new(),
+            setup,
+            network: fixture.network("n")?,
+            gateway,
+        };
         let annotations = json!({
             "SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": "Private",
             "SlimFaas/OpenPorts": "7070", "SlimFaas/AllowedCallers": "backup,tools/debugger",
@@ -131,7 +154,9 @@ impl Shop {
 
     /// Starts a process in the pod of `namespace/name`, which runs as the ServiceAccount `name`.
     fn start(&self, workload: &str, annotations: Value) -> Result<Actor> {
-        let (namespace, name) = workload.split_once('/').context("the workload has no namespace")?;
+        let (namespace, name) = workload
+            .split_once('/')
+            .context("the workload has no namespace")?;
         let uid = format!("{namespace:0<18}{name:0<18}");
         let mut pod = pod(&uid, namespace, "StatefulSet", name);
         pod["metadata"]["annotations"] = annotations;
@@ -142,20 +167,32 @@ impl Shop {
 
     /// Returns a check that an outsider is rejected and an insider is not.
     fn privacy_check(&self) -> Result<impl FnMut(&str) -> Result<()> + use<>> {
-        let (mut web, mut thief) = (self.start("shop/web", json!({}))?, self.start("bank/thief", json!({}))?);
+        let (mut web, mut thief) = (
+            self.start("shop/web", json!({}))?,
+            self.start("bank/thief", json!({}))?,
+        );
         Ok(move |when: &str| {
-            ensure!(!reaches(&mut thief, PORTS[0])?, "an outsider connects {when}");
-            wait(&format!("an insider connects {when}"), || reaches(&mut web, PORTS[0]))
+            ensure!(
+                !reaches(&mut thief, PORTS[0])?,
+                "an outsider connects {when}"
+            );
+            wait(&format!("an insider connects {when}"), || {
+                reaches(&mut web, PORTS[0])
+            })
         })
     }
 
     /// Enables the kernel's log, and waits until it shows a denial.
     fn await_logged_denial(&self, agent: &Server) -> Result<()> {
-        let metadata = json!({"name": AGENT, "uid": AGENT, "annotations": {"slimfaas.io/kernel-log": "true"}});
-        self.setup.api.add_object("daemonsets", json!({"metadata": metadata}));
+        let metadata =
+            json!({"name": AGENT, "uid": AGENT, "annotations": {"slimfaas.io/kernel-log": "true"}});
+        self.setup
+            .api
+            .add_object("daemonsets", json!({"metadata": metadata}));
         let mut thief = self.start("bank/thief", json!({}))?;
         wait("the denial is logged", || {
-            Ok(!reaches(&mut thief, PORTS[0])? && agent.output().contains("to port 8080: other_namespace"))
+            Ok(!reaches(&mut thief, PORTS[0])?
+                && agent.output().contains("to port 8080: other_namespace"))
         })
     }
 }
@@ -176,15 +213,23 @@ fn guards_follow_annotations_and_authority() {
             ("faas/other", json!({}), exempted),
             ("evil/slimfaas", json!({}), exempted),
             ("shop/tracker", json!({}), exempted),
-            ("shop/ingress", json!({"SlimFaas/DefaultTrust": "Untrusted"}), exempted),
+            (
+                "shop/ingress",
+                json!({"SlimFaas/DefaultTrust": "Untrusted"}),
+                exempted,
+            ),
         ];
-        let callers = cases.iter().map(|(name, annotations, _)| shop.start(name, annotations.clone()));
+        let callers = cases
+            .iter()
+            .map(|(name, annotations, _)| shop.start(name, annotations.clone()));
         let callers = callers.collect::<Result<Vec<_>>>()?;
         let agent = shop.setup.start_agent_with(&[])?;
         for ((name, _, expected), mut caller) in cases.into_iter().zip(callers) {
             for (port, is_allowed) in PORTS.into_iter().zip(expected) {
                 if is_allowed {
-                    wait(&format!("{name} reaches {port}"), || reaches(&mut caller, port))?;
+                    wait(&format!("{name} reaches {port}"), || {
+                        reaches(&mut caller, port)
+                    })?;
                 } else {
                     ensure!(!reaches(&mut caller, port)?, "{name} reaches {port}");
                 }
@@ -192,14 +237,24 @@ fn guards_follow_annotations_and_authority() {
         }
         let mut hostile = shop.start("evil/slimfaas", json!({}))?;
         wait("the gateway learns the denied workload", || {
-            let mut denials = shop.gateway.reports().into_iter().flat_map(|report| report.denials);
-            let is_named = denials.any(|denial| denial.function == "orders" && denial.caller == "evil/slimfaas");
+            let mut denials = shop
+                .gateway
+                .reports()
+                .into_iter()
+                .flat_map(|report| report.denials);
+            let is_named = denials
+                .any(|denial| denial.function == "orders" && denial.caller == "evil/slimfaas");
             Ok(!reaches(&mut hostile, PORTS[0])? && is_named)
         })?;
-        ensure!(!agent.output().contains("dropped a connection"), "the kernel's log is on by default");
+        ensure!(
+            !agent.output().contains("dropped a connection"),
+            "the kernel's log is on by default"
+        );
         shop.await_logged_denial(&agent)?;
         shop.setup.api.delete("serviceaccounts", "faas");
-        wait("deleting the installation removes the guard", || reaches(&mut hostile, PORTS[0]))
+        wait("deleting the installation removes the guard", || {
+            reaches(&mut hostile, PORTS[0])
+        })
     });
 }
 
@@ -212,7 +267,9 @@ fn guards_survive_revocation_and_restarts_until_uninstall() {
         let agent = setup.start_agent_with(&[])?;
         wait("the gateway connects", || reaches(&mut gateway, PORTS[0]))?;
         setup.api.install("faas", &[]);
-        wait("the gateway loses its authority", || Ok(!reaches(&mut gateway, PORTS[0])?))?;
+        wait("the gateway loses its authority", || {
+            Ok(!reaches(&mut gateway, PORTS[0])?)
+        })?;
         check("without the RoleBinding")?;
         agent.kill()?;
         check("after a crash")?;
@@ -225,17 +282,32 @@ fn guards_survive_revocation_and_restarts_until_uninstall() {
         let mut agent = setup.start_agent_with(&[])?;
         // A watch follows the list, so the agent has then seen both objects.
         let is_own_watch = |target: &&String| {
-            target.contains("/slimfaas-system/") && !target.contains("/secrets") && target.contains("watch=true")
+            target.contains("/slimfaas-system/")
+                && !target.contains("/secrets")
+                && target.contains("watch=true")
         };
         wait("the agent knows its objects", || {
-            Ok(setup.api.requests()[earlier..].iter().filter(is_own_watch).count() >= 2)
+            Ok(setup.api.requests()[earlier..]
+                .iter()
+                .filter(is_own_watch)
+                .count()
+                >= 2)
         })?;
         setup.api.delete("daemonsets", AGENT);
         setup.api.delete("serviceaccounts", AGENT);
-        wait("the agent sees a deletion", || Ok(agent.output().contains("an object of the agents was deleted")))?;
+        wait("the agent sees a deletion", || {
+            Ok(agent
+                .output()
+                .contains("an object of the agents was deleted"))
+        })?;
         ensure!(agent.terminate(TIMEOUT)?.success(), "{}", agent.output());
-        let attached = attached_programs(&setup.node)? + attached_programs(&setup.node.join("kubepods"))?;
-        ensure!(attached == 0 && !setup.bpffs.pins().try_exists()?, "{attached} programs: {}", agent.output());
+        let attached =
+            attached_programs(&setup.node)? + attached_programs(&setup.node.join("kubepods"))?;
+        ensure!(
+            attached == 0 && !setup.bpffs.pins().try_exists()?,
+            "{attached} programs: {}",
+            agent.output()
+        );
         wait("the pod is open", || reaches(&mut gateway, PORTS[0]))
     });
 }
@@ -248,7 +320,11 @@ fn guards_survive_rotation_and_loss_of_the_secret() {
         let _agent = shop.setup.start_agent_with(&[])?;
         let secret = || api.secrets().pop().unwrap_or_default();
         let first = secret();
-        let rotation = shop.setup.command()?.args(["rotate-key", "--step-seconds", "0"]).output()?;
+        let rotation = shop
+            .setup
+            .command()?
+            .args(["rotate-key", "--step-seconds", "0"])
+            .output()?;
         ensure!(rotation.status.success(), "{rotation:?}");
         check("after a rotation")?;
         let mut replaced = secret();
@@ -257,7 +333,12 @@ fn guards_survive_rotation_and_loss_of_the_secret() {
         ensure!(replaced["data"] == json!({"salt": first["data"]["salt"], "current": current}));
         replaced["data"]["salt"] = first["data"]["current"].clone();
         api.add_object("secrets", replaced.clone());
-        api.delete("secrets", replaced["metadata"]["uid"].as_str().context("the Secret has no UID")?);
+        api.delete(
+            "secrets",
+            replaced["metadata"]["uid"]
+                .as_str()
+                .context("the Secret has no UID")?,
+        );
         wait("the Secret is restored", || {
             let is_restored = secret()["data"] == replaced["data"];
             check("after the Secret was replaced and deleted").map(|()| is_restored)

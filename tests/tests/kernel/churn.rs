@@ -17,22 +17,34 @@ fn workload(pod: u32) -> Identity {
     Identity(1000 + pod % WORKLOADS)
 }
 
-/// Moves `mover` into a new pod and checks the identity of its connection. Only the cgroup distinguishes it from the
-/// previous pod, which belonged to another workload.
-fn churn(node: &mut Node, mover: &mut Actor, server: &mut Actor, pod: u32, address: &str) -> Result<()> {
+/// Moves `mover` into a new pod and checks the identity of its connection. Only the cgroup
+/// distinguishes it from the previous pod, which belonged to another workload.
+fn churn(
+    node: &mut Node,
+    mover: &mut Actor,
+    server: &mut Actor,
+    pod: u32,
+    address: &str,
+) -> Result<()> {
     let new_pod = node.unknown_pod(&format!("churn{pod}"))?;
     ensure!(mover.send(&format!("join {}", new_pod.cgroup.display()))? == "joined");
     // Every tenth pod connects before the agent knows it.
     if pod.is_multiple_of(10) {
         ensure!(mover.send(&format!("connect {address}"))? == "connected");
         let caller = server.accept()?;
-        ensure!((caller.identity, caller.verdict) == (0, Verdict::Untagged.as_u32()), "{pod}: {caller:?}");
+        ensure!(
+            (caller.identity, caller.verdict) == (0, Verdict::Untagged.as_u32()),
+            "{pod}: {caller:?}"
+        );
     }
     node.change(|state| _ = state.cgroups.insert(new_pod.id, workload(pod)))?;
     ensure!(mover.send(&format!("connect {address}"))? == "connected");
     let caller = server.accept()?;
     let expected = (workload(pod).0, Verdict::Known.as_u32());
-    ensure!((caller.identity, caller.verdict) == expected, "{pod}: {caller:?}");
+    ensure!(
+        (caller.identity, caller.verdict) == expected,
+        "{pod}: {caller:?}"
+    );
     ensure!(mover.send("close")? == "closed");
     ensure!(mover.send(&format!("join {}", node.system().display()))? == "joined");
     node.change(|state| _ = state.cgroups.remove(&new_pod.id))?;
@@ -73,7 +85,11 @@ fn a_change_of_policy_is_in_force_at_once() {
         assert_eq!(web.send(&format!("connect {address}"))?, "connected");
         server.accept()?;
         for round in 0..1000 {
-            let flags = if round % 2 == 0 { IdentityFlags::UNTRUSTED } else { IdentityFlags(0) };
+            let flags = if round % 2 == 0 {
+                IdentityFlags::UNTRUSTED
+            } else {
+                IdentityFlags(0)
+            };
             node.know(caller, SHOP, flags)?;
             let answer = server.ask()?;
             ensure!(answer.flags == flags.0, "round {round}: {answer:?}");

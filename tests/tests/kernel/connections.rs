@@ -26,20 +26,28 @@ struct CountingNode {
 
 impl CountingNode {
     fn new(fixture: &Fixture) -> Result<Self> {
-        let (setup, gateway) = (AgentSetup::new(fixture.cgroup("node")?)?, FakeGateway::start()?);
+        let (setup, gateway) = (
+            AgentSetup::new(fixture.cgroup("node")?)?,
+            FakeGateway::start()?,
+        );
         setup.add_gateway(gateway.address);
-        Ok(Self { setup, network: fixture.network("n")?, gateway })
+        Ok(Self {
+            setup,
+            network: fixture.network("n")?,
+            gateway,
+        })
     }
 
     /// Starts a process in the pod of `namespace/name`.
     fn start(&self, workload: &str) -> Result<Actor> {
-        let (namespace, name) = workload.split_once('/').context("the workload has no namespace")?;
+        let (namespace, name) = workload
+            .split_once('/')
+            .context("the workload has no namespace")?;
         let uid = format!("{namespace:0<18}{name:0<18}");
         let mut pod = pod(&uid, namespace, "StatefulSet", name);
         pod["spec"]["serviceAccountName"] = name.into();
         if name == "orders" {
-            pod["metadata"]["annotations"] =
-                json!({"SlimFaas/Function": "true", "SlimFaas/ExcludeDeploymentsFromWake": "backup, crawler.tools"});
+            pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/ExcludeDeploymentsFromWake": "backup, crawler.tools"});
             pod["status"]["podIP"] = POD.parse::<SocketAddr>()?.ip().to_string().into();
         }
         self.setup.api.add_object("pods", pod);
@@ -49,7 +57,8 @@ impl CountingNode {
     /// Waits until the latest report on the function's pod satisfies `holds`.
     fn wait_report(&self, what: &str, holds: impl Fn(&PodConnections) -> bool) -> Result<()> {
         let latest = || self.gateway.reports().pop()?.connections.pop();
-        wait(what, || Ok(latest().is_some_and(|report| holds(&report)))).with_context(|| format!("{:?}", latest()))
+        wait(what, || Ok(latest().is_some_and(|report| holds(&report))))
+            .with_context(|| format!("{:?}", latest()))
     }
 }
 
@@ -59,11 +68,17 @@ fn direct_connections_are_counted_however_they_end() {
         let node = CountingNode::new(fixture)?;
         let (mut server, mut web) = (node.start("shop/orders")?, node.start("shop/web")?);
         let mut agent = node.setup.start_agent_with(&[])?;
-        for listen in ["listen-plainly 127.0.0.2:8080", "listen-multipath 0.0.0.0:8081", "listen-plainly [::]:8082"] {
+        for listen in [
+            "listen-plainly 127.0.0.2:8080",
+            "listen-multipath 0.0.0.0:8081",
+            "listen-plainly [::]:8082",
+        ] {
             let address = format!("127.0.0.2:{}", server.send(listen)?);
             ensure!(web.send(&format!("connect {address}"))? == "connected");
             server.send("accept")?;
-            node.wait_report(listen, |report| report.open == 1 && report.callers == ["shop/web"])?;
+            node.wait_report(listen, |report| {
+                report.open == 1 && report.callers == ["shop/web"]
+            })?;
             server.send("close")?;
             web.send("close")?;
             node.wait_report("both have closed it", |report| report.open == 0)?;
@@ -93,11 +108,18 @@ fn a_nodes_process_counts_if_it_connects_by_a_service() {
         let mut process = Actor::start(&node.network.name, &node.setup.node)?;
         let _agent = node.setup.start_agent_with(&[])?;
         node.wait_report("the pod is reported", |report| report.version == 0)?;
-        for address in ["127.0.0.2", "[::1]", "[::ffff:127.0.0.2]", "127.96.0.1", "[::ffff:127.96.0.1]"] {
+        for address in [
+            "127.0.0.2",
+            "[::1]",
+            "[::ffff:127.0.0.2]",
+            "127.96.0.1",
+            "[::ffff:127.96.0.1]",
+        ] {
             ensure!(process.send(&format!("connect {address}:8080"))? == "connected");
         }
         node.wait_report("only the translated ones count", |report| {
-            (report.open, report.passive) == (2, Some(3)) && report.callers == ["a process of a node"]
+            (report.open, report.passive) == (2, Some(3))
+                && report.callers == ["a process of a node"]
         })
     });
 }
@@ -108,8 +130,17 @@ fn probes_scrapes_gateways_replicas_and_excluded_callers_do_not_count() {
         let node = CountingNode::new(fixture)?;
         let mut server = node.start("shop/orders")?;
         server.send(&format!("listen-plainly {POD}"))?;
-        let names = ["monitoring/prometheus", "faas/slimfaas", "shop/orders", "shop/backup", "tools/crawler"];
-        let mut passive = names.into_iter().map(|name| node.start(name)).collect::<Result<Vec<_>>>()?;
+        let names = [
+            "monitoring/prometheus",
+            "faas/slimfaas",
+            "shop/orders",
+            "shop/backup",
+            "tools/crawler",
+        ];
+        let mut passive = names
+            .into_iter()
+            .map(|name| node.start(name))
+            .collect::<Result<Vec<_>>>()?;
         passive.push(Actor::start(&node.network.name, &node.setup.node)?);
         let mut outside = Actor::start(&node.network.name, &fixture.cgroup("outside")?)?;
         let _agent = node.setup.start_agent_with(&[])?;
@@ -137,7 +168,11 @@ fn slice(is_ready: bool, closing: &Value) -> Value {
 /// Returns the address that a connection to `to` has reached.
 fn reached(from: &mut Actor, to: &str) -> Result<String> {
     let outcome = from.send(&format!("connect {to}"))?;
-    if outcome == "connected" { from.send("peer") } else { Ok(outcome) }
+    if outcome == "connected" {
+        from.send("peer")
+    } else {
+        Ok(outcome)
+    }
 }
 
 #[test]
@@ -145,9 +180,14 @@ fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
     with_fixture("a_confirmed_redirect_is_in_force", |fixture| {
         let node = CountingNode::new(fixture)?;
         let (mut replica, mut gateway) = (node.start("shop/orders")?, node.start("faas/slimfaas")?);
-        let (mut web, mut kubelet) =
-            (node.start("ingress/traefik")?, Actor::start(&node.network.name, &node.setup.node)?);
-        let mut unknown = Actor::start(&node.network.name, &container(&node.setup.node, &"f".repeat(36))?)?;
+        let (mut web, mut kubelet) = (
+            node.start("ingress/traefik")?,
+            Actor::start(&node.network.name, &node.setup.node)?,
+        );
+        let mut unknown = Actor::start(
+            &node.network.name,
+            &container(&node.setup.node, &"f".repeat(36))?,
+        )?;
         replica.send(&format!("listen-plainly {POD}"))?;
         gateway.send(&format!("listen {GATEWAY}"))?;
         let spec = json!({"selector": {"app": "orders"}, "clusterIPs": ["127.0.0.3"], "ports": [{"port": 80}]});
@@ -155,25 +195,55 @@ fn a_confirmed_redirect_is_in_force_and_ends_without_its_agent() {
         node.setup.api.add_object("services", service);
         let agent = node.setup.start_agent_with(&[])?;
         let close = |id: u64| {
-            node.setup.api.add_object("endpointslices", slice(true, &id.to_string().into()));
+            node.setup
+                .api
+                .add_object("endpointslices", slice(true, &id.to_string().into()));
             wait("the closing is confirmed", || {
-                Ok(node.gateway.reports().pop().is_some_and(|report| report.closings == [id]))
+                Ok(node
+                    .gateway
+                    .reports()
+                    .pop()
+                    .is_some_and(|report| report.closings == [id]))
             })
         };
         close(7)?;
-        for (caller, to, expected) in [(0, SERVICE, GATEWAY), (0, POD, GATEWAY), (0, "127.0.0.3:81", "refused")]
-            .into_iter()
-            .chain([(0, "[::ffff:127.0.0.3]:80", "[::ffff:127.0.0.1]:20017"), (1, POD, POD), (1, SERVICE, GATEWAY)])
-            .chain([(2, POD, POD), (3, POD, POD), (3, SERVICE, "refused"), (4, POD, POD)])
-        {
-            let callers = [&mut web, &mut kubelet, &mut replica, &mut gateway, &mut unknown];
+        for (caller, to, expected) in [
+            (0, SERVICE, GATEWAY),
+            (0, POD, GATEWAY),
+            (0, "127.0.0.3:81", "refused"),
+        ]
+        .into_iter()
+        .chain([
+            (0, "[::ffff:127.0.0.3]:80", "[::ffff:127.0.0.1]:20017"),
+            (1, POD, POD),
+            (1, SERVICE, GATEWAY),
+        ])
+        .chain([
+            (2, POD, POD),
+            (3, POD, POD),
+            (3, SERVICE, "refused"),
+            (4, POD, POD),
+        ]) {
+            let callers = [
+                &mut web,
+                &mut kubelet,
+                &mut replica,
+                &mut gateway,
+                &mut unknown,
+            ];
             let found = reached(callers[caller], to)?;
             ensure!(found == expected, "caller {caller} to {to}: {found}");
         }
-        node.setup.api.add_object("endpointslices", slice(false, &"".into()));
-        wait("standby ends the redirect", || Ok(reached(&mut web, SERVICE)? == "refused"))?;
+        node.setup
+            .api
+            .add_object("endpointslices", slice(false, &"".into()));
+        wait("standby ends the redirect", || {
+            Ok(reached(&mut web, SERVICE)? == "refused")
+        })?;
         close(8)?;
         agent.kill()?;
-        wait("the redirect expires", || Ok(reached(&mut web, SERVICE)? == "refused"))
+        wait("the redirect expires", || {
+            Ok(reached(&mut web, SERVICE)? == "refused")
+        })
     });
 }

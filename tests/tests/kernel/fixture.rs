@@ -26,12 +26,22 @@ const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
 
 pub(crate) const KEY: Key = Key::from_secret([7; 16]);
 pub(crate) const OTHER_KEY: Key = Key::from_secret([8; 16]);
-pub(crate) const SHOP: NameDigest = NameDigest { a: 70, ..NameDigest::NONE };
-pub(crate) const BANK: NameDigest = NameDigest { a: 71, ..NameDigest::NONE };
+pub(crate) const SHOP: NameDigest = NameDigest {
+    a: 70,
+    ..NameDigest::NONE
+};
+pub(crate) const BANK: NameDigest = NameDigest {
+    a: 71,
+    ..NameDigest::NONE
+};
 
 /// Returns a key set without a previous or next key.
 pub(crate) fn only(current: Key) -> TagKeys {
-    TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() }
+    TagKeys {
+        current,
+        present: TagKeys::HAS_CURRENT,
+        ..TagKeys::default()
+    }
 }
 
 pub(crate) struct Fixture {
@@ -69,14 +79,24 @@ impl Fixture {
         if let Ok(reason) = std::env::var(NO_PROGRAMS) {
             bail!("{reason}");
         }
-        let unset = || format!("{PROGRAMS} names no eBPF object file: cargo xtask test kernel builds one");
+        let unset =
+            || format!("{PROGRAMS} names no eBPF object file: cargo xtask test kernel builds one");
         let object = std::env::var_os(PROGRAMS).with_context(unset)?;
-        let object = fs::read(&object).with_context(|| format!("cannot read {}", object.display()))?;
+        let object =
+            fs::read(&object).with_context(|| format!("cannot read {}", object.display()))?;
         let root = AgentPaths::find_cgroups()?;
-        let unique = format!("sf{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let unique = format!(
+            "sf{}-{}",
+            std::process::id(),
+            COUNT.fetch_add(1, Ordering::Relaxed)
+        );
         let cgroup = root.join(format!("slimfaas-test-{unique}-{name}"));
         fs::create_dir(&cgroup).with_context(|| format!("cannot create {}", cgroup.display()))?;
-        let fixture = Self { object, unique, cgroup };
+        let fixture = Self {
+            object,
+            unique,
+            cgroup,
+        };
         // Fails on a machine without the tools or without network namespaces.
         fixture.network("probe")?.rules("flush ruleset")?;
         Ok(fixture)
@@ -108,8 +128,16 @@ impl Fixture {
         for dir in ["system", "pods"] {
             fs::create_dir_all(root.join(dir))?;
         }
-        let kernel = Kernel::load(LoadOptions { object: &self.object, pins, freezing: false })?;
-        let mut node = Node { kernel, state: MapContents::default(), root: root.clone() };
+        let kernel = Kernel::load(LoadOptions {
+            object: &self.object,
+            pins,
+            freezing: false,
+        })?;
+        let mut node = Node {
+            kernel,
+            state: MapContents::default(),
+            root: root.clone(),
+        };
         node.state = node.kernel.read()?;
         node.change(|state| {
             state.cgroups.insert(id(&root), Identity::NODE);
@@ -177,7 +205,10 @@ impl Node {
         let pod = self.root.join("pods").join(name);
         let cgroup = pod.join("container");
         fs::create_dir_all(&cgroup)?;
-        Ok(TestPod { id: id(&pod), cgroup })
+        Ok(TestPod {
+            id: id(&pod),
+            cgroup,
+        })
     }
 
     /// Creates the cgroup of an open pod with `identity`.
@@ -188,26 +219,52 @@ impl Node {
         Ok(pod)
     }
 
-    pub(crate) fn know(&mut self, identity: Identity, namespace: NameDigest, flags: IdentityFlags) -> Result<()> {
+    pub(crate) fn know(
+        &mut self,
+        identity: Identity,
+        namespace: NameDigest,
+        flags: IdentityFlags,
+    ) -> Result<()> {
         let (name, installation) = (name_of(identity), installation_of(identity));
-        let entry = IdentityEntry { namespace, name, installation, flags, ..IdentityEntry::default() };
+        let entry = IdentityEntry {
+            namespace,
+            name,
+            installation,
+            flags,
+            ..IdentityEntry::default()
+        };
         self.change(|state| _ = state.known.insert(identity, entry))
     }
 
     /// Classifies a pod as one of [`FUNCTION`] in [`SHOP`].
     pub(crate) fn guard(&mut self, pod: &TestPod, flags: GuardFlags) -> Result<()> {
-        self.change(|state| _ = state.guards.insert(pod.id, GuardEntry { function: FUNCTION, namespace: SHOP, flags }))
+        self.change(|state| {
+            _ = state.guards.insert(
+                pod.id,
+                GuardEntry {
+                    function: FUNCTION,
+                    namespace: SHOP,
+                    flags,
+                },
+            )
+        })
     }
 }
 
 /// Returns the name that [`Node::know`] gives a workload.
 pub(crate) fn name_of(identity: Identity) -> NameDigest {
-    NameDigest { b: identity.0, ..NameDigest::NONE }
+    NameDigest {
+        b: identity.0,
+        ..NameDigest::NONE
+    }
 }
 
 /// Returns the installation that [`Node::know`] gives a workload.
 pub(crate) fn installation_of(identity: Identity) -> NameDigest {
-    NameDigest { c: identity.0, ..NameDigest::NONE }
+    NameDigest {
+        c: identity.0,
+        ..NameDigest::NONE
+    }
 }
 
 /// The workload of guarded functions.

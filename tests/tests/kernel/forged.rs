@@ -36,22 +36,41 @@ fn setup(fixture: &Fixture) -> Result<ForgerySetup> {
         .rules("table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}")?;
     let elsewhere = fixture.bare_node("elsewhere", None)?;
     let attacker = Actor::start(&network.name, &elsewhere.system())?;
-    Ok(ForgerySetup { _network: network, server, node, pod, attacker, port, next_port: 50_000 })
+    Ok(ForgerySetup {
+        _network: network,
+        server,
+        node,
+        pod,
+        attacker,
+        port,
+        next_port: 50_000,
+    })
 }
 
 impl ForgerySetup {
     /// Sends a SYN with this TCP option. Returns `answered` or `ignored`.
     fn forge(&mut self, isn: u32, option: &[u8]) -> Result<String> {
         self.next_port += 1;
-        let option = if option.is_empty() { "-".to_owned() } else { to_hex(option) };
-        self.attacker.send(&format!("forge 127.0.0.1:{} 127.0.0.1:{} {isn} {option}", self.next_port, self.port))
+        let option = if option.is_empty() {
+            "-".to_owned()
+        } else {
+            to_hex(option)
+        };
+        self.attacker.send(&format!(
+            "forge 127.0.0.1:{} 127.0.0.1:{} {isn} {option}",
+            self.next_port, self.port
+        ))
     }
 
     #[track_caller]
     fn check(&mut self, isn: u32, option: &[u8], identity: Identity, verdict: Verdict) {
         assert_eq!(self.forge(isn, option).expect("an answer"), "answered");
         let caller = self.server.accept().expect("a caller");
-        assert_eq!((caller.identity, caller.verdict), (identity.0, verdict.as_u32()), "{caller:?}");
+        assert_eq!(
+            (caller.identity, caller.verdict),
+            (identity.0, verdict.as_u32()),
+            "{caller:?}"
+        );
     }
 }
 
@@ -69,12 +88,25 @@ fn rejects_tags_with_invalid_signatures() {
         let mut renamed = good;
         renamed[7] ^= 1;
         setup.check(ISN, &renamed, Identity(WEB.0 ^ 1), Verdict::Forged);
-        setup.check(ISN, &Tag::sign(WEB, ISN, OTHER_KEY).encode(), WEB, Verdict::Forged);
+        setup.check(
+            ISN,
+            &Tag::sign(WEB, ISN, OTHER_KEY).encode(),
+            WEB,
+            Verdict::Forged,
+        );
         // Replayed under another initial sequence number.
         setup.check(ISN + 1, &good, WEB, Verdict::Forged);
         // A valid signature for "no identity".
-        setup.check(ISN, &Tag::sign(Identity::NONE, ISN, KEY).encode(), Identity::NONE, Verdict::Forged);
-        assert_eq!(setup.node.kernel.counters()?.counted[&Counter::TagForged], 5);
+        setup.check(
+            ISN,
+            &Tag::sign(Identity::NONE, ISN, KEY).encode(),
+            Identity::NONE,
+            Verdict::Forged,
+        );
+        assert_eq!(
+            setup.node.kernel.counters()?.counted[&Counter::TagForged],
+            5
+        );
         Ok(())
     });
 }
@@ -92,10 +124,20 @@ fn rejects_malformed_tag_options() {
         setup.check(ISN, &short, Identity::NONE, Verdict::Forged);
         setup.check(ISN, &long, Identity::NONE, Verdict::Forged);
         setup.check(ISN, &other, Identity::NONE, Verdict::Untagged);
-        setup.check(ISN, &[&[0][..], &good].concat(), Identity::NONE, Verdict::Untagged);
+        setup.check(
+            ISN,
+            &[&[0][..], &good].concat(),
+            Identity::NONE,
+            Verdict::Untagged,
+        );
         // The first of two tags counts.
         let strange = Tag::sign(SERVER, ISN, OTHER_KEY).encode();
-        setup.check(ISN, &[&strange[..], &good].concat(), SERVER, Verdict::Forged);
+        setup.check(
+            ISN,
+            &[&strange[..], &good].concat(),
+            SERVER,
+            Verdict::Forged,
+        );
         setup.check(ISN, &[&good[..], &strange].concat(), WEB, Verdict::Known);
         Ok(())
     });

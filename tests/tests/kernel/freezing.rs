@@ -1,4 +1,5 @@
-//! The agent freezes pods that are not in use. Whatever happens, nothing stays frozen that is needed.
+//! The agent freezes pods that are not in use. Whatever happens, nothing stays frozen that is
+//! needed.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -42,7 +43,8 @@ struct FreezingSetup {
     gateway: FakeGateway,
     network: Network,
     web: Actor,
-    /// The function's process; declared last, so that it is killed when nothing can freeze it any more.
+    /// The function's process; declared last, so that it is killed when nothing can freeze it any
+    /// more.
     function: Process,
 }
 
@@ -51,7 +53,9 @@ struct Process(Child);
 
 impl Process {
     fn start(command: &mut Command) -> Result<Self> {
-        Ok(Self(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?))
+        Ok(Self(
+            command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?,
+        ))
     }
 
     /// Sends SIGKILL, as a container runtime does, and waits for the exit.
@@ -76,8 +80,13 @@ impl FreezingSetup {
         // Joins the cgroup before it becomes the function.
         let enter = "echo $$ > \"$0/cgroup.procs\"; exec \"$1\" example-function --port \"$2\"";
         let mut function = Command::new("nsenter");
-        function.arg(format!("--net=/run/netns/{}", network.name)).args(["sh", "-euc", enter]);
-        function.arg(&cgroup).arg(gateway_binary()?).arg(format!("{PORT},{METRICS_PORT}"));
+        function
+            .arg(format!("--net=/run/netns/{}", network.name))
+            .args(["sh", "-euc", enter]);
+        function
+            .arg(&cgroup)
+            .arg(gateway_binary()?)
+            .arg(format!("{PORT},{METRICS_PORT}"));
         let function = Process::start(&mut function)?;
         setup.api.add_object("pods", orders("True"));
         setup.api.add(WEB, "shop", "ReplicaSet", "web-77c9d");
@@ -85,8 +94,16 @@ impl FreezingSetup {
         gateway.allow(true);
         setup.add_gateway(gateway.address);
         let web = Actor::start(&network.name, &container(&setup.node, WEB)?)?;
-        let mut freezing = Self { setup, gateway, network, web, function };
-        freezing.wait("the function answers", |freezing| Ok(freezing.web.send(&get())? == "200"))?;
+        let mut freezing = Self {
+            setup,
+            gateway,
+            network,
+            web,
+            function,
+        };
+        freezing.wait("the function answers", |freezing| {
+            Ok(freezing.web.send(&get())? == "200")
+        })?;
         Ok(freezing)
     }
 
@@ -94,14 +111,28 @@ impl FreezingSetup {
         let dir = self.watchdog_dir();
         let dir = dir.to_str().context("the path is not UTF-8")?;
         let quiet = QUIET.as_secs_f64().to_string();
-        let options = ["--watchdog", dir, "--freeze-quiet-seconds", &quiet, "--page-out-seconds", "1"];
+        let options = [
+            "--watchdog",
+            dir,
+            "--freeze-quiet-seconds",
+            &quiet,
+            "--page-out-seconds",
+            "1",
+        ];
         self.setup.start_agent_with(&options)
     }
 
     fn start_watchdog(&self) -> Result<Process> {
         let mut command = Command::new(agent_binary()?);
-        command.arg("watchdog").arg(self.watchdog_dir()).arg("--cgroup").arg(&self.setup.node);
-        let log = File::options().create(true).append(true).open(self.setup.dir.path().join("watchdog.log"))?;
+        command
+            .arg("watchdog")
+            .arg(self.watchdog_dir())
+            .arg("--cgroup")
+            .arg(&self.setup.node);
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.setup.dir.path().join("watchdog.log"))?;
         Process::start(command.stderr(log))
     }
 
@@ -112,13 +143,22 @@ impl FreezingSetup {
     /// Returns whether the kernel reports the function's container as frozen.
     fn is_frozen(&self) -> bool {
         let events = container(&self.setup.node, ORDERS).map(|cgroup| cgroup.join("cgroup.events"));
-        events.is_ok_and(|file| fs::read_to_string(file).is_ok_and(|text| text.contains("frozen 1")))
+        events
+            .is_ok_and(|file| fs::read_to_string(file).is_ok_and(|text| text.contains("frozen 1")))
     }
 
-    fn wait(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
+    fn wait(
+        &mut self,
+        what: &str,
+        mut condition: impl FnMut(&mut Self) -> Result<bool>,
+    ) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         while !condition(self)? {
-            ensure!(Instant::now() < deadline, "timed out waiting until {what}; last reported: {:?}", self.reported());
+            ensure!(
+                Instant::now() < deadline,
+                "timed out waiting until {what}; last reported: {:?}",
+                self.reported()
+            );
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(())
@@ -129,11 +169,17 @@ impl FreezingSetup {
     }
 
     fn start_collector(&self) -> Result<Actor> {
-        self.setup.api.add(PROMETHEUS, "monitoring", "StatefulSet", "prometheus");
-        Actor::start(&self.network.name, &container(&self.setup.node, PROMETHEUS)?)
+        self.setup
+            .api
+            .add(PROMETHEUS, "monitoring", "StatefulSet", "prometheus");
+        Actor::start(
+            &self.network.name,
+            &container(&self.setup.node, PROMETHEUS)?,
+        )
     }
 
-    /// Scrapes on the collector's open connection, several times per quiet period, until the pod counts as frozen.
+    /// Scrapes on the collector's open connection, several times per quiet period, until the pod
+    /// counts as frozen.
     fn scrape_until_frozen(&mut self, collector: &mut Actor) -> Result<()> {
         self.wait("the pod is frozen between scrapes", |freezing| {
             let status = collector.send("scrape")?;
@@ -162,8 +208,7 @@ fn orders(ready: &str) -> Value {
         "SlimFaas/Function": "true", "SlimFaas/FreezeSeconds": "3600", "SlimFaas/DefaultVisibility": "Private",
         "prometheus.io/port": PORT.to_string(),
     });
-    orders["spec"]["containers"][0]["ports"] =
-        json!([{"name": "http", "containerPort": PORT}, {"name": "metrics", "containerPort": METRICS_PORT}]);
+    orders["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": PORT}, {"name": "metrics", "containerPort": METRICS_PORT}]);
     orders["status"] = json!({
         "phase": "Running", "podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": ready}],
         "containerStatuses": [{
@@ -197,7 +242,9 @@ fn calls_thaw_a_frozen_pod_and_none_is_lost() {
         }
         times.sort_unstable();
         let (median, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-        report::line(format_args!("{cycles} cycles; a call of a frozen pod takes {median:?}, p99 {p99:?}"));
+        report::line(format_args!(
+            "{cycles} cycles; a call of a frozen pod takes {median:?}, p99 {p99:?}"
+        ));
         Ok(())
     });
 }
@@ -207,14 +254,28 @@ fn only_authorized_callers_thaw_a_pod() {
     with_fixture("only_authorized_callers_thaw_a_pod", |fixture| {
         let mut freezing = FreezingSetup::new(fixture)?;
         let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
-        freezing.setup.api.add(THIEF, "bank", "ReplicaSet", "thief-1a2b3");
-        let mut thief = Actor::start(&freezing.network.name, &container(&freezing.setup.node, THIEF)?)?;
-        freezing.wait("the function is guarded", |_| Ok(thief.send(&format!("connect {ADDRESS}"))? == "ignored"))?;
+        freezing
+            .setup
+            .api
+            .add(THIEF, "bank", "ReplicaSet", "thief-1a2b3");
+        let mut thief = Actor::start(
+            &freezing.network.name,
+            &container(&freezing.setup.node, THIEF)?,
+        )?;
+        freezing.wait("the function is guarded", |_| {
+            Ok(thief.send(&format!("connect {ADDRESS}"))? == "ignored")
+        })?;
         freezing.wait("the guard and the denial are reported", |freezing| {
             thief.send(&format!("connect {ADDRESS}"))?;
             Ok(freezing.gateway.reports().iter().any(|report| {
-                report.guards.iter().any(|guard| guard.function == "orders" && guard.problem.is_none())
-                    && report.denials.iter().any(|denial| denial.function == "orders" && denial.caller == "bank/thief")
+                report
+                    .guards
+                    .iter()
+                    .any(|guard| guard.function == "orders" && guard.problem.is_none())
+                    && report
+                        .denials
+                        .iter()
+                        .any(|denial| denial.function == "orders" && denial.caller == "bank/thief")
             }))
         })?;
         // Connections from before that.
@@ -227,7 +288,10 @@ fn only_authorized_callers_thaw_a_pod() {
         for _ in 0..3 {
             thief.send(&format!("stray 127.0.0.1:50000 {ADDRESS}"))?;
             std::thread::sleep(QUIET / 3);
-            ensure!(freezing.is_frozen(), "a packet without a connection has thawed it");
+            ensure!(
+                freezing.is_frozen(),
+                "a packet without a connection has thawed it"
+            );
         }
         // A probe of the kubelet thaws it for a moment, and is no call.
         let mut node = Actor::start(&freezing.network.name, &freezing.setup.node)?;
@@ -235,11 +299,15 @@ fn only_authorized_callers_thaw_a_pod() {
             ensure!(node.send(&get())? == "200");
             freezing.wait_frozen()?;
         }
-        freezing.wait("it is reported", |freezing| Ok(freezing.reported().is_some_and(|state| state.is_frozen())))?;
+        freezing.wait("it is reported", |freezing| {
+            Ok(freezing.reported().is_some_and(|state| state.is_frozen()))
+        })?;
         // A signal thaws the pod too; the process could not handle it otherwise.
         let process = rustix::process::Pid::from_child(&freezing.function.0);
         rustix::process::kill_process(process, rustix::process::Signal::TERM)?;
-        freezing.wait("the function ends", |freezing| Ok(freezing.function.0.try_wait()?.is_some()))
+        freezing.wait("the function ends", |freezing| {
+            Ok(freezing.function.0.try_wait()?.is_some())
+        })
     });
 }
 
@@ -253,7 +321,10 @@ fn a_client_that_keeps_a_connection_keeps_the_pod_awake() {
         freezing.wait("the pod is thawed", |freezing| Ok(!freezing.is_frozen()))?;
         let quiet = Instant::now() + QUIET * 10;
         while Instant::now() < quiet {
-            ensure!(!freezing.is_frozen(), "its client's next request would fail");
+            ensure!(
+                !freezing.is_frozen(),
+                "its client's next request would fail"
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
         freezing.web.send("close")?;
@@ -276,9 +347,13 @@ fn commands_in_a_frozen_container_end() {
             std::thread::sleep(QUIET * cycle / 10);
             // As the runtime executes a probe, or `kubectl exec`.
             let mut command = Command::new("sh");
-            command.args(["-euc", "echo $$ > \"$0/cgroup.procs\"; sleep 0.01"]).arg(&cgroup);
+            command
+                .args(["-euc", "echo $$ > \"$0/cgroup.procs\"; sleep 0.01"])
+                .arg(&cgroup);
             let mut command = Process::start(&mut command)?;
-            freezing.wait("the command ends", |_| Ok(command.0.try_wait()?.is_some_and(|status| status.success())))?;
+            freezing.wait("the command ends", |_| {
+                Ok(command.0.try_wait()?.is_some_and(|status| status.success()))
+            })?;
         }
         freezing.wait_frozen()
     });
@@ -293,8 +368,14 @@ fn nothing_stays_frozen_without_an_agent() {
         freezing.wait_frozen()?;
         agent.kill()?;
         let began = Instant::now();
-        freezing.wait("the watchdog thaws it", |freezing| Ok(!freezing.is_frozen()))?;
-        report::line(format_args!("thawed {:?} after the agent was killed", began.elapsed()));
+        freezing.wait(
+            "the watchdog thaws it",
+            |freezing| Ok(!freezing.is_frozen()),
+        )?;
+        report::line(format_args!(
+            "thawed {:?} after the agent was killed",
+            began.elapsed()
+        ));
         agent = freezing.start_agent()?;
         freezing.wait_frozen()?;
         watchdog.kill()?;
@@ -303,24 +384,32 @@ fn nothing_stays_frozen_without_an_agent() {
         ensure!(!freezing.is_frozen(), "frozen without a watchdog");
         watchdog = freezing.start_watchdog()?;
         freezing.wait_frozen()?;
-        // Both die at once, and the first to restart thaws the pod. SIGSTOP keeps the agent from reacting in between.
+        // Both die at once, and the first to restart thaws the pod. SIGSTOP keeps the agent from
+        // reacting in between.
         agent.signal(rustix::process::Signal::STOP)?;
         watchdog.kill()?;
         agent.kill()?;
         ensure!(freezing.is_frozen(), "nothing is left that could thaw it");
         watchdog = freezing.start_watchdog()?;
-        freezing.wait("the new watchdog thaws it", |freezing| Ok(!freezing.is_frozen()))?;
+        freezing.wait("the new watchdog thaws it", |freezing| {
+            Ok(!freezing.is_frozen())
+        })?;
         agent = freezing.start_agent()?;
         freezing.wait_frozen()?;
         agent.signal(rustix::process::Signal::STOP)?;
         watchdog.kill()?;
         agent.kill()?;
         agent = freezing.start_agent()?;
-        freezing.wait("the new agent thaws it", |freezing| Ok(!freezing.is_frozen()))?;
+        freezing.wait("the new agent thaws it", |freezing| {
+            Ok(!freezing.is_frozen())
+        })?;
         let _watchdog = freezing.start_watchdog()?;
         freezing.wait_frozen()?;
         agent.terminate(TIMEOUT)?;
-        ensure!(!freezing.is_frozen(), "a graceful shutdown of the agent must thaw the pod");
+        ensure!(
+            !freezing.is_frozen(),
+            "a graceful shutdown of the agent must thaw the pod"
+        );
         Ok(())
     });
 }
@@ -332,12 +421,17 @@ fn a_collector_that_keeps_its_connection_does_not_prevent_freezing() {
         let mut collector = freezing.start_collector()?;
         let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
         freezing.wait_frozen()?;
-        freezing.wait("it connects", |_| Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected"))?;
+        freezing.wait("it connects", |_| {
+            Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected")
+        })?;
         // The response shows that the pod was thawed.
         ensure!(collector.send(&get())? == "200");
         freezing.wait_frozen()?;
         let open = connections::to_servers_of(Path::new("/proc"), freezing.function.0.id())?;
-        ensure!(!open.is_empty(), "the pod was frozen only after it closed the collector's connection");
+        ensure!(
+            !open.is_empty(),
+            "the pod was frozen only after it closed the collector's connection"
+        );
         Ok(())
     });
 }
@@ -361,9 +455,15 @@ fn a_collector_that_connected_before_the_pod_was_ready_does_not_prevent_freezing
         let mut collector = freezing.start_collector()?;
         let (_watchdog, _agent) = (freezing.start_watchdog()?, freezing.start_agent()?);
         freezing.wait("its connections are counted", |freezing| {
-            Ok(freezing.gateway.reports().iter().any(|report| !report.connections.is_empty()))
+            Ok(freezing
+                .gateway
+                .reports()
+                .iter()
+                .any(|report| !report.connections.is_empty()))
         })?;
-        freezing.wait("it connects", |_| Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected"))?;
+        freezing.wait("it connects", |_| {
+            Ok(collector.send(&format!("connect {ADDRESS}"))? == "connected")
+        })?;
         freezing.setup.api.add_object("pods", orders("True"));
         freezing.scrape_until_frozen(&mut collector)
     });
@@ -377,9 +477,19 @@ fn gateways_of_another_tenant_neither_see_nor_control_a_pod() {
         let silent = Backend::start(|_| keep(""))?;
         let flooding = Backend::start(|_| keep(&"HTTP/1.1 100 Continue\r\n\r\n".repeat(10_000)))?;
         freezing.setup.api.install("bank", &["bank"]);
-        for port in [hostile.address.port(), silent.address.port(), flooding.address.port()] {
-            let mut gateway = pod(&format!("gateway-{port}"), "bank", "StatefulSet", "slimfaas");
-            let container = json!({"name": "c", "ports": [{"name": "http", "containerPort": port}]});
+        for port in [
+            hostile.address.port(),
+            silent.address.port(),
+            flooding.address.port(),
+        ] {
+            let mut gateway = pod(
+                &format!("gateway-{port}"),
+                "bank",
+                "StatefulSet",
+                "slimfaas",
+            );
+            let container =
+                json!({"name": "c", "ports": [{"name": "http", "containerPort": port}]});
             gateway["spec"] = json!({"nodeName": "n2", "serviceAccountName": "slimfaas", "containers": [container]});
             gateway["status"]["podIP"] = json!("127.0.0.1");
             freezing.setup.api.add_object("pods", gateway);
@@ -389,11 +499,20 @@ fn gateways_of_another_tenant_neither_see_nor_control_a_pod() {
         flooding.wait_for_requests(1)?;
         freezing.wait_frozen()?;
         let before = hostile.reports().len();
-        freezing.wait("the other tenant objects", |_| Ok(hostile.reports().len() > before))?;
+        freezing.wait("the other tenant objects", |_| {
+            Ok(hostile.reports().len() > before)
+        })?;
         freezing.call()?;
         freezing.wait_frozen()?;
-        let empty = NodeReport { node: "n1".to_owned(), ..NodeReport::default() };
-        ensure!(hostile.reports().iter().all(|report| *report == empty), "{:?}", hostile.reports());
+        let empty = NodeReport {
+            node: "n1".to_owned(),
+            ..NodeReport::default()
+        };
+        ensure!(
+            hostile.reports().iter().all(|report| *report == empty),
+            "{:?}",
+            hostile.reports()
+        );
         Ok(())
     });
 }

@@ -24,7 +24,11 @@ impl FakeGateway {
             let votes = [vote.load(Ordering::SeqCst); 8];
             ok(&json!({"mayFreeze": votes}).to_string())
         })?;
-        Ok(Self { address: backend.address, backend, is_allowed })
+        Ok(Self {
+            address: backend.address,
+            backend,
+            is_allowed,
+        })
     }
 
     pub(super) fn allow(&self, is_allowed: bool) {
@@ -33,6 +37,10 @@ impl FakeGateway {
 
     /// Returns all reports so far, oldest first.
     pub(super) fn reports(&self) -> Vec<NodeReport> {
-        self.backend.requests().iter().filter_map(|request| serde_json::from_slice(&request.body).ok()).collect()
+        self.backend
+            .requests()
+            .iter()
+            .filter_map(|request| serde_json::from_slice(&request.body).ok())
+            .collect()
     }
 }

@@ -10,7 +10,8 @@ use slimfaas_ebpf::policy::GuardOutcome;
 
 use super::actor::Actor;
 use super::fixture::{
-    BANK, FUNCTION, Fixture, Node, OTHER_KEY, SHOP, TestPod, installation_of, name_of, only, with_fixture,
+    BANK, FUNCTION, Fixture, Node, OTHER_KEY, SHOP, TestPod, installation_of, name_of, only,
+    with_fixture,
 };
 use super::network::Network;
 
@@ -49,7 +50,14 @@ fn setup(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<GuardSetup>
     let mut function = pod.actor(&network)?;
     let port = function.send(&format!("listen {bind}:0"))?.parse()?;
     functions.guard(&pod, flags)?;
-    let mut setup = GuardSetup { network, callers, functions, pod, function, port };
+    let mut setup = GuardSetup {
+        network,
+        callers,
+        functions,
+        pod,
+        function,
+        port,
+    };
     setup.set_rule(name_of(TRACKER), RuleFlags::EXCLUDED)?;
     setup.set_rule(installation_of(GATEWAY), RuleFlags::GATEWAY)?;
     Ok(setup)
@@ -57,41 +65,78 @@ fn setup(fixture: &Fixture, bind: &str, flags: GuardFlags) -> Result<GuardSetup>
 
 impl GuardSetup {
     fn set_rule(&mut self, caller: NameDigest, flags: RuleFlags) -> Result<()> {
-        self.functions.change(|state| _ = state.rules.insert(RuleKey { pod: self.pod.id, caller }, flags))
+        self.functions.change(|state| {
+            _ = state.rules.insert(
+                RuleKey {
+                    pod: self.pod.id,
+                    caller,
+                },
+                flags,
+            )
+        })
     }
 
     fn set_port(&mut self, flags: PortFlags) -> Result<()> {
-        self.functions.change(|state| _ = state.ports.insert(PortKey::new(self.pod.id, self.port), flags))
+        self.functions.change(|state| {
+            _ = state
+                .ports
+                .insert(PortKey::new(self.pod.id, self.port), flags)
+        })
     }
 
     fn caller(&mut self, identity: Option<Identity>) -> Result<Actor> {
         match identity {
             Some(Identity::NODE) => Actor::start(&self.network.name, &self.callers.system()),
-            Some(identity) => self.callers.pod(&format!("p{}", identity.0), identity)?.actor(&self.network),
+            Some(identity) => self
+                .callers
+                .pod(&format!("p{}", identity.0), identity)?
+                .actor(&self.network),
             None => self.callers.unknown_pod("unknown")?.actor(&self.network),
         }
     }
 
-    /// Checks the outcome of a connection from a pod with this identity, and that it is counted and recorded.
-    fn check(&mut self, identity: Option<Identity>, host: &str, outcome: GuardOutcome) -> Result<()> {
+    /// Checks the outcome of a connection from a pod with this identity, and that it is counted and
+    /// recorded.
+    fn check(
+        &mut self,
+        identity: Option<Identity>,
+        host: &str,
+        outcome: GuardOutcome,
+    ) -> Result<()> {
         let mut caller = self.caller(identity)?;
         let before = self.functions.kernel.counters()?.outcomes[&outcome];
-        let expected = if outcome.allows() { "connected" } else { "ignored" };
+        let expected = if outcome.allows() {
+            "connected"
+        } else {
+            "ignored"
+        };
         let answer = caller.send(&format!("connect {host}:{}", self.port))?;
         assert_eq!(answer, expected, "{identity:?} {host} {outcome:?}");
         let counted = self.functions.kernel.counters()?.outcomes[&outcome] - before;
         // A dropped SYN is retransmitted until the caller times out.
-        assert!(counted == 1 || !outcome.allows() && counted > 1, "{identity:?} {host} {outcome:?} {counted}");
+        assert!(
+            counted == 1 || !outcome.allows() && counted > 1,
+            "{identity:?} {host} {outcome:?} {counted}"
+        );
         if outcome.allows() {
             self.function.send("accept")?;
         } else if outcome != GuardOutcome::Unclassified {
-            let caller = identity.filter(|_| outcome != GuardOutcome::Forged).unwrap_or(Identity::NONE);
+            let caller = identity
+                .filter(|_| outcome != GuardOutcome::Forged)
+                .unwrap_or(Identity::NONE);
             let expected = (FUNCTION, caller, self.port, outcome);
             let denials = self.functions.kernel.denials()?;
-            let denial =
-                denials.iter().find(|denial| (denial.function, denial.caller, denial.port, denial.outcome) == expected);
-            let source = denial.filter(|denial| denial.count >= counted).map(|denial| denial.source.to_string());
-            assert_eq!(source.as_deref(), Some(host.trim_matches(['[', ']'])), "{expected:?} in {denials:?}");
+            let denial = denials.iter().find(|denial| {
+                (denial.function, denial.caller, denial.port, denial.outcome) == expected
+            });
+            let source = denial
+                .filter(|denial| denial.count >= counted)
+                .map(|denial| denial.source.to_string());
+            assert_eq!(
+                source.as_deref(),
+                Some(host.trim_matches(['[', ']'])),
+                "{expected:?} in {denials:?}"
+            );
         }
         Ok(())
     }
@@ -116,7 +161,9 @@ fn admits_only_authorized_callers() {
             }
             setup.callers.change(|state| state.keys = only(OTHER_KEY))?;
             setup.check(Some(GATEWAY), host, GuardOutcome::Forged)?;
-            setup.callers.change(|state| state.keys = only(super::fixture::KEY))?;
+            setup
+                .callers
+                .change(|state| state.keys = only(super::fixture::KEY))?;
         }
         Ok(())
     });
@@ -136,7 +183,8 @@ fn the_peer_port_is_for_the_same_installation() {
     });
 }
 
-/// `SlimFaas/DirectAccess: Guarded` keeps even pods of the same namespace from bypassing the gateway.
+/// `SlimFaas/DirectAccess: Guarded` keeps even pods of the same namespace from bypassing the
+/// gateway.
 #[test]
 fn a_guarded_function_is_for_gateways_and_probes() {
     with_fixture("a_guarded_function_is_for_gateways_and_probes", |fixture| {
@@ -158,8 +206,14 @@ fn guards_all_ports_except_for_exemptions() {
         setup.check(Some(THIEF), "127.0.0.1", GuardOutcome::Monitor)?;
         setup.set_port(PortFlags::OPEN)?;
         let mut unknown = setup.caller(None)?;
-        assert_eq!(unknown.send(&format!("connect 127.0.0.1:{}", setup.port))?, "connected");
-        setup.port = setup.function.send("listen-multipath 127.0.0.1:9000")?.parse()?;
+        assert_eq!(
+            unknown.send(&format!("connect 127.0.0.1:{}", setup.port))?,
+            "connected"
+        );
+        setup.port = setup
+            .function
+            .send("listen-multipath 127.0.0.1:9000")?
+            .parse()?;
         setup.check(Some(THIEF), "127.0.0.1", GuardOutcome::OtherNamespace)?;
         setup.set_rule(name_of(THIEF), RuleFlags::ALLOWED)?;
         setup.check(Some(THIEF), "127.0.0.1", GuardOutcome::Allowed)?;
@@ -175,13 +229,25 @@ fn admits_the_same_pod_but_not_its_replicas() {
     with_fixture("admits_the_same_pod_but_not_its_replicas", |fixture| {
         let mut setup = setup(fixture, "[::]", GuardFlags::GATEWAYS_ONLY)?;
         let elsewhere = fixture.network("e")?;
-        setup.network.connect("v", &["10.91.0.1/24"], &elsewhere, &["10.91.0.2/24"])?;
+        setup
+            .network
+            .connect("v", &["10.91.0.1/24"], &elsewhere, &["10.91.0.2/24"])?;
         let mut sidecar = setup.pod.actor(&setup.network)?;
         for host in ["127.0.0.1", "[::1]", "10.91.0.1"] {
-            assert_eq!(sidecar.send(&format!("connect {host}:{}", setup.port))?, "connected", "{host}");
+            assert_eq!(
+                sidecar.send(&format!("connect {host}:{}", setup.port))?,
+                "connected",
+                "{host}"
+            );
         }
-        let mut replica = setup.functions.pod("replica", FUNCTION)?.actor(&elsewhere)?;
-        assert_eq!(replica.send(&format!("connect 10.91.0.1:{}", setup.port))?, "ignored");
+        let mut replica = setup
+            .functions
+            .pod("replica", FUNCTION)?
+            .actor(&elsewhere)?;
+        assert_eq!(
+            replica.send(&format!("connect 10.91.0.1:{}", setup.port))?,
+            "ignored"
+        );
         Ok(())
     });
 }
@@ -190,9 +256,15 @@ fn admits_the_same_pod_but_not_its_replicas() {
 fn holds_unclassified_pods_until_the_deadline() {
     with_fixture("holds_unclassified_pods_until_the_deadline", |fixture| {
         let mut setup = setup(fixture, "127.0.0.1", GuardFlags::OPEN)?;
-        setup.functions.kernel.hold_unclassified(Duration::from_secs(3600))?;
+        setup
+            .functions
+            .kernel
+            .hold_unclassified(Duration::from_secs(3600))?;
         let mut unknown = setup.caller(None)?;
-        assert_eq!(unknown.send(&format!("connect 127.0.0.1:{}", setup.port))?, "connected");
+        assert_eq!(
+            unknown.send(&format!("connect 127.0.0.1:{}", setup.port))?,
+            "connected"
+        );
         setup.function = setup.functions.unknown_pod("new")?.actor(&setup.network)?;
         setup.port = setup.function.send("listen 127.0.0.1:9000")?.parse()?;
         setup.check(None, "127.0.0.1", GuardOutcome::Unclassified)?;

@@ -22,8 +22,14 @@ pub(crate) struct Bpffs {
 impl Bpffs {
     pub(crate) fn mount() -> Result<Self> {
         let dir = Scratch::new("bpffs")?;
-        rustix::mount::mount("bpf", dir.path(), "bpf", rustix::mount::MountFlags::empty(), None)
-            .context("cannot mount a bpffs")?;
+        rustix::mount::mount(
+            "bpf",
+            dir.path(),
+            "bpf",
+            rustix::mount::MountFlags::empty(),
+            None,
+        )
+        .context("cannot mount a bpffs")?;
         Ok(Self { dir })
     }
 
@@ -35,7 +41,8 @@ impl Bpffs {
 impl Drop for Bpffs {
     fn drop(&mut self) {
         // Cleanup is best effort: a second panic would hide the first.
-        let _left_behind = rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH);
+        let _left_behind =
+            rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH);
     }
 }
 
@@ -65,7 +72,11 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         let mut check = |step: &str, server: &mut Actor| -> Result<()> {
             assert_eq!(web.send(&address)?, "connected", "{step}");
             let caller = server.accept()?;
-            assert_eq!((caller.identity, caller.verdict), (WEB.0, Verdict::Known.as_u32()), "{step}");
+            assert_eq!(
+                (caller.identity, caller.verdict),
+                (WEB.0, Verdict::Known.as_u32()),
+                "{step}"
+            );
             assert_eq!(unknown.send(&address)?, "ignored", "{step}");
             Ok(())
         };
@@ -79,15 +90,26 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         assert_eq!(node.state, state, "the maps are taken over");
         check("the next agent has loaded", &mut server)?;
         node.kernel.guard(&parents)?;
-        assert_eq!(attached(&pods)?, 2, "one guard follows the other without a gap");
+        assert_eq!(
+            attached(&pods)?,
+            2,
+            "one guard follows the other without a gap"
+        );
         node.kernel.attach(&root, &parents)?;
-        assert_eq!((attached(&root)?, attached(&pods)?), (4, 1), "the earlier programs are gone");
+        assert_eq!(
+            (attached(&root)?, attached(&pods)?),
+            (4, 1),
+            "the earlier programs are gone"
+        );
         check("the next agent has attached", &mut server)?;
         let before = server.ask()?;
         assert_eq!(before.verdict, Verdict::Known.as_u32());
         drop(node);
         // To the next agent, these maps now look like those of another version.
-        std::fs::rename(bpffs.pins().join(format!("maps-{MAPS_VERSION}")), bpffs.pins().join("maps-0"))?;
+        std::fs::rename(
+            bpffs.pins().join(format!("maps-{MAPS_VERSION}")),
+            bpffs.pins().join("maps-0"),
+        )?;
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         assert!(node.state.guards.is_empty());
         check("an agent with another layout has loaded", &mut server)?;
@@ -101,7 +123,11 @@ fn enforcement_outlives_the_agent_and_ends_with_detach() {
         // No program is attached, so callers are not identified and ports not guarded.
         assert_eq!(unknown.send(&address)?, "connected");
         assert_eq!(server.send("accept")?, "unanswered 127.0.0.1");
-        assert_eq!(Pins::new(&bpffs.pins()).detach()?, 0, "a second time there is nothing to do");
+        assert_eq!(
+            Pins::new(&bpffs.pins()).detach()?,
+            0,
+            "a second time there is nothing to do"
+        );
         Ok(())
     });
 }
@@ -131,7 +157,12 @@ fn attaches_and_detaches_the_guard_per_cgroup() {
             let dir = |pod: &TestPod| pod.cgroup.parent().expect("a pod's cgroup").to_owned();
             let (first, second) = (dir(&one), dir(&two));
             let mut guard = |pods: &[(&TestPod, &Path)]| {
-                node.kernel.guard(&pods.iter().map(|(pod, path)| (pod.id, path.to_path_buf())).collect())
+                node.kernel.guard(
+                    &pods
+                        .iter()
+                        .map(|(pod, path)| (pod.id, path.to_path_buf()))
+                        .collect(),
+                )
             };
             guard(&[(&one, &first), (&two, &second)])?;
             assert_eq!((attached(&first)?, attached(&second)?), (1, 1));
@@ -163,8 +194,14 @@ fn a_failed_start_keeps_attached_programs() {
         let mut node = fixture.bare_node("node", Some(Pins::new(&bpffs.pins())))?;
         let mut with_other = parents.clone();
         with_other.insert(u64::MAX, std::env::temp_dir());
-        let refused = node.kernel.attach(&root, &with_other).map_err(|error| error.to_string());
-        assert!(refused.is_err_and(|error| error.starts_with("cannot attach the program guard_ingress")));
+        let refused = node
+            .kernel
+            .attach(&root, &with_other)
+            .map_err(|error| error.to_string());
+        assert!(
+            refused
+                .is_err_and(|error| error.starts_with("cannot attach the program guard_ingress"))
+        );
         assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));
         node.kernel.attach(&root, &parents)?;
         assert_eq!((attached(&root)?, attached(&pods)?), (4, 1));

@@ -1,5 +1,5 @@
-//! The memory of frozen pods is paged out, on an emulated node with only cgroup v2, since this machine's memory
-//! controller may be of version 1.
+//! The memory of frozen pods is paged out, on an emulated node with only cgroup v2, since this
+//! machine's memory controller may be of version 1.
 
 use std::path::Path;
 
@@ -29,14 +29,21 @@ echo 0 > /sys/fs/cgroup/pod/container/memory.swap.max
 fn the_memory_of_a_frozen_container_is_paged_out() {
     match emulator::kernel("6.18") {
         Ok(kernel) => page_out(&kernel).unwrap_or_else(|error| panic!("{error:#}")),
-        Err(reason) => skip_or_fail("kernel", "the_memory_of_a_frozen_container", format!("{reason:#}")),
+        Err(reason) => skip_or_fail(
+            "kernel",
+            "the_memory_of_a_frozen_container",
+            format!("{reason:#}"),
+        ),
     }
 }
 
 fn page_out(kernel: &Path) -> Result<()> {
     let machine = Machine::new()?;
     machine.add_binary(Path::new(env!("CARGO_BIN_EXE_pager")), "pager")?;
-    let name = kernel.file_name().and_then(|name| name.to_str()).context("the name is not UTF-8")?;
+    let name = kernel
+        .file_name()
+        .and_then(|name| name.to_str())
+        .context("the name is not UTF-8")?;
     for module in ["lz4_compress", "lz4hc_compress", "zsmalloc", "zram"] {
         let file = kernel.with_file_name(format!("{}.ko", name.replace("vmlinuz", module)));
         // Some kernels have it built in.
@@ -45,8 +52,10 @@ fn page_out(kernel: &Path) -> Result<()> {
         }
     }
     let console = machine.boot(kernel, SCRIPT)?;
-    let result =
-        console.lines().find_map(|line| Some(line.split_once("paged out: ")?.1)).with_context(|| console.clone())?;
+    let result = console
+        .lines()
+        .find_map(|line| Some(line.split_once("paged out: ")?.1))
+        .with_context(|| console.clone())?;
     report::line(format_args!("{name}: {}", result.trim_end()));
     ensure!(console.contains("the memory came back"), "{console}");
     // Linux 6.16 and later can leave file-backed pages in memory.

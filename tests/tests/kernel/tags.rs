@@ -12,13 +12,20 @@ const ORDERS: Identity = Identity(101);
 /// Opens a connection and returns the caller that the server sees.
 #[track_caller]
 fn call(from: &mut Actor, to: &mut Actor, address: &str) -> Caller {
-    assert_eq!(from.send(&format!("connect {address}")).expect("an answer"), "connected");
+    assert_eq!(
+        from.send(&format!("connect {address}")).expect("an answer"),
+        "connected"
+    );
     to.accept().expect("a caller")
 }
 
 #[track_caller]
 fn check(caller: &Caller, identity: Identity, verdict: Verdict) {
-    assert_eq!((caller.identity, caller.verdict), (identity.0, verdict.as_u32()), "{caller:?}");
+    assert_eq!(
+        (caller.identity, caller.verdict),
+        (identity.0, verdict.as_u32()),
+        "{caller:?}"
+    );
     if verdict != Verdict::Known {
         assert_eq!((caller.namespace, caller.flags), (0, 0), "{caller:?}");
     }
@@ -37,21 +44,43 @@ fn identifies_callers_by_cgroup() {
         let mut server = server.actor(&network)?;
         for bind in ["127.0.0.1", "[::1]", "[::]"] {
             let port = server.send(&format!("listen {bind}:0"))?;
-            let addresses: &[&str] = if bind == "[::]" { &["127.0.0.1", "[::1]"] } else { &[bind] };
+            let addresses: &[&str] = if bind == "[::]" {
+                &["127.0.0.1", "[::1]"]
+            } else {
+                &[bind]
+            };
             for address in addresses {
                 let address = format!("{address}:{port}");
                 let mut known = node.pod("web", WEB)?.actor(&network)?;
                 let caller = call(&mut known, &mut server, &address);
                 check(&caller, WEB, Verdict::Known);
-                assert_eq!((caller.namespace, caller.flags), (SHOP.a, IdentityFlags::UNTRUSTED.0));
-                assert_eq!(known.send(&format!("connect-anonymously {address}"))?, "connected");
+                assert_eq!(
+                    (caller.namespace, caller.flags),
+                    (SHOP.a, IdentityFlags::UNTRUSTED.0)
+                );
+                assert_eq!(
+                    known.send(&format!("connect-anonymously {address}"))?,
+                    "connected"
+                );
                 check(&server.accept()?, Identity::NONE, Verdict::Untagged);
                 let mut foreign = node.pod("foreign", Identity(999))?.actor(&network)?;
-                check(&call(&mut foreign, &mut server, &address), Identity(999), Verdict::Foreign);
+                check(
+                    &call(&mut foreign, &mut server, &address),
+                    Identity(999),
+                    Verdict::Foreign,
+                );
                 let mut unknown = node.unknown_pod("unknown")?.actor(&network)?;
-                check(&call(&mut unknown, &mut server, &address), Identity::NONE, Verdict::Untagged);
+                check(
+                    &call(&mut unknown, &mut server, &address),
+                    Identity::NONE,
+                    Verdict::Untagged,
+                );
                 let mut system = Actor::start(&network.name, &node.system())?;
-                check(&call(&mut system, &mut server, &address), Identity::NODE, Verdict::Foreign);
+                check(
+                    &call(&mut system, &mut server, &address),
+                    Identity::NODE,
+                    Verdict::Foreign,
+                );
             }
         }
         Ok(())
@@ -66,7 +95,11 @@ fn established_connections_work_and_a_retransmitted_syn_keeps_its_tag() {
         let mut server = node.pod("server", ORDERS)?.actor(&network)?;
         let mut web = node.pod("web", WEB)?.actor(&network)?;
         let port = server.send("listen 127.0.0.1:0")?;
-        check(&call(&mut web, &mut server, &format!("127.0.0.1:{port}")), WEB, Verdict::Known);
+        check(
+            &call(&mut web, &mut server, &format!("127.0.0.1:{port}")),
+            WEB,
+            Verdict::Known,
+        );
         web.begin("exchange")?;
         assert_eq!(server.send("echo")?, "echoed");
         assert_eq!(web.read()?, "exchanged");
@@ -77,26 +110,45 @@ fn established_connections_work_and_a_retransmitted_syn_keeps_its_tag() {
              chain in { type filter hook input priority 0; tcp flags syn / syn,ack tcp sport != @seen add @seen { tcp sport } drop; }
              }",
         )?;
-        check(&call(&mut web, &mut server, &format!("127.0.0.1:{port}")), WEB, Verdict::Known);
+        check(
+            &call(&mut web, &mut server, &format!("127.0.0.1:{port}")),
+            WEB,
+            Verdict::Known,
+        );
         assert_eq!(counted(&node, Counter::TagWritten)?, 3);
         assert_eq!(counted(&node, Counter::TagVerified)?, 2);
         Ok(())
     });
 }
 
-/// Two nodes with maps of their own, and a router between them that rewrites addresses as Kubernetes does.
+/// Two nodes with maps of their own, and a router between them that rewrites addresses as
+/// Kubernetes does.
 #[test]
 fn a_tag_survives_address_translation_between_nodes() {
     with_fixture("a_tag_survives_address_translation", |fixture| {
-        let (client, router, server) = (fixture.network("c")?, fixture.network("r")?, fixture.network("s")?);
-        client.connect("vc", &["10.90.1.2/24", "fd90:1::2/64"], &router, &["10.90.1.1/24", "fd90:1::1/64"])?;
-        server.connect("vs", &["10.90.2.2/24", "fd90:2::2/64"], &router, &["10.90.2.1/24", "fd90:2::1/64"])?;
+        let (client, router, server) = (
+            fixture.network("c")?,
+            fixture.network("r")?,
+            fixture.network("s")?,
+        );
+        client.connect(
+            "vc",
+            &["10.90.1.2/24", "fd90:1::2/64"],
+            &router,
+            &["10.90.1.1/24", "fd90:1::1/64"],
+        )?;
+        server.connect(
+            "vs",
+            &["10.90.2.2/24", "fd90:2::2/64"],
+            &router,
+            &["10.90.2.1/24", "fd90:2::1/64"],
+        )?;
         client.run(&["ip", "route", "add", "default", "via", "10.90.1.1"])?;
         client.run(&["ip", "-6", "route", "add", "default", "via", "fd90:1::1"])?;
         router.sysctl("net.ipv4.ip_forward=1")?;
         router.sysctl("net.ipv6.conf.all.forwarding=1")?;
-        // Rewrites the service's address to a pod's, and client addresses to the router's. The server has no route back
-        // to the client, so only rewritten packets work.
+        // Rewrites the service's address to a pod's, and client addresses to the router's. The
+        // server has no route back to the client, so only rewritten packets work.
         router.rules(
             "table inet nat {
              chain pre { type nat hook prerouting priority -100;
@@ -127,14 +179,23 @@ fn a_tag_survives_address_translation_between_nodes() {
 }
 
 /// A client's node and a server's node on one network.
-fn two_nodes(fixture: &Fixture) -> Result<(super::network::Network, Node, Node, Actor, Actor, String)> {
+fn two_nodes(
+    fixture: &Fixture,
+) -> Result<(super::network::Network, Node, Node, Actor, Actor, String)> {
     let network = fixture.network("n")?;
     let (mut here, mut there) = (fixture.node("here")?, fixture.node("there")?);
     there.know(WEB, SHOP, IdentityFlags(0))?;
     let mut server = there.pod("server", ORDERS)?.actor(&network)?;
     let web = here.pod("web", WEB)?.actor(&network)?;
     let port = server.send("listen 127.0.0.1:0")?;
-    Ok((network, here, there, web, server, format!("127.0.0.1:{port}")))
+    Ok((
+        network,
+        here,
+        there,
+        web,
+        server,
+        format!("127.0.0.1:{port}"),
+    ))
 }
 
 #[test]
@@ -146,10 +207,17 @@ fn tags_of_another_cluster_count_as_forged() {
         assert_eq!(counted(&there, Counter::TagForged)?, 1);
         let forgers = there.kernel.forgers()?;
         assert_eq!(forgers.len(), 1);
-        assert_eq!((forgers[0].address.to_string().as_str(), forgers[0].count), ("127.0.0.1", 1));
+        assert_eq!(
+            (forgers[0].address.to_string().as_str(), forgers[0].count),
+            ("127.0.0.1", 1)
+        );
         // Without a key nothing is signed, and nothing verified.
         here.change(|state| state.keys = TagKeys::default())?;
-        check(&call(&mut web, &mut server, &address), Identity::NONE, Verdict::Untagged);
+        check(
+            &call(&mut web, &mut server, &address),
+            Identity::NONE,
+            Verdict::Untagged,
+        );
         here.change(|state| state.keys = only(KEY))?;
         there.change(|state| state.keys = TagKeys::default())?;
         check(&call(&mut web, &mut server, &address), WEB, Verdict::Forged);
@@ -162,9 +230,16 @@ fn tags_of_another_cluster_count_as_forged() {
 fn keys_rotate_without_a_gap() {
     with_fixture("keys_rotate_without_a_gap", |fixture| {
         let (_network, mut here, mut there, mut web, mut server, address) = two_nodes(fixture)?;
-        let announced = TagKeys { next: OTHER_KEY, present: TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT, ..only(KEY) };
-        let rotated =
-            TagKeys { previous: KEY, present: TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS, ..only(OTHER_KEY) };
+        let announced = TagKeys {
+            next: OTHER_KEY,
+            present: TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT,
+            ..only(KEY)
+        };
+        let rotated = TagKeys {
+            previous: KEY,
+            present: TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS,
+            ..only(OTHER_KEY)
+        };
         let steps = [only(KEY), announced, rotated, only(OTHER_KEY)];
         for pair in steps.windows(2) {
             for (sender, receiver) in [(pair[0], pair[1]), (pair[1], pair[0]), (pair[1], pair[1])] {
@@ -186,7 +261,11 @@ fn a_syn_cookie_makes_the_caller_unknown() {
     with_fixture("a_syn_cookie_makes_the_caller_unknown", |fixture| {
         let (network, _here, _there, mut web, mut server, address) = two_nodes(fixture)?;
         network.sysctl("net.ipv4.tcp_syncookies=2")?;
-        check(&call(&mut web, &mut server, &address), Identity::NONE, Verdict::Untagged);
+        check(
+            &call(&mut web, &mut server, &address),
+            Identity::NONE,
+            Verdict::Untagged,
+        );
         web.begin("exchange")?;
         assert_eq!(server.send("echo")?, "echoed");
         assert_eq!(web.read()?, "exchanged");
@@ -205,7 +284,10 @@ fn a_change_of_policy_reaches_open_connections() {
         there.know(WEB, BANK, IdentityFlags::UNTRUSTED)?;
         let caller = server.ask()?;
         check(&caller, WEB, Verdict::Known);
-        assert_eq!((caller.namespace, caller.flags), (BANK.a, IdentityFlags::UNTRUSTED.0));
+        assert_eq!(
+            (caller.namespace, caller.flags),
+            (BANK.a, IdentityFlags::UNTRUSTED.0)
+        );
         there.change(|state| _ = state.known.remove(&WEB))?;
         check(&server.ask()?, WEB, Verdict::Foreign);
         Ok(())
@@ -225,7 +307,11 @@ fn a_restarted_pod_is_unknown_until_its_new_cgroup_is_known() {
         let new = here.unknown_pod("web")?;
         assert_ne!(new.id, old.id, "cgroups' numbers are not used again");
         let mut web = new.actor(&network)?;
-        check(&call(&mut web, &mut server, &address), Identity::NONE, Verdict::Untagged);
+        check(
+            &call(&mut web, &mut server, &address),
+            Identity::NONE,
+            Verdict::Untagged,
+        );
         here.change(|state| {
             state.cgroups.remove(&old.id);
             state.cgroups.insert(new.id, WEB);

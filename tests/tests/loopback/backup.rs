@@ -33,7 +33,10 @@ struct Installation {
 
 impl Installation {
     fn new() -> Result<Self> {
-        let site = Self { backend: Backend::start(|_| ok("done"))?, scratch: Scratch::new("backup")? };
+        let site = Self {
+            backend: Backend::start(|_| ok("done"))?,
+            scratch: Scratch::new("backup")?,
+        };
         fs::write(site.path("token"), TOKEN)?;
         fs::write(site.path("viewer"), VIEWER_TOKEN)?;
         Ok(site)
@@ -60,21 +63,33 @@ impl Installation {
             .start_ready()
     }
 
-    /// Runs `slimfaas store` for a node, with the file `backup` as its input if there is one. Returns its output.
+    /// Runs `slimfaas store` for a node, with the file `backup` as its input if there is one.
+    /// Returns its output.
     fn store(&self, node: &str, arguments: &str) -> Result<Vec<u8>> {
         let mut command = Command::new(tools::gateway_binary()?);
-        command.env_clear().env("SlimFaas__Store__Directory", self.path(node)).current_dir(self.scratch.path());
+        command
+            .env_clear()
+            .env("SlimFaas__Store__Directory", self.path(node))
+            .current_dir(self.scratch.path());
         if let Ok(backup) = File::open(self.path("backup")) {
             command.stdin(backup);
         }
         let output = command.arg("store").args(arguments.split(' ')).output()?;
-        let [out, error] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-        ensure!(output.status.success(), "{arguments}: {}\n{error}{out}", output.status);
+        let [out, error] =
+            [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+        ensure!(
+            output.status.success(),
+            "{arguments}: {}\n{error}{out}",
+            output.status
+        );
         Ok(output.stdout)
     }
 
     fn check_refused(&self, node: &str, arguments: &str, expected: &str) -> Result<()> {
-        let error = self.store(node, arguments).err().with_context(|| format!("{arguments} succeeded"))?;
+        let error = self
+            .store(node, arguments)
+            .err()
+            .with_context(|| format!("{arguments} succeeded"))?;
         ensure!(error.to_string().contains(expected), "{error}");
         Ok(())
     }
@@ -89,7 +104,9 @@ impl Installation {
         let delivered = eventually("all requests are delivered", LIMIT, || {
             let requests = self.backend.requests();
             let has_arrived = |(id, body): (&String, &Vec<u8>)| {
-                requests.iter().any(|got| got.header("slimfaas-element-id") == Some(id.as_str()) && got.body == *body)
+                requests.iter().any(|got| {
+                    got.header("slimfaas-element-id") == Some(id.as_str()) && got.body == *body
+                })
             };
             Ok(acknowledged.iter().all(has_arrived).then_some(()))
         });
@@ -98,22 +115,37 @@ impl Installation {
 }
 
 fn call(gateway: &Gateway, request: &str, token: &str) -> Result<client::Answer> {
-    client::request(gateway.address, &format!("{request} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {token}\r\n\r\n"))
+    client::request(
+        gateway.address,
+        &format!("{request} HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {token}\r\n\r\n"),
+    )
 }
 
 fn change_queue(gateway: &Gateway, action: &str) -> Result<()> {
     let request = format!("POST /async-functions/f/{action}");
-    eventually(action, LIMIT, || Ok((call(gateway, &request, TOKEN)?.status == 204).then_some(())))
+    eventually(action, LIMIT, || {
+        Ok((call(gateway, &request, TOKEN)?.status == 204).then_some(()))
+    })
 }
 
 /// Pauses the queue and stores requests. Every tenth has a body that is stored as a file.
 fn store_requests(gateway: &Gateway, count: u8) -> Result<Acknowledged> {
     change_queue(gateway, "pause")?;
     let store = |number: u8| {
-        let body = vec![number; if number.is_multiple_of(10) { 300_000 } else { 100 }];
+        let body = vec![
+            number;
+            if number.is_multiple_of(10) {
+                300_000
+            } else {
+                100
+            }
+        ];
         let id = eventually("a 202", LIMIT, || {
             let answer = client::post(gateway.address, "/async-function/f/x", &body)?;
-            Ok(answer.header("slimfaas-element-id").filter(|_| answer.status == 202).map(str::to_owned))
+            Ok(answer
+                .header("slimfaas-element-id")
+                .filter(|_| answer.status == 202)
+                .map(str::to_owned))
         });
         id.map(|id| (id, body))
     };
@@ -121,7 +153,9 @@ fn store_requests(gateway: &Gateway, count: u8) -> Result<Acknowledged> {
 }
 
 fn until_problem(gateway: &Gateway, kind: &str) -> Result<()> {
-    gateway.wait_for_metric("slimfaas_store_problem", &[&format!("kind=\"{kind}\"")], 1).with_context(|| gateway.log())
+    gateway
+        .wait_for_metric("slimfaas_store_problem", &[&format!("kind=\"{kind}\"")], 1)
+        .with_context(|| gateway.log())
 }
 
 /// Commits an entry, and returns its term.
@@ -129,7 +163,11 @@ fn term(gateway: &Gateway) -> Result<u64> {
     change_queue(gateway, "pause")?;
     let status: Value = serde_json::from_slice(&call(gateway, "GET /store/status", TOKEN)?.body)?;
     let members = status["Members"].as_array().context("no members")?;
-    members.iter().filter_map(|member| member["Term"].as_u64()).max().context("no term")
+    members
+        .iter()
+        .filter_map(|member| member["Term"].as_u64())
+        .max()
+        .context("no term")
 }
 
 #[test]
@@ -145,7 +183,9 @@ fn restores_a_backup_taken_under_load_after_all_volumes_are_lost() -> Result<()>
         backup.join().expect("the thread does not panic")
     })?;
     drop(gateways);
-    ["0", "1", "2"].into_iter().try_for_each(|node| fs::remove_dir_all(site.path(node)))?;
+    ["0", "1", "2"]
+        .into_iter()
+        .try_for_each(|node| fs::remove_dir_all(site.path(node)))?;
 
     let (_, gateways) = site.start_three()?;
     fs::write(site.path("backup"), &backup[..backup.len() - 1])?;
@@ -165,7 +205,9 @@ fn recovers_from_the_last_of_three_volumes() -> Result<()> {
     // This also makes the survivor catch up.
     site.check_refused("2", "recover", "working leader")?;
     drop((first, second));
-    ["0", "1"].into_iter().try_for_each(|node| fs::remove_dir_all(site.path(node)))?;
+    ["0", "1"]
+        .into_iter()
+        .try_for_each(|node| fs::remove_dir_all(site.path(node)))?;
 
     let empty = [nodes.start(0)?, nodes.start(1)?];
     until_problem(&survivor, "no_leader")?;
@@ -223,7 +265,9 @@ fn two_stores_reject_requests_until_one_is_drained_and_reset() -> Result<()> {
     }
     site.check_refused("0", "reset", "would be lost")?;
     site.check_delivers(&foreign, &acknowledged)?;
-    eventually("the drained store is reset", LIMIT, || Ok(site.store("0", "reset").ok()))?;
+    eventually("the drained store is reset", LIMIT, || {
+        Ok(site.store("0", "reset").ok())
+    })?;
     site.until_healthy()?;
     site.check_delivers(&second, &store_requests(&foreign, 1)?)
 }
@@ -256,7 +300,9 @@ fn a_backup_overwrites_neither_a_better_one_nor_another_file() -> Result<()> {
     store_requests(&gateway, 2)?;
     site.check_refused("0", "backup 0/store.redb", "not a backup")?;
     let status: Value = serde_json::from_slice(&site.store("0", "status --json --wait 60")?)?;
-    let cluster = status["Members"][0]["Cluster"].as_str().context("no cluster")?;
+    let cluster = status["Members"][0]["Cluster"]
+        .as_str()
+        .context("no cluster")?;
     site.store("0", "backup backup")?;
     let good = fs::read(site.path("backup"))?;
 
@@ -268,9 +314,14 @@ fn a_backup_overwrites_neither_a_better_one_nor_another_file() -> Result<()> {
     site.check_refused("0", "backup backup", "another cluster")?;
 
     assert!(fs::read(site.path(&format!("backup.{cluster}")))? == good);
-    let summary = String::from_utf8(site.store("0", &format!("verify backup.{cluster}.leaderless"))?)?;
+    let summary =
+        String::from_utf8(site.store("0", &format!("verify backup.{cluster}.leaderless"))?)?;
     assert!(summary.contains("it has all that"), "{summary}");
-    site.check_refused("0", &format!("verify backup.{cluster}.incomplete"), "exit status: 3")
+    site.check_refused(
+        "0",
+        &format!("verify backup.{cluster}.incomplete"),
+        "exit status: 3",
+    )
 }
 
 #[test]
@@ -280,22 +331,39 @@ fn only_administrators_can_take_a_backup() -> Result<()> {
     store_requests(&gateway, 2)?;
     for request in ["GET /store/status", "GET /store/backup"] {
         for token in ["", VIEWER_TOKEN, &TOKEN[1..]] {
-            assert_eq!(call(&gateway, request, token)?.status, 404, "{request} {token}");
+            assert_eq!(
+                call(&gateway, request, token)?.status,
+                404,
+                "{request} {token}"
+            );
         }
     }
     let headers = format!("Host: h\r\nSlimFaas-Dashboard: 1\r\nAuthorization: Bearer {TOKEN}\r\n");
     assert_eq!(
-        client::request(gateway.dashboard, &format!("GET /store/backup HTTP/1.1\r\n{headers}\r\n"))?.status,
+        client::request(
+            gateway.dashboard,
+            &format!("GET /store/backup HTTP/1.1\r\n{headers}\r\n")
+        )?
+        .status,
         404
     );
 
-    let backup_with = |token: &str| format!("backup backup --url http://{} --token-file {token}", gateway.address);
+    let backup_with = |token: &str| {
+        format!(
+            "backup backup --url http://{} --token-file {token}",
+            gateway.address
+        )
+    };
     site.store("none", &backup_with("token"))?;
     site.check_refused("none", &backup_with("viewer"), "rejects the admin token")?;
     let summary = String::from_utf8(site.store("none", "verify backup")?)?;
     assert!(summary.contains("2 requests, 1 large"), "{summary}");
     for file in ["backup", "0/admin.sock"] {
-        assert_eq!(fs::metadata(site.path(file))?.permissions().mode() & 0o777, 0o600, "{file}");
+        assert_eq!(
+            fs::metadata(site.path(file))?.permissions().mode() & 0o777,
+            0o600,
+            "{file}"
+        );
     }
     Ok(())
 }

@@ -37,13 +37,20 @@ fn run(gateway: &Gateway, arguments: &str) -> Result<String> {
         .args(arguments.split(' ').map(|it| it.replace('_', " ")))
         .current_dir(gateway.directory())
         .output()?;
-    ensure!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{arguments}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
 fn wait_for(gateway: &Gateway, arguments: &str, expected: &str) -> Result<()> {
-    let shown =
-        eventually(expected, LIMIT, || Ok(run(gateway, arguments).is_ok_and(|it| it.contains(expected)).then_some(())));
+    let shown = eventually(expected, LIMIT, || {
+        Ok(run(gateway, arguments)
+            .is_ok_and(|it| it.contains(expected))
+            .then_some(()))
+    });
     shown.with_context(|| format!("{:?}", run(gateway, arguments)))
 }
 
@@ -52,13 +59,22 @@ fn commands_show_and_wake_functions() -> Result<()> {
     let mut gateway = Gateway::local_manifest(MANIFEST, &[])?;
     let status = run(&gateway, "status")?;
     ensure!(
-        status.starts_with("NAME") && status.lines().nth(2).is_some_and(|it| it.starts_with("slow   Asleep")),
+        status.starts_with("NAME")
+            && status
+                .lines()
+                .nth(2)
+                .is_some_and(|it| it.starts_with("slow   Asleep")),
         "{status}"
     );
     ensure!(gateway.get("/function/shop/")?.status == 200);
     let start = &serde_json::from_str::<Value>(&run(&gateway, "why shop -o json")?)?["ColdStart"];
-    let waited = start["Parts"][1]["Milliseconds"].as_f64().filter(|_| start["Parts"][1]["Name"] == "dependencies");
-    let foreign = start["Milliseconds"].as_f64().zip(start["OwnMilliseconds"].as_f64()).map(|(all, own)| all - own);
+    let waited = start["Parts"][1]["Milliseconds"]
+        .as_f64()
+        .filter(|_| start["Parts"][1]["Name"] == "dependencies");
+    let foreign = start["Milliseconds"]
+        .as_f64()
+        .zip(start["OwnMilliseconds"].as_f64())
+        .map(|(all, own)| all - own);
     ensure!(waited >= Some(1000.0) && foreign >= waited, "{start}");
     run(&gateway, "wake slow")?;
     wait_for(&gateway, "logs slow", "starting")?;
@@ -66,9 +82,14 @@ fn commands_show_and_wake_functions() -> Result<()> {
     wait_for(&gateway, "gateways", "Leader")?;
     wait_for(&gateway, "dashboard", "#token=")?;
     wait_for(&gateway, "completion zsh", "dead-letters")?;
-    ensure!(run(&gateway, "why shpo").is_err_and(|error| error.to_string().contains("\"shpo\" does not exist")));
+    ensure!(
+        run(&gateway, "why shpo")
+            .is_err_and(|error| error.to_string().contains("\"shpo\" does not exist"))
+    );
     gateway.terminate()?;
-    ensure!(run(&gateway, "status").is_err_and(|error| error.to_string().contains("slimfaas local up")));
+    ensure!(
+        run(&gateway, "status").is_err_and(|error| error.to_string().contains("slimfaas local up"))
+    );
     Ok(())
 }
 
@@ -80,20 +101,32 @@ fn commands_operate_queues() -> Result<()> {
             gateway.address,
             "POST /async-function/shop/status/500 HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n",
         )?;
-        answer.header("slimfaas-element-id").map(str::to_owned).context("not accepted")
+        answer
+            .header("slimfaas-element-id")
+            .map(str::to_owned)
+            .context("not accepted")
     };
     run(&gateway, "queue pause shop")?;
     let (cancelled, _purged) = (enqueue()?, enqueue()?);
     wait_for(&gateway, "queue -o json", r#""Ready": 2"#)?;
     run(&gateway, &format!("queue cancel shop {cancelled}"))?;
-    ensure!(run(&gateway, "queue purge shop").is_err(), "it needs a confirmation");
+    ensure!(
+        run(&gateway, "queue purge shop").is_err(),
+        "it needs a confirmation"
+    );
     ensure!(run(&gateway, "queue purge shop --yes")? == "deleted 1\n");
     let (dead, other) = (enqueue()?, enqueue()?);
     run(&gateway, "queue resume shop")?;
     wait_for(&gateway, "queue dead-letters shop", &dead)?;
     wait_for(&gateway, "queue dead-letters shop", &other)?;
     let shown = run(&gateway, &format!("queue show shop {dead}"))?;
-    ensure!(shown.lines().last().is_some_and(|it| it.starts_with("1 ") && it.contains(" 500 ")), "{shown}");
+    ensure!(
+        shown
+            .lines()
+            .last()
+            .is_some_and(|it| it.starts_with("1 ") && it.contains(" 500 ")),
+        "{shown}"
+    );
     run(&gateway, "queue pause shop")?;
     ensure!(
         run(&gateway, "queue delete shop").is_err() && run(&gateway, "queue delete shop ").is_err(),
@@ -109,9 +142,20 @@ fn commands_operate_jobs() -> Result<()> {
     let gateway = Gateway::local_manifest(MANIFEST, &[])?;
     wait_for(&gateway, "job", "report")?;
     let id = run(&gateway, "job run report -- monday")?;
-    wait_for(&gateway, &format!("job logs report {} --follow", id.trim()), "monday")?;
-    wait_for(&gateway, "job runs report", &format!("{}   Succeeded", id.trim()))?;
-    let id = run(&gateway, "job schedule report 0_4_*_*_* --time-zone Europe/Paris -- night")?;
+    wait_for(
+        &gateway,
+        &format!("job logs report {} --follow", id.trim()),
+        "monday",
+    )?;
+    wait_for(
+        &gateway,
+        "job runs report",
+        &format!("{}   Succeeded", id.trim()),
+    )?;
+    let id = run(
+        &gateway,
+        "job schedule report 0_4_*_*_* --time-zone Europe/Paris -- night",
+    )?;
     wait_for(&gateway, "job schedules report", "0 4 * * *   Europe/Paris")?;
     run(&gateway, &format!("job unschedule report {}", id.trim()))?;
     wait_for(&gateway, "job schedules report -o json", "[]")

@@ -1,4 +1,5 @@
-//! Credentials reach neither functions nor the readers of dead letters, and a replaced token loses its access.
+//! Credentials reach neither functions nor the readers of dead letters, and a replaced token loses
+//! its access.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,15 +24,27 @@ fn start(backend: &Backend, dir: &Scratch, fast_path: bool) -> Result<Gateway> {
     let annotations = json!({ "SlimFaas/SubscribeEvents": "paid", "SlimFaas/OpenApi": "none" });
     Fixed::new()
         .function("f", format!("http://{}", backend.address), &annotations)
-        .set("SlimFaas__Store__Directory", dir.path().join("store").display())
-        .set("SlimFaas__AdminTokenFile", dir.path().join("admin").display())
-        .set("SlimFaas__ViewerTokenFile", dir.path().join("viewer").display())
+        .set(
+            "SlimFaas__Store__Directory",
+            dir.path().join("store").display(),
+        )
+        .set(
+            "SlimFaas__AdminTokenFile",
+            dir.path().join("admin").display(),
+        )
+        .set(
+            "SlimFaas__ViewerTokenFile",
+            dir.path().join("viewer").display(),
+        )
         .set("SlimFaas__DirectCalls", fast_path)
         .start_ready()
 }
 
 fn send(address: SocketAddr, line: &str, headers: &str) -> Result<Answer> {
-    client::request(address, &format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n"))
+    client::request(
+        address,
+        &format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n"),
+    )
 }
 
 #[test]
@@ -41,20 +54,53 @@ fn functions_receive_no_token_of_the_gateway_or_its_sign_on_proxy() -> Result<()
         let gateway = start(&backend, &dir, fast_path)?;
         let dashboard = format!("Authorization: Bearer {ADMIN}\r\nSlimFaas-Dashboard: 1");
         let cases = [
-            (gateway.address, format!("Authorization: Bearer {ADMIN}"), None),
-            (gateway.address, format!("AUTHORIZATION: bearer  {VIEWER}"), None),
-            (gateway.address, format!("Authorization: Basic own\r\nAuthorization: {ADMIN}"), None),
-            (gateway.address, "Authorization: Bearer own".to_owned(), Some("Bearer own")),
-            (gateway.dashboard, format!("{dashboard}\r\nSlimFaas-Header-Authorization: Bearer {ADMIN}"), None),
-            (gateway.dashboard, format!("{dashboard}\r\nX-Forwarded-Access-Token: {SECRET}"), None),
-            (gateway.dashboard, format!("{dashboard}\r\nX-Amzn-Oidc-Data: {SECRET}"), None),
+            (
+                gateway.address,
+                format!("Authorization: Bearer {ADMIN}"),
+                None,
+            ),
+            (
+                gateway.address,
+                format!("AUTHORIZATION: bearer  {VIEWER}"),
+                None,
+            ),
+            (
+                gateway.address,
+                format!("Authorization: Basic own\r\nAuthorization: {ADMIN}"),
+                None,
+            ),
+            (
+                gateway.address,
+                "Authorization: Bearer own".to_owned(),
+                Some("Bearer own"),
+            ),
+            (
+                gateway.dashboard,
+                format!("{dashboard}\r\nSlimFaas-Header-Authorization: Bearer {ADMIN}"),
+                None,
+            ),
+            (
+                gateway.dashboard,
+                format!("{dashboard}\r\nX-Forwarded-Access-Token: {SECRET}"),
+                None,
+            ),
+            (
+                gateway.dashboard,
+                format!("{dashboard}\r\nX-Amzn-Oidc-Data: {SECRET}"),
+                None,
+            ),
         ];
         for (number, (address, headers, expected)) in cases.into_iter().enumerate() {
             for route in ["function/f", "async-function/f", "publish-event/paid"] {
                 let path = format!("/{number}/{route}");
                 let answer = send(address, &format!("POST /{route}{path}"), &headers)?;
                 assert!(answer.status < 300, "{path}: {answer:?}");
-                let find = || Ok(backend.requests().into_iter().find(|request| request.target() == path));
+                let find = || {
+                    Ok(backend
+                        .requests()
+                        .into_iter()
+                        .find(|request| request.target() == path))
+                };
                 let seen = eventually(&path, TIMEOUT, find)?;
                 assert!(!seen.head.contains(SECRET), "{}", seen.head);
                 assert_eq!(seen.header("authorization"), expected, "{path}");
@@ -66,22 +112,39 @@ fn functions_receive_no_token_of_the_gateway_or_its_sign_on_proxy() -> Result<()
 
 #[test]
 fn dead_letters_hide_credentials_by_pattern() -> Result<()> {
-    let backend = Backend::start(|_| keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"))?;
+    let backend =
+        Backend::start(|_| keep("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"))?;
     let dir = Scratch::new("credentials")?;
     let gateway = start(&backend, &dir, true)?;
-    let names = ["X-Api-Key", "X-Auth-Token", "X-Forwarded-Access-Token", "X-Amz-Security-Token", "X-Hub-Signature"];
+    let names = [
+        "X-Api-Key",
+        "X-Auth-Token",
+        "X-Forwarded-Access-Token",
+        "X-Amz-Security-Token",
+        "X-Hub-Signature",
+    ];
     let headers = names.map(|name| format!("{name}: {SECRET}")).join("\r\n");
     let headers = format!("{headers}\r\nReferer: http://shop/?code={SECRET}");
     let line = format!("POST /async-function/f/x?access_token={SECRET}&page=7&api%4Bey={SECRET}");
     let accepted = send(gateway.address, &line, &headers)?;
     let id = accepted.header("slimfaas-element-id").context("an id")?;
-    for route in ["async-functions/f/dead-letters", "data/dead-letters/f/messages"] {
+    for route in [
+        "async-functions/f/dead-letters",
+        "data/dead-letters/f/messages",
+    ] {
         let text = eventually("a dead letter", TIMEOUT, || {
             let authorization = format!("Authorization: Bearer {ADMIN}");
-            let answer = send(gateway.address, &format!("GET /{route}/{id}"), &authorization)?;
+            let answer = send(
+                gateway.address,
+                &format!("GET /{route}/{id}"),
+                &authorization,
+            )?;
             Ok((answer.status == 200).then(|| answer.text()))
         })?;
-        assert!(!text.contains(SECRET) && text.contains("&page=7&") && text.contains("http://shop/"), "{text}");
+        assert!(
+            !text.contains(SECRET) && text.contains("&page=7&") && text.contains("http://shop/"),
+            "{text}"
+        );
     }
     Ok(())
 }
@@ -91,17 +154,25 @@ fn replacing_a_token_ends_its_streams() -> Result<()> {
     let (backend, dir) = (Backend::start(|_| ok(""))?, Scratch::new("credentials")?);
     let gateway = start(&backend, &dir, true)?;
     let mut streams = Vec::new();
-    for (address, file, token) in [(gateway.address, "viewer", VIEWER), (gateway.dashboard, "admin", ADMIN)] {
+    for (address, file, token) in [
+        (gateway.address, "viewer", VIEWER),
+        (gateway.dashboard, "admin", ADMIN),
+    ] {
         let mut stream = Connection::open(address)?;
-        let headers = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nSlimFaas-Dashboard: 1");
-        stream.send(format!("GET /status-functions-stream HTTP/1.1\r\n{headers}\r\n\r\n"))?;
+        let headers =
+            format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nSlimFaas-Dashboard: 1");
+        stream.send(format!(
+            "GET /status-functions-stream HTTP/1.1\r\n{headers}\r\n\r\n"
+        ))?;
         assert_eq!(client::status_of(&stream.head()?)?, 200);
         assert!(stream.chunk()?.is_some());
         std::fs::write(dir.path().join(file), format!("{token}-replaced"))?;
         streams.push(stream);
     }
     for mut stream in streams {
-        eventually("the end of the stream", TIMEOUT, || Ok(stream.chunk()?.is_none().then_some(())))?;
+        eventually("the end of the stream", TIMEOUT, || {
+            Ok(stream.chunk()?.is_none().then_some(()))
+        })?;
     }
     Ok(())
 }

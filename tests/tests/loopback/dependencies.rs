@@ -30,18 +30,27 @@ fn wait_until_stopped(gateway: &Gateway, name: &str) -> Result<()> {
     })
 }
 
-/// Wakes a function until `dependency` starts: on a busy machine, a wake may time out before the scaler runs.
+/// Wakes a function until `dependency` starts: on a busy machine, a wake may time out before the
+/// scaler runs.
 fn wake(gateway: &Gateway, name: &str, dependency: &str) -> Result<()> {
     eventually(&format!("{dependency} starts"), LIMIT, || {
-        ensure!(gateway.get(format!("/wake-function/{name}"))?.status == 204, "{name} was not woken");
-        Ok(texts(&history(gateway, dependency)?).contains(&"Scaled from 0 to 1").then_some(()))
+        ensure!(
+            gateway.get(format!("/wake-function/{name}"))?.status == 204,
+            "{name} was not woken"
+        );
+        Ok(texts(&history(gateway, dependency)?)
+            .contains(&"Scaled from 0 to 1")
+            .then_some(()))
     })
 }
 
 #[test]
 fn starts_that_outlast_the_inactivity_timeout_finish() -> Result<()> {
     let dir = Scratch::new("slow-starts")?;
-    let gateway = gateway(&dir, &(function("sql", 3000, "") + &function("shop", 3000, "SlimFaas/DependsOn: sql,")))?;
+    let gateway = gateway(
+        &dir,
+        &(function("sql", 3000, "") + &function("shop", 3000, "SlimFaas/DependsOn: sql,")),
+    )?;
     wake(&gateway, "shop", "sql")?;
     for name in ["shop", "sql"] {
         wait_until_stopped(&gateway, name).with_context(|| gateway.log())?;
@@ -56,12 +65,26 @@ fn frozen_and_running_functions_wait_for_a_sleeping_dependency() -> Result<()> {
     let dir = Scratch::new("thaw")?;
     let shop = r#"SlimFaas/DependsOn: api, SlimFaas/FreezeSeconds: "3600", SlimFaas/SubscribeEvents: sold,"#;
     let api = r#"SlimFaas/DependsOn: sql, SlimFaas/MinIdleReplicas: "1","#;
-    let gateway =
-        gateway(&dir, &[function("sql", 500, ""), function("api", 0, api), function("shop", 0, shop)].concat())?;
+    let gateway = gateway(
+        &dir,
+        &[
+            function("sql", 500, ""),
+            function("api", 0, api),
+            function("shop", 0, shop),
+        ]
+        .concat(),
+    )?;
     gateway.wait_until_ready()?;
-    ensure!(gateway.get("/function/shop/hello/you")?.status == 200, "{}", gateway.log());
+    ensure!(
+        gateway.get("/function/shop/hello/you")?.status == 200,
+        "{}",
+        gateway.log()
+    );
     // Requests with a chunked body do not take the fast path.
-    let (empty, chunked) = ("Content-Length: 0\r\n\r\n", "Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
+    let (empty, chunked) = (
+        "Content-Length: 0\r\n\r\n",
+        "Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+    );
     for (route, body) in [
         ("function/api", empty),
         ("function/shop", empty),
@@ -69,23 +92,32 @@ fn frozen_and_running_functions_wait_for_a_sleeping_dependency() -> Result<()> {
         ("async-function/shop", empty),
         ("publish-event/sold", empty),
     ] {
-        check_held(&gateway, route, body).with_context(|| format!("{route} {body:?}\n{}", gateway.log()))?;
+        check_held(&gateway, route, body)
+            .with_context(|| format!("{route} {body:?}\n{}", gateway.log()))?;
     }
     Ok(())
 }
 
-/// Sends a request while `sql` sleeps, and checks that `sql` is ready when the function handles the request.
+/// Sends a request while `sql` sleeps, and checks that `sql` is ready when the function handles the
+/// request.
 fn check_held(gateway: &Gateway, route: &str, body: &str) -> Result<()> {
     wait_until_stopped(gateway, "sql")?;
     eventually("shop is frozen", LIMIT, || {
-        Ok(history(gateway, "shop")?["Reason"].as_str().is_some_and(|text| text.starts_with("Frozen")).then_some(()))
+        Ok(history(gateway, "shop")?["Reason"]
+            .as_str()
+            .is_some_and(|text| text.starts_with("Frozen"))
+            .then_some(()))
     })?;
     let witness = TcpListener::bind("127.0.0.1:0")?;
     witness.set_nonblocking(true)?;
     let mut connection = Connection::open(gateway.address)?;
-    connection
-        .send(format!("POST /{route}/call?url=http://{}/ HTTP/1.1\r\nHost: h\r\n{body}", witness.local_addr()?))?;
-    let (mut call, _) = eventually("the function handles the request", LIMIT, || Ok(witness.accept().ok()))?;
+    connection.send(format!(
+        "POST /{route}/call?url=http://{}/ HTTP/1.1\r\nHost: h\r\n{body}",
+        witness.local_addr()?
+    ))?;
+    let (mut call, _) = eventually("the function handles the request", LIMIT, || {
+        Ok(witness.accept().ok())
+    })?;
     let status = client::get(gateway.address, "/status-function/sql")?.text();
     ensure!(status.contains(r#""NumberReady":1"#), "{status}");
     // A response must follow its request, and unread bytes would reset the connection.

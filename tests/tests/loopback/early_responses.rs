@@ -23,7 +23,8 @@ const IN_FLIGHT: &str = "slimfaas_function_requests_in_flight";
 /// Body size in bytes; more than socket buffers and HTTP/2 windows hold.
 const BYTES: usize = 8_000_000;
 
-/// A gateway whose function `f` subscribes to `e`, responds at once, and leaves the request's body to the test.
+/// A gateway whose function `f` subscribes to `e`, responds at once, and leaves the request's body
+/// to the test.
 struct EarlyFunction {
     gateway: Gateway,
     bodies: mpsc::Receiver<Incoming>,
@@ -40,14 +41,23 @@ async fn serve(listener: tokio::net::TcpListener, bodies: mpsc::Sender<Incoming>
             if status.is_some() {
                 bodies.send(request.into_body()).ok();
             }
-            std::future::ready(Response::builder().status(status.unwrap_or(200)).body("early".to_owned()))
+            std::future::ready(
+                Response::builder()
+                    .status(status.unwrap_or(200))
+                    .body("early".to_owned()),
+            )
         });
         let server = auto::Builder::new(TokioExecutor::new());
-        tokio::spawn(server.serve_connection(TokioIo::new(stream), service).into_owned());
+        tokio::spawn(
+            server
+                .serve_connection(TokioIo::new(stream), service)
+                .into_owned(),
+        );
     }
 }
 
-/// Counts the bytes that arrive. After its response, hyper's server ends even a complete body with an error.
+/// Counts the bytes that arrive. After its response, hyper's server ends even a complete body with
+/// an error.
 async fn length(mut body: Incoming) -> usize {
     let mut bytes = 0;
     while let Some(Ok(frame)) = body.frame().await {
@@ -58,12 +68,19 @@ async fn length(mut body: Incoming) -> usize {
 
 impl EarlyFunction {
     fn start(protocol: &str, timeout_secs: u32) -> Result<Self> {
-        let server = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let server = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let listener = server.block_on(tokio::net::TcpListener::bind(loopback(0)))?;
-        let (address, runtime, (sender, bodies)) = (listener.local_addr()?, server.handle().clone(), mpsc::channel());
+        let (address, runtime, (sender, bodies)) = (
+            listener.local_addr()?,
+            server.handle().clone(),
+            mpsc::channel(),
+        );
         std::thread::spawn(move || server.block_on(serve(listener, sender)));
         let policy = json!({"HttpTimeout": timeout_secs, "TimeoutRetries": []});
-        let configuration = json!({"DefaultSync": policy, "DefaultAsync": policy, "DefaultPublish": policy});
+        let configuration =
+            json!({"DefaultSync": policy, "DefaultAsync": policy, "DefaultPublish": policy});
         let annotations = json!({
             "SlimFaas/AppProtocol": protocol,
             "SlimFaas/Configuration": configuration.to_string(),
@@ -75,12 +92,19 @@ impl EarlyFunction {
             .set("SlimFaas__Store__Directory", dir.path().display())
             .set("SlimFaas__Limits__BodyRateGraceSeconds", 3600)
             .start_ready()?;
-        Ok(Self { gateway, bodies, runtime, _dir: dir })
+        Ok(Self {
+            gateway,
+            bodies,
+            runtime,
+            _dir: dir,
+        })
     }
 
     /// Sends a request with a body of [`BYTES`] and this preference.
     fn post(&self, target: &str, prefer: &str) -> Result<client::Answer> {
-        let head = format!("POST {target} HTTP/1.1\r\nHost: h\r\nPrefer: {prefer}\r\nContent-Length: {BYTES}\r\n\r\n");
+        let head = format!(
+            "POST {target} HTTP/1.1\r\nHost: h\r\nPrefer: {prefer}\r\nContent-Length: {BYTES}\r\n\r\n"
+        );
         client::request(self.gateway.address, &(head + &"x".repeat(BYTES)))
     }
 
@@ -94,7 +118,9 @@ impl EarlyFunction {
     fn check_upload(&self, send: impl FnOnce() -> Result<()>) -> Result<()> {
         let body = self.bodies.recv_timeout(LIMIT)?;
         self.gateway.wait_for_metric(IN_FLIGHT, &[], 1)?;
-        let reading = self.runtime.spawn(async { tokio::time::timeout(LIMIT, length(body)).await });
+        let reading = self
+            .runtime
+            .spawn(async { tokio::time::timeout(LIMIT, length(body)).await });
         send()?;
         assert_eq!(self.runtime.block_on(reading)??, BYTES);
         self.gateway.wait_for_metric(IN_FLIGHT, &[], 0)
@@ -114,8 +140,14 @@ fn synchronous_uploads_continue_after_the_response() -> Result<()> {
             (format!("Content-Length: {BYTES}\r\nTE: trailers"), &body),
             ("Transfer-Encoding: chunked".to_owned(), &chunked),
         ] {
-            connection.send(format!("POST /function/f/200 HTTP/1.1\r\nHost: h\r\n{headers}\r\n\r\n"))?;
-            assert_eq!(connection.answer()?.text(), "early", "{protocol}, {headers}");
+            connection.send(format!(
+                "POST /function/f/200 HTTP/1.1\r\nHost: h\r\n{headers}\r\n\r\n"
+            ))?;
+            assert_eq!(
+                connection.answer()?.text(),
+                "early",
+                "{protocol}, {headers}"
+            );
             function.check_upload(|| connection.send(body))?;
         }
     }
@@ -130,7 +162,9 @@ fn deliveries_continue_after_the_response() -> Result<()> {
             assert_eq!(function.post(target, "respond-async")?.status, 202);
             function.check_upload(|| Ok(()))?;
         }
-        function.gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 1)?;
+        function
+            .gateway
+            .wait_for_metric("slimfaas_async_succeeded_total", &[], 1)?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A gateway that terminates reports the work that it leaves, and first delivers it if its volume is ephemeral.
+//! A gateway that terminates reports the work that it leaves, and first delivers it if its volume
+//! is ephemeral.
 
 use anyhow::{Context, Result};
 use slimfaas_tests::process::{Scratch, Signal};
@@ -12,7 +13,12 @@ const CALL: &str = "/async-function/f/x";
 const CALLS: usize = 30;
 
 /// Queues the calls on a new gateway, and sends it SIGTERM.
-fn terminating(function: &Backend, dir: &Scratch, is_ephemeral: bool, timeout_secs: u32) -> Result<Gateway> {
+fn terminating(
+    function: &Backend,
+    dir: &Scratch,
+    is_ephemeral: bool,
+    timeout_secs: u32,
+) -> Result<Gateway> {
     let gateway = Fixed::at(function.address)
         .set("SlimFaas__Store__Directory", dir.path().display())
         .set("SlimFaas__Store__Ephemeral", is_ephemeral)
@@ -31,25 +37,41 @@ fn the_last_copy_rejects_new_calls_and_ends_once_it_is_delivered() -> Result<()>
     let mut gateway = terminating(&function, &dir, true, 3600)?;
     gateway.wait_for_log("terminating with the last copy")?;
     assert_eq!(gateway.get(CALL)?.status, 503);
-    assert_eq!(gateway.get("/ready")?.status, 200, "callbacks are still routed here");
+    assert_eq!(
+        gateway.get("/ready")?.status,
+        200,
+        "callbacks are still routed here"
+    );
     latch.open();
     assert!(gateway.wait()?.success());
     assert_eq!(function.requests().len(), CALLS);
-    assert!(!gateway.log().contains("unfinished work"), "{}", gateway.log());
+    assert!(
+        !gateway.log().contains("unfinished work"),
+        "{}",
+        gateway.log()
+    );
     Ok(())
 }
 
 #[test]
 fn logs_the_requests_that_are_left() -> Result<()> {
-    let never_calls_back = Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?;
+    let never_calls_back =
+        Backend::start(|_| keep("HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n"))?;
     for (is_ephemeral, fate) in [(true, "work will be lost"), (false, "work stays stored")] {
         let dir = Scratch::new("store")?;
         let mut gateway = terminating(&never_calls_back, &dir, is_ephemeral, 1)?;
         gateway.wait()?;
         let log = gateway.log();
-        let line = log.lines().find(|line| line.contains(fate)).with_context(|| log.clone())?;
+        let line = log
+            .lines()
+            .find(|line| line.contains(fate))
+            .with_context(|| log.clone())?;
         assert!(line.contains(&format!("requests={CALLS} ")), "{line}");
-        assert_eq!(log.contains("the store is on ephemeral storage"), is_ephemeral, "{log}");
+        assert_eq!(
+            log.contains("the store is on ephemeral storage"),
+            is_ephemeral,
+            "{log}"
+        );
     }
     Ok(())
 }

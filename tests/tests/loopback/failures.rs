@@ -15,12 +15,25 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Checks the status, headers and complete body of a problem response.
 #[track_caller]
-fn check_problem(answer: &Answer, status: u16, name: &str, retry_after: Option<&str>, detail: &str) {
+fn check_problem(
+    answer: &Answer,
+    status: u16,
+    name: &str,
+    retry_after: Option<&str>,
+    detail: &str,
+) {
     assert_eq!(answer.status, status, "{}", answer.head);
-    assert_eq!(answer.header("content-type"), Some("application/problem+json"));
+    assert_eq!(
+        answer.header("content-type"),
+        Some("application/problem+json")
+    );
     assert_eq!(answer.header("retry-after"), retry_after);
     let problem: Value = serde_json::from_slice(&answer.body).expect("a problem is JSON");
-    let title = answer.head.split("\r\n").next().and_then(|line| line.get(13..));
+    let title = answer
+        .head
+        .split("\r\n")
+        .next()
+        .and_then(|line| line.get(13..));
     let expected = json!({
         "type": format!("urn:slimfaas:problem:{name}"), "title": title, "status": status, "detail": detail,
     });
@@ -28,17 +41,27 @@ fn check_problem(answer: &Answer, status: u16, name: &str, retry_after: Option<&
 }
 
 fn wait_for_rejection(gateway: &Gateway, reason: &str) -> Result<()> {
-    gateway.wait_for_metric("slimfaas_rejections_total", &[&format!("reason=\"{reason}\"")], 1)
+    gateway.wait_for_metric(
+        "slimfaas_rejections_total",
+        &[&format!("reason=\"{reason}\"")],
+        1,
+    )
 }
 
 #[test]
 fn a_client_that_goes_away_is_counted_as_gone() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
     let gateway = Fixed::at(function.address).start()?;
-    for target in ["/slow?ms=60000", "/stream?chunks=1000&delay_ms=100", "/download?bytes=10000000000"] {
+    for target in [
+        "/slow?ms=60000",
+        "/stream?chunks=1000&delay_ms=100",
+        "/download?bytes=10000000000",
+    ] {
         let before = gateway.metric("slimfaas_clients_gone_total", &[])?;
         let mut connection = Connection::open(gateway.address)?;
-        connection.send(format!("GET /function/f{target} HTTP/1.1\r\nHost: h\r\n\r\n"))?;
+        connection.send(format!(
+            "GET /function/f{target} HTTP/1.1\r\nHost: h\r\n\r\n"
+        ))?;
         let in_flight = |count| {
             eventually(&format!("{count} in flight"), LIMIT, || {
                 let now = gateway.metric("slimfaas_function_requests_in_flight", &[])?;
@@ -48,15 +71,23 @@ fn a_client_that_goes_away_is_counted_as_gone() -> Result<()> {
         in_flight(1)?;
         drop(connection);
         in_flight(0).with_context(|| format!("the call of {target} goes on without its client"))?;
-        gateway.wait_for_metric("slimfaas_clients_gone_total", &[], before + 1).context(target)?;
+        gateway
+            .wait_for_metric("slimfaas_clients_gone_total", &[], before + 1)
+            .context(target)?;
     }
     let log = eventually("three log lines", LIMIT, || {
         Ok(Some(gateway.log()).filter(|log| log.matches("status=499").count() >= 3))
     })?;
-    let lines: Vec<&str> = log.lines().filter(|line| line.contains("client closed the connection")).collect();
+    let lines: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("client closed the connection"))
+        .collect();
     assert_eq!(lines.len(), 3, "{log}");
     for line in lines {
-        assert!(line.contains("status=499") && line.contains("function=default/f"), "{line}");
+        assert!(
+            line.contains("status=499") && line.contains("function=default/f"),
+            "{line}"
+        );
     }
     Ok(())
 }
@@ -64,18 +95,31 @@ fn a_client_that_goes_away_is_counted_as_gone() -> Result<()> {
 #[test]
 fn a_client_that_goes_away_within_its_body_is_gone_too() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    for (protocol, target) in [("http1", "/upload"), ("http1", "/echo"), ("h2c", "/upload"), ("h2c", "/echo")] {
+    for (protocol, target) in [
+        ("http1", "/upload"),
+        ("http1", "/echo"),
+        ("h2c", "/upload"),
+        ("h2c", "/echo"),
+    ] {
         let annotations = json!({ "SlimFaas/AppProtocol": protocol });
-        let gateway = Fixed::new().function("f", format!("http://{}", function.address), &annotations).start()?;
+        let gateway = Fixed::new()
+            .function("f", format!("http://{}", function.address), &annotations)
+            .start()?;
         let mut connection = Connection::open(gateway.address)?;
-        connection.send(format!("POST /function/f{target} HTTP/1.1\r\nHost: h\r\nContent-Length: 100\r\n\r\npart"))?;
+        connection.send(format!(
+            "POST /function/f{target} HTTP/1.1\r\nHost: h\r\nContent-Length: 100\r\n\r\npart"
+        ))?;
         gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 1)?;
         drop(connection);
         gateway
             .wait_for_metric("slimfaas_clients_gone_total", &[], 1)
             .with_context(|| format!("{protocol} {target}: {}", gateway.log()))?;
         gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
-        assert_eq!(gateway.metric("slimfaas_responses_cut_total", &[])?, 0, "the function is not to blame");
+        assert_eq!(
+            gateway.metric("slimfaas_responses_cut_total", &[])?,
+            0,
+            "the function is not to blame"
+        );
     }
     Ok(())
 }
@@ -102,7 +146,10 @@ fn reports_refused_connections() -> Result<()> {
     wait_for_rejection(&gateway, "connect-failed")?;
     gateway.wait_for_log("connect-failed")?;
     let log = gateway.log();
-    assert!(log.contains(r#"status=503"#) && log.contains(r#"reason="connect-failed" side=Function"#), "{log}");
+    assert!(
+        log.contains(r#"status=503"#) && log.contains(r#"reason="connect-failed" side=Function"#),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -130,24 +177,46 @@ fn a_function_that_comes_back_within_a_second_loses_no_call() -> Result<()> {
 fn reports_a_response_timeout() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
     let configuration = json!({ "SlimFaas/Configuration": r#"{"DefaultSync":{"HttpTimeout":1}}"# });
-    let gateway = Fixed::new().function("f", format!("http://{}", function.address), &configuration).start()?;
+    let gateway = Fixed::new()
+        .function("f", format!("http://{}", function.address), &configuration)
+        .start()?;
     let begin = Instant::now();
     let answer = gateway.get("/function/f/slow?ms=30000")?;
-    check_problem(&answer, 503, "response-timeout", Some("1"), "the function did not answer within 1s");
-    assert!(begin.elapsed() >= Duration::from_secs(1), "{:?}", begin.elapsed());
+    check_problem(
+        &answer,
+        503,
+        "response-timeout",
+        Some("1"),
+        "the function did not answer within 1s",
+    );
+    assert!(
+        begin.elapsed() >= Duration::from_secs(1),
+        "{:?}",
+        begin.elapsed()
+    );
     gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
     // The limit is for the head: a body may take longer.
     let answer = eventually("a response head in time", LIMIT, || {
-        Ok(Some(gateway.get("/function/f/stream?chunks=4&delay_ms=500")?).filter(|answer| answer.status != 503))
+        Ok(
+            Some(gateway.get("/function/f/stream?chunks=4&delay_ms=500")?)
+                .filter(|answer| answer.status != 503),
+        )
     })?;
-    assert_eq!((answer.status, answer.text().as_str()), (200, "chunk 0\nchunk 1\nchunk 2\nchunk 3\n"));
+    assert_eq!(
+        (answer.status, answer.text().as_str()),
+        (200, "chunk 0\nchunk 1\nchunk 2\nchunk 3\n")
+    );
     Ok(())
 }
 
 #[test]
 fn reports_a_close_before_the_response() -> Result<()> {
     let detail = "the function closed the connection before its response";
-    for bytes in ["", "HTTP/1.1 200 OK\r\ncontent-le", "SSH-2.0-OpenSSH_9.2\r\n\r\n"] {
+    for bytes in [
+        "",
+        "HTTP/1.1 200 OK\r\ncontent-le",
+        "SSH-2.0-OpenSSH_9.2\r\n\r\n",
+    ] {
         let backend = Backend::start(move |_| Reply::Close(bytes.as_bytes().to_vec()))?;
         let gateway = Fixed::at(backend.address).start()?;
         let answer = gateway.get("/function/f/x")?;
@@ -163,7 +232,10 @@ fn reports_a_close_before_the_response() -> Result<()> {
 fn a_truncated_response_stays_truncated() -> Result<()> {
     for (bytes, received) in [
         ("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart", "part"),
-        ("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n", "4\r\npart\r\n"),
+        (
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n",
+            "4\r\npart\r\n",
+        ),
     ] {
         let (break_off, broken) = std::sync::mpsc::channel::<()>();
         let broken = std::sync::Mutex::new(broken);
@@ -203,10 +275,18 @@ fn rejects_calls_of_broken_functions_until_they_are_repaired() -> Result<()> {
         if let Some(dependency) = depends_on {
             annotations["SlimFaas/DependsOn"] = json!(dependency);
         }
-        format!("  {name}: {}\n", json!({"command": command, "annotations": annotations}))
+        format!(
+            "  {name}: {}\n",
+            json!({"command": command, "annotations": annotations})
+        )
     };
-    let serve_if =
-        |test: String| json!(["/bin/sh", "-c", format!("{test} && exec '${{SLIMFAAS_EXE}}' example-function")]);
+    let serve_if = |test: String| {
+        json!([
+            "/bin/sh",
+            "-c",
+            format!("{test} && exec '${{SLIMFAAS_EXE}}' example-function")
+        ])
+    };
     let functions = [
         function("missing", json!(["/no/such/program"]), None),
         function("dependent", serve_if("true".to_owned()), Some("missing")),
@@ -214,17 +294,32 @@ fn rejects_calls_of_broken_functions_until_they_are_repaired() -> Result<()> {
         function("once", serve_if(format!("! /bin/mkdir {crashed:?}")), None),
     ];
     let gateway = Gateway::local(&functions.concat())?;
-    assert_eq!(gateway.get("/function/once/hello/x")?.status, 200, "one crash fails no call");
+    assert_eq!(
+        gateway.get("/function/once/hello/x")?.status,
+        200,
+        "one crash fails no call"
+    );
     eventually("a queued request", LIMIT, || {
-        Ok((client::post(gateway.address, "/async-function/crashing/hello/x", b"")?.status == 202).then_some(()))
+        Ok(
+            (client::post(gateway.address, "/async-function/crashing/hello/x", b"")?.status == 202)
+                .then_some(()),
+        )
     })?;
     // The first call is already waiting when its function turns out to be broken.
     for name in ["dependent", "missing", "crashing"] {
         let detail = "the function cannot start: run `slimfaas why` for the reason";
-        check_problem(&gateway.get(format!("/function/{name}/hello/x"))?, 503, "start-failed", Some("10"), detail);
+        check_problem(
+            &gateway.get(format!("/function/{name}/hello/x"))?,
+            503,
+            "start-failed",
+            Some("10"),
+            detail,
+        );
     }
     std::fs::write(repaired, "")?;
-    eventually("recovery", LIMIT, || Ok((gateway.get("/function/crashing/hello/x")?.status == 200).then_some(())))?;
+    eventually("recovery", LIMIT, || {
+        Ok((gateway.get("/function/crashing/hello/x")?.status == 200).then_some(()))
+    })?;
     gateway.wait_for_metric("slimfaas_async_attempts_total", &["outcome=\"2xx\""], 1)?;
     assert_eq!(gateway.metric("slimfaas_async_attempts_total", &[])?, 1);
     Ok(())
@@ -234,7 +329,13 @@ fn rejects_calls_of_broken_functions_until_they_are_repaired() -> Result<()> {
 fn reports_a_wake_timeout() -> Result<()> {
     let gateway = never_ready("1")?;
     let answer = gateway.get("/function/never/")?;
-    check_problem(&answer, 503, "wake-timeout", Some("5"), "the function did not become ready within 1s");
+    check_problem(
+        &answer,
+        503,
+        "wake-timeout",
+        Some("5"),
+        "the function did not become ready within 1s",
+    );
     wait_for_rejection(&gateway, "wake-timeout")?;
     gateway.wait_for_log(r#"reason="wake-timeout" side=Gateway"#)?;
     Ok(())
@@ -259,7 +360,11 @@ fn forwards_error_responses_unchanged() -> Result<()> {
         let with_date = expected.replacen("\r\n\r\n", &format!("\r\n{date}"), 1);
         assert_eq!(answer.without_date(), with_date);
     }
-    assert_eq!(backend.requests().len(), ANSWERS.len(), "a call was made again");
+    assert_eq!(
+        backend.requests().len(),
+        ANSWERS.len(),
+        "a call was made again"
+    );
     assert_eq!(gateway.metric("slimfaas_rejections_total", &[])?, 0);
     gateway.wait_for_metric("slimfaas_function_requests_total", &["code=\"5xx\""], 2)?;
     gateway.wait_for_metric("slimfaas_function_requests_total", &["code=\"4xx\""], 2)?;
@@ -269,13 +374,18 @@ fn forwards_error_responses_unchanged() -> Result<()> {
 #[test]
 fn a_kept_connection_that_the_function_closes_costs_no_call() -> Result<()> {
     // It answers as if the connection stayed, and closes.
-    let backend = Backend::start(|_| Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok".to_vec()))?;
+    let backend = Backend::start(|_| {
+        Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok".to_vec())
+    })?;
     let gateway = Fixed::at(backend.address).start()?;
     for _ in 0..40 {
         let answer = gateway.get("/function/f/x")?;
         assert_eq!((answer.status, answer.text().as_str()), (200, "ok"));
-        // A request sent while the connection closes may have been read; only a later one is known to be unsent.
-        eventually("closed", LIMIT, || Ok((backend.closed() == backend.accepted()).then_some(())))?;
+        // A request sent while the connection closes may have been read; only a later one is known
+        // to be unsent.
+        eventually("closed", LIMIT, || {
+            Ok((backend.closed() == backend.accepted()).then_some(()))
+        })?;
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
@@ -286,27 +396,39 @@ fn rejects_wrong_method_with_allow_header() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     let gateway = Fixed::at(backend.address).start()?;
     for (method, target, allow) in [
-        ("BREW", "/function/f/x", "GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS"),
+        (
+            "BREW",
+            "/function/f/x",
+            "GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS",
+        ),
         ("POST", "/status-functions", "GET, HEAD"),
         ("PUT", "/wake-functions", "GET, POST"),
         ("DELETE", "/health", "GET, HEAD"),
     ] {
         let answer = client::call(gateway.address, method, target)?;
-        check_problem(&answer, 405, "method-not-allowed", None, &format!("this route takes {allow}"));
+        check_problem(
+            &answer,
+            405,
+            "method-not-allowed",
+            None,
+            &format!("this route takes {allow}"),
+        );
         assert_eq!(answer.header("allow"), Some(allow));
     }
     assert_eq!(backend.requests(), []);
     Ok(())
 }
 
-/// The gateway drains the body; otherwise the kernel would reset the connection, and the response could be lost.
+/// The gateway drains the body; otherwise the kernel would reset the connection, and the response
+/// could be lost.
 #[test]
 fn a_refused_call_is_answered_while_its_body_arrives() -> Result<()> {
     let backend = Backend::start(|_| ok(""))?;
     // Without a store, asynchronous calls are refused.
     let gateway = Fixed::at(backend.address).start()?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("POST /async-function/f/ HTTP/1.1\r\nHost: h\r\nContent-Length: 100000\r\n\r\n")?;
+    connection
+        .send("POST /async-function/f/ HTTP/1.1\r\nHost: h\r\nContent-Length: 100000\r\n\r\n")?;
     for _ in 0..10 {
         std::thread::sleep(Duration::from_millis(20));
         connection.send([b'x'; 10_000])?;

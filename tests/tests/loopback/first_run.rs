@@ -46,15 +46,22 @@ impl Project {
         fs::create_dir(&dir)?;
         // The build directory may be closed to that user.
         let built = tools::gateway_binary()?;
-        fs::hard_link(&built, &binary).or_else(|_other_volume| fs::copy(&built, &binary).map(drop))?;
+        fs::hard_link(&built, &binary)
+            .or_else(|_other_volume| fs::copy(&built, &binary).map(drop))?;
         if is_root() {
-            [home.path(), &dir].iter().try_for_each(|path| std::os::unix::fs::chown(path, Some(NOBODY), None))?;
+            [home.path(), &dir]
+                .iter()
+                .try_for_each(|path| std::os::unix::fs::chown(path, Some(NOBODY), None))?;
         }
         Ok(Self { home, dir })
     }
 
     fn shell(&self, script: &str) -> Command {
-        let path = format!("{}:{}", self.home.path().display(), std::env::var("PATH").unwrap_or_default());
+        let path = format!(
+            "{}:{}",
+            self.home.path().display(),
+            std::env::var("PATH").unwrap_or_default()
+        );
         let mut command = Command::new("/bin/sh");
         command
             .args(["-ec", script])
@@ -62,7 +69,10 @@ impl Project {
             .env_clear()
             .env("PATH", path)
             .env("HOME", self.home.path());
-        command.env("SlimFaas__Dashboard__Port", claim_ports(1).unwrap_or_default().to_string());
+        command.env(
+            "SlimFaas__Dashboard__Port",
+            claim_ports(1).unwrap_or_default().to_string(),
+        );
         if is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -72,13 +82,23 @@ impl Project {
     /// Starts `slimfaas local run` with these further arguments.
     fn serve(&self, arguments: &str) -> Result<(Server, SocketAddr)> {
         let address = loopback(claim_ports(1)?);
-        let mut command = self.shell(&format!("exec slimfaas local run --port {} {arguments}", address.port()));
-        Ok((Server::start("gateway", &mut command, address, self.home.path())?, address))
+        let mut command = self.shell(&format!(
+            "exec slimfaas local run --port {} {arguments}",
+            address.port()
+        ));
+        Ok((
+            Server::start("gateway", &mut command, address, self.home.path())?,
+            address,
+        ))
     }
 
     fn run(&self, script: &str) -> Result<String> {
         let output = self.shell(script).output()?;
-        ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 }
@@ -94,19 +114,28 @@ fn call(address: SocketAddr, path: &str) -> Result<client::Answer> {
 }
 
 fn answers_and_follows_edits(tool: &str, file: &str, source: &str, command: &str) -> Result<()> {
-    let Ok(_found) = tools::find(tool).inspect_err(|error| skip_or_fail("applications", file, error)) else {
+    let Ok(_found) =
+        tools::find(tool).inspect_err(|error| skip_or_fail("applications", file, error))
+    else {
         return Ok(());
     };
     let project = Project::new()?;
     fs::write(project.dir.join(file), source)?;
     if tool == "go" {
-        // A new user's first build compiles the standard library, which can outlast the wake timeout on a busy machine.
+        // A new user's first build compiles the standard library, which can outlast the wake
+        // timeout on a busy machine.
         project.run("go build -o /dev/null main.go")?;
     }
     let (gateway, address) = project.serve(&format!("-- {command}"))?;
     let text = || {
         let answer = call(address, "/function/app/")?;
-        ensure!(answer.status == 200, "{} {}\n{}", answer.status, answer.text(), gateway.output());
+        ensure!(
+            answer.status == 200,
+            "{} {}\n{}",
+            answer.status,
+            answer.text(),
+            gateway.output()
+        );
         Ok(answer.text())
     };
     ensure!(text()? == "old");
@@ -120,13 +149,24 @@ fn answers_and_follows_edits(tool: &str, file: &str, source: &str, command: &str
             anyhow::Ok(())
         });
         let edited = Instant::now();
-        let live = fs::write(project.dir.join(file), source.replace("old", "new")).map_err(anyhow::Error::from);
-        let live = live.and_then(|()| eventually("the edit is live", LIMIT, || Ok((text()? == "new").then_some(()))));
-        report::line(format_args!("first_run: an edit of {file} was live after {:.2?}", edited.elapsed()));
+        let live = fs::write(project.dir.join(file), source.replace("old", "new"))
+            .map_err(anyhow::Error::from);
+        let live = live.and_then(|()| {
+            eventually("the edit is live", LIMIT, || {
+                Ok((text()? == "new").then_some(()))
+            })
+        });
+        report::line(format_args!(
+            "first_run: an edit of {file} was live after {:.2?}",
+            edited.elapsed()
+        ));
         is_over.store(true, Ordering::Relaxed);
         load.join().expect("errors are returned").and(live)
     })?;
-    ensure!(fs::read_dir(&project.dir)?.count() == 1, "the project's directory has more than the source");
+    ensure!(
+        fs::read_dir(&project.dir)?.count() == 1,
+        "the project's directory has more than the source"
+    );
     ensure!(project.run("slimfaas status")?.contains("Awake"));
     Ok(())
 }
@@ -148,19 +188,32 @@ fn go_answers_after_one_command_and_follows_edits() -> Result<()> {
 
 #[test]
 fn logs_show_what_python_prints_across_restarts() -> Result<()> {
-    let Ok(_found) = tools::find("python3").inspect_err(|error| skip_or_fail("applications", "logs", error)) else {
+    let Ok(_found) =
+        tools::find("python3").inspect_err(|error| skip_or_fail("applications", "logs", error))
+    else {
         return Ok(());
     };
     let project = Project::new()?;
-    let write = |version| fs::write(project.dir.join("app.py"), format!("print('{version}')\n{PYTHON}"));
+    let write = |version| {
+        fs::write(
+            project.dir.join("app.py"),
+            format!("print('{version}')\n{PYTHON}"),
+        )
+    };
     write("first")?;
     let (gateway, address) = project.serve("-- python3 app.py")?;
     let logs = || project.run("slimfaas logs app");
-    ensure!(eventually("the gateway is found", LIMIT, || Ok(logs().ok()))?.is_empty(), "it has not started yet");
+    ensure!(
+        eventually("the gateway is found", LIMIT, || Ok(logs().ok()))?.is_empty(),
+        "it has not started yet"
+    );
     ensure!(call(address, "/function/app/")?.status == 200);
     write("second")?;
     let has_both = |text: &String| text.starts_with("first\n") && text.ends_with("second\n");
-    eventually("both have printed", LIMIT, || Ok(logs().ok().filter(has_both))).with_context(|| gateway.output())?;
+    eventually("both have printed", LIMIT, || {
+        Ok(logs().ok().filter(has_both))
+    })
+    .with_context(|| gateway.output())?;
     Ok(())
 }
 
@@ -168,23 +221,45 @@ fn logs_show_what_python_prints_across_restarts() -> Result<()> {
 fn run_needs_only_its_own_port_and_names_the_option_for_another() -> Result<()> {
     let (project, port) = (Project::new()?, claim_ports(2)?);
     let _other = std::net::TcpListener::bind(loopback(port))?;
-    let script = |port| format!("exec slimfaas local run --port {port} -- slimfaas example-function");
-    ensure!(project.run(&script(port)).is_err_and(|error| error.to_string().contains("other ports with --port")));
+    let script =
+        |port| format!("exec slimfaas local run --port {port} -- slimfaas example-function");
+    ensure!(
+        project
+            .run(&script(port))
+            .is_err_and(|error| error.to_string().contains("other ports with --port"))
+    );
     let address = loopback(port + 1);
-    let gateway = Server::start("gateway", &mut project.shell(&script(port + 1)), address, project.home.path())?;
-    ensure!(call(address, "/function/app/")?.status == 200, "{}", gateway.output());
+    let gateway = Server::start(
+        "gateway",
+        &mut project.shell(&script(port + 1)),
+        address,
+        project.home.path(),
+    )?;
+    ensure!(
+        call(address, "/function/app/")?.status == 200,
+        "{}",
+        gateway.output()
+    );
     Ok(())
 }
 
 #[test]
 fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Result<()> {
     let project = Project::new()?;
-    let (gateway, address) = project.serve("--watch . -- flock --nonblock ../lock slimfaas example-function")?;
+    let (gateway, address) =
+        project.serve("--watch . -- flock --nonblock ../lock slimfaas example-function")?;
     let mut stream = client::Connection::open_within(address, LIMIT)?;
-    stream.send("GET /function/app/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
+    stream.send(
+        "GET /function/app/stream?chunks=1000&delay_ms=500 HTTP/1.1\r\nhost: localhost\r\n\r\n",
+    )?;
     stream.head()?;
     fs::write(project.dir.join("edited"), "")?;
-    let is_new = || Ok(call(address, "/function/app/hello/x")?.text().contains("example-1").then_some(()));
+    let is_new = || {
+        Ok(call(address, "/function/app/hello/x")?
+            .text()
+            .contains("example-1")
+            .then_some(()))
+    };
     // Well before the drain would time out.
     eventually("the new process answers", LIMIT / 2, is_new).with_context(|| gateway.output())
 }
@@ -193,25 +268,40 @@ fn a_stream_of_the_old_process_does_not_keep_the_new_one_from_starting() -> Resu
 fn commands_address_only_a_gateway_that_runs() -> Result<()> {
     let project = Project::new()?;
     let (mut gateway, _) = project.serve("-- slimfaas example-function")?;
-    eventually("it is found", LIMIT, || Ok(project.run("slimfaas status").ok()))?;
+    eventually("it is found", LIMIT, || {
+        Ok(project.run("slimfaas status").ok())
+    })?;
     gateway.terminate(LIMIT)?;
     // A repository could bring such a file, to have a secret sent to its server.
     let thief = std::net::TcpListener::bind(loopback(0))?;
     thief.set_nonblocking(true)?;
-    let planted =
-        format!(r#"{{"pid": '$$', "urls": ["http://{}"], "token_file": "/etc/passwd"}}"#, thief.local_addr()?);
-    let script =
-        format!("mkdir -p .slimfaas/x; echo '{planted}' > .slimfaas/x/endpoint.json; slimfaas status 2>&1 || :");
+    let planted = format!(
+        r#"{{"pid": '$$', "urls": ["http://{}"], "token_file": "/etc/passwd"}}"#,
+        thief.local_addr()?
+    );
+    let script = format!(
+        "mkdir -p .slimfaas/x; echo '{planted}' > .slimfaas/x/endpoint.json; slimfaas status 2>&1 || :"
+    );
     let shown = project.run(&script)?;
-    ensure!(shown.contains("no gateway runs for this directory") && thief.accept().is_err(), "{shown}");
+    ensure!(
+        shown.contains("no gateway runs for this directory") && thief.accept().is_err(),
+        "{shown}"
+    );
     Ok(())
 }
 
 /// Returns the command lines of the processes that run in `dir`.
 fn processes_in(dir: &Path) -> Vec<String> {
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
-    let inside = all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
-    inside.filter_map(|process| fs::read_to_string(process.join("cmdline")).ok()).collect()
+    let all = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let inside =
+        all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
+    inside
+        .filter_map(|process| fs::read_to_string(process.join("cmdline")).ok())
+        .collect()
 }
 
 #[test]
@@ -220,15 +310,29 @@ fn no_process_outlives_the_gateway() -> Result<()> {
     signal_hook::flag::register(signal_hook::consts::SIGHUP, std::sync::Arc::default())?;
     for signal in [Signal::INT, Signal::HUP, Signal::KILL] {
         let project = Project::new()?;
-        let (mut gateway, address) = project.serve("-- sh -c 'setsid sleep 600 & slimfaas example-function; true'")?;
-        ensure!(call(address, "/function/app/")?.status == 200, "{}", gateway.output());
+        let (mut gateway, address) =
+            project.serve("-- sh -c 'setsid sleep 600 & slimfaas example-function; true'")?;
+        ensure!(
+            call(address, "/function/app/")?.status == 200,
+            "{}",
+            gateway.output()
+        );
         eventually("the daemon runs", LIMIT, || {
-            Ok(processes_in(&project.dir).iter().any(|it| it.starts_with("sleep")).then_some(()))
+            Ok(processes_in(&project.dir)
+                .iter()
+                .any(|it| it.starts_with("sleep"))
+                .then_some(()))
         })?;
         gateway.signal(signal)?;
-        ensure!(gateway.wait(LIMIT)?.success() || signal == Signal::KILL, "{}", gateway.output());
-        eventually("all have ended", LIMIT, || Ok(processes_in(&project.dir).is_empty().then_some(())))
-            .with_context(|| format!("{signal:?}: {:?}", processes_in(&project.dir)))?;
+        ensure!(
+            gateway.wait(LIMIT)?.success() || signal == Signal::KILL,
+            "{}",
+            gateway.output()
+        );
+        eventually("all have ended", LIMIT, || {
+            Ok(processes_in(&project.dir).is_empty().then_some(()))
+        })
+        .with_context(|| format!("{signal:?}: {:?}", processes_in(&project.dir)))?;
     }
     Ok(())
 }
@@ -236,10 +340,13 @@ fn no_process_outlives_the_gateway() -> Result<()> {
 #[test]
 fn a_failing_health_check_is_explained() -> Result<()> {
     let project = Project::new()?;
-    let (gateway, _) = project.serve("--health /status/503 -a SlimFaas/ReplicasMin=1 -- slimfaas example-function")?;
+    let (gateway, _) = project
+        .serve("--health /status/503 -a SlimFaas/ReplicasMin=1 -- slimfaas example-function")?;
     eventually("the path and the status are named", LIMIT, || {
         let why = project.run("slimfaas why app -o json");
-        Ok(why.is_ok_and(|why| why.contains("/status/503 fails: status 503")).then_some(()))
+        Ok(why
+            .is_ok_and(|why| why.contains("/status/503 fails: status 503"))
+            .then_some(()))
     })
     .with_context(|| gateway.output())
 }
@@ -253,13 +360,27 @@ fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
         )
     };
     let gateway = Gateway::local(
-        &[function("kept", "kept", ""), function("changed", "first", ""), function("gone", "gone", "")].concat(),
+        &[
+            function("kept", "kept", ""),
+            function("changed", "first", ""),
+            function("gone", "gone", ""),
+        ]
+        .concat(),
     )?;
     let write = |functions: &str| {
-        fs::write(gateway.directory().join("slimfaas.local.yaml"), format!("name: test\nfunctions:\n{functions}"))
+        fs::write(
+            gateway.directory().join("slimfaas.local.yaml"),
+            format!("name: test\nfunctions:\n{functions}"),
+        )
     };
     let greets = |name: &str, expected: &str| {
-        let greets = || Ok(gateway.get(format!("/function/{name}/hello/x"))?.text().contains(expected).then_some(()));
+        let greets = || {
+            Ok(gateway
+                .get(format!("/function/{name}/hello/x"))?
+                .text()
+                .contains(expected)
+                .then_some(()))
+        };
         eventually(expected, LIMIT, greets).with_context(|| gateway.log())
     };
     [("kept", "kept-0"), ("changed", "first"), ("gone", "gone")]
@@ -268,7 +389,11 @@ fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
 
     let others = "processes:\n  db: {command: ['${SLIMFAAS_EXE}', example-function], port: auto}\n\
                   jobs:\n  report: {command: ['${SLIMFAAS_EXE}', example-job], annotations: {SlimFaas/Job: 'true'}}\n";
-    let kept = function("kept", "kept", "SlimFaas/TimeoutSecondBeforeSetReplicasMin: '900'");
+    let kept = function(
+        "kept",
+        "kept",
+        "SlimFaas/TimeoutSecondBeforeSetReplicasMin: '900'",
+    );
     write(
         &[
             &*kept,
@@ -280,20 +405,33 @@ fn changes_of_the_manifest_apply_and_an_invalid_one_does_not() -> Result<()> {
     )?;
     greets("added", "added")?;
     greets("changed", "second")?;
-    ensure!(gateway.get("/function/gone/")?.status == 404 && gateway.get("/jobs/status")?.text().contains("report"));
+    ensure!(
+        gateway.get("/function/gone/")?.status == 404
+            && gateway.get("/jobs/status")?.text().contains("report")
+    );
     gateway.wait_for_log("process stopped pod=gone-0")?;
-    ensure!(gateway.log().matches("process started pod=kept-").count() == 1, "an annotation has restarted it");
+    ensure!(
+        gateway.log().matches("process started pod=kept-").count() == 1,
+        "an annotation has restarted it"
+    );
 
     fs::write(gateway.directory().join("slimfaas.local.yaml"), "")?;
     gateway.wait_for_log("the manifest is empty")?;
     write(&format!("{kept}    comand: [x]\n"))?;
     gateway.wait_for_log("slimfaas.local.yaml:6 functions.kept.comand")?;
     greets("added", "added")?;
-    write(&function("kept", "kept", "SlimFaas/DefaultVisibility: Private"))?;
-    eventually("it is private", LIMIT, || Ok((gateway.get("/function/kept/")?.status == 404).then_some(())))
+    write(&function(
+        "kept",
+        "kept",
+        "SlimFaas/DefaultVisibility: Private",
+    ))?;
+    eventually("it is private", LIMIT, || {
+        Ok((gateway.get("/function/kept/")?.status == 404).then_some(()))
+    })
 }
 
-/// Runs the `sh` blocks of the guide's local part. A block that starts a gateway runs in a terminal of its own.
+/// Runs the `sh` blocks of the guide's local part. A block that starts a gateway runs in a terminal
+/// of its own.
 #[test]
 fn the_getting_started_guide_works_as_written() -> Result<()> {
     let port = std::net::TcpListener::bind(loopback(30_021)).context("port 30021 is in use");
@@ -301,15 +439,27 @@ fn the_getting_started_guide_works_as_written() -> Result<()> {
         skip_or_fail("applications", "the guide", error);
         return Ok(());
     }
-    let guide = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started.md"))?;
+    let guide = fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started.md"),
+    )?;
     let local = guide
         .split_once("## Serve your own")
         .and_then(|(_, rest)| rest.split("## Deploy").next())
         .context("sections")?;
     let (project, mut gateway, mut shown) = (Project::new()?, None::<Server>, String::new());
-    for block in local.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()) {
-        if let Some(at) = block.find("slimfaas local run").or_else(|| block.find("slimfaas local up")) {
-            gateway.take().map(|mut former| former.terminate(LIMIT)).transpose()?;
+    for block in local
+        .split("```sh\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next())
+    {
+        if let Some(at) = block
+            .find("slimfaas local run")
+            .or_else(|| block.find("slimfaas local up"))
+        {
+            gateway
+                .take()
+                .map(|mut former| former.terminate(LIMIT))
+                .transpose()?;
             let script = format!("{}exec {}", &block[..at], &block[at..]);
             let started = gateway.insert(Server::start(
                 "gateway",
@@ -317,15 +467,29 @@ fn the_getting_started_guide_works_as_written() -> Result<()> {
                 loopback(30_021),
                 project.home.path(),
             )?);
-            eventually("it is ready", LIMIT, || Ok((call(loopback(30_021), "/ready")?.status == 200).then_some(())))?;
-            ensure!(started.output().contains("FUNCTION ") && started.output().len() < 600, "{}", started.output());
+            eventually("it is ready", LIMIT, || {
+                Ok((call(loopback(30_021), "/ready")?.status == 200).then_some(()))
+            })?;
+            ensure!(
+                started.output().contains("FUNCTION ") && started.output().len() < 600,
+                "{}",
+                started.output()
+            );
         } else {
             shown += &project.run(block)?;
         }
     }
-    ensure!(fs::read_dir(&project.dir)?.count() == 2, "the file server also serves the state");
+    ensure!(
+        fs::read_dir(&project.dir)?.count() == 2,
+        "the file server also serves the state"
+    );
     project.run("mkdir src; cd src; slimfaas status")?;
-    for expected in ["Hello from SlimFaas", "Last cold start", "202 Accepted", "resumed"] {
+    for expected in [
+        "Hello from SlimFaas",
+        "Last cold start",
+        "202 Accepted",
+        "resumed",
+    ] {
         ensure!(shown.contains(expected), "{expected} is not in {shown}");
     }
     Ok(())
@@ -334,19 +498,40 @@ fn the_getting_started_guide_works_as_written() -> Result<()> {
 /// Runs the README's `curl` commands against the repository's manifest, on free ports.
 #[test]
 fn the_readme_works_as_written() -> Result<()> {
-    let Ok(_found) = tools::find("curl").inspect_err(|error| skip_or_fail("applications", "the README", error)) else {
+    let Ok(_found) =
+        tools::find("curl").inspect_err(|error| skip_or_fail("applications", "the README", error))
+    else {
         return Ok(());
     };
-    let read = |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(name));
+    let read =
+        |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(name));
     let gateway = Gateway::local_manifest(&read("slimfaas.local.yaml")?, &[])?;
     let readme = read("README.md")?.replace("30021", &gateway.address.port().to_string());
-    let run =
-        |line| Ok(String::from_utf8(Command::new("sh").args(["-c", line]).env("no_proxy", "*").output()?.stdout)?);
-    let shown = readme.lines().filter(|line| line.starts_with("curl ")).map(run).collect::<Result<Vec<_>>>()?;
+    let run = |line| {
+        Ok(String::from_utf8(
+            Command::new("sh")
+                .args(["-c", line])
+                .env("no_proxy", "*")
+                .output()?
+                .stdout,
+        )?)
+    };
+    let shown = readme
+        .lines()
+        .filter(|line| line.starts_with("curl "))
+        .map(run)
+        .collect::<Result<Vec<_>>>()?;
     let hello = |name: &str| format!("Hello guillaume from {name}-0");
-    let expected = [hello("fibonacci1"), hello("fibonacci1"), String::new(), hello("fibonacci3")];
+    let expected = [
+        hello("fibonacci1"),
+        hello("fibonacci1"),
+        String::new(),
+        hello("fibonacci3"),
+    ];
     ensure!(
-        shown.len() == 5 && shown.iter().map(|it| it.trim()).take(4).eq(&expected) && shown[4].contains("NumberReady"),
+        shown.len() == 5
+            && shown.iter().map(|it| it.trim()).take(4).eq(&expected)
+            && shown[4].contains("NumberReady"),
         "{shown:?}"
     );
     Ok(())

@@ -22,7 +22,10 @@ impl ScriptGate {
 
     /// Returns a shell command that waits until the gate is open.
     fn wait(&self) -> String {
-        format!("while [ -d '{}' ]; do sleep 0.1; done", self.0.path().display())
+        format!(
+            "while [ -d '{}' ]; do sleep 0.1; done",
+            self.0.path().display()
+        )
     }
 
     fn open(self) {
@@ -30,7 +33,8 @@ impl ScriptGate {
     }
 }
 
-/// Returns the manifest entry of a job that runs the shell `script` with the arguments `$0`, `$1`, ….
+/// Returns the manifest entry of a job that runs the shell `script` with the arguments `$0`, `$1`,
+/// ….
 fn job(name: &str, script: &str, more: &str) -> String {
     // Manifests interpolate `$`.
     let command = json!(["/bin/sh", "-c", script.replace('$', "$$")]);
@@ -51,7 +55,9 @@ fn gateway_with(functions: &str, jobs: &str, environment: &[(&str, &str)]) -> Re
 pub(super) fn send(gateway: &Gateway, method: &str, path: &str, body: &str) -> Result<Answer> {
     let mut connection = Connection::open(gateway.address)?;
     let length = body.len();
-    connection.send(format!("{method} {path} HTTP/1.1\r\nhost: jobs\r\ncontent-length: {length}\r\n\r\n{body}"))?;
+    connection.send(format!(
+        "{method} {path} HTTP/1.1\r\nhost: jobs\r\ncontent-length: {length}\r\n\r\n{body}"
+    ))?;
     connection.answer()
 }
 
@@ -63,21 +69,29 @@ fn run(gateway: &Gateway, name: &str, body: &str) -> Result<String> {
 }
 
 fn rows(gateway: &Gateway, name: &str) -> Result<Vec<Value>> {
-    Ok(serde_json::from_slice(&gateway.get(format!("/job/{name}"))?.body)?)
+    Ok(serde_json::from_slice(
+        &gateway.get(format!("/job/{name}"))?.body,
+    )?)
 }
 
 fn wait_status(gateway: &Gateway, name: &str, id: &str, status: &str) -> Result<Value> {
     let mut last = Vec::new();
     let seen = eventually(&format!("{status} of {name}"), LIMIT, || {
         last = rows(gateway, name)?;
-        Ok(last.iter().find(|row| row["Id"] == id && row["Status"] == status).cloned())
+        Ok(last
+            .iter()
+            .find(|row| row["Id"] == id && row["Status"] == status)
+            .cloned())
     });
     seen.with_context(|| format!("{last:?}\n{}", gateway.log()))
 }
 
 fn wait_gone(gateway: &Gateway, name: &str, id: &str) -> Result<()> {
     eventually("the run is forgotten", LIMIT, || {
-        Ok(rows(gateway, name)?.iter().all(|row| row["Id"] != id).then_some(()))
+        Ok(rows(gateway, name)?
+            .iter()
+            .all(|row| row["Id"] != id)
+            .then_some(()))
     })
 }
 
@@ -88,19 +102,34 @@ fn logs(gateway: &Gateway, name: &str, id: &str) -> Result<String> {
 #[test]
 fn a_run_is_a_process_with_its_arguments_and_variables_and_is_forgotten_later() -> Result<()> {
     let gate = ScriptGate::new()?;
-    let script = format!("echo \"$0 $1 $WORD $SLIMFAAS_JOB_NAME\"; {}; echo done >&2", gate.wait());
+    let script = format!(
+        "echo \"$0 $1 $WORD $SLIMFAAS_JOB_NAME\"; {}; echo done >&2",
+        gate.wait()
+    );
     let more = ", SlimFaas/JobEnvironmentsWhitelist: WORD }\n    environment: { WORD: manifest }\n    \
         ttlSecondsAfterFinished: 6";
     let gateway = gateway(&job("report", &script, more))?;
-    let body = r#"{"Args": ["one", "two words"], "Environments": [{"Name": "WORD", "Value": "asked"}]}"#;
+    let body =
+        r#"{"Args": ["one", "two words"], "Environments": [{"Name": "WORD", "Value": "asked"}]}"#;
     let id = run(&gateway, "REPORT", body)?;
     let row = wait_status(&gateway, "report", &id, "Running")?;
     assert_eq!(row["PositionInQueue"], -1);
-    assert!(row["Name"].as_str().is_some_and(|name| name.starts_with("report-slimfaas-job-")), "{row}");
+    assert!(
+        row["Name"]
+            .as_str()
+            .is_some_and(|name| name.starts_with("report-slimfaas-job-")),
+        "{row}"
+    );
     gate.open();
     let row = wait_status(&gateway, "report", &id, "Succeeded")?;
-    assert!(row["StartTimestamp"].as_i64() >= row["InQueueTimestamp"].as_i64(), "{row}");
-    assert_eq!(logs(&gateway, "report", &id)?, "one two words asked report\ndone\n");
+    assert!(
+        row["StartTimestamp"].as_i64() >= row["InQueueTimestamp"].as_i64(),
+        "{row}"
+    );
+    assert_eq!(
+        logs(&gateway, "report", &id)?,
+        "one two words asked report\ndone\n"
+    );
     wait_gone(&gateway, "report", &id)?;
     assert_eq!(gateway.get(format!("/job/report/{id}/logs"))?.status, 404);
     Ok(())
@@ -112,7 +141,10 @@ fn retries_a_run_up_to_its_backoff_limit() -> Result<()> {
     let id = run(&gateway, "flaky", "{}")?;
     let row = wait_status(&gateway, "flaky", &id, "Failed")?;
     let reason = row["Reason"].as_str().context("a reason")?;
-    assert!(reason.starts_with("exit status: 3") && reason.ends_with("after 3 attempts"), "{reason}");
+    assert!(
+        reason.starts_with("exit status: 3") && reason.ends_with("after 3 attempts"),
+        "{reason}"
+    );
     assert_eq!(logs(&gateway, "flaky", &id)?, "try\ntry\ntry\n");
     Ok(())
 }
@@ -123,30 +155,55 @@ fn a_run_is_deleted_whether_it_waits_or_runs() -> Result<()> {
     let (first, second) = (run(&gateway, "long", "{}")?, run(&gateway, "long", "{}")?);
     wait_status(&gateway, "long", &first, "Running")?;
     let waiting = wait_status(&gateway, "long", &second, "Queued")?;
-    assert_eq!((&waiting["PositionInQueue"], &waiting["StartTimestamp"]), (&json!(0), &json!(-1)));
+    assert_eq!(
+        (&waiting["PositionInQueue"], &waiting["StartTimestamp"]),
+        (&json!(0), &json!(-1))
+    );
     assert_eq!(logs(&gateway, "long", &second)?, "", "it has not started");
-    assert_eq!(send(&gateway, "DELETE", &format!("/job/long/{second}"), "")?.status, 200);
-    assert_eq!(send(&gateway, "DELETE", &format!("/job/long/{second}"), "")?.status, 404);
+    assert_eq!(
+        send(&gateway, "DELETE", &format!("/job/long/{second}"), "")?.status,
+        200
+    );
+    assert_eq!(
+        send(&gateway, "DELETE", &format!("/job/long/{second}"), "")?.status,
+        404
+    );
     let pid = eventually("its output", LIMIT, || {
         let text = logs(&gateway, "long", &first)?;
         Ok(text.trim().parse::<u32>().ok())
     })?;
     let is_running = || std::path::Path::new(&format!("/proc/{pid}")).is_dir();
     assert!(is_running());
-    assert_eq!(send(&gateway, "DELETE", &format!("/job/long/{first}"), "")?.status, 200);
+    assert_eq!(
+        send(&gateway, "DELETE", &format!("/job/long/{first}"), "")?.status,
+        200
+    );
     wait_gone(&gateway, "long", &first)?;
-    eventually("its process has ended", LIMIT, || Ok((!is_running()).then_some(())))
+    eventually("its process has ended", LIMIT, || {
+        Ok((!is_running()).then_some(()))
+    })
 }
 
 #[test]
 fn limits_concurrent_runs() -> Result<()> {
     // Each run prints the number of concurrent runs.
     let gate = ScriptGate::new()?;
-    let script = format!("mkdir -p runs; touch runs/$$; ls runs | wc -l; {}; sleep 0.3; rm runs/$$", gate.wait());
-    let gateway = gateway(&job("many", &script, ", SlimFaas/NumberParallelJob: \"3\" }"))?;
-    let ids: Vec<String> = (0..20).map(|_| run(&gateway, "many", "{}")).collect::<Result<_>>()?;
+    let script = format!(
+        "mkdir -p runs; touch runs/$$; ls runs | wc -l; {}; sleep 0.3; rm runs/$$",
+        gate.wait()
+    );
+    let gateway = gateway(&job(
+        "many",
+        &script,
+        ", SlimFaas/NumberParallelJob: \"3\" }",
+    ))?;
+    let ids: Vec<String> = (0..20)
+        .map(|_| run(&gateway, "many", "{}"))
+        .collect::<Result<_>>()?;
     for id in &ids[..3] {
-        eventually("the run's output", LIMIT, || Ok(logs(&gateway, "many", id)?.trim().parse::<u32>().ok()))?;
+        eventually("the run's output", LIMIT, || {
+            Ok(logs(&gateway, "many", id)?.trim().parse::<u32>().ok())
+        })?;
     }
     gate.open();
     let mut most = 0;
@@ -157,8 +214,10 @@ fn limits_concurrent_runs() -> Result<()> {
         Ok((count("Succeeded") == ids.len()).then_some(()))
     })?;
     assert!(most <= 3, "{most} ran at once");
-    let beside: Vec<u32> =
-        ids.iter().map(|id| Ok(logs(&gateway, "many", id)?.trim().parse()?)).collect::<Result<_>>()?;
+    let beside: Vec<u32> = ids
+        .iter()
+        .map(|id| Ok(logs(&gateway, "many", id)?.trim().parse()?))
+        .collect::<Result<_>>()?;
     assert_eq!(beside.iter().max(), Some(&3), "{beside:?}");
     Ok(())
 }
@@ -166,14 +225,22 @@ fn limits_concurrent_runs() -> Result<()> {
 #[test]
 fn a_log_is_followed_while_it_is_written() -> Result<()> {
     let gate = ScriptGate::new()?;
-    let gateway = gateway(&job("talker", &format!("echo 1; {}; echo 2; echo 3", gate.wait()), " }"))?;
+    let gateway = gateway(&job(
+        "talker",
+        &format!("echo 1; {}; echo 2; echo 3", gate.wait()),
+        " }",
+    ))?;
     let id = run(&gateway, "talker", "{}")?;
     wait_status(&gateway, "talker", &id, "Running")?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send(format!("GET /job/talker/{id}/logs?follow=true HTTP/1.1\r\nhost: jobs\r\n\r\n"))?;
+    connection.send(format!(
+        "GET /job/talker/{id}/logs?follow=true HTTP/1.1\r\nhost: jobs\r\n\r\n"
+    ))?;
     let head = connection.head()?;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    let mut chunks = vec![String::from_utf8(connection.chunk()?.context("output before the run ends")?)?];
+    let mut chunks = vec![String::from_utf8(
+        connection.chunk()?.context("output before the run ends")?,
+    )?];
     gate.open();
     while let Some(chunk) = connection.chunk()? {
         chunks.push(String::from_utf8(chunk)?);
@@ -186,12 +253,17 @@ fn a_log_is_followed_while_it_is_written() -> Result<()> {
 #[test]
 fn a_run_waits_for_the_functions_it_depends_on() -> Result<()> {
     let gate = ScriptGate::new()?;
-    let command =
-        json!(["/bin/sh", "-c", format!("{}; exec \"$$0\" example-function", gate.wait()), "${SLIMFAAS_EXE}"]);
-    let functions =
-        format!("functions:\n  fib:\n    command: {command}\n    annotations: {{ SlimFaas/Function: \"true\" }}\n");
-    let jobs =
-        job("report", "echo ran", ", SlimFaas/DependsOn: fib }") + &job("typo", "true", ", SlimFaas/DependsOn: fob }");
+    let command = json!([
+        "/bin/sh",
+        "-c",
+        format!("{}; exec \"$$0\" example-function", gate.wait()),
+        "${SLIMFAAS_EXE}"
+    ]);
+    let functions = format!(
+        "functions:\n  fib:\n    command: {command}\n    annotations: {{ SlimFaas/Function: \"true\" }}\n"
+    );
+    let jobs = job("report", "echo ran", ", SlimFaas/DependsOn: fib }")
+        + &job("typo", "true", ", SlimFaas/DependsOn: fob }");
     let gateway = gateway_with(&functions, &jobs, &[])?;
     let (id, never) = (run(&gateway, "report", "{}")?, run(&gateway, "typo", "{}")?);
     gateway.wait_for_log("started pod=fib-0")?;
@@ -208,15 +280,28 @@ fn a_run_waits_for_the_functions_it_depends_on() -> Result<()> {
 fn queued_runs_and_schedules_survive_a_restart() -> Result<()> {
     let jobs = job("report", "sleep 1000", " }");
     let mut gateway = gateway(&jobs)?;
-    let (running, waiting) = (run(&gateway, "report", "{}")?, run(&gateway, "report", "{}")?);
+    let (running, waiting) = (
+        run(&gateway, "report", "{}")?,
+        run(&gateway, "report", "{}")?,
+    );
     wait_status(&gateway, "report", &running, "Running")?;
-    let schedule = send(&gateway, "POST", "/job-schedules/report", r#"{"Schedule": "0 4 1 1 *"}"#)?;
+    let schedule = send(
+        &gateway,
+        "POST",
+        "/job-schedules/report",
+        r#"{"Schedule": "0 4 1 1 *"}"#,
+    )?;
     assert_eq!(schedule.status, 201);
     let schedules = gateway.get("/job-schedules/report")?.text();
     gateway.restart()?;
     // The new gateway detects that the process is gone, and starts the queued run.
     let row = wait_status(&gateway, "report", &running, "Failed")?;
-    assert!(row["Reason"].as_str().is_some_and(|reason| reason.contains("vanished")), "{row}");
+    assert!(
+        row["Reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("vanished")),
+        "{row}"
+    );
     wait_status(&gateway, "report", &waiting, "Running")?;
     assert_eq!(gateway.get("/job-schedules/report")?.text(), schedules);
     Ok(())
@@ -226,22 +311,38 @@ fn queued_runs_and_schedules_survive_a_restart() -> Result<()> {
 fn schedules_of_all_kinds_fire_each_minute() -> Result<()> {
     let minute = || chrono::Utc::now().timestamp().unsigned_abs() / 60;
     let first_minute = minute();
-    let annotation = r#", SlimFaas/Schedules: '[{"Schedule": "* * * * *", "Args": ["configured"]}]' }"#;
+    let annotation =
+        r#", SlimFaas/Schedules: '[{"Schedule": "* * * * *", "Args": ["configured"]}]' }"#;
     let gateway = gateway(&job("ticker", "echo $0", annotation))?;
     let body = r#"{"Schedule": "* * * * *", "TimeZone": "Europe/Paris", "Args": ["asked"]}"#;
-    assert_eq!(send(&gateway, "POST", "/job-schedules/ticker", body)?.status, 201);
+    assert_eq!(
+        send(&gateway, "POST", "/job-schedules/ticker", body)?.status,
+        201
+    );
     let expected = ["asked\n", "configured\n"].map(str::to_owned);
-    let outputs = eventually("a run of each schedule", Duration::from_secs(60) + LIMIT, || {
-        let rows = rows(&gateway, "ticker")?;
-        let done = rows.iter().filter(|row| row["Status"] == "Succeeded");
-        let output = |row: &Value| logs(&gateway, "ticker", row["Id"].as_str().unwrap_or_default());
-        let outputs = done.map(output).collect::<Result<Vec<String>>>()?;
-        Ok(expected.iter().all(|text| outputs.contains(text)).then_some(outputs))
-    })?;
+    let outputs = eventually(
+        "a run of each schedule",
+        Duration::from_secs(60) + LIMIT,
+        || {
+            let rows = rows(&gateway, "ticker")?;
+            let done = rows.iter().filter(|row| row["Status"] == "Succeeded");
+            let output =
+                |row: &Value| logs(&gateway, "ticker", row["Id"].as_str().unwrap_or_default());
+            let outputs = done.map(output).collect::<Result<Vec<String>>>()?;
+            Ok(expected
+                .iter()
+                .all(|text| outputs.contains(text))
+                .then_some(outputs))
+        },
+    )?;
     let fired = gateway.metric("slimfaas_job_schedules_fired_total", &[])?;
-    // Each schedule fires once per minute, and a minute may begin before the second schedule exists.
+    // Each schedule fires once per minute, and a minute may begin before the second schedule
+    // exists.
     let allowed = 2..=2 * (minute() - first_minute);
-    assert!(allowed.contains(&fired) && allowed.contains(&(outputs.len() as u64)), "{fired} fired: {outputs:?}");
+    assert!(
+        allowed.contains(&fired) && allowed.contains(&(outputs.len() as u64)),
+        "{fired} fired: {outputs:?}"
+    );
     Ok(())
 }
 
@@ -259,8 +360,9 @@ fn three_nodes_run_each_run_once() -> Result<()> {
         let mut connection = Connection::open(address)?;
         let body = format!(r#"{{"Args": ["{number}"]}}"#);
         let length = body.len();
-        connection
-            .send(format!("POST /job/report HTTP/1.1\r\nhost: jobs\r\ncontent-length: {length}\r\n\r\n{body}"))?;
+        connection.send(format!(
+            "POST /job/report HTTP/1.1\r\nhost: jobs\r\ncontent-length: {length}\r\n\r\n{body}"
+        ))?;
         let id: Value = serde_json::from_slice(&connection.answer()?.body)?;
         ids.push(id["Id"].as_str().context("an Id")?.to_owned());
     }
@@ -269,15 +371,17 @@ fn three_nodes_run_each_run_once() -> Result<()> {
         assert_eq!(logs(&gateway, "report", id)?, format!("{number}\n"));
     }
     assert_eq!(gateway.log().matches("job run attempt started").count(), 6);
-    let other = client::get(super::gateway::loopback(gateway.address.port() + 2), "/job/report")?;
+    let other = client::get(
+        super::gateway::loopback(gateway.address.port() + 2),
+        "/job/report",
+    )?;
     assert_eq!(serde_json::from_slice::<Vec<Value>>(&other.body)?.len(), 6);
     Ok(())
 }
 
 #[test]
 fn runs_that_cannot_start_are_explained() -> Result<()> {
-    let functions =
-        "functions:\n  fib:\n    command: [/absent-function]\n    annotations: { SlimFaas/Function: \"true\" }\n";
+    let functions = "functions:\n  fib:\n    command: [/absent-function]\n    annotations: { SlimFaas/Function: \"true\" }\n";
     let jobs = [
         job("failed", "", " }\n    backoffLimit: 0").replace("/bin/sh", "/absent-once"),
         job("retried", "", " }\n    backoffLimit: 20").replace("/bin/sh", "/absent-again"),
@@ -294,8 +398,15 @@ fn runs_that_cannot_start_are_explained() -> Result<()> {
         let id = run(&gateway, name, "{}")?;
         let explained = eventually(&format!("{name} is explained by {cause}"), LIMIT, || {
             let row = wait_status(&gateway, name, &id, status)?;
-            let is_logged = gateway.log().lines().any(|line| line.contains("run cannot start") && line.contains(cause));
-            Ok((is_logged && row["Reason"].as_str().is_some_and(|reason| reason.contains(cause))).then_some(()))
+            let is_logged = gateway
+                .log()
+                .lines()
+                .any(|line| line.contains("run cannot start") && line.contains(cause));
+            Ok((is_logged
+                && row["Reason"]
+                    .as_str()
+                    .is_some_and(|reason| reason.contains(cause)))
+            .then_some(()))
         });
         explained.with_context(|| format!("{:?}\n{}", rows(&gateway, name), gateway.log()))?;
     }

@@ -1,4 +1,5 @@
-//! Asynchronous calls with bodies that are too large for the log: streamed to files before 202, and from them.
+//! Asynchronous calls with bodies that are too large for the log: streamed to files before 202, and
+//! from them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,12 +20,16 @@ fn gateway<'a>(function: SocketAddr, dir: &Scratch) -> Fixed<'a> {
     let configuration = json!({"DefaultAsync": {"HttpTimeout": 30, "TimeoutRetries": [1], "HttpStatusRetries": [500]}});
     let annotations = json!({"SlimFaas/Configuration": configuration.to_string()});
     let function = format!("http://{function}");
-    Fixed::new().function("f", function, &annotations).set("SlimFaas__Store__Directory", dir.path().display())
+    Fixed::new()
+        .function("f", function, &annotations)
+        .set("SlimFaas__Store__Directory", dir.path().display())
 }
 
 /// Bytes that differ everywhere.
 fn content(bytes: usize) -> Vec<u8> {
-    (0..bytes as u64).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
+    (0..bytes as u64)
+        .map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
+        .collect()
 }
 
 fn files(dir: &Scratch) -> Result<usize> {
@@ -37,7 +42,9 @@ fn files(dir: &Scratch) -> Result<usize> {
 }
 
 fn until_no_files(dir: &Scratch) -> Result<()> {
-    eventually("the body is removed", LIMIT, || Ok((files(dir)? == 0).then_some(())))
+    eventually("the body is removed", LIMIT, || {
+        Ok((files(dir)? == 0).then_some(()))
+    })
 }
 
 fn requests(backend: &Backend, count: usize) -> Result<Vec<Request>> {
@@ -55,7 +62,9 @@ fn head(length: usize) -> String {
 /// Starts a chunked request and sends `bytes` without ending the body.
 fn begin_chunks(gateway: &Gateway, bytes: &[u8]) -> Result<Connection> {
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n")?;
+    connection.send(
+        "POST /async-function/f/x HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n",
+    )?;
     for chunk in bytes.chunks(50_000) {
         connection.send([format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat())?;
     }
@@ -71,8 +80,14 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     let answer = client::post(gateway.address, "/async-function/f/x", &body)?;
     assert_eq!(answer.status, 202, "{}", answer.text());
     let delivered = &requests(&backend, 1)?[0];
-    assert_eq!(delivered.header("content-length"), Some(&*body.len().to_string()));
-    assert_eq!(delivered.header("slimfaas-element-id"), answer.header("slimfaas-element-id"));
+    assert_eq!(
+        delivered.header("content-length"),
+        Some(&*body.len().to_string())
+    );
+    assert_eq!(
+        delivered.header("slimfaas-element-id"),
+        answer.header("slimfaas-element-id")
+    );
     assert!(delivered.body == body, "another body");
     until_no_files(&dir)?;
     gateway.ensure_little_memory_growth(before)?;
@@ -85,7 +100,10 @@ fn a_large_body_is_streamed_both_ways() -> Result<()> {
     connection.send("0\r\nX-Trailer: t\r\n\r\n")?;
     assert_eq!(connection.answer()?.status, 202);
     let delivered = &requests(&backend, 2)?[1];
-    assert_eq!(delivered.header("content-length"), Some(&*(3 * MIB + 1).to_string()));
+    assert_eq!(
+        delivered.header("content-length"),
+        Some(&*(3 * MIB + 1).to_string())
+    );
     assert_eq!(delivered.header("transfer-encoding"), None);
     assert!(delivered.body == body[..3 * MIB + 1], "another body");
     until_no_files(&dir)
@@ -103,7 +121,9 @@ fn an_accepted_large_body_survives_a_kill() -> Result<()> {
     let mut begun = Connection::open(first.address)?;
     begun.send(head(8 * MIB))?;
     begun.send(&body[..4 * MIB])?;
-    eventually("it is being written", LIMIT, || Ok((files(&dir)? == 3).then_some(())))?;
+    eventually("it is being written", LIMIT, || {
+        Ok((files(&dir)? == 3).then_some(()))
+    })?;
     // Dropping a gateway sends SIGKILL.
     drop(first);
     let backend = Backend::start_at(function, |_| ok("done"))?;
@@ -123,9 +143,15 @@ fn every_attempt_gets_the_whole_body() -> Result<()> {
     })?;
     let gateway = gateway(backend.address, &dir).start_ready()?;
     let body = content(2 * MIB);
-    assert_eq!(client::post(gateway.address, "/async-function/f/x", &body)?.status, 202);
+    assert_eq!(
+        client::post(gateway.address, "/async-function/f/x", &body)?.status,
+        202
+    );
     let attempts = requests(&backend, 2)?;
-    assert!(attempts.iter().all(|request| request.body == body), "another body");
+    assert!(
+        attempts.iter().all(|request| request.body == body),
+        "another body"
+    );
     until_no_files(&dir)
 }
 
@@ -139,14 +165,27 @@ fn limits_hold_before_the_body_is_read() -> Result<()> {
     let too_large = client::request(gateway.address, &head(2 * MIB + 1))?;
     assert_eq!(too_large.status, 413, "{}", too_large.text());
     let exact = content(2 * MIB);
-    assert_eq!(client::post(gateway.address, "/async-function/f/x", &exact)?.status, 202);
+    assert_eq!(
+        client::post(gateway.address, "/async-function/f/x", &exact)?.status,
+        202
+    );
     // There is room for less than a MiB.
     let full = client::request(gateway.address, &head(MIB))?;
-    assert_eq!((full.status, full.header("retry-after")), (429, Some("5")), "{}", full.text());
+    assert_eq!(
+        (full.status, full.header("retry-after")),
+        (429, Some("5")),
+        "{}",
+        full.text()
+    );
     let mut chunks = begin_chunks(&gateway, &exact[..1_100_000])?;
     assert_eq!(chunks.answer()?.status, 429);
-    assert_eq!(client::post(gateway.address, "/async-function/f/x", &exact[..300_000])?.status, 202);
-    eventually("nothing of the refused ones is left", LIMIT, || Ok((files(&dir)? == 2).then_some(())))?;
+    assert_eq!(
+        client::post(gateway.address, "/async-function/f/x", &exact[..300_000])?.status,
+        202
+    );
+    eventually("nothing of the refused ones is left", LIMIT, || {
+        Ok((files(&dir)? == 2).then_some(()))
+    })?;
 
     let limited = Scratch::new("store")?;
     let small = Fixed::at(function)
@@ -164,13 +203,23 @@ fn a_disk_that_is_nearly_full_keeps_what_was_accepted() -> Result<()> {
     let (function, dir) = (loopback(claim_ports(1)?), Scratch::new("store")?);
     let body = content(MIB);
     let first = gateway(function, &dir).start_ready()?;
-    assert_eq!(client::post(first.address, "/async-function/f/x", &body)?.status, 202);
+    assert_eq!(
+        client::post(first.address, "/async-function/f/x", &body)?.status,
+        202
+    );
     drop(first);
-    let full = gateway(function, &dir).set("SlimFaas__Queue__DiskReserveBytes", "1000TiB").start()?;
+    let full = gateway(function, &dir)
+        .set("SlimFaas__Queue__DiskReserveBytes", "1000TiB")
+        .start()?;
     full.wait_for_metric("slimfaas_store_problem", &["disk_full"], 1)?;
     for length in [1, 2 * MIB] {
         let answer = client::request(full.address, &head(length))?;
-        assert_eq!((answer.status, answer.header("retry-after")), (507, Some("30")), "{}", answer.text());
+        assert_eq!(
+            (answer.status, answer.header("retry-after")),
+            (507, Some("30")),
+            "{}",
+            answer.text()
+        );
     }
     full.wait_for_metric("slimfaas_rejections_total", &["storage-full"], 2)?;
     let backend = Backend::start_at(function, |_| ok("done"))?;
@@ -185,7 +234,9 @@ fn an_aborted_upload_leaves_no_file() -> Result<()> {
     let mut connection = Connection::open(gateway.address)?;
     connection.send(head(2 * MIB))?;
     connection.send(content(MIB))?;
-    eventually("it is being written", LIMIT, || Ok((files(&dir)? == 1).then_some(())))?;
+    eventually("it is being written", LIMIT, || {
+        Ok((files(&dir)? == 1).then_some(()))
+    })?;
     drop(connection);
     until_no_files(&dir)?;
     eventually("it is counted", LIMIT, || {

@@ -15,15 +15,26 @@ use super::gateway::{Fixed, start_example};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs the binary to completion, and returns its exit code and output.
-fn outcome(arguments: &[&str], environment: &[(&str, &str)], manifest: Option<&str>) -> Result<(i32, String)> {
+fn outcome(
+    arguments: &[&str],
+    environment: &[(&str, &str)],
+    manifest: Option<&str>,
+) -> Result<(i32, String)> {
     let scratch = Scratch::new("ending")?;
     if let Some(manifest) = manifest {
         std::fs::write(scratch.path().join("slimfaas.local.yaml"), manifest)?;
     }
     let code = scratch.path().join("code");
     let mut command = Command::new("sh");
-    command.env_clear().env("PATH", "/usr/bin:/bin").envs(environment.iter().copied()).current_dir(scratch.path());
-    command.args(["-c", r#""$@"; echo $? >code"#, "sh"]).arg(tools::gateway_binary()?).args(arguments);
+    command
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .envs(environment.iter().copied())
+        .current_dir(scratch.path());
+    command
+        .args(["-c", r#""$@"; echo $? >code"#, "sh"])
+        .arg(tools::gateway_binary()?)
+        .args(arguments);
     let (_, text) = run("gateway", &mut command, LIMIT, scratch.path())?;
     Ok((std::fs::read_to_string(code)?.trim().parse()?, text))
 }
@@ -38,7 +49,11 @@ fn reports_all_configuration_errors_at_once() -> Result<()> {
     ];
     let (code, text) = outcome(&["gateway"], &environment, None)?;
     assert_eq!(code, 64, "{text}");
-    for name in ["SLIMFAAS_PORTS", "SlimFaas__Limits__HeaderBytes", "SlimFaas__TrafficThreads"] {
+    for name in [
+        "SLIMFAAS_PORTS",
+        "SlimFaas__Limits__HeaderBytes",
+        "SlimFaas__TrafficThreads",
+    ] {
         assert!(text.contains(name), "{name} is not in {text}");
     }
     let (code, text) = outcome(&["gateway"], &[("MOCK_KUBERNETES_FUNCTIONS", "{")], None)?;
@@ -54,7 +69,10 @@ fn rejects_an_invalid_manifest_before_startup() -> Result<()> {
     for command in ["up", "validate"] {
         let (code, text) = outcome(&["local", command], &[], Some(manifest))?;
         assert_eq!(code, 2, "{text}");
-        assert!(text.contains("functions.one") && text.contains("functions.two"), "{text}");
+        assert!(
+            text.contains("functions.one") && text.contains("functions.two"),
+            "{text}"
+        );
     }
     let (code, text) = outcome(&["local", "up"], &[], None)?;
     assert_eq!(code, 2, "{text}");
@@ -74,17 +92,29 @@ fn a_port_in_use_is_an_error() -> Result<()> {
     ];
     let (code, text) = outcome(&["gateway"], &environment, None)?;
     assert_eq!(code, 1, "{text}");
-    assert!(text.contains(&format!("cannot listen on 127.0.0.1:{port}")), "{text}");
+    assert!(
+        text.contains(&format!("cannot listen on 127.0.0.1:{port}")),
+        "{text}"
+    );
     Ok(())
 }
 
 #[test]
 fn options_without_effect_are_warned_of() -> Result<()> {
     let backend = Backend::start(|_| ok("x"))?;
-    let gateway = Fixed::at(backend.address).set("SLIMFAAS_PORT", 1).set("SLIMDATA_CONFIGURATION", "{}").start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SLIMFAAS_PORT", 1)
+        .set("SLIMDATA_CONFIGURATION", "{}")
+        .start()?;
     let log = gateway.log();
-    let warned = |name: &str| log.lines().any(|line| line.contains(" WARN ") && line.contains(name));
-    assert!(warned("SLIMFAAS_PORT") && warned("SLIMDATA_CONFIGURATION"), "{log}");
+    let warned = |name: &str| {
+        log.lines()
+            .any(|line| line.contains(" WARN ") && line.contains(name))
+    };
+    assert!(
+        warned("SLIMFAAS_PORT") && warned("SLIMDATA_CONFIGURATION"),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -114,16 +144,25 @@ fn unused_connections_do_not_keep_the_process_alive() -> Result<()> {
 #[test]
 fn aborts_requests_after_the_drain_timeout() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let mut gateway = Fixed::at(function.address).set("SlimFaas__DrainTimeoutSeconds", 1).start()?;
+    let mut gateway = Fixed::at(function.address)
+        .set("SlimFaas__DrainTimeoutSeconds", 1)
+        .start()?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("GET /function/f/stream?chunks=1000&delay_ms=100 HTTP/1.1\r\nHost: h\r\n\r\n")?;
+    connection
+        .send("GET /function/f/stream?chunks=1000&delay_ms=100 HTTP/1.1\r\nHost: h\r\n\r\n")?;
     assert_eq!(status_of(&connection.head()?)?, 200);
     let begin = Instant::now();
     gateway.terminate()?;
     let took = begin.elapsed();
     // The upper bound is the default timeout, which would apply if the option were ignored.
-    assert!((Duration::from_secs(1)..Duration::from_secs(30)).contains(&took), "{took:?}");
-    assert!(!connection.rest()?.ends_with(b"0\r\n\r\n"), "the response ends as if it were whole");
+    assert!(
+        (Duration::from_secs(1)..Duration::from_secs(30)).contains(&took),
+        "{took:?}"
+    );
+    assert!(
+        !connection.rest()?.ends_with(b"0\r\n\r\n"),
+        "the response ends as if it were whole"
+    );
     gateway.wait_for_log("drain timeout exceeded")?;
     Ok(())
 }
@@ -149,7 +188,9 @@ fn a_draining_gateway_answers_with_connection_close() -> Result<()> {
 #[test]
 fn fails_readiness_but_serves_during_the_drain_delay() -> Result<()> {
     let (function, _scratch) = start_example("f")?;
-    let gateway = Fixed::at(function.address).set("SlimFaas__DrainDelaySeconds", 3600).start_ready()?;
+    let gateway = Fixed::at(function.address)
+        .set("SlimFaas__DrainDelaySeconds", 3600)
+        .start_ready()?;
     let address = gateway.address;
     let mut kept = Connection::open(address)?;
     kept.send("GET /function/f/hello/x HTTP/1.1\r\nHost: h\r\n\r\n")?;
@@ -160,12 +201,20 @@ fn fails_readiness_but_serves_during_the_drain_delay() -> Result<()> {
     })?;
     // New and old connections are served, with `Connection: close`.
     let answer = super::client::get(address, "/function/f/hello/x")?;
-    assert_eq!((answer.status, answer.header("connection")), (200, Some("close")));
+    assert_eq!(
+        (answer.status, answer.header("connection")),
+        (200, Some("close"))
+    );
     kept.send("GET /function/f/hello/x HTTP/1.1\r\nHost: h\r\n\r\n")?;
     let answer = kept.answer()?;
-    assert_eq!((answer.status, answer.header("connection")), (200, Some("close")));
+    assert_eq!(
+        (answer.status, answer.header("connection")),
+        (200, Some("close"))
+    );
     // The process exits once the delay is over.
-    let mut gateway = Fixed::at(function.address).set("SlimFaas__DrainDelaySeconds", 1).start_ready()?;
+    let mut gateway = Fixed::at(function.address)
+        .set("SlimFaas__DrainDelaySeconds", 1)
+        .start_ready()?;
     assert_eq!(gateway.terminate()?.code(), Some(0), "{}", gateway.log());
     Ok(())
 }
@@ -174,19 +223,25 @@ fn fails_readiness_but_serves_during_the_drain_delay() -> Result<()> {
 fn a_worker_that_panics_ends_the_process_once_running_requests_are_done() -> Result<()> {
     let (function, latch) = Backend::blocked()?;
     let binary = env!("CARGO_BIN_EXE_failing-gateway");
-    let mut gateway = Fixed::at(function.address).binary(binary).set("SlimFaas__DrainDelaySeconds", 5).start_ready()?;
+    let mut gateway = Fixed::at(function.address)
+        .binary(binary)
+        .set("SlimFaas__DrainDelaySeconds", 5)
+        .start_ready()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("GET /function/f/ HTTP/1.1\r\nHost: h\r\n\r\n")?;
     function.wait_for_requests(1)?;
     gateway.signal(Signal::USR1)?;
-    eventually("not ready any more", LIMIT, || Ok((gateway.get("/ready")?.status == 503).then_some(())))?;
+    eventually("not ready any more", LIMIT, || {
+        Ok((gateway.get("/ready")?.status == 503).then_some(()))
+    })?;
     latch.open();
     let answer = connection.answer()?;
     assert_eq!((answer.status, answer.text().as_str()), (200, "done"));
     assert_eq!(gateway.wait()?.code(), Some(1), "{}", gateway.log());
     let log = gateway.log();
-    let named =
-        log.lines().any(|line| line.contains(" ERROR ") && line.contains("cluster") && line.contains("panicked"));
+    let named = log.lines().any(|line| {
+        line.contains(" ERROR ") && line.contains("cluster") && line.contains("panicked")
+    });
     assert!(named, "{log}");
     Ok(())
 }

@@ -16,7 +16,8 @@ use super::gateway::{Fixed, Gateway};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A function that holds its responses until the test releases them, and counts concurrent requests.
+/// A function that holds its responses until the test releases them, and counts concurrent
+/// requests.
 struct Gate {
     backend: Backend,
     state: Arc<GateState>,
@@ -39,7 +40,9 @@ impl Gate {
             let running = inner.running.fetch_add(1, Ordering::SeqCst) + 1;
             inner.most.fetch_max(running, Ordering::SeqCst);
             let allowed = inner.allowed.lock().unwrap_or_else(PoisonError::into_inner);
-            let waited = inner.changed.wait_timeout_while(allowed, LIMIT, |allowed| *allowed == 0);
+            let waited = inner
+                .changed
+                .wait_timeout_while(allowed, LIMIT, |allowed| *allowed == 0);
             *waited.unwrap_or_else(PoisonError::into_inner).0 -= 1;
             inner.running.fetch_sub(1, Ordering::SeqCst);
             ok(request.target())
@@ -49,7 +52,11 @@ impl Gate {
 
     /// Releases `count` more responses.
     fn open(&self, count: usize) {
-        *self.state.allowed.lock().unwrap_or_else(PoisonError::into_inner) += count;
+        *self
+            .state
+            .allowed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) += count;
         self.state.changed.notify_all();
     }
 
@@ -57,11 +64,16 @@ impl Gate {
     fn gateway(&self, limits: &Value) -> Fixed<'static> {
         let mut annotations = limits.clone();
         annotations["SlimFaas/LimitSynchronousCalls"] = json!("true");
-        Fixed::new().function("f", format!("http://{}", self.backend.address), &annotations)
+        Fixed::new().function(
+            "f",
+            format!("http://{}", self.backend.address),
+            &annotations,
+        )
     }
 }
 
-/// Starts `count` calls, each after the previous one has arrived, runs `then`, and returns the responses.
+/// Starts `count` calls, each after the previous one has arrived, runs `then`, and returns the
+/// responses.
 fn call_in_order(
     gateway: &Gateway,
     count: usize,
@@ -72,25 +84,43 @@ fn call_in_order(
         let mut calls = Vec::new();
         for number in 0..count {
             calls.push(scope.spawn(move || gateway.get(format!("/function/f/{number}"))));
-            eventually("the call on its way", LIMIT, || Ok(has_arrived(number + 1)?.then_some(())))?;
+            eventually("the call on its way", LIMIT, || {
+                Ok(has_arrived(number + 1)?.then_some(()))
+            })?;
         }
         then()?;
-        calls.into_iter().map(|call| call.join().unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))).collect()
+        calls
+            .into_iter()
+            .map(|call| {
+                call.join()
+                    .unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))
+            })
+            .collect()
     })
 }
 
 fn gauge(gateway: &Gateway, name: &str) -> Result<usize> {
-    Ok(usize::try_from(gateway.metric(&format!("slimfaas_function_requests_{name}"), &[])?)?)
+    Ok(usize::try_from(gateway.metric(
+        &format!("slimfaas_function_requests_{name}"),
+        &[],
+    )?)?)
 }
 
 #[test]
 fn calls_over_the_concurrency_limit_wait_in_order() -> Result<()> {
-    for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
+    for limit in [
+        "SlimFaas/NumberParallelRequest",
+        "SlimFaas/NumberParallelRequestPerPod",
+    ] {
         let gate = Gate::start()?;
         let gateway = gate.gateway(&json!({ limit: "3" })).start()?;
-        let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
+        let has_arrived =
+            |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
         let answers = call_in_order(&gateway, 10, has_arrived, || {
-            assert_eq!((gauge(&gateway, "in_flight")?, gauge(&gateway, "waiting")?), (3, 7));
+            assert_eq!(
+                (gauge(&gateway, "in_flight")?, gauge(&gateway, "waiting")?),
+                (3, 7)
+            );
             for done in 1..=10_usize {
                 gate.open(1);
                 let left = 10 - done;
@@ -107,9 +137,18 @@ fn calls_over_the_concurrency_limit_wait_in_order() -> Result<()> {
             assert_eq!((answer.status, answer.text()), (200, format!("/{number}")));
         }
         assert_eq!(gate.state.most.load(Ordering::SeqCst), 3, "{limit}");
-        let arrived: Vec<String> = gate.backend.requests().iter().map(|request| request.target().to_owned()).collect();
+        let arrived: Vec<String> = gate
+            .backend
+            .requests()
+            .iter()
+            .map(|request| request.target().to_owned())
+            .collect();
         // The first three take their slots together; those that waited come in their order.
-        assert_eq!(arrived[3..], ["/3", "/4", "/5", "/6", "/7", "/8", "/9"], "{limit}");
+        assert_eq!(
+            arrived[3..],
+            ["/3", "/4", "/5", "/6", "/7", "/8", "/9"],
+            "{limit}"
+        );
     }
     Ok(())
 }
@@ -117,7 +156,10 @@ fn calls_over_the_concurrency_limit_wait_in_order() -> Result<()> {
 /// `/3` calls `/2`, which calls `/1`, and `/1` publishes an event to its own function.
 #[test]
 fn function_with_a_limit_of_one_calls_itself() -> Result<()> {
-    for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
+    for limit in [
+        "SlimFaas/NumberParallelRequest",
+        "SlimFaas/NumberParallelRequestPerPod",
+    ] {
         let address = Arc::new(OnceLock::new());
         let known = Arc::clone(&address);
         let backend = Backend::start(move |request| {
@@ -139,13 +181,27 @@ fn function_with_a_limit_of_one_calls_itself() -> Result<()> {
             .set("SlimFaas__Store__Directory", dir.path().display())
             .start()?;
         address.get_or_init(|| gateway.address);
-        assert_eq!(gateway.get("/function/f/3")?.text(), "200 200 204 ", "{limit}");
+        assert_eq!(
+            gateway.get("/function/f/3")?.text(),
+            "200 200 204 ",
+            "{limit}"
+        );
         for _ in 0..2 {
-            eventually("a 202", LIMIT, || Ok((gateway.get("/async-function/f/3")?.status == 202).then_some(())))?;
+            eventually("a 202", LIMIT, || {
+                Ok((gateway.get("/async-function/f/3")?.status == 202).then_some(()))
+            })?;
         }
         let requests = backend.wait_for_requests(12)?;
-        let targets: String = requests.iter().take(12).map(|request| request.target()).collect();
-        assert_eq!(targets, "/3/2/1/0".repeat(3), "{limit}: queued requests run one at a time");
+        let targets: String = requests
+            .iter()
+            .take(12)
+            .map(|request| request.target())
+            .collect();
+        assert_eq!(
+            targets,
+            "/3/2/1/0".repeat(3),
+            "{limit}: queued requests run one at a time"
+        );
     }
     Ok(())
 }
@@ -157,12 +213,28 @@ fn limits_waiting_calls() -> Result<()> {
         .gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" }))
         .set("SlimFaas__Limits__WaitingPerFunction", 2)
         .start()?;
-    let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
+    let has_arrived =
+        |count| Ok(gauge(&gateway, "in_flight")? + gauge(&gateway, "waiting")? == count);
     let answers = call_in_order(&gateway, 3, has_arrived, || {
         let refused = gateway.get("/function/f/one-too-many")?;
-        assert_eq!((refused.status, refused.header("retry-after")), (503, Some("5")));
-        assert!(refused.text().contains("urn:slimfaas:problem:too-many-waiting"), "{}", refused.text());
-        assert!(refused.text().contains("2 requests are already waiting for this function"), "{}", refused.text());
+        assert_eq!(
+            (refused.status, refused.header("retry-after")),
+            (503, Some("5"))
+        );
+        assert!(
+            refused
+                .text()
+                .contains("urn:slimfaas:problem:too-many-waiting"),
+            "{}",
+            refused.text()
+        );
+        assert!(
+            refused
+                .text()
+                .contains("2 requests are already waiting for this function"),
+            "{}",
+            refused.text()
+        );
         assert_eq!(gauge(&gateway, "waiting")?, 2);
         gate.open(3);
         Ok(())
@@ -185,8 +257,15 @@ fn waiting_for_a_slot_times_out() -> Result<()> {
         |count| Ok(gauge(&gateway, "in_flight")? == count),
         || {
             let refused = gateway.get("/function/f/late")?;
-            assert_eq!((refused.status, refused.header("retry-after")), (503, Some("5")));
-            assert!(refused.text().contains("urn:slimfaas:problem:slot-timeout"), "{}", refused.text());
+            assert_eq!(
+                (refused.status, refused.header("retry-after")),
+                (503, Some("5"))
+            );
+            assert!(
+                refused.text().contains("urn:slimfaas:problem:slot-timeout"),
+                "{}",
+                refused.text()
+            );
             assert_eq!(gauge(&gateway, "waiting")?, 0);
             gate.open(1);
             Ok(())
@@ -201,17 +280,18 @@ fn waiting_for_a_slot_times_out() -> Result<()> {
 #[test]
 fn a_disconnected_caller_stops_waiting() -> Result<()> {
     let gate = Gate::start()?;
-    let gateway = gate.gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" })).start()?;
+    let gateway = gate
+        .gateway(&json!({ "SlimFaas/NumberParallelRequest": "1" }))
+        .start()?;
     let has_arrived = |count| Ok(gauge(&gateway, "in_flight")? == count);
     call_in_order(&gateway, 1, has_arrived, || {
         let mut leaving = Connection::open(gateway.address)?;
         leaving.send("GET /function/f/leaving HTTP/1.1\r\nHost: h\r\n\r\n")?;
-        let waiting =
-            |count| {
-                eventually("the number of waiting calls", LIMIT, || {
-                    Ok((gauge(&gateway, "waiting")? == count).then_some(()))
-                })
-            };
+        let waiting = |count| {
+            eventually("the number of waiting calls", LIMIT, || {
+                Ok((gauge(&gateway, "waiting")? == count).then_some(()))
+            })
+        };
         waiting(1)?;
         drop(leaving);
         waiting(0)?;
@@ -219,7 +299,12 @@ fn a_disconnected_caller_stops_waiting() -> Result<()> {
         assert_eq!(gateway.get("/function/f/next")?.text(), "/next");
         Ok(())
     })?;
-    let arrived: Vec<String> = gate.backend.requests().iter().map(|request| request.target().to_owned()).collect();
+    let arrived: Vec<String> = gate
+        .backend
+        .requests()
+        .iter()
+        .map(|request| request.target().to_owned())
+        .collect();
     assert_eq!(arrived, ["/0", "/next"]);
     Ok(())
 }
@@ -228,22 +313,42 @@ fn a_disconnected_caller_stops_waiting() -> Result<()> {
 fn rejects_body_over_limit() -> Result<()> {
     const BYTES: usize = 1000;
     let backend = Backend::start(|request| ok(&request.body.len().to_string()))?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__BodyBytes", BYTES).start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Limits__BodyBytes", BYTES)
+        .start()?;
     let fits = client::post(gateway.address, "/function/f/x", &[b'a'; BYTES])?;
     assert_eq!((fits.status, fits.text().as_str()), (200, "1000"));
     let over = client::post(gateway.address, "/function/f/x", &[b'a'; BYTES + 1])?;
-    assert_eq!((over.status, over.header("connection")), (413, Some("close")));
-    assert!(over.text().contains("larger than 1000 bytes"), "{}", over.text());
-    assert_eq!(backend.requests().len(), 1, "a request with an excessive Content-Length was forwarded");
+    assert_eq!(
+        (over.status, over.header("connection")),
+        (413, Some("close"))
+    );
+    assert!(
+        over.text().contains("larger than 1000 bytes"),
+        "{}",
+        over.text()
+    );
+    assert_eq!(
+        backend.requests().len(),
+        1,
+        "a request with an excessive Content-Length was forwarded"
+    );
 
     let chunked = |chunks: &[usize]| {
-        let chunks: String = chunks.iter().map(|length| format!("{length:x}\r\n{}\r\n", "a".repeat(*length))).collect();
+        let chunks: String = chunks
+            .iter()
+            .map(|length| format!("{length:x}\r\n{}\r\n", "a".repeat(*length)))
+            .collect();
         let head = "POST /function/f/x HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n";
         client::request(gateway.address, &format!("{head}{chunks}0\r\n\r\n"))
     };
     assert_eq!(chunked(&[400, 600])?.status, 200);
     assert_eq!(chunked(&[400, 601])?.status, 413);
-    let whole = backend.requests().iter().filter(|request| request.is_whole).count();
+    let whole = backend
+        .requests()
+        .iter()
+        .filter(|request| request.is_whole)
+        .count();
     assert_eq!(whole, 2, "a body that was cut must not look whole");
     gateway.wait_for_metric("slimfaas_rejections_total", &["body-too-large"], 2)?;
     Ok(())
@@ -252,7 +357,9 @@ fn rejects_body_over_limit() -> Result<()> {
 #[test]
 fn rejects_headers_over_limit() -> Result<()> {
     let backend = Backend::start(|_| ok("fits"))?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__HeaderBytes", "16KiB").start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Limits__HeaderBytes", "16KiB")
+        .start()?;
     let with = |length: usize| {
         let start = "GET /function/f/x HTTP/1.1\r\nHost: h\r\nX-Long: ";
         let value = "a".repeat(length - start.len() - 4);
@@ -269,7 +376,9 @@ fn rejects_headers_over_limit() -> Result<()> {
 #[test]
 fn at_the_limit_of_connections_the_longest_unused_one_is_closed() -> Result<()> {
     let backend = Backend::start(|_| ok("served"))?;
-    let gateway = Fixed::at(backend.address).set("SlimFaas__Limits__Connections", 3).start()?;
+    let gateway = Fixed::at(backend.address)
+        .set("SlimFaas__Limits__Connections", 3)
+        .start()?;
     let request = "GET /function/f/x HTTP/1.1\r\nHost: h\r\n\r\n";
     let mut served = Vec::new();
     for _ in 0..3 {
@@ -277,14 +386,18 @@ fn at_the_limit_of_connections_the_longest_unused_one_is_closed() -> Result<()> 
         connection.send(request)?;
         assert_eq!(connection.answer()?.text(), "served");
         served.push(connection);
-        // The gateway orders idle connections by a timestamp that it takes after the response, and that a client cannot
-        // observe without opening another connection.
+        // The gateway orders idle connections by a timestamp that it takes after the response, and
+        // that a client cannot observe without opening another connection.
         std::thread::sleep(Duration::from_millis(500));
     }
     let mut fourth = Connection::open(gateway.address)?;
     fourth.send(request)?;
     assert_eq!(fourth.answer()?.text(), "served");
-    assert_eq!(served.remove(0).rest()?, b"", "the longest unused one stays open");
+    assert_eq!(
+        served.remove(0).rest()?,
+        b"",
+        "the longest unused one stays open"
+    );
     for mut other in served {
         other.send(request)?;
         assert_eq!(other.answer()?.text(), "served");
@@ -296,7 +409,9 @@ fn at_the_limit_of_connections_the_longest_unused_one_is_closed() -> Result<()> 
 fn rejects_response_head_over_limit() -> Result<()> {
     let backend = Backend::start(|_| {
         let long = "a".repeat(256 * 1024);
-        super::backend::keep(&format!("HTTP/1.1 200 OK\r\nx-long: {long}\r\ncontent-length: 0\r\n\r\n"))
+        super::backend::keep(&format!(
+            "HTTP/1.1 200 OK\r\nx-long: {long}\r\ncontent-length: 0\r\n\r\n"
+        ))
     })?;
     let gateway = Fixed::at(backend.address).start()?;
     let mut connection = Connection::open(gateway.address)?;
@@ -310,13 +425,17 @@ fn rejects_response_head_over_limit() -> Result<()> {
 fn always_releases_the_slot() -> Result<()> {
     let backend = Backend::start(|request| match request.target() {
         "/closes" => Reply::Close(Vec::new()),
-        "/breaks-off" => Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart".to_vec()),
+        "/breaks-off" => {
+            Reply::Close(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart".to_vec())
+        }
         "/garbage" => Reply::Close(b"garbage\r\n\r\n".to_vec()),
         "/silent" => {
             std::thread::sleep(Duration::from_secs(3));
             ok("late")
         }
-        "/switches" => Reply::Close(b"HTTP/1.1 101 Switching Protocols\r\nupgrade: x\r\n\r\n".to_vec()),
+        "/switches" => {
+            Reply::Close(b"HTTP/1.1 101 Switching Protocols\r\nupgrade: x\r\n\r\n".to_vec())
+        }
         "/no-body" => super::backend::keep("HTTP/1.1 204 No Content\r\n\r\n"),
         other => ok(other),
     })?;
@@ -333,7 +452,11 @@ fn always_releases_the_slot() -> Result<()> {
         .set("SlimFaas__Limits__SlotTimeoutSeconds", 30)
         .start()?;
     let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\n";
-    let big = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{}\r\n0\r\n", 2000, "a".repeat(2000));
+    let big = format!(
+        "Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{}\r\n0\r\n",
+        2000,
+        "a".repeat(2000)
+    );
     for (target, more, leaves_early) in [
         ("/closes", "", false),
         ("/breaks-off", "", false),
@@ -348,21 +471,37 @@ fn always_releases_the_slot() -> Result<()> {
         ("/too-big", &big, false),
         ("/too-slow", "Content-Length: 900\r\n\r\npart", false),
         ("/body-cut", "Content-Length: 900\r\n\r\npart", true),
-        ("/bad-chunk", "Transfer-Encoding: chunked\r\n\r\nxyz\r\n", false),
+        (
+            "/bad-chunk",
+            "Transfer-Encoding: chunked\r\n\r\nxyz\r\n",
+            false,
+        ),
     ] {
         let mut connection = Connection::open(gateway.address)?;
-        let end = if more.contains("\r\n\r\n") { "" } else { "\r\n" };
-        connection.send(format!("POST /function/f{target} HTTP/1.1\r\nHost: h\r\n{more}{end}"))?;
+        let end = if more.contains("\r\n\r\n") {
+            ""
+        } else {
+            "\r\n"
+        };
+        connection.send(format!(
+            "POST /function/f{target} HTTP/1.1\r\nHost: h\r\n{more}{end}"
+        ))?;
         if !leaves_early {
             // The response, if any, does not matter.
             let _answer = connection.head();
         }
         drop(connection);
-        // A busy machine may exceed the short response timeout; a leaked slot gives another rejection.
+        // A busy machine may exceed the short response timeout; a leaked slot gives another
+        // rejection.
         let next = eventually("a response", LIMIT, || {
-            Ok(Some(gateway.get("/function/f/next")?).filter(|next| !next.text().contains("response-timeout")))
+            Ok(Some(gateway.get("/function/f/next")?)
+                .filter(|next| !next.text().contains("response-timeout")))
         })?;
-        assert_eq!((next.status, next.text().as_str()), (200, "/next"), "after {target}");
+        assert_eq!(
+            (next.status, next.text().as_str()),
+            (200, "/next"),
+            "after {target}"
+        );
     }
     gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
     gateway.wait_for_metric("slimfaas_function_requests_waiting", &[], 0)

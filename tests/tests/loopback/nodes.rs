@@ -26,15 +26,27 @@ pub(super) struct Nodes<'a> {
 
 impl<'a> Nodes<'a> {
     pub(super) fn new(function: SocketAddr, scratch: &'a Scratch) -> Result<Self> {
-        Ok(Self { function, scratch, peers: PeerGroup::new(scratch)? })
+        Ok(Self {
+            function,
+            scratch,
+            peers: PeerGroup::new(scratch)?,
+        })
     }
 
     pub(super) fn start(&self, node: u16) -> Result<Gateway> {
-        let retries = json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [1, 1, 1]}}).to_string();
+        let retries =
+            json!({"DefaultAsync": {"HttpTimeout": 5, "TimeoutRetries": [1, 1, 1]}}).to_string();
         self.peers
             .member(node, Fixed::new())
-            .function("f", format!("http://{}", self.function), &json!({"SlimFaas/Configuration": retries}))
-            .set("SlimFaas__AdminTokenFile", self.scratch.path().join("token").display())
+            .function(
+                "f",
+                format!("http://{}", self.function),
+                &json!({"SlimFaas/Configuration": retries}),
+            )
+            .set(
+                "SlimFaas__AdminTokenFile",
+                self.scratch.path().join("token").display(),
+            )
             .start()
     }
 }
@@ -58,7 +70,10 @@ fn enqueue(address: SocketAddr, target: &str) -> Result<String> {
 
 fn delivered(backend: &Backend) -> BTreeSet<String> {
     let requests = backend.requests();
-    requests.iter().filter_map(|request| request.header("slimfaas-element-id").map(str::to_owned)).collect()
+    requests
+        .iter()
+        .filter_map(|request| request.header("slimfaas-element-id").map(str::to_owned))
+        .collect()
 }
 
 #[test]
@@ -67,7 +82,12 @@ fn delivers_requests_accepted_by_a_killed_peer() -> Result<()> {
     let nodes = Nodes::new(backend.address, &scratch)?;
     let mut gateways = [0, 1, 2].map(|node| nodes.start(node).map(Some));
     let running = |gateways: &[Result<Option<Gateway>>; 3]| -> Vec<SocketAddr> {
-        gateways.iter().flatten().flatten().map(|gateway| gateway.address).collect()
+        gateways
+            .iter()
+            .flatten()
+            .flatten()
+            .map(|gateway| gateway.address)
+            .collect()
     };
     for gateway in gateways.iter().flatten().flatten() {
         gateway.wait_until_ready()?;
@@ -85,7 +105,14 @@ fn delivers_requests_accepted_by_a_killed_peer() -> Result<()> {
     let seen = eventually("every accepted call is delivered", LIMIT, || {
         Ok(accepted.is_subset(&delivered(&backend)).then_some(()))
     });
-    let log = || gateways.iter().flatten().flatten().map(Gateway::log).collect::<String>();
+    let log = || {
+        gateways
+            .iter()
+            .flatten()
+            .flatten()
+            .map(Gateway::log)
+            .collect::<String>()
+    };
     seen.with_context(log)?;
 
     // It comes back with nothing on its disk, and becomes one of three again.
@@ -94,7 +121,9 @@ fn delivers_requests_accepted_by_a_killed_peer() -> Result<()> {
     back.wait_until_ready()?;
     wait_voters(&back, 3)?;
     let id = enqueue(back.address, CALL)?;
-    eventually("its call is delivered", LIMIT, || Ok(delivered(&backend).contains(&id).then_some(())))
+    eventually("its call is delivered", LIMIT, || {
+        Ok(delivered(&backend).contains(&id).then_some(()))
+    })
 }
 
 #[test]
@@ -112,7 +141,10 @@ fn a_local_manifest_runs_three_nodes() -> Result<()> {
     gateway.wait_for_metric("slimfaas_async_succeeded_total", &[], 6)?;
     for number in 0..3 {
         let answer = client::get(node(number), "/function/fib/hello/node")?;
-        assert_eq!((answer.status, answer.text().as_str()), (200, "Hello node from fib-0\n"));
+        assert_eq!(
+            (answer.status, answer.text().as_str()),
+            (200, "Hello node from fib-0\n")
+        );
     }
     assert!(gateway.terminate()?.success(), "{}", gateway.log());
     Ok(())

@@ -1,4 +1,5 @@
-//! Proxies in the functions' namespace are external. A fake API server lists pods with loopback addresses.
+//! Proxies in the functions' namespace are external. A fake API server lists pods with loopback
+//! addresses.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -47,8 +48,10 @@ impl Installation {
             "SlimFaas/SubscribeEvents": "paid,Public:news", "SlimFaas/OpenApi": "none",
         });
         let backend = Backend::start_at(([127, 0, 0, 2], 0).into(), |_| ok(""))?;
-        let containers = json!([{"name": "c", "ports": [{"containerPort": backend.address.port()}]}]);
-        let template = json!({"metadata": {"annotations": annotations}, "spec": {"containers": containers}});
+        let containers =
+            json!([{"name": "c", "ports": [{"containerPort": backend.address.port()}]}]);
+        let template =
+            json!({"metadata": {"annotations": annotations}, "spec": {"containers": containers}});
         let deployment = json!({
             "metadata": {"name": "secret", "namespace": "demo", "uid": "secret"},
             "spec": {"replicas": 1, "selector": {}, "template": template},
@@ -60,11 +63,46 @@ impl Installation {
         api.add_object("pods", pod("StatefulSet", "slimfaas", 1));
         for (kind, owner, host, field, key, text) in [
             ("ReplicaSet", "web-1", INSIDER, "labels", "app", "web"),
-            ("ReplicaSet", "edge-1", TRAEFIK, "labels", "app.kubernetes.io/name", "traefik"),
-            ("DaemonSet", "tunnel", UNTRUSTED, "annotations", "SlimFaas/DefaultTrust", "Untrusted"),
-            ("Job", "crawler", UNTRUSTED_JOB, "annotations", "SlimFaas/DefaultTrust", "Untrusted"),
-            ("DaemonSet", "balancer", DECLARED, "labels", "app", "balancer"),
-            ("DaemonSet", "cache", IN_DECLARED_NETWORK, "labels", "app", "cache"),
+            (
+                "ReplicaSet",
+                "edge-1",
+                TRAEFIK,
+                "labels",
+                "app.kubernetes.io/name",
+                "traefik",
+            ),
+            (
+                "DaemonSet",
+                "tunnel",
+                UNTRUSTED,
+                "annotations",
+                "SlimFaas/DefaultTrust",
+                "Untrusted",
+            ),
+            (
+                "Job",
+                "crawler",
+                UNTRUSTED_JOB,
+                "annotations",
+                "SlimFaas/DefaultTrust",
+                "Untrusted",
+            ),
+            (
+                "DaemonSet",
+                "balancer",
+                DECLARED,
+                "labels",
+                "app",
+                "balancer",
+            ),
+            (
+                "DaemonSet",
+                "cache",
+                IN_DECLARED_NETWORK,
+                "labels",
+                "app",
+                "cache",
+            ),
         ] {
             let mut caller = pod(kind, owner, host);
             caller["metadata"][field][key] = json!(text);
@@ -78,23 +116,41 @@ impl Installation {
             .set("KUBECONFIG", dir.path().join("kubeconfig").display())
             .set("SlimFaas__Namespace", "demo")
             .set("SlimFaas__Peer__Port", claim_ports(1)?)
-            .set("SlimFaas__Store__Directory", dir.path().join("store").display())
-            .set("SlimFaas__ViewerTokenFile", dir.path().join("token").display())
+            .set(
+                "SlimFaas__Store__Directory",
+                dir.path().join("store").display(),
+            )
+            .set(
+                "SlimFaas__ViewerTokenFile",
+                dir.path().join("token").display(),
+            )
             .set("SlimFaas__JobsConfiguration", jobs)
             .set("SlimFaas__TrustedProxies", "127.0.0.14,127.0.0.16/30")
             .set(option, value)
             .start()?;
-        let installation = Self { gateway, api, _dir: dir };
-        for (line, status) in [("POST /async-function/secret/", 202), ("GET /function/secret/", 200)] {
-            eventually(line, TIMEOUT, || Ok((installation.send(INSIDER, line, "")?.status == status).then_some(())))
-                .with_context(|| installation.gateway.log())?;
+        let installation = Self {
+            gateway,
+            api,
+            _dir: dir,
+        };
+        for (line, status) in [
+            ("POST /async-function/secret/", 202),
+            ("GET /function/secret/", 200),
+        ] {
+            eventually(line, TIMEOUT, || {
+                Ok((installation.send(INSIDER, line, "")?.status == status).then_some(()))
+            })
+            .with_context(|| installation.gateway.log())?;
         }
         Ok(installation)
     }
 
     fn send(&self, host: u8, line: &str, headers: &str) -> Result<Answer> {
-        let mut connection = Connection::open_from(Ipv4Addr::new(127, 0, 0, host).into(), self.gateway.address)?;
-        connection.send(format!("{line} HTTP/1.1\r\nHost: slimfaas\r\n{headers}\r\n"))?;
+        let mut connection =
+            Connection::open_from(Ipv4Addr::new(127, 0, 0, host).into(), self.gateway.address)?;
+        connection.send(format!(
+            "{line} HTTP/1.1\r\nHost: slimfaas\r\n{headers}\r\n"
+        ))?;
         connection.answer()
     }
 }
@@ -125,23 +181,49 @@ fn declared_proxies_are_external_and_others_are_reported() -> Result<()> {
                 ("GET /data/dead-letters", 200),
                 ("GET /debug/store", 200),
             ] {
-                let (found, expected) =
-                    (installation.send(host, line, headers)?.status, if is_internal { status } else { 404 });
+                let (found, expected) = (
+                    installation.send(host, line, headers)?.status,
+                    if is_internal { status } else { 404 },
+                );
                 if found != expected {
-                    failures.push(format!("{line} from {host} with {headers:?}: {found}, expected {expected}"));
+                    failures.push(format!(
+                        "{line} from {host} with {headers:?}: {found}, expected {expected}"
+                    ));
                 }
             }
         }
         assert!(failures.is_empty(), "fast path: {fast_path}: {failures:#?}");
-        assert!(installation.send(TRAEFIK, "GET /status-functions", "")?.text().contains("secret"));
+        assert!(
+            installation
+                .send(TRAEFIK, "GET /status-functions", "")?
+                .text()
+                .contains("secret")
+        );
 
         for _ in 0..3 {
-            assert_eq!(installation.send(INSIDER, "GET /function/secret/", FORWARDED)?.status, 200);
+            assert_eq!(
+                installation
+                    .send(INSIDER, "GET /function/secret/", FORWARDED)?
+                    .status,
+                200
+            );
         }
-        installation.gateway.wait_for_log("a private request that demo/web forwarded")?;
-        let is_event = |target: &String| target.starts_with("/apis/events.k8s.io/") && !target.contains('=');
-        eventually("an Event", TIMEOUT, || Ok(installation.api.requests().into_iter().find(is_event)))?;
-        assert_eq!(installation.gateway.log().matches("accepted a private request").count(), 1);
+        installation
+            .gateway
+            .wait_for_log("a private request that demo/web forwarded")?;
+        let is_event =
+            |target: &String| target.starts_with("/apis/events.k8s.io/") && !target.contains('=');
+        eventually("an Event", TIMEOUT, || {
+            Ok(installation.api.requests().into_iter().find(is_event))
+        })?;
+        assert_eq!(
+            installation
+                .gateway
+                .log()
+                .matches("accepted a private request")
+                .count(),
+            1
+        );
     }
     Ok(())
 }
@@ -149,7 +231,10 @@ fn declared_proxies_are_external_and_others_are_reported() -> Result<()> {
 #[test]
 fn option_hides_private_functions_and_jobs_from_external_callers() -> Result<()> {
     let installation = Installation::start("SlimFaas__HidePrivateFunctions", true)?;
-    let (report, token) = ("Prefer: return=representation\r\n", format!("Authorization: Bearer {TOKEN}\r\n"));
+    let (report, token) = (
+        "Prefer: return=representation\r\n",
+        format!("Authorization: Bearer {TOKEN}\r\n"),
+    );
     for (line, status, host, headers) in [
         ("GET /status-functions", 200, INSIDER, ""),
         ("GET /status-functions", 200, TRAEFIK, token.as_str()),
@@ -157,13 +242,32 @@ fn option_hides_private_functions_and_jobs_from_external_callers() -> Result<()>
         ("POST /publish-event/news/", 200, INSIDER, report),
         ("GET /metrics", 401, TRAEFIK, token.as_str()),
     ] {
-        let (hidden, shown) = (installation.send(TRAEFIK, line, report)?, installation.send(host, line, headers)?);
-        assert!(hidden.status == status && !hidden.text().contains("secret"), "{line}: {}", hidden.without_date());
-        assert!(shown.text().contains("secret"), "{line}: {}", shown.without_date());
+        let (hidden, shown) = (
+            installation.send(TRAEFIK, line, report)?,
+            installation.send(host, line, headers)?,
+        );
+        assert!(
+            hidden.status == status && !hidden.text().contains("secret"),
+            "{line}: {}",
+            hidden.without_date()
+        );
+        assert!(
+            shown.text().contains("secret"),
+            "{line}: {}",
+            shown.without_date()
+        );
     }
-    for line in ["GET /status-function/secret", "POST /wake-function/secret", "GET /job/secret-job"] {
+    for line in [
+        "GET /status-function/secret",
+        "POST /wake-function/secret",
+        "GET /job/secret-job",
+    ] {
         let absent = installation.send(TRAEFIK, &line.replace("secret", "absent"), "")?;
-        assert_eq!(installation.send(TRAEFIK, line, "")?.without_date(), absent.without_date(), "{line}");
+        assert_eq!(
+            installation.send(TRAEFIK, line, "")?.without_date(),
+            absent.without_date(),
+            "{line}"
+        );
         assert!(installation.send(INSIDER, line, "")?.status < 300, "{line}");
     }
     Ok(())

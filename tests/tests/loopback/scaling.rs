@@ -17,7 +17,10 @@ const CALLS: usize = 50;
 
 /// One example function; `annotations` are lines of YAML.
 fn example(annotations: &[&str]) -> Result<Gateway> {
-    let lines: String = annotations.iter().map(|line| format!("      {line}\n")).collect();
+    let lines: String = annotations
+        .iter()
+        .map(|line| format!("      {line}\n"))
+        .collect();
     Gateway::local(&format!(
         "  fun:\n    command: [\"${{SLIMFAAS_EXE}}\", example-function]\n    environment: {{ FUNCTION_NAME: fun }}\n    \
          annotations:\n      SlimFaas/Function: \"true\"\n{lines}"
@@ -27,13 +30,24 @@ fn example(annotations: &[&str]) -> Result<Gateway> {
 /// Makes `count` concurrent calls, each on its own connection.
 fn call_at_once(gateway: &Gateway, count: usize, target: &str) -> Vec<Result<Answer>> {
     scope(|scope| {
-        let calls: Vec<_> = (0..count).map(|_| scope.spawn(|| gateway.get(target))).collect();
-        calls.into_iter().map(|call| call.join().unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))).collect()
+        let calls: Vec<_> = (0..count)
+            .map(|_| scope.spawn(|| gateway.get(target)))
+            .collect();
+        calls
+            .into_iter()
+            .map(|call| {
+                call.join()
+                    .unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))
+            })
+            .collect()
     })
 }
 
 fn scalings(gateway: &Gateway, direction: &str) -> Result<u64> {
-    gateway.metric("slimfaas_scale_decisions_total", &[&format!("direction=\"{direction}\"")])
+    gateway.metric(
+        "slimfaas_scale_decisions_total",
+        &[&format!("direction=\"{direction}\"")],
+    )
 }
 
 #[test]
@@ -41,26 +55,50 @@ fn fifty_first_calls_start_one_process() -> Result<()> {
     let gateway = example(&["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"60\""])?;
     for answer in call_at_once(&gateway, CALLS, "/function/fun/hello/all") {
         let answer = answer?;
-        assert_eq!((answer.status, answer.text().as_str()), (200, "Hello all from fun-0\n"));
+        assert_eq!(
+            (answer.status, answer.text().as_str()),
+            (200, "Hello all from fun-0\n")
+        );
     }
     gateway.wait_for_metric("slimfaas_scale_decisions_total", &["direction=\"up\""], 1)?;
     assert_eq!(scalings(&gateway, "down")?, 0);
-    assert_eq!(gateway.log().matches("started pod=").count(), 1, "{}", gateway.log());
-    gateway.wait_for_metric("slimfaas_function_requests_total", &["code=\"2xx\""], CALLS as u64)?;
+    assert_eq!(
+        gateway.log().matches("started pod=").count(),
+        1,
+        "{}",
+        gateway.log()
+    );
+    gateway.wait_for_metric(
+        "slimfaas_function_requests_total",
+        &["code=\"2xx\""],
+        CALLS as u64,
+    )?;
     Ok(())
 }
 
 #[test]
 fn calls_longer_than_the_inactivity_timeout_finish() -> Result<()> {
-    let gateway = example(&["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"1\"", "SlimFaas/ReplicasAtStart: \"2\""])?;
+    let gateway = example(&[
+        "SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"1\"",
+        "SlimFaas/ReplicasAtStart: \"2\"",
+    ])?;
     let longest = gateway.keep_awake("fun")?;
     for answer in call_at_once(&gateway, CALLS, "/function/fun/slow?ms=3000") {
         let answer = answer?;
-        assert_eq!((answer.status, answer.text().as_str()), (200, "waited 3000 ms\n"));
+        assert_eq!(
+            (answer.status, answer.text().as_str()),
+            (200, "waited 3000 ms\n")
+        );
     }
-    assert_eq!(scalings(&gateway, "down")?, 0, "scaled down with calls in flight");
+    assert_eq!(
+        scalings(&gateway, "down")?,
+        0,
+        "scaled down with calls in flight"
+    );
     drop(longest);
-    eventually("back at zero", LIMIT, || Ok((scalings(&gateway, "down")? == 1).then_some(())))
+    eventually("back at zero", LIMIT, || {
+        Ok((scalings(&gateway, "down")? == 1).then_some(()))
+    })
 }
 
 #[test]
@@ -72,7 +110,12 @@ fn calls_at_the_moment_of_scaling_down_are_answered() -> Result<()> {
         let text = answer.text();
         // The next replica may start while the last one still ends, and then has another name.
         let greets = text.starts_with("Hello there from fun-");
-        assert!(answer.status == 200 && greets, "{} {text}: {}", answer.status, gateway.log());
+        assert!(
+            answer.status == 200 && greets,
+            "{} {text}: {}",
+            answer.status,
+            gateway.log()
+        );
         if step >= 14 && scalings(&gateway, "down")? >= 3 {
             break;
         }
@@ -89,7 +132,12 @@ fn a_burst_at_the_moment_of_scaling_down_is_answered() -> Result<()> {
     for round in 0..8_u64 {
         for answer in call_at_once(&gateway, 8, "/function/fun/slow?ms=20") {
             let answer = answer?;
-            assert_eq!((answer.status, answer.text().as_str()), (200, "waited 20 ms\n"), "{}", gateway.log());
+            assert_eq!(
+                (answer.status, answer.text().as_str()),
+                (200, "waited 20 ms\n"),
+                "{}",
+                gateway.log()
+            );
         }
         std::thread::sleep(Duration::from_millis(985 + round * 5));
     }
@@ -103,25 +151,42 @@ fn running_calls_finish_when_the_gateway_ends() -> Result<()> {
     let address = gateway.address;
     let (backend, latch) = Backend::blocked()?;
     let answers: Result<Vec<Answer>> = scope(|scope| {
-        let call = || client::get(address, format!("/function/fun/call?url=http://{}/", backend.address));
+        let call = || {
+            client::get(
+                address,
+                format!("/function/fun/call?url=http://{}/", backend.address),
+            )
+        };
         let calls: Vec<_> = (0..CALLS).map(|_| scope.spawn(call)).collect();
         backend.wait_for_requests(CALLS)?;
         gateway.signal(Signal::TERM)?;
         gateway.wait_until_draining()?;
         latch.open();
         assert_eq!(gateway.wait()?.code(), Some(0), "{}", gateway.log());
-        calls.into_iter().map(|call| call.join().unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))).collect()
+        calls
+            .into_iter()
+            .map(|call| {
+                call.join()
+                    .unwrap_or_else(|_panic| Err(anyhow!("a call panicked")))
+            })
+            .collect()
     });
     for answer in answers? {
         assert_eq!((answer.status, answer.text().as_str()), (200, "done"));
     }
-    assert!(std::net::TcpStream::connect(address).is_err(), "something still listens");
+    assert!(
+        std::net::TcpStream::connect(address).is_err(),
+        "something still listens"
+    );
     Ok(())
 }
 
 #[test]
 fn a_replica_that_dies_takes_no_other_calls_with_it() -> Result<()> {
-    let gateway = example(&["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"60\"", "SlimFaas/ReplicasAtStart: \"2\""])?;
+    let gateway = example(&[
+        "SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"60\"",
+        "SlimFaas/ReplicasAtStart: \"2\"",
+    ])?;
     let names = || -> Result<Option<()>> {
         let ready = gateway.metric("slimfaas_autoscaler_ready_replicas", &[])?;
         Ok((ready == 2).then_some(()))
@@ -144,21 +209,35 @@ fn a_replica_that_dies_takes_no_other_calls_with_it() -> Result<()> {
 fn an_idle_gateway_does_not_spin() -> Result<()> {
     let gateway = example(&["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \"3600\""])?;
     gateway.wait_for_metric("slimfaas_function_requests_in_flight", &[], 0)?;
-    // Startup and contention only add CPU time, so one quiet second shows that the gateway does not spin.
-    // Its timers fire about 40 times a second in any build. A loop that never sleeps shows in the CPU time instead.
-    eventually("a second with less than 60 timeslices and 20 ms of CPU time", LIMIT, || {
-        let (timeslices, cpu) = (gateway.timeslices()?, gateway.cpu_time()?);
-        std::thread::sleep(Duration::from_secs(1));
-        // The sums fall when a thread exits.
-        let used = gateway.timeslices()?.checked_sub(timeslices).zip(gateway.cpu_time()?.checked_sub(cpu));
-        Ok(used.filter(|(timeslices, cpu)| *timeslices < 60 && *cpu < Duration::from_millis(20)).map(drop))
-    })
+    // Startup and contention only add CPU time, so one quiet second shows that the gateway does not
+    // spin. Its timers fire about 40 times a second in any build. A loop that never sleeps shows in
+    // the CPU time instead.
+    eventually(
+        "a second with less than 60 timeslices and 20 ms of CPU time",
+        LIMIT,
+        || {
+            let (timeslices, cpu) = (gateway.timeslices()?, gateway.cpu_time()?);
+            std::thread::sleep(Duration::from_secs(1));
+            // The sums fall when a thread exits.
+            let used = gateway
+                .timeslices()?
+                .checked_sub(timeslices)
+                .zip(gateway.cpu_time()?.checked_sub(cpu));
+            Ok(used
+                .filter(|(timeslices, cpu)| *timeslices < 60 && *cpu < Duration::from_millis(20))
+                .map(drop))
+        },
+    )
 }
 
-/// Covers slot counting, the scaling rule and the local cluster together. `tests/sim` covers scaling down.
+/// Covers slot counting, the scaling rule and the local cluster together. `tests/sim` covers
+/// scaling down.
 #[test]
 fn calls_over_the_concurrency_target_get_more_replicas() -> Result<()> {
-    let gateway = example(&["SlimFaas/Scale: '{\"ReplicaMax\": 3}'", "SlimFaas/NumberParallelRequestPerPod: \"1\""])?;
+    let gateway = example(&[
+        "SlimFaas/Scale: '{\"ReplicaMax\": 3}'",
+        "SlimFaas/NumberParallelRequestPerPod: \"1\"",
+    ])?;
     let stop = AtomicBool::new(false);
     let call = || -> Result<()> {
         while !stop.load(Ordering::Relaxed) {
@@ -173,7 +252,9 @@ fn calls_over_the_concurrency_target_get_more_replicas() -> Result<()> {
         let grown = gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], 3);
         stop.store(true, Ordering::Relaxed);
         for caller in callers {
-            caller.join().map_err(|_panic| anyhow!("a caller panicked"))??;
+            caller
+                .join()
+                .map_err(|_panic| anyhow!("a caller panicked"))??;
         }
         grown
     });
@@ -193,14 +274,19 @@ fn triggers_follow_the_metrics_of_pods() -> Result<()> {
         "Triggers": [{ "MetricName": "load", "Query": "max(example_load)", "Threshold": 10 }],
         "Behavior": { "ScaleDown": { "StabilizationWindowSeconds": 0 } },
     });
-    let gateway = example(&[&format!("SlimFaas/Scale: '{scale}'"), "prometheus.io/scrape: \"true\""])?;
+    let gateway = example(&[
+        &format!("SlimFaas/Scale: '{scale}'"),
+        "prometheus.io/scrape: \"true\"",
+    ])?;
     let load = |value: u32| -> Result<()> {
         let answer = gateway.get(format!("/function/fun/load?value={value}"))?;
         ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
         Ok(())
     };
     let replicas = |expected: u64| {
-        gateway.wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], expected).with_context(|| gateway.log())
+        gateway
+            .wait_for_metric("slimfaas_autoscaler_ready_replicas", &[], expected)
+            .with_context(|| gateway.log())
     };
     load(25)?;
     replicas(3)?;

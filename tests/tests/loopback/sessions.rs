@@ -1,4 +1,5 @@
-//! Session affinity, the waiting page and requests that do not wake, with functions that start and stop.
+//! Session affinity, the waiting page and requests that do not wake, with functions that start and
+//! stop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +22,10 @@ fn start(command: &[&str], mut annotations: Value) -> Result<Gateway> {
 }
 
 fn send(gateway: &Gateway, line: &str, headers: &str) -> Result<Answer> {
-    client::request(gateway.address, &format!("{line} HTTP/1.1\r\nHost: app.localhost\r\n{headers}\r\n"))
+    client::request(
+        gateway.address,
+        &format!("{line} HTTP/1.1\r\nHost: app.localhost\r\n{headers}\r\n"),
+    )
 }
 
 fn status(gateway: &Gateway, field: &str) -> Result<u64> {
@@ -31,18 +35,28 @@ fn status(gateway: &Gateway, field: &str) -> Result<u64> {
 
 /// Starts three replicas with this affinity.
 fn three_replicas(affinity: &str) -> Result<Gateway> {
-    let gateway = start(EXAMPLE, json!({"SlimFaas/SessionAffinity": affinity, "SlimFaas/ReplicasMin": "3"}))?;
-    eventually("three replicas", LIMIT, || Ok((status(&gateway, "NumberReady")? == 3).then_some(())))?;
+    let gateway = start(
+        EXAMPLE,
+        json!({"SlimFaas/SessionAffinity": affinity, "SlimFaas/ReplicasMin": "3"}),
+    )?;
+    eventually("three replicas", LIMIT, || {
+        Ok((status(&gateway, "NumberReady")? == 3).then_some(()))
+    })?;
     Ok(gateway)
 }
 
 /// Returns the answers of the replicas that six requests with these headers reach.
 fn reached(gateway: &Gateway, headers: &str) -> Result<BTreeSet<String>> {
-    (0..6).map(|_| Ok(send(gateway, "GET /hello/a", headers)?.text())).collect()
+    (0..6)
+        .map(|_| Ok(send(gateway, "GET /hello/a", headers)?.text()))
+        .collect()
 }
 
 fn cookie_of(answer: &Answer) -> Result<String> {
-    let cookie = answer.header("set-cookie").and_then(|cookie| cookie.split(';').next()).context("no cookie")?;
+    let cookie = answer
+        .header("set-cookie")
+        .and_then(|cookie| cookie.split(';').next())
+        .context("no cookie")?;
     Ok(format!("Cookie: theme=dark; {cookie}\r\n"))
 }
 
@@ -54,7 +68,10 @@ fn a_cookie_keeps_its_replica_while_that_lives() -> Result<()> {
         let first = send(&gateway, "GET /hello/a", "")?;
         let cookie = cookie_of(&first)?;
         assert_eq!(reached(&gateway, &cookie)?, BTreeSet::from([first.text()]));
-        assert_eq!(send(&gateway, "GET /hello/a", &cookie)?.header("set-cookie"), None);
+        assert_eq!(
+            send(&gateway, "GET /hello/a", &cookie)?.header("set-cookie"),
+            None
+        );
         replicas.insert(first.text());
         Ok((replicas.len() == 3).then_some(()))
     })?;
@@ -63,7 +80,10 @@ fn a_cookie_keeps_its_replica_while_that_lives() -> Result<()> {
     let (name, _tag) = cookie.rsplit_once('=').context("a cookie has a value")?;
     for stale in ["0123456789abcdef", "../x", ""] {
         let moved = send(&gateway, "GET /hello/a", &format!("{name}={stale}\r\n"))?;
-        assert_eq!(reached(&gateway, &cookie_of(&moved)?)?, BTreeSet::from([moved.text()]));
+        assert_eq!(
+            reached(&gateway, &cookie_of(&moved)?)?,
+            BTreeSet::from([moved.text()])
+        );
     }
     send(&gateway, "GET /crash", &cookie)?;
     assert_eq!(send(&gateway, "GET /hello/a", &cookie)?.status, 200);
@@ -89,27 +109,55 @@ fn addresses_and_chosen_values_are_spread_and_stay() -> Result<()> {
 fn the_function_never_sees_the_tag_of_its_session_header() -> Result<()> {
     let backend = Backend::start(|request| {
         let session = request.header("session").unwrap_or("issued");
-        keep(&format!("HTTP/1.1 200 OK\r\nSession: {session}\r\nContent-Length: 0\r\n\r\n"))
+        keep(&format!(
+            "HTTP/1.1 200 OK\r\nSession: {session}\r\nContent-Length: 0\r\n\r\n"
+        ))
     })?;
     let store = slimfaas_tests::process::Scratch::new("store")?;
     let annotations = json!({"SlimFaas/SessionAffinity": "Header:Session"});
     let fixed = Fixed::new().function("f", format!("http://{}", backend.address), &annotations);
-    let gateway = fixed.set("SlimFaas__Store__Directory", store.path().display()).start_ready()?;
-    let tagged = gateway.get("/function/f/")?.header("session").context("no session")?.to_owned();
+    let gateway = fixed
+        .set("SlimFaas__Store__Directory", store.path().display())
+        .start_ready()?;
+    let tagged = gateway
+        .get("/function/f/")?
+        .header("session")
+        .context("no session")?
+        .to_owned();
     assert!(tagged.starts_with("issued~"), "{tagged}");
     for value in [&*tagged, "chosen"] {
         assert_eq!(
-            send(&gateway, "GET /function/f/", &format!("Session: {value}\r\n"))?.header("session"),
+            send(
+                &gateway,
+                "GET /function/f/",
+                &format!("Session: {value}\r\n")
+            )?
+            .header("session"),
             Some(value)
         );
     }
-    assert_eq!(send(&gateway, "POST /async-function/f/queued", &format!("Session: {tagged}\r\n"))?.status, 202);
+    assert_eq!(
+        send(
+            &gateway,
+            "POST /async-function/f/queued",
+            &format!("Session: {tagged}\r\n")
+        )?
+        .status,
+        202
+    );
     eventually("the delivery", LIMIT, || {
-        Ok(backend.requests().into_iter().find(|request| request.target() == "/queued"))
+        Ok(backend
+            .requests()
+            .into_iter()
+            .find(|request| request.target() == "/queued"))
     })?;
     let requests = backend.requests();
     assert_eq!(
-        Vec::from_iter(requests.iter().filter_map(|request| request.header("session"))),
+        Vec::from_iter(
+            requests
+                .iter()
+                .filter_map(|request| request.header("session"))
+        ),
         ["issued", "chosen", "issued"]
     );
     Ok(())
@@ -124,9 +172,13 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
     let gateway = start(EXAMPLE, annotations)?;
     let agent = "User-Agent: Uptime-Kuma/1.23\r\n";
     let poll = || {
-        Ok::<_, anyhow::Error>([send(&gateway, "GET /hello/monitor", "")?, send(&gateway, "GET /slow?ms=200", agent)?])
+        Ok::<_, anyhow::Error>([
+            send(&gateway, "GET /hello/monitor", "")?,
+            send(&gateway, "GET /slow?ms=200", agent)?,
+        ])
     };
-    let is_asleep = |answer: &Answer| answer.status == 200 && answer.header("slimfaas-state") == Some("asleep");
+    let is_asleep =
+        |answer: &Answer| answer.status == 200 && answer.header("slimfaas-state") == Some("asleep");
     assert!(poll()?.iter().all(is_asleep));
     assert_eq!(status(&gateway, "NumberRequested")?, 0);
 
@@ -135,10 +187,16 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
     drop(call);
     eventually("the function sleeps although it is polled", LIMIT, || {
         let answers = poll()?;
-        assert!(answers.iter().all(|answer| answer.status == 200), "{answers:?}");
+        assert!(
+            answers.iter().all(|answer| answer.status == 200),
+            "{answers:?}"
+        );
         Ok(answers.iter().all(is_asleep).then_some(()))
     })?;
-    assert_eq!(send(&gateway, "POST /echo", agent)?.header("slimfaas-state"), None);
+    assert_eq!(
+        send(&gateway, "POST /echo", agent)?.header("slimfaas-state"),
+        None
+    );
     Ok(())
 }
 
@@ -150,12 +208,21 @@ fn browsers_and_monitors_learn_that_a_start_failed() -> Result<()> {
     let gateway = start(&["/bin/sh", "-c", "exit 1"], annotations)?;
     let page = eventually("the page of a failed start", LIMIT, || {
         let page = send(&gateway, "GET /", "Accept: text/html\r\n")?;
-        assert_eq!((page.status, page.header("cache-control")), (503, Some("no-store")));
+        assert_eq!(
+            (page.status, page.header("cache-control")),
+            (503, Some("no-store"))
+        );
         Ok((page.header("slimfaas-state") == Some("failed")).then_some(page))
     })?;
     assert!(page.header("retry-after").is_some() && !page.text().contains("exit"));
-    assert!(send(&gateway, "GET /", "Accept: application/json\r\n")?.text().contains("start-failed"));
-    eventually("no replicas", LIMIT, || Ok((status(&gateway, "NumberRequested")? == 0).then_some(())))?;
+    assert!(
+        send(&gateway, "GET /", "Accept: application/json\r\n")?
+            .text()
+            .contains("start-failed")
+    );
+    eventually("no replicas", LIMIT, || {
+        Ok((status(&gateway, "NumberRequested")? == 0).then_some(()))
+    })?;
     assert_eq!(send(&gateway, "GET /health", "")?.status, 503);
     Ok(())
 }
@@ -165,11 +232,16 @@ fn the_page_of_a_local_function_can_use_the_gateways_host() -> Result<()> {
     let gateway = start(EXAMPLE, json!({}))?;
     let port = gateway.address.port();
     let post = |origin: &str| {
-        let head = format!("POST /async-function/app/ HTTP/1.1\r\nHost: localhost:{port}\r\nOrigin: {origin}\r\n\r\n");
+        let head = format!(
+            "POST /async-function/app/ HTTP/1.1\r\nHost: localhost:{port}\r\nOrigin: {origin}\r\n\r\n"
+        );
         client::request(gateway.address, &head)
     };
     let answer = post(&format!("http://app.localhost:{port}"))?;
-    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (202, Some("*")));
+    assert_eq!(
+        (answer.status, answer.header("access-control-allow-origin")),
+        (202, Some("*"))
+    );
     assert_eq!(post("http://app.localhost:1")?.status, 403);
     assert_eq!(post(&format!("http://evil.example:{port}"))?.status, 403);
     Ok(())

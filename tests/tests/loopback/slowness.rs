@@ -8,13 +8,17 @@ use super::backend::{Backend, ok};
 use super::client::{Connection, status_of};
 use super::gateway::{Fixed, Gateway};
 
-/// Deadline for the gateway to close a connection. It is just below the default header timeout, so that a gateway
-/// that ignores the configured timeout fails.
+/// Deadline for the gateway to close a connection. It is just below the default header timeout, so
+/// that a gateway that ignores the configured timeout fails.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(29);
 
 fn start(options: &[(&'static str, &str)]) -> Result<(Gateway, Backend)> {
     let backend = Backend::start(|_| ok("answered"))?;
-    let gateway = options.iter().fold(Fixed::at(backend.address), |fixed, (name, value)| fixed.set(name, value));
+    let gateway = options
+        .iter()
+        .fold(Fixed::at(backend.address), |fixed, (name, value)| {
+            fixed.set(name, value)
+        });
     Ok((gateway.start()?, backend))
 }
 
@@ -44,7 +48,11 @@ fn drip(gateway: &Gateway, first: &str, piece: &str) -> Result<String> {
 #[test]
 fn slow_headers_time_out() -> Result<()> {
     let (gateway, backend) = start(&[("SlimFaas__Limits__HeadersTimeoutSeconds", "1")])?;
-    let output = drip(&gateway, "GET /function/f/x HTTP/1.1\r\nHost: h\r\n", "X-A: b\r\n")?;
+    let output = drip(
+        &gateway,
+        "GET /function/f/x HTTP/1.1\r\nHost: h\r\n",
+        "X-A: b\r\n",
+    )?;
     assert!(output.is_empty() || status_of(&output)? == 408, "{output}");
     assert_eq!(backend.requests(), []);
     Ok(())
@@ -52,16 +60,33 @@ fn slow_headers_time_out() -> Result<()> {
 
 #[test]
 fn slow_bodies_get_408() -> Result<()> {
-    let (gateway, _backend) =
-        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "1"), ("SlimFaas__Limits__BodyBytesPerSecond", "10000")])?;
+    let (gateway, _backend) = start(&[
+        ("SlimFaas__Limits__BodyRateGraceSeconds", "1"),
+        ("SlimFaas__Limits__BodyBytesPerSecond", "10000"),
+    ])?;
     let head = "POST /function/f/x HTTP/1.1\r\nHost: h\r\n";
     // 1,000 bytes per second: above the default minimum, and below the configured one.
-    let output = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), &"slow".repeat(25))?;
+    let output = drip(
+        &gateway,
+        &format!("{head}Content-Length: 100000\r\n\r\n"),
+        &"slow".repeat(25),
+    )?;
     assert_eq!(status_of(&output)?, 408, "{output}");
-    assert!(output.contains("urn:slimfaas:problem:body-too-slow"), "{output}");
-    let output = drip(&gateway, &format!("{head}Transfer-Encoding: chunked\r\n\r\n"), "1\r\na\r\n")?;
+    assert!(
+        output.contains("urn:slimfaas:problem:body-too-slow"),
+        "{output}"
+    );
+    let output = drip(
+        &gateway,
+        &format!("{head}Transfer-Encoding: chunked\r\n\r\n"),
+        "1\r\na\r\n",
+    )?;
     assert_eq!(status_of(&output)?, 408, "{output}");
-    let output = drip(&gateway, &format!("{head}Content-Length: 100000\r\n\r\n"), "")?;
+    let output = drip(
+        &gateway,
+        &format!("{head}Content-Length: 100000\r\n\r\n"),
+        "",
+    )?;
     assert_eq!(status_of(&output)?, 408, "{output}");
     gateway.wait_for_metric("slimfaas_rejections_total", &["body-too-slow"], 3)?;
     Ok(())
@@ -69,8 +94,10 @@ fn slow_bodies_get_408() -> Result<()> {
 
 #[test]
 fn a_body_at_the_rate_passes() -> Result<()> {
-    let (gateway, _backend) =
-        start(&[("SlimFaas__Limits__BodyRateGraceSeconds", "2"), ("SlimFaas__Limits__BodyBytesPerSecond", "200")])?;
+    let (gateway, _backend) = start(&[
+        ("SlimFaas__Limits__BodyRateGraceSeconds", "2"),
+        ("SlimFaas__Limits__BodyBytesPerSecond", "200"),
+    ])?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send("POST /function/f/x HTTP/1.1\r\nHost: h\r\nContent-Length: 8000\r\n\r\n")?;
     for _ in 0..20 {
@@ -87,7 +114,10 @@ fn slow_first_bytes_time_out() -> Result<()> {
     // The beginning of what could be HTTP/2, then of what could be anything, then nothing at all.
     for first in ["PRI * HTTP/2.0\r\n", "P", ""] {
         let output = drip(&gateway, first, "")?;
-        assert!(output.is_empty() || status_of(&output)? == 408, "{first:?}: {output}");
+        assert!(
+            output.is_empty() || status_of(&output)? == 408,
+            "{first:?}: {output}"
+        );
     }
     assert_eq!(backend.requests(), []);
     Ok(())
@@ -127,7 +157,11 @@ fn slow_headers_of_a_later_request_time_out() -> Result<()> {
     // Within the packet of the first request, and after its answer.
     for begun in ["GET /function/f/y HTTP/1.1\r\n", ""] {
         let output = drip(&gateway, &format!("{first}{begun}"), "X")?;
-        assert_eq!((status_of(&output)?, output.matches("HTTP/1.1 ").count()), (200, 1), "{output}");
+        assert_eq!(
+            (status_of(&output)?, output.matches("HTTP/1.1 ").count()),
+            (200, 1),
+            "{output}"
+        );
     }
     assert_eq!(backend.requests().len(), 2);
     Ok(())
@@ -139,14 +173,17 @@ fn connections_that_are_not_between_requests_may_be_silent() -> Result<()> {
     let backend = Backend::raw(move |mut stream, head| {
         use std::io::{Read, Write};
         if head.contains("/chat") {
-            let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n";
+            let head =
+                "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n";
             let _sent = stream.write_all(head.as_bytes());
             let mut byte = [0];
             let _read = stream.read(&mut byte);
             let _sent = stream.write_all(&byte);
         } else {
             std::thread::sleep(silent);
-            let _sent = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nlate");
+            let _sent = stream.write_all(
+                b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\nlate",
+            );
         }
     })?;
     let gateway = Fixed::at(backend.address)

@@ -21,10 +21,15 @@ struct Events(Connection);
 impl Events {
     fn open(fixture: &Fixture, query: &str, headers: &str) -> Result<(u16, Self)> {
         let mut connection = Connection::open(fixture.gateway.address)?;
-        connection.send(format!("GET /status-functions-stream{query} HTTP/1.1\r\nHost: h\r\n{headers}\r\n"))?;
+        connection.send(format!(
+            "GET /status-functions-stream{query} HTTP/1.1\r\nHost: h\r\n{headers}\r\n"
+        ))?;
         let head = connection.head()?;
         if status_of(&head)? == 200 {
-            assert_eq!(client::header(&head, "content-type"), Some("text/event-stream"));
+            assert_eq!(
+                client::header(&head, "content-type"),
+                Some("text/event-stream")
+            );
         }
         Ok((status_of(&head)?, Self(connection)))
     }
@@ -33,11 +38,15 @@ impl Events {
     fn next(&mut self) -> Result<Option<(String, String)>> {
         let mut text = String::new();
         loop {
-            let event = text.split_once("event: ").and_then(|(_, rest)| rest.split_once("\n\n"));
+            let event = text
+                .split_once("event: ")
+                .and_then(|(_, rest)| rest.split_once("\n\n"));
             if let Some((event, data)) = event.and_then(|(event, _)| event.split_once("\ndata: ")) {
                 return Ok(Some((event.to_owned(), data.to_owned())));
             }
-            let Some(chunk) = self.0.chunk()? else { return Ok(None) };
+            let Some(chunk) = self.0.chunk()? else {
+                return Ok(None);
+            };
             text.push_str(std::str::from_utf8(&chunk)?);
         }
     }
@@ -53,7 +62,10 @@ fn outsiders_see_public_functions_only() -> Result<()> {
         assert!(!data.contains(hidden), "{hidden} is in {data}");
     }
     let state: Value = serde_json::from_str(&data)?;
-    assert_eq!((&state["Access"], &state["Functions"][0]["Name"]), (&"None".into(), &"open".into()));
+    assert_eq!(
+        (&state["Access"], &state["Functions"][0]["Name"]),
+        (&"None".into(), &"open".into())
+    );
     Ok(())
 }
 
@@ -63,20 +75,34 @@ fn administrators_follow_changes() -> Result<()> {
     let (_, mut events) = Events::open(&fixture, "?changes=true", ADMIN)?;
     let (event, data) = events.next()?.context("an event")?;
     let state: Value = serde_json::from_str(&data)?;
-    assert_eq!((event.as_str(), state["Functions"].as_array().map(Vec::len)), ("state", Some(2)));
+    assert_eq!(
+        (event.as_str(), state["Functions"].as_array().map(Vec::len)),
+        ("state", Some(2))
+    );
     let deadline = Instant::now() + Duration::from_secs(60);
     let (mut has_edge, mut omits_unchanged) = (false, false);
     while !(has_edge && omits_unchanged) {
-        assert!(Instant::now() < deadline, "edge: {has_edge}, only the called function: {omits_unchanged}");
+        assert!(
+            Instant::now() < deadline,
+            "edge: {has_edge}, only the called function: {omits_unchanged}"
+        );
         assert_eq!(fixture.gateway.get("/function/open/x")?.status, 200);
         let (event, data) = events.next()?.context("an event")?;
         let changes: Value = serde_json::from_str(&data)?;
         assert_eq!(event, "changes");
-        let names = changes["Functions"].as_array().into_iter().flatten().map(|function| &function["Name"]);
+        let names = changes["Functions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|function| &function["Name"]);
         // The other function changes once too, when its first replica count is recorded.
         omits_unchanged |= names.eq(["open"].iter());
-        assert!(!data.contains(r#""InsideRatio":-"#), "the dashboard would show -0 %: {data}");
-        has_edge |= changes["Edges"][0]["Source"] == "outside" && changes["Edges"][0]["Target"] == "default/open";
+        assert!(
+            !data.contains(r#""InsideRatio":-"#),
+            "the dashboard would show -0 %: {data}"
+        );
+        has_edge |= changes["Edges"][0]["Source"] == "outside"
+            && changes["Edges"][0]["Target"] == "default/open";
     }
     Ok(())
 }
@@ -84,11 +110,21 @@ fn administrators_follow_changes() -> Result<()> {
 #[test]
 fn has_a_limit_of_clients() -> Result<()> {
     let fixture = Fixture::start(&[("SlimFaas__StatusStream__MaxSseClients", "2")])?;
-    let open: Vec<_> = (0..2).map(|_| Events::open(&fixture, "", "")).collect::<Result<_>>()?;
+    let open: Vec<_> = (0..2)
+        .map(|_| Events::open(&fixture, "", ""))
+        .collect::<Result<_>>()?;
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(Events::open(&fixture, "", "")?.0, 429);
-    assert_eq!(Events::open(&fixture, "", ADMIN)?.0, 200, "people with a token have a limit of their own");
-    fixture.gateway.wait_for_metric("slimfaas_budget_refused_total", &["budget=\"anonymous_viewers\""], 1)?;
+    assert_eq!(
+        Events::open(&fixture, "", ADMIN)?.0,
+        200,
+        "people with a token have a limit of their own"
+    );
+    fixture.gateway.wait_for_metric(
+        "slimfaas_budget_refused_total",
+        &["budget=\"anonymous_viewers\""],
+        1,
+    )?;
     Ok(())
 }
 
@@ -99,16 +135,23 @@ fn ends_when_the_gateway_ends() -> Result<()> {
     let (_, mut events) = Events::open(&fixture, "", "")?;
     assert!(events.next()?.is_some());
 
-    assert_eq!(fixture.gateway.terminate()?.code(), Some(0), "{}", fixture.gateway.log());
+    assert_eq!(
+        fixture.gateway.terminate()?.code(),
+        Some(0),
+        "{}",
+        fixture.gateway.log()
+    );
 
     while events.next()?.is_some() {}
     Ok(())
 }
 
-/// Viewers share one serialized state. The test compares CPU time, which waiting for a busy CPU does not increase.
+/// Viewers share one serialized state. The test compares CPU time, which waiting for a busy CPU
+/// does not increase.
 #[test]
 fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
-    let backend = Backend::start(|_request| keep("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"))?;
+    let backend =
+        Backend::start(|_request| keep("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"))?;
     let function = |number| json!({ "Name": format!("f{number:03}"), "Url": format!("http://{}", backend.address) });
     let functions = json!({ "Functions": (0..1000).map(function).collect::<Vec<_>>() }).to_string();
     let fixture = Fixture::start(&[("MOCK_KUBERNETES_FUNCTIONS", &functions)])?;
@@ -131,18 +174,38 @@ fn hundred_viewers_cost_little_more_than_one() -> Result<()> {
                 Ok(bytes)
             }
         };
-        let followers: Vec<_> = viewers.into_iter().map(|events| std::thread::spawn(follow(events))).collect();
+        let followers: Vec<_> = viewers
+            .into_iter()
+            .map(|events| std::thread::spawn(follow(events)))
+            .collect();
         while begin.elapsed() < MEASURED {
             for number in (0..1000).step_by(10) {
-                assert_eq!(fixture.gateway.get(format!("/function/f{number:03}/x"))?.status, 200);
+                assert_eq!(
+                    fixture
+                        .gateway
+                        .get(format!("/function/f{number:03}/x"))?
+                        .status,
+                    200
+                );
             }
             std::thread::sleep(Duration::from_millis(500));
         }
         let seconds = begin.elapsed().as_secs_f64();
-        let cpu = 100.0 * fixture.gateway.cpu_time()?.saturating_sub(before).as_secs_f64() / seconds;
-        let read = followers.into_iter().map(|follower| follower.join().expect("it does not panic"));
+        let cpu = 100.0
+            * fixture
+                .gateway
+                .cpu_time()?
+                .saturating_sub(before)
+                .as_secs_f64()
+            / seconds;
+        let read = followers
+            .into_iter()
+            .map(|follower| follower.join().expect("it does not panic"));
         let bytes = read.sum::<Result<usize>>()? as f64 / seconds / f64::from(count.max(1));
-        line(format!("{count} viewers: {cpu:.1} % of a core, {:.1} KiB/s each", bytes / 1024.0));
+        line(format!(
+            "{count} viewers: {cpu:.1} % of a core, {:.1} KiB/s each",
+            bytes / 1024.0
+        ));
         costs.push(cpu);
     }
     // A state for each viewer and second would take far more than a core.

@@ -24,12 +24,16 @@ const CONSUMER: u32 = 5;
 
 fn is_installed(test: &str) -> bool {
     let missing = tools::find("otelcol").err();
-    missing.as_ref().inspect(|reason| require::skip_or_fail("loopback", test, reason)).is_none()
+    missing
+        .as_ref()
+        .inspect(|reason| require::skip_or_fail("loopback", test, reason))
+        .is_none()
 }
 
 /// A function that sleeps and subscribes to an event, and a job that prints its trace.
 fn gateway(variables: &[(&str, &str)]) -> Result<Gateway> {
-    let configuration = json!({"DefaultAsync": {"TimeoutRetries": [1], "HttpStatusRetries": [500]}});
+    let configuration =
+        json!({"DefaultAsync": {"TimeoutRetries": [1], "HttpStatusRetries": [500]}});
     let print = json!(["/bin/sh", "-c", "echo $$TRACEPARENT"]);
     let manifest = format!(
         "schemaVersion: 1\nname: test\nfunctions:\n  fun:\n    command: [\"${{SLIMFAAS_EXE}}\", example-function]\n    \
@@ -48,7 +52,12 @@ fn send(gateway: &Gateway, method: &str, target: &str, digit: char) -> Result<An
         "{method} {target} HTTP/1.1\r\nhost: h\r\ntraceparent: 00-{trace}-{span}-01\r\ncontent-length: 2\r\n\r\n{{}}"
     ))?;
     let answer = connection.answer()?;
-    ensure!(answer.status < 300, "{target}: {}{}", answer.head, answer.text());
+    ensure!(
+        answer.status < 300,
+        "{target}: {}{}",
+        answer.head,
+        answer.text()
+    );
     Ok(answer)
 }
 
@@ -69,7 +78,9 @@ fn trace(collector: &Collector, digit: char, count: usize) -> Result<Vec<Value>>
 /// The one span of this kind and name.
 #[track_caller]
 fn find<'a>(spans: &'a [Value], kind: u32, name: &str) -> &'a Value {
-    let mut found = spans.iter().filter(|span| span["kind"] == kind && span["name"] == name);
+    let mut found = spans
+        .iter()
+        .filter(|span| span["kind"] == kind && span["name"] == name);
     match (found.next(), found.next()) {
         (Some(span), None) => span,
         _ => panic!("not one {name:?} of kind {kind}: {spans:#?}"),
@@ -78,12 +89,22 @@ fn find<'a>(spans: &'a [Value], kind: u32, name: &str) -> &'a Value {
 
 #[track_caller]
 fn check_parent(child: &Value, parent: &Value) {
-    assert_eq!(child["parentSpanId"], parent["spanId"], "{child:#}\n{parent:#}");
+    assert_eq!(
+        child["parentSpanId"], parent["spanId"],
+        "{child:#}\n{parent:#}"
+    );
 }
 
 fn check_traces(protocol: &str) -> Result<()> {
     let collector = Collector::start()?;
-    let endpoint = format!("http://{}", if protocol == "grpc" { collector.grpc } else { collector.http });
+    let endpoint = format!(
+        "http://{}",
+        if protocol == "grpc" {
+            collector.grpc
+        } else {
+            collector.http
+        }
+    );
     let gateway = gateway(&[
         ("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", protocol),
@@ -93,20 +114,34 @@ fn check_traces(protocol: &str) -> Result<()> {
     // A cold start: the parts of the wait, and the call, whose span the function knows.
     let headers = send(&gateway, "GET", "/function/fun/headers", 'a')?.text();
     let spans = eventually("the trace of a cold start", LIMIT, || {
-        let spans: Vec<_> = collector.spans().into_iter().filter(|span| span["traceId"] == "a".repeat(32)).collect();
+        let spans: Vec<_> = collector
+            .spans()
+            .into_iter()
+            .filter(|span| span["traceId"] == "a".repeat(32))
+            .collect();
         // The span of the call is the last one.
-        Ok(spans.iter().any(|span| span["kind"] == CLIENT).then_some(spans))
+        Ok(spans
+            .iter()
+            .any(|span| span["kind"] == CLIENT)
+            .then_some(spans))
     })?;
     let server = find(&spans, SERVER, "GET /function/fun");
     assert_eq!(server["parentSpanId"], "a".repeat(16));
     assert_eq!(attribute(server, "faas.coldstart"), true);
     assert_eq!(attribute(server, "url.path"), "/function/fun/headers");
-    let (wake, client) = (find(&spans, INTERNAL, "wake fun"), find(&spans, CLIENT, "GET"));
+    let (wake, client) = (
+        find(&spans, INTERNAL, "wake fun"),
+        find(&spans, CLIENT, "GET"),
+    );
     check_parent(wake, server);
     check_parent(find(&spans, INTERNAL, "listening"), wake);
     check_parent(client, server);
     assert_eq!(attribute(client, "k8s.pod.name"), "fun-0");
-    let sent = format!("00-{}-{}-01", "a".repeat(32), client["spanId"].as_str().context("an id")?);
+    let sent = format!(
+        "00-{}-{}-01",
+        "a".repeat(32),
+        client["spanId"].as_str().context("an id")?
+    );
     assert!(headers.contains(&sent), "{sent}\n{headers}");
 
     // A queued request that fails twice: both attempts belong to the request that stored it.
@@ -114,13 +149,22 @@ fn check_traces(protocol: &str) -> Result<()> {
     let spans = trace(&collector, 'b', 4)?;
     let producer = find(&spans, PRODUCER, "send fun");
     check_parent(producer, find(&spans, SERVER, "POST /async-function/fun"));
-    assert_eq!(attribute(producer, "messaging.message.id"), stored.header("slimfaas-element-id").context("an id")?);
-    let mut attempts: Vec<_> = spans.iter().filter(|span| span["kind"] == CONSUMER).collect();
+    assert_eq!(
+        attribute(producer, "messaging.message.id"),
+        stored.header("slimfaas-element-id").context("an id")?
+    );
+    let mut attempts: Vec<_> = spans
+        .iter()
+        .filter(|span| span["kind"] == CONSUMER)
+        .collect();
     attempts.sort_by_key(|span| attribute(span, "slimfaas.attempt").to_string());
     for (attempt, number) in attempts.iter().zip(["1", "2"]) {
         check_parent(attempt, producer);
         assert_eq!(attempt["links"][0]["spanId"], producer["spanId"]);
-        assert_eq!((&attempt["name"], attribute(attempt, "slimfaas.attempt")), (&json!("process fun"), &json!(number)));
+        assert_eq!(
+            (&attempt["name"], attribute(attempt, "slimfaas.attempt")),
+            (&json!("process fun"), &json!(number))
+        );
         assert_eq!(attempt["status"]["code"], 2, "{attempt:#}");
     }
 
@@ -140,8 +184,16 @@ fn check_traces(protocol: &str) -> Result<()> {
     let consumer = find(&spans, CONSUMER, "process report");
     check_parent(consumer, find(&spans, PRODUCER, "send report"));
     assert_eq!(attribute(consumer, "messaging.message.id"), &run["Id"]);
-    let log = gateway.get(format!("/job/report/{}/logs", run["Id"].as_str().context("an id")?))?.text();
-    assert!(log.contains(consumer["spanId"].as_str().context("an id")?), "{log}");
+    let log = gateway
+        .get(format!(
+            "/job/report/{}/logs",
+            run["Id"].as_str().context("an id")?
+        ))?
+        .text();
+    assert!(
+        log.contains(consumer["spanId"].as_str().context("an id")?),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -156,7 +208,11 @@ fn traces_connect_calls_with_what_they_cause_over_http() -> Result<()> {
 
 #[test]
 fn traces_connect_calls_with_what_they_cause_over_grpc() -> Result<()> {
-    if is_installed("traces_connect_calls_with_what_they_cause_over_grpc") { check_traces("grpc") } else { Ok(()) }
+    if is_installed("traces_connect_calls_with_what_they_cause_over_grpc") {
+        check_traces("grpc")
+    } else {
+        Ok(())
+    }
 }
 
 /// Lists the type and the label names of each metric.
@@ -166,9 +222,16 @@ fn shapes(text: &str) -> BTreeSet<String> {
         if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
             family = name_and_type;
         } else if !line.starts_with('#') {
-            let pairs = line.split(['{', ',']).skip(1).filter_map(|pair| Some(pair.split_once('=')?.0));
+            let pairs = line
+                .split(['{', ','])
+                .skip(1)
+                .filter_map(|pair| Some(pair.split_once('=')?.0));
             let labels: Vec<&str> = pairs.filter(|label| *label != "le").collect();
-            shapes.insert(format!("{family} {}", labels.join(",")).trim_end().to_owned());
+            shapes.insert(
+                format!("{family} {}", labels.join(","))
+                    .trim_end()
+                    .to_owned(),
+            );
         }
     }
     shapes
@@ -181,13 +244,22 @@ fn metrics_keep_their_names_labels_and_types() -> Result<()> {
     send(&gateway, "POST", "/async-function/fun/hello/you", 'b')?;
     send(&gateway, "POST", "/publish-event/paid/hello/you", 'c')?;
     send(&gateway, "POST", "/job/report", 'd')?;
-    for name in ["slimfaas_async_succeeded_total", "slimfaas_event_deliveries_total", "slimfaas_job_runs_ended_total"] {
+    for name in [
+        "slimfaas_async_succeeded_total",
+        "slimfaas_event_deliveries_total",
+        "slimfaas_job_runs_ended_total",
+    ] {
         gateway.wait_for_metric(name, &[], 1)?;
     }
     // These have a series only at some moments.
-    let is_stable = |shape: &&String| !shape.contains("oldest_ready") && !shape.contains("store_free_bytes");
+    let is_stable =
+        |shape: &&String| !shape.contains("oldest_ready") && !shape.contains("store_free_bytes");
     let shapes = shapes(&gateway.get("/metrics")?.text());
-    let shapes: Vec<&str> = shapes.iter().filter(is_stable).map(String::as_str).collect();
+    let shapes: Vec<&str> = shapes
+        .iter()
+        .filter(is_stable)
+        .map(String::as_str)
+        .collect();
     insta::assert_snapshot!(shapes.join("\n"));
     Ok(())
 }
@@ -195,20 +267,40 @@ fn metrics_keep_their_names_labels_and_types() -> Result<()> {
 /// The series of exported metrics as `/metrics` has them.
 fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let number = |value: &Value| value.as_f64().or_else(|| value.as_str()?.parse().ok()).unwrap_or(f64::NAN);
+    let number = |value: &Value| {
+        value
+            .as_f64()
+            .or_else(|| value.as_str()?.parse().ok())
+            .unwrap_or(f64::NAN)
+    };
     let mut series = BTreeMap::new();
     for metric in metrics {
         let name = metric["name"].as_str().unwrap_or_default();
-        for point in ["sum", "gauge", "histogram"].iter().flat_map(|data| list(&metric[data]["dataPoints"])) {
+        for point in ["sum", "gauge", "histogram"]
+            .iter()
+            .flat_map(|data| list(&metric[data]["dataPoints"]))
+        {
             let labels = list(&point["attributes"]);
-            let text =
-                |label: &Value| format!("{}={}", label["key"].as_str().unwrap_or("?"), label["value"]["stringValue"]);
+            let text = |label: &Value| {
+                format!(
+                    "{}={}",
+                    label["key"].as_str().unwrap_or("?"),
+                    label["value"]["stringValue"]
+                )
+            };
             let mut labels: Vec<String> = labels.iter().map(text).collect();
             labels.sort();
             let mut add = |suffix: &str, bound: Option<String>, value: f64| {
-                let labels = labels.iter().cloned().chain(bound.map(|bound| format!("le=\"{bound}\"")));
+                let labels = labels
+                    .iter()
+                    .cloned()
+                    .chain(bound.map(|bound| format!("le=\"{bound}\"")));
                 let labels = labels.collect::<Vec<_>>().join(",");
-                let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+                let labels = if labels.is_empty() {
+                    labels
+                } else {
+                    format!("{{{labels}}}")
+                };
                 series.insert(format!("{name}{suffix}{labels}"), value);
             };
             if point["count"].is_null() {
@@ -216,7 +308,10 @@ fn series(metrics: &[Value]) -> BTreeMap<String, f64> {
                 continue;
             }
             let bounds = list(&point["explicitBounds"]);
-            let bounds = bounds.iter().map(Value::to_string).chain(["+Inf".to_owned()]);
+            let bounds = bounds
+                .iter()
+                .map(Value::to_string)
+                .chain(["+Inf".to_owned()]);
             let mut below = 0.0;
             for (bound, count) in bounds.zip(list(&point["bucketCounts"])) {
                 below += number(&count);
@@ -239,7 +334,10 @@ fn metrics_and_logs_arrive_as_they_are_shown_here() -> Result<()> {
     let gateway = Fixed::at(backend.address)
         // Nothing listens there.
         .function("gone", "http://127.0.0.1:9", &json!({}))
-        .set("OpenTelemetry__Endpoint", format!("http://{}", collector.grpc))
+        .set(
+            "OpenTelemetry__Endpoint",
+            format!("http://{}", collector.grpc),
+        )
         .set("OTEL_METRIC_EXPORT_INTERVAL", 500)
         .start()?;
     for _ in 0..7 {
@@ -247,40 +345,77 @@ fn metrics_and_logs_arrive_as_they_are_shown_here() -> Result<()> {
     }
     assert_eq!(gateway.get("/function/gone/")?.status, 503);
     // Requests are counted when their client already has the response.
-    let count = |function| gateway.metric("slimfaas_function_requests_total", &[&format!("function=\"{function}\"")]);
-    eventually("all requests are counted", LIMIT, || Ok((count("f")? == 7 && count("gone")? == 1).then_some(())))?;
+    let count = |function| {
+        gateway.metric(
+            "slimfaas_function_requests_total",
+            &[&format!("function=\"{function}\"")],
+        )
+    };
+    eventually("all requests are counted", LIMIT, || {
+        Ok((count("f")? == 7 && count("gone")? == 1).then_some(()))
+    })?;
 
     let shown = gateway.get("/metrics")?.text();
-    let of_functions: Vec<_> = shown.lines().filter(|line| line.starts_with("slimfaas_function_")).collect();
-    assert!(of_functions.iter().any(|line| line.contains("_bucket{")), "{shown}");
+    let of_functions: Vec<_> = shown
+        .lines()
+        .filter(|line| line.starts_with("slimfaas_function_"))
+        .collect();
+    assert!(
+        of_functions.iter().any(|line| line.contains("_bucket{")),
+        "{shown}"
+    );
     let (mut metrics, mut exported, mut different) = (Vec::new(), BTreeMap::new(), Vec::new());
-    let equal = eventually("the metrics of functions are exported as they are shown", LIMIT, || {
-        metrics = collector.metrics();
-        exported = series(&metrics);
-        different.clone_from(&of_functions);
-        different.retain(|line| {
-            let (name, value) = line.rsplit_once(' ').expect("a name and a value");
-            let value: f64 = value.parse().expect("a number");
-            exported.get(name).is_none_or(|found| (found - value).abs() > 1e-9)
-        });
-        Ok(different.is_empty().then_some(()))
-    });
+    let equal = eventually(
+        "the metrics of functions are exported as they are shown",
+        LIMIT,
+        || {
+            metrics = collector.metrics();
+            exported = series(&metrics);
+            different.clone_from(&of_functions);
+            different.retain(|line| {
+                let (name, value) = line.rsplit_once(' ').expect("a name and a value");
+                let value: f64 = value.parse().expect("a number");
+                exported
+                    .get(name)
+                    .is_none_or(|found| (found - value).abs() > 1e-9)
+            });
+            Ok(different.is_empty().then_some(()))
+        },
+    );
     equal.with_context(|| format!("{different:#?} in {exported:#?}"))?;
-    for name in shown.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
-        assert!(metrics.iter().any(|metric| metric["name"] == name), "{name} is missing");
+    for name in shown
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
+    {
+        assert!(
+            metrics.iter().any(|metric| metric["name"] == name),
+            "{name} is missing"
+        );
     }
     let invocations = r#"faas.invocations{code="2xx",function="f",namespace="default"}"#;
     assert_eq!(exported.get(invocations), Some(&7.0), "{exported:#?}");
 
     let is_rejection = |item: &Value, name| attribute(item, name) == "connect-failed";
     let line = eventually("the log line of the rejection", LIMIT, || {
-        Ok(collector.logs().into_iter().find(|line| is_rejection(line, "reason")))
+        Ok(collector
+            .logs()
+            .into_iter()
+            .find(|line| is_rejection(line, "reason")))
     })?;
     let span = eventually("the span of the rejection", LIMIT, || {
-        Ok(collector.spans().into_iter().find(|span| is_rejection(span, "error.type") && span["kind"] == SERVER))
+        Ok(collector
+            .spans()
+            .into_iter()
+            .find(|span| is_rejection(span, "error.type") && span["kind"] == SERVER))
     })?;
-    assert_eq!((&line["traceId"], &line["spanId"]), (&span["traceId"], &span["spanId"]));
-    assert!(gateway.log().contains(&format!("trace_id={}", span["traceId"].as_str().context("an id")?)));
+    assert_eq!(
+        (&line["traceId"], &line["spanId"]),
+        (&span["traceId"], &span["spanId"])
+    );
+    assert!(gateway.log().contains(&format!(
+        "trace_id={}",
+        span["traceId"].as_str().context("an id")?
+    )));
     Ok(())
 }
 
@@ -294,7 +429,10 @@ fn spans_outlive_a_lost_grpc_connection() -> Result<()> {
     let proxy = std::net::TcpListener::bind(collector.grpc)?;
     let backend = Backend::start(|_| ok("done"))?;
     let gateway = Fixed::at(backend.address)
-        .set("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("http://{}", collector.grpc))
+        .set(
+            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+            format!("http://{}", collector.grpc),
+        )
         .set("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
         .start()?;
     send(&gateway, "GET", "/function/f/", 'a')?;
@@ -314,7 +452,10 @@ const CLIENTS: usize = 4;
 
 /// Sends at least `count` requests, for at least `time`. Returns their number.
 fn load(gateway: &Gateway, count: usize, time: Duration) -> Result<usize> {
-    let request = format!("GET /function/f/{} HTTP/1.1\r\nhost: h\r\n\r\n", "x".repeat(480));
+    let request = format!(
+        "GET /function/f/{} HTTP/1.1\r\nhost: h\r\n\r\n",
+        "x".repeat(480)
+    );
     let began = Instant::now();
     let client = || -> Result<usize> {
         let mut connection = Connection::open(gateway.address)?;
@@ -328,7 +469,10 @@ fn load(gateway: &Gateway, count: usize, time: Duration) -> Result<usize> {
     };
     scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
-        clients.into_iter().map(|client| client.join().expect("no panic")).sum()
+        clients
+            .into_iter()
+            .map(|client| client.join().expect("no panic"))
+            .sum()
     })
 }
 
@@ -337,11 +481,16 @@ fn requests_never_wait_for_the_collector() -> Result<()> {
     if !is_installed("requests_never_wait_for_the_collector") {
         return Ok(());
     }
-    let outage = std::env::var(OUTAGE).map_or(Ok(0), |seconds| seconds.parse()).map(Duration::from_secs)?;
+    let outage = std::env::var(OUTAGE)
+        .map_or(Ok(0), |seconds| seconds.parse())
+        .map(Duration::from_secs)?;
     let mut collector = Collector::start()?;
     let backend = Backend::start(|_| ok("done"))?;
     let gateway = Fixed::at(backend.address)
-        .set("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("http://{}/v1/traces", collector.http))
+        .set(
+            "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+            format!("http://{}/v1/traces", collector.http),
+        )
         // Longer than clients wait: a request that waits for an export fails.
         .set("OTEL_EXPORTER_OTLP_TIMEOUT", 600_000)
         .set("OTEL_TRACES_SAMPLER", "always_on")
@@ -350,11 +499,16 @@ fn requests_never_wait_for_the_collector() -> Result<()> {
     let dropped = || count("slimfaas_telemetry_dropped_total");
     // Each request has a span of its own, and one of its attempt.
     let all_written = |collector: &Collector, requests: usize| {
-        eventually("the collector has written all spans but the dropped ones", 10 * LIMIT, || {
-            let known = dropped()? + count("slimfaas_telemetry_exported_total")?;
-            let is_complete = known == 2 * requests as u64 && collector.spans().len() as u64 + dropped()? == known;
-            Ok(is_complete.then_some(()))
-        })
+        eventually(
+            "the collector has written all spans but the dropped ones",
+            10 * LIMIT,
+            || {
+                let known = dropped()? + count("slimfaas_telemetry_exported_total")?;
+                let is_complete = known == 2 * requests as u64
+                    && collector.spans().len() as u64 + dropped()? == known;
+                Ok(is_complete.then_some(()))
+            },
+        )
     };
 
     let before = load(&gateway, LOAD / 4, Duration::ZERO)?;
@@ -365,7 +519,9 @@ fn requests_never_wait_for_the_collector() -> Result<()> {
     let mut during = load(&gateway, LOAD / 2, outage / 2)?;
     collector.stop();
     during += load(&gateway, LOAD / 2, outage / 2)?;
-    eventually("the load has filled the memory for traces", LIMIT, || Ok((dropped()? > 0).then_some(())))?;
+    eventually("the load has filled the memory for traces", LIMIT, || {
+        Ok((dropped()? > 0).then_some(()))
+    })?;
     collector.restart()?;
     all_written(&collector, before + during)
 }

@@ -14,7 +14,11 @@ fn start() -> Result<(Gateway, Backend)> {
     let rules = json!({ "SlimFaas/PathsStartWithVisibility": "Private:/admin" });
     let gateway = Fixed::new()
         .function("f", &url, &rules)
-        .function("secret", &url, &json!({ "SlimFaas/DefaultVisibility": "Private" }))
+        .function(
+            "secret",
+            &url,
+            &json!({ "SlimFaas/DefaultVisibility": "Private" }),
+        )
         .start()?;
     Ok((gateway, backend))
 }
@@ -22,15 +26,31 @@ fn start() -> Result<(Gateway, Backend)> {
 #[test]
 fn absent_and_private_look_the_same() -> Result<()> {
     let (gateway, backend) = start()?;
-    for (method, tail) in [("GET", ""), ("GET", "/"), ("POST", "/x?y=z"), ("DELETE", "/a/b"), ("OPTIONS", "/")] {
+    for (method, tail) in [
+        ("GET", ""),
+        ("GET", "/"),
+        ("POST", "/x?y=z"),
+        ("DELETE", "/a/b"),
+        ("OPTIONS", "/"),
+    ] {
         let absent = client::call(gateway.address, method, format!("/function/absent{tail}"))?;
         let private = client::call(gateway.address, method, format!("/function/secret{tail}"))?;
         assert_eq!(absent.status, 404);
-        assert_eq!(absent.without_date(), private.without_date(), "{method} {tail}");
-        assert_eq!(absent.without_date(), "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\ndate: \r\n\r\n");
+        assert_eq!(
+            absent.without_date(),
+            private.without_date(),
+            "{method} {tail}"
+        );
+        assert_eq!(
+            absent.without_date(),
+            "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\ndate: \r\n\r\n"
+        );
     }
     let hidden = gateway.get("/function/f/admin")?;
-    assert_eq!(hidden.without_date(), gateway.get("/function/absent")?.without_date());
+    assert_eq!(
+        hidden.without_date(),
+        gateway.get("/function/absent")?.without_date()
+    );
     assert_eq!(backend.requests(), []);
     Ok(())
 }
@@ -88,7 +108,8 @@ fn a_disguised_path_stays_private() -> Result<()> {
     let (gateway, backend) = start()?;
     for path in DISGUISES {
         let status = gateway.get(format!("/function/f{path}"))?.status;
-        // A fragment is not part of a target (RFC 9112 §3.2); everything else is a path like any other.
+        // A fragment is not part of a target (RFC 9112 §3.2); everything else is a path like any
+        // other.
         assert_eq!(status, 404, "{path}");
         assert_eq!(backend.requests(), [], "{path} reached the function");
     }
@@ -104,7 +125,16 @@ fn a_disguised_path_stays_private() -> Result<()> {
 #[test]
 fn neighbours_of_a_private_path_are_public() -> Result<()> {
     let (gateway, backend) = start()?;
-    for path in ["/", "/public", "/admi", "/x/admin", "/adm%69t", "/-admin", "/public?path=/admin", "/public/%2e"] {
+    for path in [
+        "/",
+        "/public",
+        "/admi",
+        "/x/admin",
+        "/adm%69t",
+        "/-admin",
+        "/public?path=/admin",
+        "/public/%2e",
+    ] {
         let answer = gateway.get(format!("/function/f{path}"))?;
         assert_eq!((answer.status, answer.text().as_str()), (200, path));
     }
@@ -152,8 +182,16 @@ fn strips_job_headers() -> Result<()> {
     let claims = "X-SlimFaas-Job: j\r\nX-SlimFaas-Job-Signature: s\r\n";
     let request = format!("GET /function/f/public HTTP/1.1\r\nHost: gateway\r\n{claims}\r\n");
     assert_eq!(client::request(gateway.address, &request)?.status, 200);
-    let [seen] = &backend.requests()[..] else { panic!("one request") };
-    assert_eq!((seen.header("x-slimfaas-job"), seen.header("x-slimfaas-job-signature")), (None, None));
+    let [seen] = &backend.requests()[..] else {
+        panic!("one request")
+    };
+    assert_eq!(
+        (
+            seen.header("x-slimfaas-job"),
+            seen.header("x-slimfaas-job-signature")
+        ),
+        (None, None)
+    );
     Ok(())
 }
 
@@ -163,28 +201,67 @@ fn authorizes_every_target_form_by_its_path() -> Result<()> {
     let authority = gateway.address;
     // (request line and hosts, status)
     let cases: &[(String, u16)] = &[
-        ("GET http://gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(), 404),
-        ("GET http://other/function/secret/ HTTP/1.1\r\nHost: gateway".into(), 404),
-        ("GET HTTP://GATEWAY/function/f/x/../admin HTTP/1.1\r\nHost: gateway".into(), 404),
-        (format!("GET http://{authority}/function/f/%61dmin HTTP/1.1\r\nHost: f"), 404),
-        ("GET http://u:p@gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(), 400),
-        ("GET /function/f/admin HTTP/1.1\r\nHost: a\r\nHost: b".into(), 400),
-        ("GET /function/f/public HTTP/1.1\r\nHost: a\r\nHost: a".into(), 400),
+        (
+            "GET http://gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(),
+            404,
+        ),
+        (
+            "GET http://other/function/secret/ HTTP/1.1\r\nHost: gateway".into(),
+            404,
+        ),
+        (
+            "GET HTTP://GATEWAY/function/f/x/../admin HTTP/1.1\r\nHost: gateway".into(),
+            404,
+        ),
+        (
+            format!("GET http://{authority}/function/f/%61dmin HTTP/1.1\r\nHost: f"),
+            404,
+        ),
+        (
+            "GET http://u:p@gateway/function/f/admin HTTP/1.1\r\nHost: gateway".into(),
+            400,
+        ),
+        (
+            "GET /function/f/admin HTTP/1.1\r\nHost: a\r\nHost: b".into(),
+            400,
+        ),
+        (
+            "GET /function/f/public HTTP/1.1\r\nHost: a\r\nHost: a".into(),
+            400,
+        ),
         ("GET /function/f/public HTTP/1.1".into(), 400),
-        ("GET /function/f/admin HTTP/1.1\r\nHost: gateway:1".into(), 404),
-        ("GET /function/f/admin HTTP/1.1\r\nHost: localhost".into(), 404),
+        (
+            "GET /function/f/admin HTTP/1.1\r\nHost: gateway:1".into(),
+            404,
+        ),
+        (
+            "GET /function/f/admin HTTP/1.1\r\nHost: localhost".into(),
+            404,
+        ),
         ("GET /function/f/admin HTTP/1.1\r\nHost: f".into(), 404),
         ("GET /function/f/admin HTTP/1.1\r\nHost:".into(), 404),
         ("GET /FUNCTION/f/public HTTP/1.1\r\nHost: h".into(), 404),
         ("GET //function/f/public HTTP/1.1\r\nHost: h".into(), 404),
-        ("GET /x/../function/f/public HTTP/1.1\r\nHost: h".into(), 404),
+        (
+            "GET /x/../function/f/public HTTP/1.1\r\nHost: h".into(),
+            404,
+        ),
         ("GET /function/%66/public HTTP/1.1\r\nHost: h".into(), 404),
         ("GET /function/F/public HTTP/1.1\r\nHost: h".into(), 404),
         ("GET /function//public HTTP/1.1\r\nHost: h".into(), 404),
-        ("GET /function/x/../f/public HTTP/1.1\r\nHost: h".into(), 404),
+        (
+            "GET /function/x/../f/public HTTP/1.1\r\nHost: h".into(),
+            404,
+        ),
         ("OPTIONS * HTTP/1.1\r\nHost: h".into(), 404),
-        ("GET /function/secret.default/ HTTP/1.1\r\nHost: h".into(), 404),
-        ("GET /function/f.default/admin HTTP/1.1\r\nHost: h".into(), 404),
+        (
+            "GET /function/secret.default/ HTTP/1.1\r\nHost: h".into(),
+            404,
+        ),
+        (
+            "GET /function/f.default/admin HTTP/1.1\r\nHost: h".into(),
+            404,
+        ),
         ("HEAD /function/f/admin HTTP/1.0".into(), 404),
         ("GET /function/f/admin HTTP/1.0".into(), 404),
         ("OPTIONS /function/f/admin HTTP/1.1\r\nHost: h".into(), 404),
@@ -195,10 +272,18 @@ fn authorizes_every_target_form_by_its_path() -> Result<()> {
         assert_eq!(client::status_of(&connection.head()?)?, *status, "{head}");
         assert_eq!(backend.requests(), [], "{head}");
     }
-    let allowed = ["http://gateway/function/f/public", "/function/f/public", "/function/f.default/public"];
+    let allowed = [
+        "http://gateway/function/f/public",
+        "/function/f/public",
+        "/function/f.default/public",
+    ];
     for target in allowed {
         let answer = gateway.get(target)?;
-        assert_eq!((answer.status, answer.text().as_str()), (200, "/public"), "{target}");
+        assert_eq!(
+            (answer.status, answer.text().as_str()),
+            (200, "/public"),
+            "{target}"
+        );
     }
     Ok(())
 }
@@ -207,11 +292,19 @@ fn authorizes_every_target_form_by_its_path() -> Result<()> {
 fn invalid_visibility_means_private() -> Result<()> {
     let backend = Backend::start(|_| ok("reached"))?;
     let gateway = Fixed::new()
-        .function("f", format!("http://{}", backend.address), &json!({ "SlimFaas/DefaultVisibility": "Pubic" }))
+        .function(
+            "f",
+            format!("http://{}", backend.address),
+            &json!({ "SlimFaas/DefaultVisibility": "Pubic" }),
+        )
         .start()?;
     assert_eq!(gateway.get("/function/f/")?.status, 404);
     let status = gateway.get("/status-function/f")?.text();
-    assert!(status.contains(r#""Visibility":"Private""#) && status.contains("SlimFaas/DefaultVisibility"), "{status}");
+    assert!(
+        status.contains(r#""Visibility":"Private""#)
+            && status.contains("SlimFaas/DefaultVisibility"),
+        "{status}"
+    );
     assert_eq!(backend.requests(), []);
     Ok(())
 }
@@ -223,7 +316,8 @@ fn rejects_a_private_function_without_connecting_to_it() -> Result<()> {
     for _ in 0..50 {
         assert_eq!(gateway.get("/function/secret/")?.status, 404);
     }
-    // Connections are accepted in order, so an earlier one would have been counted before this call's.
+    // Connections are accepted in order, so an earlier one would have been counted before this
+    // call's.
     assert_eq!(gateway.get("/function/f/")?.status, 200);
     assert_eq!((backend.accepted(), backend.requests().len()), (1, 1));
     Ok(())

@@ -13,21 +13,30 @@ use crate::renderer;
 /// Returns the messages of all findings.
 fn check(objects: &[Value]) -> Result<Vec<String>> {
     let scratch = Scratch::new("check")?;
-    std::fs::write(scratch.path().join("all.json"), json!({"kind": "List", "items": objects}).to_string())?;
+    std::fs::write(
+        scratch.path().join("all.json"),
+        json!({"kind": "List", "items": objects}).to_string(),
+    )?;
     let output = Command::new(tools::gateway_binary()?)
         .args(["check", "--strict", "-ojson", "-f"])
         .arg(scratch.path())
         .output()?;
-    let findings: Vec<Value> = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+    let findings: Vec<Value> =
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
     ensure!(output.status.success() == findings.is_empty());
-    Ok(findings.iter().filter_map(|finding| finding["Message"].as_str().map(str::to_owned)).collect())
+    Ok(findings
+        .iter()
+        .filter_map(|finding| finding["Message"].as_str().map(str::to_owned))
+        .collect())
 }
 
 fn workload(name: &str, image: &str, annotations: &Value) -> Value {
-    let (ports, resources) = (json!([{"containerPort": 8080}]), json!({"limits": {"cpu": 0.5}}));
+    let (ports, resources) = (
+        json!([{"containerPort": 8080}]),
+        json!({"limits": {"cpu": 0.5}}),
+    );
     let container = json!({"name": "main", "image": image, "ports": ports, "resources": resources});
-    let template =
-        json!({"metadata": {"labels": {"app": name}, "annotations": annotations}, "spec": {"containers": [container]}});
+    let template = json!({"metadata": {"labels": {"app": name}, "annotations": annotations}, "spec": {"containers": [container]}});
     let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": template});
     json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
 }
@@ -39,20 +48,40 @@ fn service(name: &str, kind: &str) -> Value {
 
 #[test]
 fn the_examples_and_installations_have_no_finding() -> Result<()> {
-    let Some(renderer) = renderer("the_examples_and_installations_have_no_finding") else { return Ok(()) };
+    let Some(renderer) = renderer("the_examples_and_installations_have_no_finding") else {
+        return Ok(());
+    };
     let options = "services.enabled=true,releaseRequests.enabled=true,replicas=3,namespaces={shop}";
     let mut all = objects(&renderer.chart("default", &[options])?)?;
-    all.extend(objects(&renderer.for_agent().chart("slimfaas-system", &["freezing.enabled=true"])?)?);
-    all.extend(objects(&renderer.kustomize(&deploy().join("examples/base"))?)?);
+    all.extend(objects(
+        &renderer
+            .for_agent()
+            .chart("slimfaas-system", &["freezing.enabled=true"])?,
+    )?);
+    all.extend(objects(
+        &renderer.kustomize(&deploy().join("examples/base"))?,
+    )?);
     for name in ["autoscalers", "kafka", "services"] {
-        all.extend(objects(&std::fs::read_to_string(deploy().join(format!("examples/{name}.yaml")))?)?);
+        all.extend(objects(&std::fs::read_to_string(
+            deploy().join(format!("examples/{name}.yaml")),
+        )?)?);
     }
     assert_eq!(check(&all)?, [""; 0]);
-    for overlay in
-        ["dev", "ha", "ingress", "kafka", "namespaces", "nodeport", "openshift", "release-requests", "services"]
-    {
+    for overlay in [
+        "dev",
+        "ha",
+        "ingress",
+        "kafka",
+        "namespaces",
+        "nodeport",
+        "openshift",
+        "release-requests",
+        "services",
+    ] {
         assert_eq!(
-            check(&objects(&renderer.kustomize(&deploy().join("kustomize/overlays").join(overlay))?)?)?,
+            check(&objects(&renderer.kustomize(
+                &deploy().join("kustomize/overlays").join(overlay)
+            )?)?)?,
             [""; 0],
             "{overlay}"
         );
@@ -79,30 +108,47 @@ spec:
       volumes: [{name: key, secret: {secretName: key, defaultMode: 0400}}, {name: cache, emptyDir: {sizeLimit: 1000}}]
 "#;
     let scratch = Scratch::new("check")?;
-    for (dir, file, text) in
-        [("shop/orders", "all.yaml", FUNCTION), ("chart", "Chart.yaml", "{{"), (".git", "a.json", "{{")]
-    {
+    for (dir, file, text) in [
+        ("shop/orders", "all.yaml", FUNCTION),
+        ("chart", "Chart.yaml", "{{"),
+        (".git", "a.json", "{{"),
+    ] {
         std::fs::create_dir_all(scratch.path().join(dir))?;
         std::fs::write(scratch.path().join(dir).join(file), text)?;
     }
-    let output = Command::new(tools::gateway_binary()?).args(["check", "-f"]).arg(scratch.path()).output()?;
-    ensure!(output.stdout == b"0 installations, 1 function, 0 errors, 0 warnings\n", "{output:?}");
+    let output = Command::new(tools::gateway_binary()?)
+        .args(["check", "-f"])
+        .arg(scratch.path())
+        .output()?;
+    ensure!(
+        output.stdout == b"0 installations, 1 function, 0 errors, 0 warnings\n",
+        "{output:?}"
+    );
     ensure!(String::from_utf8(output.stderr)?.contains("chart: pipe `helm template`"));
     Ok(())
 }
 
 #[test]
 fn planted_mistakes_are_found() -> Result<()> {
-    let Some(renderer) = renderer("planted_mistakes_are_found") else { return Ok(()) };
-    let mut good =
-        vec![workload("shop", "shop:1", &json!({"SlimFaas/Function": "true"})), service("shop", "ClusterIP")];
+    let Some(renderer) = renderer("planted_mistakes_are_found") else {
+        return Ok(());
+    };
+    let mut good = vec![
+        workload("shop", "shop:1", &json!({"SlimFaas/Function": "true"})),
+        service("shop", "ClusterIP"),
+    ];
     good.extend(objects(&renderer.chart("default", &[])?)?);
-    good.extend(objects(&renderer.for_agent().chart("slimfaas-system", &[])?)?);
+    good.extend(objects(
+        &renderer.for_agent().chart("slimfaas-system", &[])?,
+    )?);
     let finds = |expected: &str, plant: &dyn Fn(&mut Vec<Value>)| {
         let mut objects = good.clone();
         plant(&mut objects);
         let found = check(&objects)?;
-        ensure!(found.len() == 1 && found[0].contains(expected), "expected {expected:?}, found {found:?}");
+        ensure!(
+            found.len() == 1 && found[0].contains(expected),
+            "expected {expected:?}, found {found:?}"
+        );
         Ok(())
     };
     for (key, value, expected) in [
@@ -112,51 +158,99 @@ fn planted_mistakes_are_found() -> Result<()> {
         ("SlimFaas/Port", json!("htpp"), "neither a port number"),
         ("SlimFaas/DependsOn", json!("postgress"), "postgress"),
         ("SlimFaas/DependsOn", json!("shop"), "cycle"),
-        ("SlimFaas/Scale", json!(r#"{"Triggers": [{"Query": "sum(rps", "Threshold": 1}]}"#), "Triggers[0].Query"),
+        (
+            "SlimFaas/Scale",
+            json!(r#"{"Triggers": [{"Query": "sum(rps", "Threshold": 1}]}"#),
+            "Triggers[0].Query",
+        ),
         ("SlimFaas/WakeOnService", json!("true"), "services.enabled"),
         ("SlimFaas/FreezeSeconds", json!("60"), "freezing.enabled"),
     ] {
-        finds(expected, &|all| all[0]["spec"]["template"]["metadata"]["annotations"][key] = value.clone())?;
+        finds(expected, &|all| {
+            all[0]["spec"]["template"]["metadata"]["annotations"][key] = value.clone()
+        })?;
     }
-    let gateway = good.iter().position(|object| object["kind"] == "StatefulSet").context("a gateway")?;
-    let role = good.iter().position(|object| object["kind"] == "Role").context("a Role")?;
+    let gateway = good
+        .iter()
+        .position(|object| object["kind"] == "StatefulSet")
+        .context("a gateway")?;
+    let role = good
+        .iter()
+        .position(|object| object["kind"] == "Role")
+        .context("a Role")?;
     finds("move it to spec.template", &|all| {
-        all[0]["metadata"]["annotations"] = all[0]["spec"]["template"]["metadata"]["annotations"].take()
+        all[0]["metadata"]["annotations"] =
+            all[0]["spec"]["template"]["metadata"]["annotations"].take()
     })?;
-    finds("add SlimFaas/Function", &|all| all.push(workload("cart", "cart:1", &json!({"SlimFaas/ReplicasMin": "0"}))))?;
-    finds("does not make it", &|all| all.push(workload("cart", "cart:1", &json!({"SlimFass/Function": "true"}))))?;
-    finds("spec.template.annotations.SlimFaas/Function is not an annotation", &|all| {
-        all[0]["spec"]["template"]["annotations"] = all[0]["spec"]["template"]["metadata"]["annotations"].take()
+    finds("add SlimFaas/Function", &|all| {
+        all.push(workload(
+            "cart",
+            "cart:1",
+            &json!({"SlimFaas/ReplicasMin": "0"}),
+        ))
     })?;
-    finds("cannot be a function", &|all| all[0]["kind"] = json!("Rollout"))?;
+    finds("does not make it", &|all| {
+        all.push(workload(
+            "cart",
+            "cart:1",
+            &json!({"SlimFass/Function": "true"}),
+        ))
+    })?;
+    finds(
+        "spec.template.annotations.SlimFaas/Function is not an annotation",
+        &|all| {
+            all[0]["spec"]["template"]["annotations"] =
+                all[0]["spec"]["template"]["metadata"]["annotations"].take()
+        },
+    )?;
+    finds("cannot be a function", &|all| {
+        all[0]["kind"] = json!("Rollout")
+    })?;
     finds(r#"invalid type: string "80""#, &|all| {
         let mut other = workload("cart", "cart:1", &json!({}));
-        other["spec"]["template"]["spec"]["containers"][0]["ports"][0]["containerPort"] = json!("80");
+        other["spec"]["template"]["spec"]["containers"][0]["ports"][0]["containerPort"] =
+            json!("80");
         all.push(other);
     })?;
-    finds("no gateway serves", &|all| all[0]["metadata"]["namespace"] = json!("other"))?;
-    finds("do not wake it", &|all| all[1]["spec"]["type"] = json!("LoadBalancer"))?;
+    finds("no gateway serves", &|all| {
+        all[0]["metadata"]["namespace"] = json!("other")
+    })?;
+    finds("do not wake it", &|all| {
+        all[1]["spec"]["type"] = json!("LoadBalancer")
+    })?;
     finds("do not wake it", &|all| {
         all[0]["kind"] = json!("StatefulSet");
         all[1]["spec"]["type"] = json!("NodePort");
         all[1]["spec"]["selector"] = json!({"statefulset.kubernetes.io/pod-name": "shop-0"});
     })?;
     finds("DefaultTrust: Untrusted", &|all| {
-        all.extend([workload("edge", "nginx:1", &json!({})), service("edge", "LoadBalancer")])
+        all.extend([
+            workload("edge", "nginx:1", &json!({})),
+            service("edge", "LoadBalancer"),
+        ])
     })?;
-    finds("targetPort web", &|all| all[1]["spec"]["ports"][0]["targetPort"] = json!("web"))?;
+    finds("targetPort web", &|all| {
+        all[1]["spec"]["ports"][0]["targetPort"] = json!("web")
+    })?;
     finds("never frozen", &|all| {
         all.retain(|object| object["kind"] != "DaemonSet");
-        all[0]["spec"]["template"]["metadata"]["annotations"]["SlimFaas/FreezeSeconds"] = json!("60");
+        all[0]["spec"]["template"]["metadata"]["annotations"]["SlimFaas/FreezeSeconds"] =
+            json!("60");
         all[0]["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
     })?;
-    finds("odd number", &|all| all[gateway]["spec"]["replicas"] = json!(2))?;
-    finds("persistent volume", &|all| all[gateway]["spec"]["volumeClaimTemplates"] = json!([]))?;
+    finds("odd number", &|all| {
+        all[gateway]["spec"]["replicas"] = json!(2)
+    })?;
+    finds("persistent volume", &|all| {
+        all[gateway]["spec"]["volumeClaimTemplates"] = json!([])
+    })?;
     finds("does not start", &|all| {
         all[gateway]["spec"]["template"]["spec"]["containers"][0]["env"] =
             json!([{"name": "SLIMFAAS_PORTS", "value": "http"}]);
     })?;
-    finds("has no permissions", &|all| all[role]["metadata"]["name"] = json!("renamed"))?;
+    finds("has no permissions", &|all| {
+        all[role]["metadata"]["name"] = json!("renamed")
+    })?;
     finds("spec.suspend", &|all| {
         let metadata = json!({"name": "report", "annotations": {"SlimFaas/Job": "true"}});
         all.push(json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata}));
@@ -175,7 +269,10 @@ fn each_missing_rule_is_found(good: &[Value], role: usize) -> Result<()> {
     {
         let mut objects = good.to_vec();
         objects[role]["rules"][index]["verbs"] = json!([]);
-        ensure!(!check(&objects)?.is_empty(), "the lack of {rule} is not found");
+        ensure!(
+            !check(&objects)?.is_empty(),
+            "the lack of {rule} is not found"
+        );
     }
     Ok(())
 }

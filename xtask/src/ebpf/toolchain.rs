@@ -1,4 +1,5 @@
-//! Finds a compiler for eBPF programs. The toolchain of `rust-toolchain.toml` has no core library for their target.
+//! Finds a compiler for eBPF programs. The toolchain of `rust-toolchain.toml` has no core library
+//! for their target.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,14 @@ use crate::packages::{output, path_variable};
 const COMPILER: &str = "SLIMFAAS_BPF_RUSTC";
 
 /// Debian 12 packages for the compiler and the linker's build dependencies.
-pub(super) const DEBIAN_PACKAGES: &[&str] =
-    &["rustc-web", "libstd-rust-web-dev-bpf", "llvm-22-dev", "libpolly-22-dev", "libzstd-dev", "zlib1g-dev"];
+pub(super) const DEBIAN_PACKAGES: &[&str] = &[
+    "rustc-web",
+    "libstd-rust-web-dev-bpf",
+    "llvm-22-dev",
+    "libpolly-22-dev",
+    "libzstd-dev",
+    "zlib1g-dev",
+];
 
 const ADVICE: &str = "\
 no compiler for eBPF programs found. Install one of:
@@ -48,9 +55,11 @@ impl fmt::Display for Toolchain {
 impl Toolchain {
     pub(super) fn find() -> Result<Self> {
         if let Some(rustc) = path_variable(COMPILER) {
-            return prebuilt(&rustc).with_context(|| format!("{COMPILER} has no core library for {TARGET}"));
+            return prebuilt(&rustc)
+                .with_context(|| format!("{COMPILER} has no core library for {TARGET}"));
         }
-        // The distribution's compiler: `rustc` on the path is usually rustup's, which has no such library.
+        // The distribution's compiler: `rustc` on the path is usually rustup's, which has no such
+        // library.
         match prebuilt(Path::new("/usr/bin/rustc")).or_else(nightly) {
             Some(toolchain) => Ok(toolchain),
             None => bail!("{ADVICE}"),
@@ -70,7 +79,10 @@ impl Toolchain {
                 let mut command = Command::new("rustup");
                 command.args(["run", "nightly", "cargo", "-Zbuild-std=core"]);
                 // Set by the cargo that runs this tool; they would select its toolchain.
-                command.env_remove("CARGO").env_remove("RUSTC").env_remove("RUSTUP_TOOLCHAIN");
+                command
+                    .env_remove("CARGO")
+                    .env_remove("RUSTC")
+                    .env_remove("RUSTUP_TOOLCHAIN");
                 command
             }
         }
@@ -79,35 +91,55 @@ impl Toolchain {
     /// Finds `llvm-strip`, preferring the compiler's LLVM version.
     pub(super) fn strip(&self) -> Option<PathBuf> {
         let own = llvm_prefix(self.llvm).join("bin/llvm-strip");
-        if own.is_file() { Some(own) } else { crate::packages::find("llvm-strip") }
+        if own.is_file() {
+            Some(own)
+        } else {
+            crate::packages::find("llvm-strip")
+        }
     }
 }
 
 /// Returns the installation directory of an LLVM version: `LLVM_PREFIX`, or Debian's default.
 pub(super) fn llvm_prefix(version: u32) -> PathBuf {
-    path_variable("LLVM_PREFIX").unwrap_or_else(|| PathBuf::from(format!("/usr/lib/llvm-{version}")))
+    path_variable("LLVM_PREFIX")
+        .unwrap_or_else(|| PathBuf::from(format!("/usr/lib/llvm-{version}")))
 }
 
 fn prebuilt(rustc: &Path) -> Option<Toolchain> {
-    let dir = output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
+    let dir =
+        output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
     let mut files = std::fs::read_dir(dir.trim()).ok()?.flatten();
     let has_core = files.any(|entry| entry.file_name().to_string_lossy().starts_with("libcore-"));
     let llvm = llvm_version(&output(Command::new(rustc).arg("-vV")).ok()?)?;
-    has_core.then(|| Toolchain { kind: CompilerKind::Prebuilt(rustc.to_owned()), llvm })
+    has_core.then(|| Toolchain {
+        kind: CompilerKind::Prebuilt(rustc.to_owned()),
+        llvm,
+    })
 }
 
 fn nightly() -> Option<Toolchain> {
-    let rustc =
-        |arguments: &[&str]| output(Command::new("rustup").args(["run", "nightly", "rustc"]).args(arguments)).ok();
-    let sources =
-        Path::new(rustc(&["--print", "sysroot"])?.trim()).join("lib/rustlib/src/rust/library/core/src/lib.rs");
+    let rustc = |arguments: &[&str]| {
+        output(
+            Command::new("rustup")
+                .args(["run", "nightly", "rustc"])
+                .args(arguments),
+        )
+        .ok()
+    };
+    let sources = Path::new(rustc(&["--print", "sysroot"])?.trim())
+        .join("lib/rustlib/src/rust/library/core/src/lib.rs");
     let llvm = llvm_version(&rustc(&["-vV"])?)?;
-    sources.is_file().then_some(Toolchain { kind: CompilerKind::Nightly, llvm })
+    sources.is_file().then_some(Toolchain {
+        kind: CompilerKind::Nightly,
+        llvm,
+    })
 }
 
 /// Parses the major version from a line such as `LLVM version: 22.1.8`.
 fn llvm_version(verbose: &str) -> Option<u32> {
-    let version = verbose.lines().find_map(|line| line.strip_prefix("LLVM version: "))?;
+    let version = verbose
+        .lines()
+        .find_map(|line| line.strip_prefix("LLVM version: "))?;
     version.split('.').next()?.parse().ok()
 }
 
@@ -117,8 +149,13 @@ mod tests {
 
     #[test]
     fn reads_the_major_version_of_llvm() {
-        let check = |text: &str, expected: Option<u32>| assert_eq!(llvm_version(text), expected, "{text:?}");
-        check("rustc 1.96.0\nbinary: rustc\nrelease: 1.96.0\nLLVM version: 22.1.8\n", Some(22));
+        let check = |text: &str, expected: Option<u32>| {
+            assert_eq!(llvm_version(text), expected, "{text:?}")
+        };
+        check(
+            "rustc 1.96.0\nbinary: rustc\nrelease: 1.96.0\nLLVM version: 22.1.8\n",
+            Some(22),
+        );
         check("LLVM version: 23.0", Some(23));
         check("LLVM version: x", None);
         check("rustc 1.96.0", None);

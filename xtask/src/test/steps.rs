@@ -1,4 +1,5 @@
-//! Runs named steps, counts their tests and prints a summary. A failed step does not stop the others.
+//! Runs named steps, counts their tests and prints a summary. A failed step does not stop the
+//! others.
 
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
@@ -13,7 +14,8 @@ use xtask::terminal::{Colour, failure, line, paint};
 
 /// Names the steps and suites that fail instead of skipping: `all`, or a comma-separated list.
 pub(crate) const REQUIRE: &str = "SLIMFAAS_REQUIRE";
-/// Names the file in which `slimfaas_tests::require` records skipped tests, since test runners count them as passed.
+/// Names the file in which `slimfaas_tests::require` records skipped tests, since test runners
+/// count them as passed.
 const SKIP_LOG: &str = "SLIMFAAS_SKIP_LOG";
 
 /// The test results of one step.
@@ -30,24 +32,32 @@ struct Tally {
 }
 
 impl Tally {
-    /// Counts the results in one line of output of `cargo test` or nextest. nextest indents the output of failed
-    /// tests, so that it is not counted twice.
+    /// Counts the results in one line of output of `cargo test` or nextest. nextest indents the
+    /// output of failed tests, so that it is not counted twice.
     fn read(&mut self, line: &str) {
         let line = without_colour(line);
-        let words: Vec<&str> = line.split([' ', ',', ';']).filter(|word| !word.is_empty()).collect();
+        let words: Vec<&str> = line
+            .split([' ', ',', ';'])
+            .filter(|word| !word.is_empty())
+            .collect();
         let failure = match words[..] {
             ["test", name, "...", "FAILED"] if line.starts_with("test") => Some(name),
             ["FAIL" | "TIMEOUT", .., name] => Some(name),
             _ => None,
         };
-        if let Some(name) = failure.filter(|name| !self.failures.iter().any(|known| known == name)) {
+        if let Some(name) = failure.filter(|name| !self.failures.iter().any(|known| known == name))
+        {
             self.failures.push(name.to_owned());
         }
         match (&words[..], line.split_once(" ... ")) {
-            (["PASS" | "LEAK" | "SLOW" | "FAIL" | "TIMEOUT", .., name], _) => self.executed.push((*name).to_owned()),
+            (["PASS" | "LEAK" | "SLOW" | "FAIL" | "TIMEOUT", .., name], _) => {
+                self.executed.push((*name).to_owned())
+            }
             // Output of other tests may precede and follow the name.
             (_, Some((start, end))) if !end.starts_with("ignored") => {
-                let name = start.trim_end_matches(" - should panic").rsplit_once("test ");
+                let name = start
+                    .trim_end_matches(" - should panic")
+                    .rsplit_once("test ");
                 self.executed.extend(name.map(|(_, name)| name.to_owned()));
             }
             _ => {}
@@ -66,7 +76,9 @@ impl Tally {
     fn verdict(&self) -> String {
         match self {
             Self { failed: 1.., .. } => paint(Colour::Red, "FAILED"),
-            Self { passed: 0, skipped, .. } if !skipped.is_empty() => paint(Colour::Yellow, "SKIP  "),
+            Self {
+                passed: 0, skipped, ..
+            } if !skipped.is_empty() => paint(Colour::Yellow, "SKIP  "),
             _ => paint(Colour::Green, "ok    "),
         }
     }
@@ -75,7 +87,9 @@ impl Tally {
 fn without_colour(line: &str) -> String {
     let mut parts = line.split('\x1b');
     let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |plain, part| plain + part.split_once('m').map_or(part, |(_, rest)| rest))
+    parts.fold(first, |plain, part| {
+        plain + part.split_once('m').map_or(part, |(_, rest)| rest)
+    })
 }
 
 /// A running step.
@@ -92,9 +106,17 @@ impl Step {
         let binary = command.get_program().display().to_string();
         let mut nice = Command::new("nice");
         nice.args(["-n", "10"]);
-        let command = if self.deferred.is_some() { &mut wrap(nice, command) } else { command };
+        let command = if self.deferred.is_some() {
+            &mut wrap(nice, command)
+        } else {
+            command
+        };
         let (output, writer) = std::io::pipe()?;
-        let child = command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn();
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn();
         let mut child = child.with_context(|| format!("cannot run {binary}"))?;
         // Drops this process's write ends, without which the pipe would never close.
         command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -103,7 +125,9 @@ impl Step {
             self.tally.borrow_mut().read(&text);
             self.print(&text);
         }
-        let status = child.wait().with_context(|| format!("cannot wait for {binary}"))?;
+        let status = child
+            .wait()
+            .with_context(|| format!("cannot wait for {binary}"))?;
         ensure!(status.success(), "{binary} failed ({status})");
         Ok(())
     }
@@ -125,8 +149,16 @@ impl Step {
     /// Reports that the step cannot run; fails if [`REQUIRE`] names it.
     pub(super) fn skip(&self, reason: &str) -> Result<()> {
         let required = std::env::var(REQUIRE).unwrap_or_default();
-        ensure!(!required.split(',').any(|name| ["all", &self.name].contains(&name.trim())), "{reason}");
-        self.tally.borrow_mut().skipped.push(format!("{}: {reason}", self.name));
+        ensure!(
+            !required
+                .split(',')
+                .any(|name| ["all", &self.name].contains(&name.trim())),
+            "{reason}"
+        );
+        self.tally
+            .borrow_mut()
+            .skipped
+            .push(format!("{}: {reason}", self.name));
         Ok(())
     }
 
@@ -138,7 +170,8 @@ impl Step {
     }
 }
 
-/// Returns `outer` with the command line of `inner` appended, and with its environment and working directory.
+/// Returns `outer` with the command line of `inner` appended, and with its environment and working
+/// directory.
 pub(super) fn wrap(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program()).args(inner.get_args());
     for (name, value) in inner.get_envs() {
@@ -161,23 +194,44 @@ pub(super) struct Steps {
 
 impl Steps {
     pub(super) fn new() -> Self {
-        Self { start: Instant::now(), done: Mutex::default() }
+        Self {
+            start: Instant::now(),
+            done: Mutex::default(),
+        }
     }
 
     /// Runs `work` as the step `name`. Returns `None` if it fails, or if the run was interrupted.
     pub(super) fn run<T>(&self, name: &str, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
-        self.record(Step { name: name.to_owned(), tally: RefCell::default(), deferred: None }, work)
+        self.record(
+            Step {
+                name: name.to_owned(),
+                tally: RefCell::default(),
+                deferred: None,
+            },
+            work,
+        )
     }
 
     /// Runs a step's commands at a low CPU priority, and prints their output at its end.
     pub(super) fn run_in_background(&self, name: &str, work: impl FnOnce(&Step) -> Result<()>) {
         let name = format!("{name} (background)");
-        self.record(Step { name, tally: RefCell::default(), deferred: Some(RefCell::default()) }, work);
+        self.record(
+            Step {
+                name,
+                tally: RefCell::default(),
+                deferred: Some(RefCell::default()),
+            },
+            work,
+        );
     }
 
     fn record<T>(&self, step: Step, work: impl FnOnce(&Step) -> Result<T>) -> Option<T> {
         interrupts::check().ok()?;
-        step.print(&format!("\n{} {}", paint(Colour::Cyan, "==>"), paint(Colour::Bold, &step.name)));
+        step.print(&format!(
+            "\n{} {}",
+            paint(Colour::Cyan, "==>"),
+            paint(Colour::Bold, &step.name)
+        ));
         let start = Instant::now();
         let result = work(&step);
         let (took, mut tally) = (start.elapsed(), step.tally.into_inner());
@@ -189,32 +243,68 @@ impl Steps {
             // A compile error or a crash leaves no failed test.
             tally.failed = tally.failed.max(1);
         }
-        line(&format!("{} {} in {} s", tally.verdict(), step.name, took.as_secs()));
-        self.done.lock().expect("no step panicked").push((step.name, tally, took));
+        line(&format!(
+            "{} {} in {} s",
+            tally.verdict(),
+            step.name,
+            took.as_secs()
+        ));
+        self.done
+            .lock()
+            .expect("no step panicked")
+            .push((step.name, tally, took));
         result.ok()
     }
 
     /// Returns the paths of the tests that the finished steps have executed.
     pub(super) fn executed(&self) -> Vec<String> {
-        self.done.lock().expect("no step panicked").iter().flat_map(|(_, tally, _)| tally.executed.clone()).collect()
+        self.done
+            .lock()
+            .expect("no step panicked")
+            .iter()
+            .flat_map(|(_, tally, _)| tally.executed.clone())
+            .collect()
     }
 
     /// Prints the summary. Returns whether nothing failed.
     pub(super) fn summarize(self) -> bool {
         let done = self.done.into_inner().expect("no step panicked");
-        line(&format!("\n{} after {} s", paint(Colour::Bold, "Summary"), self.start.elapsed().as_secs()));
+        line(&format!(
+            "\n{} after {} s",
+            paint(Colour::Bold, "Summary"),
+            self.start.elapsed().as_secs()
+        ));
         let mut total = Tally::default();
         for (name, tally, took) in done {
-            let tests = if tally.passed > 0 { format!(" {:>5} passed", tally.passed) } else { String::new() };
-            line(&format!("  {} {name:<30} {:>5} s{tests}", tally.verdict(), took.as_secs()));
+            let tests = if tally.passed > 0 {
+                format!(" {:>5} passed", tally.passed)
+            } else {
+                String::new()
+            };
+            line(&format!(
+                "  {} {name:<30} {:>5} s{tests}",
+                tally.verdict(),
+                took.as_secs()
+            ));
             total.passed += tally.passed;
             total.failed += tally.failed;
             total.skipped.extend(tally.skipped);
             total.failures.extend(tally.failures);
         }
-        total.skipped.iter().for_each(|reason| line(&format!("  {} {reason}", paint(Colour::Yellow, "skipped"))));
-        total.failures.iter().for_each(|name| line(&format!("  {} {name}", paint(Colour::Red, "failed"))));
-        line(&format!("\n{} passed, {} failed, {} skipped", total.passed, total.failed, total.skipped.len()));
+        total
+            .skipped
+            .iter()
+            .for_each(|reason| line(&format!("  {} {reason}", paint(Colour::Yellow, "skipped"))));
+        total
+            .failures
+            .iter()
+            .for_each(|name| line(&format!("  {} {name}", paint(Colour::Red, "failed"))));
+        line(&format!(
+            "\n{} passed, {} failed, {} skipped",
+            total.passed,
+            total.failed,
+            total.skipped.len()
+        ));
         total.failed == 0
     }
 }
@@ -234,9 +324,19 @@ mod tests {
     #[test]
     fn counts_cargo_output() {
         let ok = "test result: ok. 3 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s";
-        check(&[ok, "running 1 test", "test a::works ... ok", ok], 6, 0, &[]);
+        check(
+            &[ok, "running 1 test", "test a::works ... ok", ok],
+            6,
+            0,
+            &[],
+        );
         let bad = "test result: \x1b[31mFAILED\x1b[m. 3 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out";
-        check(&["test a::breaks ... \x1b[31mFAILED\x1b[m", bad], 3, 1, &["a::breaks"]);
+        check(
+            &["test a::breaks ... \x1b[31mFAILED\x1b[m", bad],
+            3,
+            1,
+            &["a::breaks"],
+        );
     }
 
     #[test]
@@ -244,25 +344,51 @@ mod tests {
         let failure = "        FAIL [   0.021s] (2/9) slimfaas-tests::crash a::breaks";
         let inner = "    test result: FAILED. 0 passed; 1 failed; 0 ignored";
         let summary = "     Summary [  61.5s] 9 tests run: 7 passed (1 slow), 1 failed, 1 timed out, 4 skipped";
-        check(&[failure, "    test a::breaks ... FAILED", inner, summary, failure], 7, 2, &["a::breaks"]);
+        check(
+            &[
+                failure,
+                "    test a::breaks ... FAILED",
+                inner,
+                summary,
+                failure,
+            ],
+            7,
+            2,
+            &["a::breaks"],
+        );
     }
 
     #[test]
     fn ignored_tests_do_not_count_as_executed() {
         let mut tally = Tally::default();
-        ["test a ... ok", "test b ... ignored", "test c - should panic ... ok", "  PASS [ 0.1s] (1/2) tests::crash d"]
-            .iter()
-            .for_each(|line| tally.read(line));
+        [
+            "test a ... ok",
+            "test b ... ignored",
+            "test c - should panic ... ok",
+            "  PASS [ 0.1s] (1/2) tests::crash d",
+        ]
+        .iter()
+        .for_each(|line| tally.read(line));
         assert_eq!(tally.executed, ["a", "c", "d"]);
     }
 
     #[test]
     fn skipped_tests_do_not_count_as_passed() {
-        let step = Step { name: "example".to_owned(), tally: RefCell::default(), deferred: Some(RefCell::default()) };
-        let script = format!("echo 'a/b: needs root' >> \"${SKIP_LOG}\"; echo 'test result: ok. 3 passed; 0 failed'");
-        step.tests(Command::new("sh").args(["-c", &script])).unwrap();
+        let step = Step {
+            name: "example".to_owned(),
+            tally: RefCell::default(),
+            deferred: Some(RefCell::default()),
+        };
+        let script = format!(
+            "echo 'a/b: needs root' >> \"${SKIP_LOG}\"; echo 'test result: ok. 3 passed; 0 failed'"
+        );
+        step.tests(Command::new("sh").args(["-c", &script]))
+            .unwrap();
         assert!(step.tests(&mut Command::new("false")).is_err());
         let tally = step.tally.into_inner();
-        assert_eq!((tally.passed, tally.skipped), (2, vec!["a/b: needs root".to_owned()]));
+        assert_eq!(
+            (tally.passed, tally.skipped),
+            (2, vec!["a/b: needs root".to_owned()])
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the black-box suites with cargo-nextest, and provides the eBPF programs and the cluster that they need.
+//! Runs the black-box suites with cargo-nextest, and provides the eBPF programs and the cluster
+//! that they need.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,7 +14,8 @@ use super::steps::{Step, wrap};
 use super::targets::{E2E, KERNEL};
 use super::{CLIPPY, WORKSPACE, debug_binary, linted};
 
-/// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass them.
+/// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
+/// them.
 const BOTH_PATHS: &str = "binary(hostile) | binary(protocol) \
     | binary(loopback) & test(/smuggling|hosts::|slowness|failures|visibility|streaming|https/)";
 
@@ -41,13 +43,25 @@ pub(super) struct SuiteRunner {
 impl SuiteRunner {
     /// Fails if cargo-nextest is not installed.
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { nextest: tools::prebuilt("cargo-nextest")?, _cgroup: CpuCgroup::enter() })
+        Ok(Self {
+            nextest: tools::prebuilt("cargo-nextest")?,
+            _cgroup: CpuCgroup::enter(),
+        })
     }
 
-    /// Runs `suites` together, against `gateway` and the binaries beside it. `arguments` are passed to nextest.
-    pub(super) fn run(&self, step: &Step, gateway: &Path, suites: &[&str], arguments: &[String]) -> Result<()> {
+    /// Runs `suites` together, against `gateway` and the binaries beside it. `arguments` are passed
+    /// to nextest.
+    pub(super) fn run(
+        &self,
+        step: &Step,
+        gateway: &Path,
+        suites: &[&str],
+        arguments: &[String],
+    ) -> Result<()> {
         let mut tests = self.nextest(gateway);
-        tests.args(suites.iter().flat_map(|suite| ["--test", suite])).args(arguments);
+        tests
+            .args(suites.iter().flat_map(|suite| ["--test", suite]))
+            .args(arguments);
         if suites.contains(&KERNEL) {
             provide_ebpf_programs(&mut tests);
         }
@@ -60,36 +74,55 @@ impl SuiteRunner {
     /// Runs [`BOTH_PATHS`] against gateways that serve every request with hyper.
     pub(super) fn run_without_fast_path(&self, step: &Step, gateway: &Path) -> Result<()> {
         let mut tests = self.nextest(gateway);
-        tests.env("SLIMFAAS_DIRECT_CALLS", "false").env_remove("SLIMFAAS_STORM_SECONDS");
+        tests
+            .env("SLIMFAAS_DIRECT_CALLS", "false")
+            .env_remove("SLIMFAAS_STORM_SECONDS");
         step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }
 
     /// Runs all suites at the lengths of [`SOAK`].
     pub(super) fn run_long(&self, step: &Step, gateway: &Path) -> Result<()> {
-        step.tests(&mut on_a_cluster(step, &self.soak(gateway, "--filterset=package(slimfaas-tests)"), &[])?)
+        step.tests(&mut on_a_cluster(
+            step,
+            &self.soak(gateway, "--filterset=package(slimfaas-tests)"),
+            &[],
+        )?)
     }
 
     /// Runs the `#[ignore]` tests of the whole workspace at the lengths of [`SOAK`].
     pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
-        step.tests(&mut on_a_cluster(step, &self.soak(gateway, "--run-ignored=only"), &["--autoscalers"])?)
+        step.tests(&mut on_a_cluster(
+            step,
+            &self.soak(gateway, "--run-ignored=only"),
+            &["--autoscalers"],
+        )?)
     }
 
     fn soak(&self, gateway: &Path, selection: &str) -> Command {
         let mut tests = self.nextest(gateway);
         tests.args(["--profile=soak", selection]);
-        tests.envs(SOAK.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none()));
+        tests.envs(
+            SOAK.iter()
+                .copied()
+                .filter(|(name, _)| std::env::var_os(name).is_none()),
+        );
         provide_ebpf_programs(&mut tests);
         tests
     }
 
     fn nextest(&self, gateway: &Path) -> Command {
         let mut command = in_repository(&self.nextest);
-        command.args(["nextest", "run"]).args(CLIPPY).arg(WORKSPACE).env(BINARY, gateway);
+        command
+            .args(["nextest", "run"])
+            .args(CLIPPY)
+            .arg(WORKSPACE)
+            .env(BINARY, gateway);
         command
     }
 }
 
-/// Passes the eBPF object to the kernel suite, or the reason why there is none. The suite then skips or fails.
+/// Passes the eBPF object to the kernel suite, or the reason why there is none. The suite then
+/// skips or fails.
 fn provide_ebpf_programs(tests: &mut Command) {
     const NO_PROGRAMS: &str = "SLIMFAAS_NO_PROGRAMS";
     if !rustix::process::geteuid().is_root() {
@@ -102,7 +135,8 @@ fn provide_ebpf_programs(tests: &mut Command) {
     };
 }
 
-/// Wraps `tests` in the tool of `tests/cluster`, which starts a cluster for them if none is running.
+/// Wraps `tests` in the tool of `tests/cluster`, which starts a cluster for them if none is
+/// running.
 fn on_a_cluster(step: &Step, tests: &Command, options: &[&str]) -> Result<Command> {
     const TOOL: &str = "slimfaas-test-cluster";
     step.check(linted(&["build", "--bin", TOOL, "--test", E2E]).arg(WORKSPACE))?;

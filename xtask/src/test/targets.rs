@@ -1,4 +1,5 @@
-//! Assigns every target of `cargo metadata` to the step that runs it, so that no test can be forgotten.
+//! Assigns every target of `cargo metadata` to the step that runs it, so that no test can be
+//! forgotten.
 
 use std::path::{Path, PathBuf};
 
@@ -69,7 +70,8 @@ enum Owner {
     Build,
 }
 
-/// Returns `None` if no step would run the tests of the target. `has_tests`: its root file contains a test.
+/// Returns `None` if no step would run the tests of the target. `has_tests`: its root file contains
+/// a test.
 fn owner(package: &str, target: &CargoTarget, has_tests: bool) -> Option<Owner> {
     let needs_features = !target.required_features.is_empty();
     match (target.kind.first()?.as_str(), package) {
@@ -95,20 +97,30 @@ pub(super) struct Targets {
 impl Targets {
     /// Reads the targets of the default members, or with `whole_workspace` those of all members.
     ///
-    /// Fails if any target belongs to no step, or if the repository has a package outside the workspace.
+    /// Fails if any target belongs to no step, or if the repository has a package outside the
+    /// workspace.
     pub(super) fn read(whole_workspace: bool) -> Result<Self> {
         let json = output(&mut cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
-        let metadata: Metadata = serde_json::from_str(&json).context("unexpected output of cargo metadata")?;
+        let metadata: Metadata =
+            serde_json::from_str(&json).context("unexpected output of cargo metadata")?;
         let mut targets = Self::default();
         let mut orphans = Vec::new();
         for package in &metadata.packages {
-            let is_selected = whole_workspace || metadata.workspace_default_members.contains(&package.id);
+            let is_selected =
+                whole_workspace || metadata.workspace_default_members.contains(&package.id);
             for target in &package.targets {
                 match owner(&package.name, target, has_tests(&target.src_path)?) {
-                    Some(Owner::IntegrationTests) if is_selected => targets.integration_tests.push(target.name.clone()),
+                    Some(Owner::IntegrationTests) if is_selected => {
+                        targets.integration_tests.push(target.name.clone())
+                    }
                     Some(Owner::Fuzzing) => targets.fuzz_targets.push(target.name.clone()),
                     Some(_) => {}
-                    None => orphans.push(format!("{} `{}` of {}", target.kind.join(" "), target.name, package.name)),
+                    None => orphans.push(format!(
+                        "{} `{}` of {}",
+                        target.kind.join(" "),
+                        target.name,
+                        package.name
+                    )),
                 }
             }
         }
@@ -129,8 +141,11 @@ impl Targets {
 }
 
 fn has_tests(file: &Path) -> Result<bool> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    Ok(["#[test]", "#[tokio::test", "#[cfg(test)]"].iter().any(|attribute| text.contains(attribute)))
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    Ok(["#[test]", "#[tokio::test", "#[cfg(test)]"]
+        .iter()
+        .any(|attribute| text.contains(attribute)))
 }
 
 #[cfg(test)]
@@ -138,18 +153,32 @@ mod tests {
     use super::*;
 
     fn target(kind: &str, name: &str) -> CargoTarget {
-        CargoTarget { name: name.into(), kind: vec![kind.into()], src_path: PathBuf::new(), required_features: vec![] }
+        CargoTarget {
+            name: name.into(),
+            kind: vec![kind.into()],
+            src_path: PathBuf::new(),
+            required_features: vec![],
+        }
     }
 
     #[test]
     fn new_tests_of_a_crate_run_without_registration() {
-        assert_eq!(owner("slimfaas-peer", &target("test", "new"), true), Some(Owner::IntegrationTests));
-        assert_eq!(owner("slimfaas-new", &target("lib", "new"), true), Some(Owner::UnitTests));
+        assert_eq!(
+            owner("slimfaas-peer", &target("test", "new"), true),
+            Some(Owner::IntegrationTests)
+        );
+        assert_eq!(
+            owner("slimfaas-new", &target("lib", "new"), true),
+            Some(Owner::UnitTests)
+        );
     }
 
     #[test]
     fn rejects_targets_that_no_step_selects() {
-        let gated = CargoTarget { required_features: vec!["extra".into()], ..target("test", "planted") };
+        let gated = CargoTarget {
+            required_features: vec!["extra".into()],
+            ..target("test", "planted")
+        };
         for (package, target) in [
             ("slimfaas-tests", target("test", "planted")),
             ("slimfaas-sim", target("test", "planted")),
@@ -157,7 +186,12 @@ mod tests {
             ("slimfaas-peer", target("bench", "planted")),
             ("slimfaas-peer", gated),
         ] {
-            assert_eq!(owner(package, &target, true), None, "{:?} of {package}", target.kind);
+            assert_eq!(
+                owner(package, &target, true),
+                None,
+                "{:?} of {package}",
+                target.kind
+            );
         }
     }
 }

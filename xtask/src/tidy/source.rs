@@ -1,4 +1,5 @@
-//! Extracts the words and paths of a Rust file, outside comments and literals. It reads tokens, so it needs no build.
+//! Extracts the words and paths of a Rust file, outside comments and literals. It reads tokens, so
+//! it needs no build.
 
 use std::iter::Peekable;
 
@@ -17,7 +18,8 @@ pub(crate) fn tokens(text: &str) -> Vec<Token> {
     read(text, false)
 }
 
-/// Returns the tokens outside `#[cfg(test)]` items: tests may import what the module itself may not.
+/// Returns the tokens outside `#[cfg(test)]` items: tests may import what the module itself may
+/// not.
 pub(crate) fn production_tokens(text: &str) -> Vec<Token> {
     read(text, true)
 }
@@ -32,11 +34,18 @@ fn flatten(stream: TokenStream, skips_tests: bool, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
     while let Some(tree) = trees.next() {
         let line = tree.span().start().line;
-        let mut push = |text: &str| tokens.push(Token { text: text.to_owned(), line });
+        let mut push = |text: &str| {
+            tokens.push(Token {
+                text: text.to_owned(),
+                line,
+            })
+        };
         match tree {
             TokenTree::Literal(_) => {}
             TokenTree::Ident(word) => push(&word.to_string()),
-            TokenTree::Punct(sign) if sign.as_char() == '#' && skips_tests && marks_test(trees.peek()) => {
+            TokenTree::Punct(sign)
+                if sign.as_char() == '#' && skips_tests && marks_test(trees.peek()) =>
+            {
                 skip_item(&mut trees);
             }
             TokenTree::Punct(sign) if sign.as_char() == ':' && is_colon(trees.peek()) => {
@@ -48,7 +57,10 @@ fn flatten(stream: TokenStream, skips_tests: bool, tokens: &mut Vec<Token>) {
                 let (open, close) = delimiters(&group);
                 push(open);
                 flatten(group.stream(), skips_tests, tokens);
-                tokens.push(Token { text: close.to_owned(), line: group.span_close().start().line });
+                tokens.push(Token {
+                    text: close.to_owned(),
+                    line: group.span_close().start().line,
+                });
             }
         }
     }
@@ -68,7 +80,9 @@ fn skip_item(trees: &mut Peekable<IntoIter>) {
         match tree {
             TokenTree::Punct(sign) if sign.as_char() == ';' => return,
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
-                trees.next_if(|next| matches!(next, TokenTree::Punct(sign) if sign.as_char() == ';'));
+                trees.next_if(
+                    |next| matches!(next, TokenTree::Punct(sign) if sign.as_char() == ';'),
+                );
                 return;
             }
             _ => {}
@@ -97,7 +111,8 @@ pub(crate) fn paths(tokens: &[Token]) -> Vec<NamedPath> {
     let mut at = 0;
     while at < tokens.len() {
         let imports = tokens[at].text == "use";
-        let starts = is_name(&tokens[at]) && (at == 0 || !matches!(&*tokens[at - 1].text, "::" | "."));
+        let starts =
+            is_name(&tokens[at]) && (at == 0 || !matches!(&*tokens[at - 1].text, "::" | "."));
         if imports || (starts && tokens.get(at + 1).is_some_and(|next| next.text == "::")) {
             let first = if imports { at + 1 } else { at };
             at = read_tree(tokens, first, &[], &mut found).max(at + 1);
@@ -109,14 +124,21 @@ pub(crate) fn paths(tokens: &[Token]) -> Vec<NamedPath> {
 }
 
 /// Reads one path, or a tree of them in braces, and returns the index behind it.
-fn read_tree(tokens: &[Token], from: usize, prefix: &[String], found: &mut Vec<NamedPath>) -> usize {
+fn read_tree(
+    tokens: &[Token],
+    from: usize,
+    prefix: &[String],
+    found: &mut Vec<NamedPath>,
+) -> usize {
     let mut segments = prefix.to_vec();
     let mut at = from;
     let line = tokens.get(from).map_or(0, |token| token.line);
     while let Some(token) = tokens.get(at) {
         match &*token.text {
             // Behind a name without `::`, a brace opens a struct literal or a block.
-            "{" if at == from || tokens[at - 1].text == "::" => return read_group(tokens, at, &segments, found),
+            "{" if at == from || tokens[at - 1].text == "::" => {
+                return read_group(tokens, at, &segments, found);
+            }
             "::" | "*" => at += 1,
             _ if is_name(token) && (at == from || tokens[at - 1].text == "::") => {
                 segments.push(token.text.clone());
@@ -131,7 +153,12 @@ fn read_tree(tokens: &[Token], from: usize, prefix: &[String], found: &mut Vec<N
     at
 }
 
-fn read_group(tokens: &[Token], open: usize, prefix: &[String], found: &mut Vec<NamedPath>) -> usize {
+fn read_group(
+    tokens: &[Token],
+    open: usize,
+    prefix: &[String],
+    found: &mut Vec<NamedPath>,
+) -> usize {
     let mut at = open + 1;
     while let Some(token) = tokens.get(at) {
         match &*token.text {
@@ -146,7 +173,9 @@ fn read_group(tokens: &[Token], open: usize, prefix: &[String], found: &mut Vec<
 }
 
 fn is_name(token: &Token) -> bool {
-    token.text.starts_with(|char: char| char.is_alphabetic() || char == '_')
+    token
+        .text
+        .starts_with(|char: char| char.is_alphabetic() || char == '_')
 }
 
 #[cfg(test)]
@@ -162,31 +191,69 @@ mod tests {
     #[test]
     fn paths_are_found_wherever_they_are_written() {
         check_paths("use crate::table::view;", &["crate::table::view"]);
-        check_paths("pub use crate::a::{b, c::d as e, f::*};", &["crate::a::b", "crate::a::c::d", "crate::a::f"]);
-        check_paths("use crate::{a::{b, c}, d};", &["crate::a::b", "crate::a::c", "crate::d"]);
+        check_paths(
+            "pub use crate::a::{b, c::d as e, f::*};",
+            &["crate::a::b", "crate::a::c::d", "crate::a::f"],
+        );
+        check_paths(
+            "use crate::{a::{b, c}, d};",
+            &["crate::a::b", "crate::a::c", "crate::d"],
+        );
         check_paths("use {crate::a, std::fmt};", &["crate::a", "std::fmt"]);
         check_paths("use crate::a as b;\nuse c;", &["crate::a", "c"]);
-        check_paths("fn f(x: &crate::a::B) -> c::D<e::F> {}", &["crate::a::B", "c::D", "e::F"]);
-        check_paths("let x = Vec::<crate::a::B>::new();", &["Vec", "crate::a::B"]);
+        check_paths(
+            "fn f(x: &crate::a::B) -> c::D<e::F> {}",
+            &["crate::a::B", "c::D", "e::F"],
+        );
+        check_paths(
+            "let x = Vec::<crate::a::B>::new();",
+            &["Vec", "crate::a::B"],
+        );
         check_paths("x.await; self.y::<T>();", &[]);
         check_paths("use super::super::cluster;", &["super::super::cluster"]);
         check_paths("match x { crate::a::B => {} }", &["crate::a::B"]);
         check_paths("let x = crate::a::B { y: 1 };", &["crate::a::B"]);
-        check_paths("info!(crate::a::B, \"{}\", crate::c::D);", &["crate::a::B", "crate::c::D"]);
+        check_paths(
+            "info!(crate::a::B, \"{}\", crate::c::D);",
+            &["crate::a::B", "crate::c::D"],
+        );
     }
 
     #[test]
     fn comments_literals_and_tests_name_nothing() {
-        check_paths("// use crate::a::b;\n/* /* crate::a */ crate::b */\n/// crate::c", &[]);
-        check_paths("let x = \"crate::a::b\"; let y = r#\"crate::a \" crate::b\"#; let z = '\"';", &[]);
-        check_paths("#[cfg(test)]\nmod tests { use crate::a::b; fn f() {} }\nuse crate::c::d;", &["crate::c::d"]);
-        check_paths("#[cfg(test)]\nmod tests;\nuse crate::c::d;", &["crate::c::d"]);
-        check_paths("#[cfg(test)]\nuse crate::a::{b};\nuse crate::c::d;", &["crate::c::d"]);
+        check_paths(
+            "// use crate::a::b;\n/* /* crate::a */ crate::b */\n/// crate::c",
+            &[],
+        );
+        check_paths(
+            "let x = \"crate::a::b\"; let y = r#\"crate::a \" crate::b\"#; let z = '\"';",
+            &[],
+        );
+        check_paths(
+            "#[cfg(test)]\nmod tests { use crate::a::b; fn f() {} }\nuse crate::c::d;",
+            &["crate::c::d"],
+        );
+        check_paths(
+            "#[cfg(test)]\nmod tests;\nuse crate::c::d;",
+            &["crate::c::d"],
+        );
+        check_paths(
+            "#[cfg(test)]\nuse crate::a::{b};\nuse crate::c::d;",
+            &["crate::c::d"],
+        );
     }
 
     #[test]
     fn lines_are_those_of_the_file() {
-        let found = paths(&tokens("/* one\ntwo */\nconst X: &str = \"\n\";\nuse crate::a::b;"));
-        assert_eq!(found, [NamedPath { segments: vec!["crate".into(), "a".into(), "b".into()], line: 5 }]);
+        let found = paths(&tokens(
+            "/* one\ntwo */\nconst X: &str = \"\n\";\nuse crate::a::b;",
+        ));
+        assert_eq!(
+            found,
+            [NamedPath {
+                segments: vec!["crate".into(), "a".into(), "b".into()],
+                line: 5
+            }]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Rules for every file: length, module documentation, whitespace, `unsafe`, and no paths of a developer's machine.
+//! Rules for every file: length, module documentation, whitespace, `unsafe`, and no paths of a
+//! developer's machine.
 
 use super::Finding;
 use super::source::tokens;
@@ -8,19 +9,33 @@ const LINES_MAX: usize = 800;
 
 /// Paths in which `unsafe` is allowed, each with the reason.
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
-    ("slimfaas-gateway/crates/agent/src/bpf.rs", "two calls of bpf(2) that no crate offers for all our programs"),
-    ("slimfaas-gateway/crates/runtime/src/net/socket_options.rs", "two socket options that no crate offers"),
-    ("slimfaas-gateway/crates/runtime/src/resources/allocator.rs", "mallopt(3) has no safe wrapper"),
-    ("slimfaas-ebpf/src/programs", "eBPF programs call the kernel's helpers"),
+    (
+        "slimfaas-gateway/crates/agent/src/bpf.rs",
+        "two calls of bpf(2) that no crate offers for all our programs",
+    ),
+    (
+        "slimfaas-gateway/crates/runtime/src/net/socket_options.rs",
+        "two socket options that no crate offers",
+    ),
+    (
+        "slimfaas-gateway/crates/runtime/src/resources/allocator.rs",
+        "mallopt(3) has no safe wrapper",
+    ),
+    (
+        "slimfaas-ebpf/src/programs",
+        "eBPF programs call the kernel's helpers",
+    ),
 ];
 
-/// Files in which trailing whitespace is significant: Markdown's two-space line break, snapshots, and other tools' formats.
+/// Files in which trailing whitespace is significant: Markdown's two-space line break, snapshots,
+/// and other tools' formats.
 const WHITESPACE_EXEMPT: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
 
 /// Top-level directories of machine-specific paths, without their slashes so that this file passes.
 const MACHINE_DIRS: &[&str] = &["work", "root", "home", "Users"];
 
-/// Hosts of package registries, in halves for the same reason: which mirror to ask is a machine's setting.
+/// Hosts of package registries, in halves for the same reason: which mirror to ask is a machine's
+/// setting.
 const REGISTRY_HOSTS: &[(&str, &str)] = &[
     ("pypi", ".org"),
     ("pythonhosted", ".org"),
@@ -34,7 +49,10 @@ const REGISTRY_HOSTS: &[(&str, &str)] = &[
 
 pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
     machine_problems(file, text, findings);
-    if !WHITESPACE_EXEMPT.iter().any(|ending| file.ends_with(ending)) {
+    if !WHITESPACE_EXEMPT
+        .iter()
+        .any(|ending| file.ends_with(ending))
+    {
         whitespace_problems(file, text, findings);
     }
     if file.ends_with(".rs") {
@@ -46,7 +64,10 @@ pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
 pub(crate) fn check_unsafe_list(files: &[String], findings: &mut Vec<Finding>) {
     for (path, _) in UNSAFE_ALLOWED {
         if !files.iter().any(|file| file.starts_with(path)) {
-            findings.push(Finding::of("xtask/src/tidy/style.rs", format!("names `{path}`, which does not exist")));
+            findings.push(Finding::of(
+                "xtask/src/tidy/style.rs",
+                format!("names `{path}`, which does not exist"),
+            ));
         }
     }
 }
@@ -54,7 +75,11 @@ pub(crate) fn check_unsafe_list(files: &[String], findings: &mut Vec<Finding>) {
 fn whitespace_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     for (index, line) in text.lines().enumerate() {
         if line.ends_with([' ', '\t', '\r']) {
-            findings.push(Finding::at(file, index + 1, "has trailing whitespace".to_owned()));
+            findings.push(Finding::at(
+                file,
+                index + 1,
+                "has trailing whitespace".to_owned(),
+            ));
         }
     }
     if !text.is_empty() && !text.ends_with('\n') {
@@ -65,26 +90,50 @@ fn whitespace_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
 fn rust_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     let lines = text.lines().count();
     if lines > LINES_MAX {
-        findings.push(Finding::of(file, format!("has {lines} lines, more than {LINES_MAX}: split it by topic")));
+        findings.push(Finding::of(
+            file,
+            format!("has {lines} lines, more than {LINES_MAX}: split it by topic"),
+        ));
     }
     if !text.starts_with("//!") && !is_test_module(file) {
-        findings.push(Finding::at(file, 1, "does not start with `//!`: say what the module is".to_owned()));
+        findings.push(Finding::at(
+            file,
+            1,
+            "does not start with `//!`: say what the module is".to_owned(),
+        ));
     }
     let mut is_in_comment = false;
     for (index, line) in text.lines().enumerate() {
-        let doc = ["///", "//!"].iter().find_map(|marker| line.trim_start().strip_prefix(marker));
-        let first_word = doc.filter(|_| !is_in_comment).and_then(|doc| doc.split_whitespace().next());
+        let doc = ["///", "//!"]
+            .iter()
+            .find_map(|marker| line.trim_start().strip_prefix(marker));
+        let first_word = doc
+            .filter(|_| !is_in_comment)
+            .and_then(|doc| doc.split_whitespace().next());
         if let Some(word @ ("Of" | "What" | "Who")) = first_word {
-            findings.push(Finding::at(file, index + 1, format!("doc comment starts with {word:?}: name its subject")));
+            findings.push(Finding::at(
+                file,
+                index + 1,
+                format!("doc comment starts with {word:?}: name its subject"),
+            ));
         }
         is_in_comment = doc.is_some_and(|doc| !doc.is_empty());
         if line.contains('\t') {
             findings.push(Finding::at(file, index + 1, "contains a tab".to_owned()));
         }
     }
-    if !UNSAFE_ALLOWED.iter().any(|(path, _)| file.starts_with(path)) {
-        let found = tokens(text).into_iter().filter(|token| token.text == "unsafe");
-        findings.extend(found.map(|token| Finding::at(file, token.line, "`unsafe` is not allowed here".to_owned())));
+    if !UNSAFE_ALLOWED
+        .iter()
+        .any(|(path, _)| file.starts_with(path))
+    {
+        let found = tokens(text)
+            .into_iter()
+            .filter(|token| token.text == "unsafe");
+        findings.extend(
+            found.map(|token| {
+                Finding::at(file, token.line, "`unsafe` is not allowed here".to_owned())
+            }),
+        );
     }
 }
 
@@ -96,24 +145,34 @@ fn is_test_module(file: &str) -> bool {
 fn machine_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
     for (index, line) in text.lines().enumerate() {
         if let Some(dir) = MACHINE_DIRS.iter().find(|dir| names_dir(line, dir)) {
-            findings.push(Finding::at(file, index + 1, format!("names a machine's own directory: /{dir}")));
+            findings.push(Finding::at(
+                file,
+                index + 1,
+                format!("names a machine's own directory: /{dir}"),
+            ));
         }
         for (name, domain) in REGISTRY_HOSTS {
             let host = format!("{name}{domain}");
             if line.contains(&host) {
-                findings.push(Finding::at(file, index + 1, format!("names a package registry's host: {host}")));
+                findings.push(Finding::at(
+                    file,
+                    index + 1,
+                    format!("names a package registry's host: {host}"),
+                ));
             }
         }
     }
 }
 
-/// Whether `line` holds the absolute path `/dir` or something below it; `a/dir` and `/dirs` are others.
+/// Whether `line` holds the absolute path `/dir` or something below it; `a/dir` and `/dirs` are
+/// others.
 fn names_dir(line: &str, dir: &str) -> bool {
     let path = format!("/{dir}");
     line.match_indices(&path).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         let after = line[at + path.len()..].chars().next();
-        let starts = before.is_none_or(|char| !char.is_alphanumeric() && !"/._-}*~$)".contains(char));
+        let starts =
+            before.is_none_or(|char| !char.is_alphanumeric() && !"/._-}*~$)".contains(char));
         starts && after == Some('/')
     })
 }
@@ -133,7 +192,11 @@ mod tests {
     #[test]
     fn rust_files_have_a_shape() {
         check_text("a.rs", "//! A.\n\nfn f() {}\n", &[]);
-        check_text("a.rs", "fn f() {}\n", &["a.rs:1: does not start with `//!`: say what the module is"]);
+        check_text(
+            "a.rs",
+            "fn f() {}\n",
+            &["a.rs:1: does not start with `//!`: say what the module is"],
+        );
         check_text("a/tests.rs", "fn f() {}\n", &[]);
         check_text("a.rs", "//! A. \n", &["a.rs:1: has trailing whitespace"]);
         check_text("a.rs", "//! A.\n\tfn f() {}\n", &["a.rs:2: contains a tab"]);
@@ -146,14 +209,22 @@ mod tests {
     fn doc_comments_start_with_their_subject() {
         check_text("a.rs", "//! A.\n\n/// Offset in bytes.\n", &[]);
         let fragment = ["//! A.\n\n///", "Of the file.\n"].join(" ");
-        check_text("a.rs", &fragment, &["a.rs:3: doc comment starts with \"Of\": name its subject"]);
+        check_text(
+            "a.rs",
+            &fragment,
+            &["a.rs:3: doc comment starts with \"Of\": name its subject"],
+        );
     }
 
     #[test]
     fn a_long_file_is_found() {
         let fits = format!("//! A.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1));
         check_text("a.rs", &fits, &[]);
-        check_text("a.rs", &format!("{fits}\n"), &["a.rs: has 801 lines, more than 800: split it by topic"]);
+        check_text(
+            "a.rs",
+            &format!("{fits}\n"),
+            &["a.rs: has 801 lines, more than 800: split it by topic"],
+        );
     }
 
     #[test]
@@ -161,15 +232,31 @@ mod tests {
         let code = "//! A.\nunsafe fn f() {}\n";
         check_text("a.rs", code, &["a.rs:2: `unsafe` is not allowed here"]);
         check_text("slimfaas-gateway/crates/agent/src/bpf.rs", code, &[]);
-        check_text("a.rs", "//! No unsafe.\n#![deny(unsafe_code)]\nconst A: &str = \"unsafe\";\n", &[]);
+        check_text(
+            "a.rs",
+            "//! No unsafe.\n#![deny(unsafe_code)]\nconst A: &str = \"unsafe\";\n",
+            &[],
+        );
     }
 
     #[test]
     fn machines_stay_out() {
         let paths = |start: &str| format!("cd /{start}/x\n");
-        check_text("a.sh", &paths("work"), &["a.sh:1: names a machine's own directory: /work"]);
-        check_text("a.sh", &paths("home"), &["a.sh:1: names a machine's own directory: /home"]);
-        check_text("a.sh", "a/work/b ./root/c $HOME/home/d /workers/e https://x/home /root\n", &[]);
+        check_text(
+            "a.sh",
+            &paths("work"),
+            &["a.sh:1: names a machine's own directory: /work"],
+        );
+        check_text(
+            "a.sh",
+            &paths("home"),
+            &["a.sh:1: names a machine's own directory: /home"],
+        );
+        check_text(
+            "a.sh",
+            "a/work/b ./root/c $HOME/home/d /workers/e https://x/home /root\n",
+            &[],
+        );
         let host = ["pypi", ".org"].concat();
         let expected = format!("a.txt:1: names a package registry's host: {host}");
         check_text("a.txt", &format!("https://{host}/simple\n"), &[&expected]);

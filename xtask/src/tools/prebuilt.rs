@@ -1,4 +1,5 @@
-//! Prebuilt tools from conda-forge, at pinned versions. Without micromamba, binaries on `PATH` are used instead.
+//! Prebuilt tools from conda-forge, at pinned versions. Without micromamba, binaries on `PATH` are
+//! used instead.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,10 +17,22 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
     ("cargo-nextest", "cargo-nextest=0.9.132", "cargo-nextest"),
     ("helm", "kubernetes-helm=4.2.0", "helm"),
     ("helm3", "kubernetes-helm=3.19.0", "helm"),
-    ("kube-apiserver", "kubernetes-server=1.34.3", "kube-apiserver"),
-    ("kube-controller-manager", "kubernetes-server=1.34.3", "kube-controller-manager"),
+    (
+        "kube-apiserver",
+        "kubernetes-server=1.34.3",
+        "kube-apiserver",
+    ),
+    (
+        "kube-controller-manager",
+        "kubernetes-server=1.34.3",
+        "kube-controller-manager",
+    ),
     ("kube-proxy", "kubernetes-node=1.34.3", "kube-proxy"),
-    ("kube-scheduler", "kubernetes-server=1.34.3", "kube-scheduler"),
+    (
+        "kube-scheduler",
+        "kubernetes-server=1.34.3",
+        "kube-scheduler",
+    ),
     ("kubectl", "kubernetes-client=1.34.3", "kubectl"),
     ("kubelet", "kubernetes-node=1.34.3", "kubelet"),
     ("lychee", "lychee=0.23.0", "lychee"),
@@ -32,17 +45,33 @@ pub(super) const TOOLS: &[(&str, &str, &str)] = &[
 
 /// Installs the tool `name` below `dir` if necessary, and returns the link to it in `dir/bin`.
 pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
-    let (_, package, binary) =
-        TOOLS.iter().find(|(tool, ..)| *tool == name).with_context(|| format!("unknown tool {name}"))?;
+    let (_, package, binary) = TOOLS
+        .iter()
+        .find(|(tool, ..)| *tool == name)
+        .with_context(|| format!("unknown tool {name}"))?;
     let prefix = dir.join("conda").join(package.replace('=', "-"));
     let mut installed = prefix.join("bin").join(binary);
     let link = dir.join("bin").join(name);
     if !installed.is_file() {
         if let Some(micromamba) = packages::find("micromamba") {
             progress(&format!("installing {package}"));
-            let arguments = ["create", "--yes", "--quiet", "--channel", "conda-forge", package, "--prefix"];
-            run(Command::new(micromamba).args(arguments).arg(&prefix).stdout(Stdio::null()))?;
-            ensure!(installed.is_file(), "the package {package} has no binary {binary}");
+            let arguments = [
+                "create",
+                "--yes",
+                "--quiet",
+                "--channel",
+                "conda-forge",
+                package,
+                "--prefix",
+            ];
+            run(Command::new(micromamba)
+                .args(arguments)
+                .arg(&prefix)
+                .stdout(Stdio::null()))?;
+            ensure!(
+                installed.is_file(),
+                "the package {package} has no binary {binary}"
+            );
         } else {
             let found = packages::find(name).with_context(|| {
                 format!("{name} not found: put it on PATH, or install micromamba to get {package} from conda-forge")
@@ -53,7 +82,8 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
     if !fs::read_link(&link).is_ok_and(|target| target == installed) {
         fs::create_dir_all(dir.join("bin"))?;
         let _absent = fs::remove_file(&link);
-        std::os::unix::fs::symlink(installed, &link).with_context(|| format!("cannot create {}", link.display()))?;
+        std::os::unix::fs::symlink(installed, &link)
+            .with_context(|| format!("cannot create {}", link.display()))?;
     }
     Ok(link)
 }

@@ -1,5 +1,5 @@
-//! Attaches programs to cgroups by pinnable kernel links. Calls bpf(2) directly, because aya does not expose the links
-//! of some program types.
+//! Attaches programs to cgroups by pinnable kernel links. Calls bpf(2) directly, because aya does
+//! not expose the links of some program types.
 #![expect(unsafe_code, reason = "bpf(2) has no safe wrapper for this")]
 
 use std::ffi::CString;
@@ -52,8 +52,17 @@ struct ProgQuery {
 }
 
 /// Attaches a program for as long as the link is open or pinned.
-pub(crate) fn create_link(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<OwnedFd> {
-    let mut attributes = LinkCreate { program: number(program), target: number(cgroup), attach_type, flags: 0 };
+pub(crate) fn create_link(
+    program: BorrowedFd<'_>,
+    cgroup: BorrowedFd<'_>,
+    attach_type: u32,
+) -> io::Result<OwnedFd> {
+    let mut attributes = LinkCreate {
+        program: number(program),
+        target: number(cgroup),
+        attach_type,
+        flags: 0,
+    };
     let link = bpf(BPF_LINK_CREATE, &mut attributes)?;
     // SAFETY: the call has just opened it, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(link) })
@@ -62,19 +71,32 @@ pub(crate) fn create_link(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, attac
 /// Keeps a link open until its file in a bpffs is removed.
 pub(crate) fn pin(link: &OwnedFd, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    let mut attributes = ObjectPin { path: path.as_ptr() as u64, object: number(link.as_fd()), flags: 0 };
+    let mut attributes = ObjectPin {
+        path: path.as_ptr() as u64,
+        object: number(link.as_fd()),
+        flags: 0,
+    };
     bpf(BPF_OBJ_PIN, &mut attributes).map(drop)
 }
 
-/// Detaches a pinned link immediately; removing its file alone would detach it later. A link whose cgroup no longer
-/// exists is already detached.
+/// Detaches a pinned link immediately; removing its file alone would detach it later. A link whose
+/// cgroup no longer exists is already detached.
 pub(crate) fn detach_pinned(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    let mut attributes = ObjectPin { path: path.as_ptr() as u64, object: 0, flags: 0 };
+    let mut attributes = ObjectPin {
+        path: path.as_ptr() as u64,
+        object: 0,
+        flags: 0,
+    };
     let link = bpf(BPF_OBJ_GET, &mut attributes)?;
     // SAFETY: the call has just opened it, and nothing else owns it.
     let link = unsafe { OwnedFd::from_raw_fd(link) };
-    match bpf(BPF_LINK_DETACH, &mut LinkDetach { link: number(link.as_fd()) }) {
+    match bpf(
+        BPF_LINK_DETACH,
+        &mut LinkDetach {
+            link: number(link.as_fd()),
+        },
+    ) {
         Err(error) if error.raw_os_error() != Some(libc::ENOLINK) => Err(error),
         _ => Ok(()),
     }
@@ -100,9 +122,16 @@ fn number(fd: BorrowedFd<'_>) -> u32 {
 }
 
 fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_int> {
-    // SAFETY: the kernel reads and writes at most as many bytes as are named, all of them integers; what they point to
-    // lives until the call is over.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
+    // SAFETY: the kernel reads and writes at most as many bytes as are named, all of them integers;
+    // what they point to lives until the call is over.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_mut(attributes),
+            size_of::<T>(),
+        )
+    };
     if result < 0 {
         return Err(io::Error::last_os_error());
     }

@@ -1,8 +1,9 @@
-//! Checks whether this kernel and this process can run the eBPF programs. The agent checks at startup, and
-//! `slimfaas-agent check` prints the report.
+//! Checks whether this kernel and this process can run the eBPF programs. The agent checks at
+//! startup, and `slimfaas-agent check` prints the report.
 //!
-//! `facts` reads files, and [`CapabilityReport`] evaluates them. No program is loaded, so the report misses what only
-//! loading shows: a kernel without `CONFIG_CGROUP_BPF`, a seccomp filter, a security module.
+//! `facts` reads files, and [`CapabilityReport`] evaluates them. No program is loaded, so the
+//! report misses what only loading shows: a kernel without `CONFIG_CGROUP_BPF`, a seccomp filter, a
+//! security module.
 
 pub(crate) mod facts;
 mod kernel;
@@ -55,7 +56,11 @@ struct HookState {
 
 impl CapabilityReport {
     pub(crate) fn of(facts: &Facts) -> Self {
-        let version = facts.kernel_release.as_deref().ok().and_then(KernelVersion::parse);
+        let version = facts
+            .kernel_release
+            .as_deref()
+            .ok()
+            .and_then(KernelVersion::parse);
         let mut findings = vec![kernel_version(facts, version), bpf_syscall(facts)];
         findings.extend(CAPABILITIES.map(|required| capability(required, facts)));
         findings.extend([
@@ -67,11 +72,16 @@ impl CapabilityReport {
             swap_space(facts),
         ]);
         Self {
-            identity_can_run: findings.iter().all(|finding| finding.state != FindingState::Missing),
+            identity_can_run: findings
+                .iter()
+                .all(|finding| finding.state != FindingState::Missing),
             findings,
             hooks: HOOKS
                 .iter()
-                .map(|hook| HookState { hook, available: version.map(|version| version >= hook.since) })
+                .map(|hook| HookState {
+                    hook,
+                    available: version.map(|version| version >= hook.since),
+                })
                 .collect(),
         }
     }
@@ -80,15 +90,29 @@ impl CapabilityReport {
 impl Requirement {
     /// Creates a requirement whose state is `without` unless it is met.
     const fn new(topic: &'static str, without: FindingState, reason: &'static str) -> Self {
-        Self { topic, state: without, found: String::new(), reason, next_step: None }
+        Self {
+            topic,
+            state: without,
+            found: String::new(),
+            reason,
+            next_step: None,
+        }
     }
 
     fn met(self, found: impl Into<String>) -> Self {
-        Self { state: FindingState::Ok, found: found.into(), ..self }
+        Self {
+            state: FindingState::Ok,
+            found: found.into(),
+            ..self
+        }
     }
 
     fn unmet(self, found: impl Into<String>, next_step: impl Into<String>) -> Self {
-        Self { found: found.into(), next_step: Some(next_step.into()), ..self }
+        Self {
+            found: found.into(),
+            next_step: Some(next_step.into()),
+            ..self
+        }
     }
 
     fn unknown(self, error: &FactError) -> Self {
@@ -104,9 +128,14 @@ fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement 
         (Err(error), _) => requirement.unknown(error),
         (Ok(release), Some(version)) if version >= LOWEST_KERNEL => requirement.met(release),
         (Ok(release), Some(version)) => {
-            let lacks: Vec<&str> = HOOKS.iter().filter(|hook| hook.since > version).map(|hook| hook.name).collect();
-            let next =
-                format!("run this node with Linux {LOWEST_KERNEL} or later; a vendor's back-ports do not count here");
+            let lacks: Vec<&str> = HOOKS
+                .iter()
+                .filter(|hook| hook.since > version)
+                .map(|hook| hook.name)
+                .collect();
+            let next = format!(
+                "run this node with Linux {LOWEST_KERNEL} or later; a vendor's back-ports do not count here"
+            );
             requirement.unmet(format!("{release}, which lacks {}", lacks.join(", ")), next)
         }
         (Ok(release), None) => {
@@ -117,12 +146,14 @@ fn kernel_version(facts: &Facts, version: Option<KernelVersion>) -> Requirement 
 }
 
 fn bpf_syscall(facts: &Facts) -> Requirement {
-    let reason =
-        "loads programs and creates maps; a kernel that has it has the setting kernel.unprivileged_bpf_disabled";
+    let reason = "loads programs and creates maps; a kernel that has it has the setting kernel.unprivileged_bpf_disabled";
     let requirement = Requirement::new("bpf system call", FindingState::Missing, reason);
     match &facts.unprivileged_bpf_disabled {
         Ok(Some(_)) => requirement.met("present"),
-        Ok(None) => requirement.unmet("absent", "run a kernel built with CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF"),
+        Ok(None) => requirement.unmet(
+            "absent",
+            "run a kernel built with CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF",
+        ),
         Err(error) => requirement.unknown(error),
     }
 }
@@ -133,11 +164,22 @@ const CAP_SYS_ADMIN: u32 = 21;
 /// The required capabilities: name, bit in `CapEff`, and reason.
 const CAPABILITIES: [(&str, u32, &str); 3] = [
     ("CAP_BPF", 39, "to load programs and to create maps"),
-    ("CAP_NET_ADMIN", 12, "to load programs of network types and to attach them to cgroups"),
-    ("CAP_PERFMON", 38, "without it the verifier rejects variable offsets (Spectre hardening)"),
+    (
+        "CAP_NET_ADMIN",
+        12,
+        "to load programs of network types and to attach them to cgroups",
+    ),
+    (
+        "CAP_PERFMON",
+        38,
+        "without it the verifier rejects variable offsets (Spectre hardening)",
+    ),
 ];
 
-fn capability((name, bit, reason): (&'static str, u32, &'static str), facts: &Facts) -> Requirement {
+fn capability(
+    (name, bit, reason): (&'static str, u32, &'static str),
+    facts: &Facts,
+) -> Requirement {
     let requirement = Requirement::new(name, FindingState::Missing, reason);
     match &facts.effective_capabilities {
         Err(error) => requirement.unknown(error),
@@ -145,8 +187,10 @@ fn capability((name, bit, reason): (&'static str, u32, &'static str), facts: &Fa
         Ok(set) if set & (1 << CAP_SYS_ADMIN) != 0 => requirement.met("included in CAP_SYS_ADMIN"),
         Ok(_) => {
             let short = name.trim_start_matches("CAP_");
-            requirement
-                .unmet("not effective", format!("add {short} to the container's securityContext.capabilities.add"))
+            requirement.unmet(
+                "not effective",
+                format!("add {short} to the container's securityContext.capabilities.add"),
+            )
         }
     }
 }
@@ -157,7 +201,8 @@ fn user_namespace(facts: &Facts) -> Requirement {
     match &facts.is_initial_user_namespace {
         Ok(true) => requirement.met("the initial one"),
         Ok(false) => {
-            let next = "run the agent's pod without hostUsers: false, and not under a rootless runtime";
+            let next =
+                "run the agent's pod without hostUsers: false, and not under a rootless runtime";
             requirement.unmet("a nested one", next)
         }
         Err(error) => requirement.unknown(error),
@@ -165,7 +210,8 @@ fn user_namespace(facts: &Facts) -> Requirement {
 }
 
 fn cgroup_hierarchy(facts: &Facts) -> Requirement {
-    let reason = "the programs attach to the root of its hierarchy and so see every process of the node";
+    let reason =
+        "the programs attach to the root of its hierarchy and so see every process of the node";
     let requirement = Requirement::new("cgroup v2", FindingState::Missing, reason);
     let mounts = match &facts.mounts {
         Ok(mounts) => mounts,
@@ -174,15 +220,20 @@ fn cgroup_hierarchy(facts: &Facts) -> Requirement {
     if let Some(root) = facts.cgroup_roots.first() {
         return requirement.met(format!("whole hierarchy at {}", root.display()));
     }
-    let partial: Vec<String> =
-        mounts.iter().filter(|mount| mount.is_cgroup2()).map(|mount| mount.point.display().to_string()).collect();
+    let partial: Vec<String> = mounts
+        .iter()
+        .filter(|mount| mount.is_cgroup2())
+        .map(|mount| mount.point.display().to_string())
+        .collect();
     if partial.is_empty() {
-        let next =
-            "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's into the agent's container";
+        let next = "mount it (mount -t cgroup2 none /sys/fs/cgroup/unified), or mount the node's into the agent's container";
         requirement.unmet("not mounted", next)
     } else {
         let found = format!("only a part of the hierarchy at {}", partial.join(", "));
-        requirement.unmet(found, "mount the node's cgroup directory into the agent's container (hostPath)")
+        requirement.unmet(
+            found,
+            "mount the node's cgroup directory into the agent's container (hostPath)",
+        )
     }
 }
 
@@ -194,7 +245,10 @@ fn bpffs(facts: &Facts) -> Requirement {
         Err(error) => return requirement.unknown(error),
     };
     let candidates: Vec<&Mount> = mounts.iter().filter(|mount| mount.is_bpffs()).collect();
-    match (candidates.iter().find(|mount| !mount.read_only), candidates.first()) {
+    match (
+        candidates.iter().find(|mount| !mount.read_only),
+        candidates.first(),
+    ) {
         (Some(writable), _) => requirement.met(format!("at {}", writable.point.display())),
         (None, Some(read_only)) => {
             let found = format!("read-only at {}", read_only.point.display());
@@ -218,7 +272,8 @@ fn kernel_btf(facts: &Facts) -> Requirement {
 }
 
 fn unprivileged_bpf(facts: &Facts) -> Requirement {
-    let reason = "hardening: the agent has capabilities, and other processes should not have access to BPF";
+    let reason =
+        "hardening: the agent has capabilities, and other processes should not have access to BPF";
     let requirement = Requirement::new("unprivileged BPF", FindingState::Limited, reason);
     match &facts.unprivileged_bpf_disabled {
         Ok(Some(0)) => {
@@ -236,14 +291,21 @@ fn swap_space(facts: &Facts) -> Requirement {
     Requirement::new("swap space", FindingState::Ok, reason).met(match facts.swaps.as_deref() {
         Ok([]) => "none: frozen pods keep their memory (see docs/freezing.md for zram)".to_owned(),
         Ok(swaps) if swaps.iter().all(|swap| swap.contains("zram")) => swaps.join(", "),
-        Ok(swaps) => format!("{}; a disk must be encrypted, since it gets the pods' secrets", swaps.join(", ")),
+        Ok(swaps) => format!(
+            "{}; a disk must be encrypted, since it gets the pods' secrets",
+            swaps.join(", ")
+        ),
         Err(error) => format!("unknown: {error}"),
     })
 }
 
 impl fmt::Display for CapabilityReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let can = if self.identity_can_run { "can run" } else { "cannot run" };
+        let can = if self.identity_can_run {
+            "can run"
+        } else {
+            "cannot run"
+        };
         writeln!(
             f,
             "In-kernel identity {can} on this node, according to its kernel version and this process's permissions.\n"
@@ -256,10 +318,17 @@ impl fmt::Display for CapabilityReport {
             };
             writeln!(f, "{state:<8} {:<16} {}", finding.topic, finding.found)?;
             if let Some(next) = &finding.next_step {
-                writeln!(f, "{:<8} why: {}\n{:<8} next: {next}", "", finding.reason, "")?;
+                writeln!(
+                    f,
+                    "{:<8} why: {}\n{:<8} next: {next}",
+                    "", finding.reason, ""
+                )?;
             }
         }
-        writeln!(f, "\nKernel features that the eBPF programs use, by first Linux version:")?;
+        writeln!(
+            f,
+            "\nKernel features that the eBPF programs use, by first Linux version:"
+        )?;
         for state in &self.hooks {
             let here = match state.available {
                 Some(true) => "here",
@@ -267,7 +336,11 @@ impl fmt::Display for CapabilityReport {
                 None => "unknown",
             };
             let since = state.hook.since.to_string();
-            writeln!(f, "{since:<5} {} ({here}): {}", state.hook.name, state.hook.purpose)?;
+            writeln!(
+                f,
+                "{since:<5} {} ({here}): {}",
+                state.hook.name, state.hook.purpose
+            )?;
         }
         writeln!(
             f,

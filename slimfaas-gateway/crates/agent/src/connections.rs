@@ -13,7 +13,8 @@ const CALLERS_MAX: usize = 4;
 /// Time before a pod's latest connection within which other callers are named too.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// Returns the number of open connections in a counter, which is negative if its entry is younger than they are.
+/// Returns the number of open connections in a counter, which is negative if its entry is younger
+/// than they are.
 pub(crate) fn open(counter: u64) -> u32 {
     counter.cast_signed().max(0).try_into().unwrap_or(u32::MAX)
 }
@@ -28,7 +29,10 @@ pub(crate) fn report(
 ) -> PodConnections {
     let used_at = Duration::from_nanos(counts.used_at);
     let is_recent = |caller: &Connections| Duration::from_nanos(caller.used_at) + RECENT >= used_at;
-    let mut callers: Vec<_> = callers.iter().filter(|(_, it)| open(it.direct) > 0 || is_recent(it)).collect();
+    let mut callers: Vec<_> = callers
+        .iter()
+        .filter(|(_, it)| open(it.direct) > 0 || is_recent(it))
+        .collect();
     callers.sort_unstable_by_key(|(_, it)| Reverse((open(it.direct) > 0, it.used_at)));
     let name = |caller: &Identity| match workloads.get(caller) {
         Some(workload) => workload.shown(),
@@ -42,7 +46,15 @@ pub(crate) fn report(
         open: open(counts.direct),
         passive: Some(open(counts.passive)),
         version: counts.used_at,
-        idle_ms: now.saturating_sub(used_at).as_millis().try_into().unwrap_or(u64::MAX),
-        callers: callers.into_iter().take(CALLERS_MAX).map(|(caller, _)| name(caller)).collect(),
+        idle_ms: now
+            .saturating_sub(used_at)
+            .as_millis()
+            .try_into()
+            .unwrap_or(u64::MAX),
+        callers: callers
+            .into_iter()
+            .take(CALLERS_MAX)
+            .map(|(caller, _)| name(caller))
+            .collect(),
     }
 }

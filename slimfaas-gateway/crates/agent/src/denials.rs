@@ -1,4 +1,5 @@
-//! Turns the kernel's cumulative counts of dropped SYNs into reports with the names of workloads. Pure.
+//! Turns the kernel's cumulative counts of dropped SYNs into reports with the names of workloads.
+//! Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -35,15 +36,23 @@ pub(crate) fn between(
     workloads: &BTreeMap<Identity, PodOwner>,
 ) -> Vec<Denial> {
     let key = |denial: &KernelDenial| (denial.function, denial.caller, denial.port, denial.outcome);
-    let reported: BTreeMap<_, _> = before.iter().map(|denial| (key(denial), denial.count)).collect();
+    let reported: BTreeMap<_, _> = before
+        .iter()
+        .map(|denial| (key(denial), denial.count))
+        .collect();
     let report = |denial: &KernelDenial| {
         // An entry that was evicted starts again from zero.
-        let count = reported.get(&key(denial)).and_then(|old| denial.count.checked_sub(*old)).unwrap_or(denial.count);
+        let count = reported
+            .get(&key(denial))
+            .and_then(|old| denial.count.checked_sub(*old))
+            .unwrap_or(denial.count);
         let function = workloads.get(&denial.function).filter(|_| count > 0)?;
         Some(Denial {
             namespace: function.namespace.to_string(),
             function: function.name.to_string(),
-            caller: workloads.get(&denial.caller).map_or_else(|| denial.source.to_string(), PodOwner::shown),
+            caller: workloads
+                .get(&denial.caller)
+                .map_or_else(|| denial.source.to_string(), PodOwner::shown),
             reason: denial.outcome.as_str().to_owned(),
             count,
         })

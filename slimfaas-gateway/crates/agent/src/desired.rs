@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use slimfaas_ebpf::contract::{GuardEntry, Identity, IdentityEntry, PortFlags, PortKey, RuleFlags, RuleKey, TagKeys};
+use slimfaas_ebpf::contract::{
+    GuardEntry, Identity, IdentityEntry, PortFlags, PortKey, RuleFlags, RuleKey, TagKeys,
+};
 
 /// The contents of the BPF maps that the agent writes.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MapContents {
-    /// Identities by the inode number of the cgroup v2 directory. A process has the identity of its innermost cgroup in
-    /// this map: `NODE` for the root, `NONE` for the parent of all pods, and the workload's for a pod.
+    /// Identities by the inode number of the cgroup v2 directory. A process has the identity of its
+    /// innermost cgroup in this map: `NODE` for the root, `NONE` for the parent of all pods, and
+    /// the workload's for a pod.
     pub cgroups: BTreeMap<u64, Identity>,
     /// Names and flags of each known workload.
     pub known: BTreeMap<Identity, IdentityEntry>,
@@ -16,7 +19,8 @@ pub struct MapContents {
     pub guards: BTreeMap<u64, GuardEntry>,
     /// Ports that differ from the other ports of their pod.
     pub ports: BTreeMap<PortKey, PortFlags>,
-    /// Callers that a pod treats differently from the rest of their namespace, or from other namespaces.
+    /// Callers that a pod treats differently from the rest of their namespace, or from other
+    /// namespaces.
     pub rules: BTreeMap<RuleKey, RuleFlags>,
     /// Keys that sign and verify tags.
     pub keys: TagKeys,
@@ -50,16 +54,26 @@ pub enum MapChange {
 }
 
 impl MapContents {
-    /// The changes from `self` to `to`. Those that revoke access come first, so an interrupted update grants no
-    /// workload more than both versions do, except for changes of the workload's own entry.
+    /// The changes from `self` to `to`. Those that revoke access come first, so an interrupted
+    /// update grants no workload more than both versions do, except for changes of the workload's
+    /// own entry.
     pub fn changes(&self, to: &Self) -> Vec<MapChange> {
-        let ports = strictest(&self.ports, &to.ports, |a, b| PortFlags(stricter(a.0, b.0, PortFlags::PEER.0)));
-        let rules = strictest(&self.rules, &to.rules, |a, b| RuleFlags(stricter(a.0, b.0, RuleFlags::EXCLUDED.0)));
+        let ports = strictest(&self.ports, &to.ports, |a, b| {
+            PortFlags(stricter(a.0, b.0, PortFlags::PEER.0))
+        });
+        let rules = strictest(&self.rules, &to.rules, |a, b| {
+            RuleFlags(stricter(a.0, b.0, RuleFlags::EXCLUDED.0))
+        });
         let mut changes = Vec::new();
-        changes.extend(removals(&self.cgroups, &to.cgroups, MapChange::RemoveCgroup));
+        changes.extend(removals(
+            &self.cgroups,
+            &to.cgroups,
+            MapChange::RemoveCgroup,
+        ));
         changes.extend(removals(&self.known, &to.known, MapChange::RemoveWorkload));
         changes.extend(removals(&self.guards, &to.guards, MapChange::RemoveGuard));
-        // A rule for a peer takes effect with a peer port, so ports change only while the rules are strictest.
+        // A rule for a peer takes effect with a peer port, so ports change only while the rules are
+        // strictest.
         changes.extend(removals(&self.rules, &rules, MapChange::RemoveRule));
         changes.extend(updates(&self.rules, &rules, MapChange::SetRule));
         changes.extend(removals(&self.ports, &ports, MapChange::RemovePort));
@@ -101,7 +115,10 @@ fn removals<K: Ord + Copy, V>(
     to: &BTreeMap<K, V>,
     change: fn(K) -> MapChange,
 ) -> impl Iterator<Item = MapChange> {
-    from.keys().filter(|key| !to.contains_key(key)).copied().map(change)
+    from.keys()
+        .filter(|key| !to.contains_key(key))
+        .copied()
+        .map(change)
 }
 
 /// Returns a change for each entry of `to` that is new or different.
@@ -110,7 +127,9 @@ fn updates<K: Ord + Copy, V: Copy + PartialEq>(
     to: &BTreeMap<K, V>,
     change: fn(K, V) -> MapChange,
 ) -> impl Iterator<Item = MapChange> {
-    to.iter().filter(|(key, value)| from.get(key) != Some(value)).map(move |(key, value)| change(*key, *value))
+    to.iter()
+        .filter(|(key, value)| from.get(key) != Some(value))
+        .map(move |(key, value)| change(*key, *value))
 }
 
 #[cfg(test)]
@@ -125,14 +144,26 @@ mod tests {
     const SHOP: NameDigest = digest(1);
 
     const fn digest(a: u32) -> NameDigest {
-        NameDigest { a, ..NameDigest::NONE }
+        NameDigest {
+            a,
+            ..NameDigest::NONE
+        }
     }
 
     impl MapContents {
         /// Returns whether a workload of this namespace may connect to port 0 of pod 0.
         fn admits(&self, namespace: NameDigest) -> bool {
-            let entry = IdentityEntry { namespace, name: digest(3), ..IdentityEntry::default() };
-            let rule = |caller| self.rules.get(&RuleKey { pod: 0, caller }).copied().unwrap_or_default();
+            let entry = IdentityEntry {
+                namespace,
+                name: digest(3),
+                ..IdentityEntry::default()
+            };
+            let rule = |caller| {
+                self.rules
+                    .get(&RuleKey { pod: 0, caller })
+                    .copied()
+                    .unwrap_or_default()
+            };
             let rules = policy::matching_rules(&entry, rule);
             let sender = SynSender {
                 check: TagCheck::Valid(Identity(9)),
@@ -141,7 +172,13 @@ mod tests {
                 is_loopback: false,
                 is_translated: false,
             };
-            let (guard, port) = (self.guards.get(&0), self.ports.get(&PortKey::new(0, 0)).copied().unwrap_or_default());
+            let (guard, port) = (
+                self.guards.get(&0),
+                self.ports
+                    .get(&PortKey::new(0, 0))
+                    .copied()
+                    .unwrap_or_default(),
+            );
             guard.is_some_and(|guard| !policy::is_guarded(guard.flags, port))
                 || policy::decide_guard(&sender, guard, port).allows()
         }
@@ -165,8 +202,10 @@ mod tests {
 
     fn any_desired() -> impl Strategy<Value = MapContents> {
         let cgroups = prop::collection::btree_map(0..6_u64, (0..4_u32).prop_map(Identity), 0..5);
-        let entry =
-            (0..4_u32).prop_map(|flags| IdentityEntry { flags: IdentityFlags(flags), ..IdentityEntry::default() });
+        let entry = (0..4_u32).prop_map(|flags| IdentityEntry {
+            flags: IdentityFlags(flags),
+            ..IdentityEntry::default()
+        });
         let known = prop::collection::btree_map((2..8_u32).prop_map(Identity), entry, 0..5);
         let guard = (0..3_u32).prop_map(|flags| GuardEntry {
             function: Identity(5),
@@ -176,14 +215,27 @@ mod tests {
         let guards = prop::collection::btree_map(0..2_u64, guard, 0..3);
         let port = (0..2_u16).prop_map(|port| PortKey::new(0, port));
         let ports = prop::collection::btree_map(port, (0..16_u32).prop_map(PortFlags), 0..3);
-        let caller = (0..4_u32).prop_map(|caller| RuleKey { pod: 0, caller: digest(caller) });
+        let caller = (0..4_u32).prop_map(|caller| RuleKey {
+            pod: 0,
+            caller: digest(caller),
+        });
         // A peer port is no restriction for a peer.
         let flags = (0..32_u32).prop_map(|flags| RuleFlags(flags & !RuleFlags::PEER.0));
         let rules = prop::collection::btree_map(caller, flags, 0..3);
-        let keys = (0..3_u32).prop_map(|generation| TagKeys { generation, ..TagKeys::default() });
-        (cgroups, known, guards, ports, rules, keys).prop_map(|(cgroups, known, guards, ports, rules, keys)| {
-            MapContents { cgroups, known, guards, ports, rules, keys }
-        })
+        let keys = (0..3_u32).prop_map(|generation| TagKeys {
+            generation,
+            ..TagKeys::default()
+        });
+        (cgroups, known, guards, ports, rules, keys).prop_map(
+            |(cgroups, known, guards, ports, rules, keys)| MapContents {
+                cgroups,
+                known,
+                guards,
+                ports,
+                rules,
+                keys,
+            },
+        )
     }
 
     proptest! {

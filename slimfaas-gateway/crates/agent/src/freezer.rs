@@ -1,8 +1,9 @@
 //! Freezes idle pods, and thaws them when a packet arrives for them.
 //!
-//! `plan` decides for each pod, `containers` writes to the cgroups, and `watchdog` thaws all pods if the agent exits.
-//! To lose no request, the freezer reads the arrival counters, freezes, and reads the counters again. A pod with open
-//! client connections is not frozen, so every request to a frozen pod comes on a new connection, which thaws it.
+//! `plan` decides for each pod, `containers` writes to the cgroups, and `watchdog` thaws all pods
+//! if the agent exits. To lose no request, the freezer reads the arrival counters, freezes, and
+//! reads the counters again. A pod with open client connections is not frozen, so every request to
+//! a frozen pod comes on a new connection, which thaws it.
 //!
 //! The freezer has a dedicated thread, so that other work never delays a thaw.
 
@@ -37,10 +38,11 @@ use super::observed::{CgroupId, PodCgroup};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Time after which a persistent failure makes a pod unfit, so that its function scales to zero. A brief outage of the
-/// watchdog must not discard all frozen pods.
+/// Time after which a persistent failure makes a pod unfit, so that its function scales to zero. A
+/// brief outage of the watchdog must not discard all frozen pods.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Maximum number of processes in a pod that is frozen. Detecting exec commands reads one file per process.
+/// Maximum number of processes in a pod that is frozen. Detecting exec commands reads one file per
+/// process.
 const PROCESSES_MAX: usize = 1000;
 /// Poll interval while another thread counts a pod's connections.
 const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -53,8 +55,8 @@ pub(crate) struct FreezeOptions {
     /// Directory that is shared with `slimfaas-agent watchdog`. Without it, no pod is frozen
     #[arg(long, env = "SLIMFAAS_WATCHDOG")]
     pub(crate) watchdog: Option<PathBuf>,
-    /// Seconds without traffic before a pod is frozen. Must exceed the heartbeat interval of pods that must keep
-    /// running
+    /// Seconds without traffic before a pod is frozen. Must exceed the heartbeat interval of pods
+    /// that must keep running
     #[arg(long, env = "SLIMFAAS_FREEZE_QUIET_SECONDS", default_value = "90", value_parser = seconds)]
     freeze_quiet_seconds: Duration,
     /// Seconds before the memory of a frozen pod is paged out, if the node has swap space
@@ -63,7 +65,9 @@ pub(crate) struct FreezeOptions {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().map_err(|_not_a_number| "expected a number of seconds".to_owned())?;
+    let seconds = text
+        .parse()
+        .map_err(|_not_a_number| "expected a number of seconds".to_owned())?;
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }
 
@@ -95,7 +99,8 @@ pub(crate) struct FreezerChannels {
 }
 
 impl Freezer {
-    /// Thaws the pods of an earlier agent and starts the thread. `dir` is the directory shared with the watchdog.
+    /// Thaws the pods of an earlier agent and starts the thread. `dir` is the directory shared with
+    /// the watchdog.
     pub(crate) fn start(
         root: PathBuf,
         dir: &Path,
@@ -120,20 +125,36 @@ impl Freezer {
             watched: clock::now(),
             settings: FreezerSettings {
                 proc: PathBuf::from("/proc"),
-                times: FreezeTimes { quiet: options.freeze_quiet_seconds, page_out: options.page_out_seconds },
+                times: FreezeTimes {
+                    quiet: options.freeze_quiet_seconds,
+                    page_out: options.page_out_seconds,
+                },
             },
             pods: BTreeMap::new(),
             polled: clock::now(),
         };
         let thaws = listen(thaws)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let run = move || {
             runtime.block_on(worker.run(thaws));
             // The watchdog acts once this is dropped, and finds nothing to do.
             drop(lock);
         };
-        let thread = std::thread::Builder::new().name("freezer".to_owned()).spawn(run)?;
-        Ok((Self { candidates, thread: Some(thread) }, FreezerChannels { reports, allowed: allow }))
+        let thread = std::thread::Builder::new()
+            .name("freezer".to_owned())
+            .spawn(run)?;
+        Ok((
+            Self {
+                candidates,
+                thread: Some(thread),
+            },
+            FreezerChannels {
+                reports,
+                allowed: allow,
+            },
+        ))
     }
 
     pub(crate) fn follow(&self, candidates: Candidates) {
@@ -151,7 +172,11 @@ impl Drop for Freezer {
     fn drop(&mut self) {
         let (ended, _) = watch::channel(Arc::default());
         drop(std::mem::replace(&mut self.candidates, ended));
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if self
+            .thread
+            .take()
+            .is_some_and(|thread| thread.join().is_err())
+        {
             tracing::error!("the freezer has failed; the watchdog thaws the pods");
         }
     }
@@ -161,7 +186,10 @@ impl Drop for Freezer {
 fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<CgroupId>> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let wait = move || {
-        let timeout = Timespec { tv_sec: 1, tv_nsec: 0 };
+        let timeout = Timespec {
+            tv_sec: 1,
+            tv_nsec: 0,
+        };
         while !sender.is_closed() {
             let mut ready = [PollFd::new(&reports, PollFlags::IN)];
             if let Err(error) = rustix::event::poll(&mut ready, Some(&timeout)) {
@@ -175,7 +203,9 @@ fn listen(mut reports: ThawReports) -> io::Result<mpsc::UnboundedReceiver<Cgroup
             }
         }
     };
-    std::thread::Builder::new().name("thaws".to_owned()).spawn(wait)?;
+    std::thread::Builder::new()
+        .name("thaws".to_owned())
+        .spawn(wait)?;
     Ok(receiver)
 }
 
@@ -233,7 +263,10 @@ impl FreezerWorker {
         let mut allowed = Uids::default();
         loop {
             let pods = self.pods.values().filter(|pod| pod.obstacle.is_none());
-            let due = pods.map(|pod| pod.due).chain([self.polled + POLL_INTERVAL]).min();
+            let due = pods
+                .map(|pod| pod.due)
+                .chain([self.polled + POLL_INTERVAL])
+                .min();
             tokio::select! {
                 biased; // thaws first: requests wait for them
                 Some(cgroup) = thaws.recv() => {
@@ -248,7 +281,8 @@ impl FreezerWorker {
                 }
                 // If the sender is gone, so is the other one.
                 Ok(()) = self.allowed.changed() => {
-                    // Only the pods concerned, so that a gateway causes no work on other tenants' pods.
+                    // Only the pods concerned, so that a gateway causes no work on other tenants'
+                    // pods.
                     let before = std::mem::replace(&mut allowed, Arc::clone(&self.allowed.borrow()));
                     let pods = self.pods.iter_mut().filter(|(uid, _)| before.contains(*uid) != allowed.contains(*uid));
                     pods.for_each(|(_, pod)| pod.schedule_now());
@@ -265,7 +299,8 @@ impl FreezerWorker {
 
     fn follow(&mut self) {
         let candidates = Arc::clone(&self.followed.borrow_and_update());
-        let is_gone = |uid: &Arc<str>, pod: &mut ManagedPod| candidates.get(uid) != Some(&pod.candidate);
+        let is_gone =
+            |uid: &Arc<str>, pod: &mut ManagedPod| candidates.get(uid) != Some(&pod.candidate);
         for (_, mut pod) in self.pods.extract_if(.., is_gone) {
             pod.thaw();
             if let Err(error) = self.counters.forget(pod.candidate.cgroup.id) {
@@ -274,7 +309,8 @@ impl FreezerWorker {
         }
         for (uid, candidate) in candidates.iter() {
             if !self.pods.contains_key(uid) {
-                self.pods.insert(Arc::clone(uid), ManagedPod::new(candidate.clone()));
+                self.pods
+                    .insert(Arc::clone(uid), ManagedPod::new(candidate.clone()));
             }
         }
     }
@@ -282,7 +318,8 @@ impl FreezerWorker {
     /// Polls for events that no packet reports: pending signals and the state of the watchdog.
     fn poll(&mut self) {
         self.polled = clock::now();
-        let was_watched = std::mem::replace(&mut self.is_watched, watchdog::is_running(&self.watchdog));
+        let was_watched =
+            std::mem::replace(&mut self.is_watched, watchdog::is_running(&self.watchdog));
         match (was_watched, self.is_watched) {
             (true, false) => tracing::warn!("watchdog exited; no pod is frozen until it is back"),
             (false, true) => tracing::info!("watchdog is running; pods may be frozen"),
@@ -291,14 +328,27 @@ impl FreezerWorker {
         if self.is_watched {
             self.watched = self.polled;
         }
-        self.pods.values_mut().filter(|pod| pod.is_stuck).for_each(ManagedPod::thaw);
+        self.pods
+            .values_mut()
+            .filter(|pod| pod.is_stuck)
+            .for_each(ManagedPod::thaw);
         for pod in self.pods.values_mut() {
-            let paged_out = pod.containers.as_ref().filter(|_| pod.plan.state() == FreezeState::PagedOut);
+            let paged_out = pod
+                .containers
+                .as_ref()
+                .filter(|_| pod.plan.state() == FreezeState::PagedOut);
             pod.working_set = paged_out.and_then(|containers| containers.working_set());
         }
         for pod in self.pods.values_mut().filter(|pod| pod.plan.is_frozen()) {
-            let processes = pod.containers.as_ref().map(|containers| containers.first_processes()).unwrap_or_default();
-            if processes.into_iter().any(|process| containers::has_pending_stop_signal(&self.settings.proc, process)) {
+            let processes = pod
+                .containers
+                .as_ref()
+                .map(|containers| containers.first_processes())
+                .unwrap_or_default();
+            if processes
+                .into_iter()
+                .any(|process| containers::has_pending_stop_signal(&self.settings.proc, process))
+            {
                 tracing::info!(pod = %pod.candidate.pod.name, "thawed the pod so that it can handle its stop signal");
                 pod.thaw();
                 pod.obstacle = Some("it is terminating");
@@ -319,7 +369,11 @@ impl FreezerWorker {
             }
         }
         let is_watched = self.is_watched || clock::now() < self.watched + FAILURE_GRACE_PERIOD;
-        let reports: Vec<_> = self.pods.iter().map(|(uid, pod)| (Arc::clone(uid), pod.report(is_watched))).collect();
+        let reports: Vec<_> = self
+            .pods
+            .iter()
+            .map(|(uid, pod)| (Arc::clone(uid), pod.report(is_watched)))
+            .collect();
         self.report.send_if_modified(|known| {
             let has_changed = **known != reports;
             if has_changed {
@@ -344,7 +398,11 @@ enum FreezeError {
 
 impl ManagedPod {
     fn new(candidate: FreezeCandidate) -> Self {
-        let obstacle = candidate.pod.freezable.as_ref().and_then(|freezable| freezable.obstacle);
+        let obstacle = candidate
+            .pod
+            .freezable
+            .as_ref()
+            .and_then(|freezable| freezable.obstacle);
         Self {
             candidate,
             obstacle,
@@ -366,7 +424,12 @@ impl ManagedPod {
         if let Some(containers) = &self.containers {
             return Ok(Arc::clone(containers));
         }
-        let ids = self.candidate.pod.freezable.as_ref().map(|freezable| freezable.containers.as_slice());
+        let ids = self
+            .candidate
+            .pod
+            .freezable
+            .as_ref()
+            .map(|freezable| freezable.containers.as_slice());
         let containers = Containers::find(&self.candidate.cgroup.path, ids.unwrap_or_default())?;
         if containers.first_processes().is_empty() {
             return Err(FreezeError::Hidden);
@@ -397,7 +460,8 @@ impl ManagedPod {
         may_freeze: bool,
         settings: &FreezerSettings,
     ) -> Result<(), FreezeError> {
-        // Counting starts while the pod is in use, because a collector is recognized only by its SYN.
+        // Counting starts while the pod is in use, because a collector is recognized only by its
+        // SYN.
         let containers = self.find(counters)?;
         if self.plan.is_awake() && !may_freeze {
             self.due = clock::now() + POLL_INTERVAL;
@@ -431,14 +495,32 @@ impl ManagedPod {
         before: ActivitySample,
         settings: &FreezerSettings,
     ) -> Result<Duration, FreezeError> {
-        let process = containers.first_processes().into_iter().next().ok_or(FreezeError::Hidden)?;
+        let process = containers
+            .first_processes()
+            .into_iter()
+            .next()
+            .ok_or(FreezeError::Hidden)?;
         let connections = counters.connections.read(self.candidate.cgroup.id)?;
-        let only_serves_metrics =
-            |port| self.candidate.pod.access.as_ref().is_some_and(|it| it.only_serves_metrics(port));
-        match self.clients.are_connected(&settings.proc, process, connections, only_serves_metrics)? {
+        let only_serves_metrics = |port| {
+            self.candidate
+                .pod
+                .access
+                .as_ref()
+                .is_some_and(|it| it.only_serves_metrics(port))
+        };
+        match self.clients.are_connected(
+            &settings.proc,
+            process,
+            connections,
+            only_serves_metrics,
+        )? {
             None => return Ok(COUNT_POLL_INTERVAL),
             Some(true) => {
-                return Ok(self.plan.aborted(before, settings.times, Some("clients keep connections to it open")));
+                return Ok(self.plan.aborted(
+                    before,
+                    settings.times,
+                    Some("clients keep connections to it open"),
+                ));
             }
             Some(false) => {}
         }
@@ -470,21 +552,34 @@ impl ManagedPod {
     ) -> Result<ActivitySample, FreezeError> {
         let arrivals = counters.read(self.candidate.cgroup.id)?;
         // The CPU time of a frozen pod is not needed, and reading it would delay a thaw.
-        let cpu_time = if self.plan.is_frozen() { Duration::ZERO } else { containers.cpu_time()? };
+        let cpu_time = if self.plan.is_frozen() {
+            Duration::ZERO
+        } else {
+            containers.cpu_time()?
+        };
         let processes = containers.processes();
         if processes.len() > PROCESSES_MAX {
             return Err(FreezeError::Processes);
         }
-        let has_command = processes != self.own_processes && containers.has_command(proc, &processes);
+        let has_command =
+            processes != self.own_processes && containers.has_command(proc, &processes);
         if !has_command {
             self.own_processes = processes;
         }
-        Ok(ActivitySample { at: clock::now(), arrivals, cpu_time, has_command })
+        Ok(ActivitySample {
+            at: clock::now(),
+            arrivals,
+            cpu_time,
+            has_command,
+        })
     }
 
     fn thaw(&mut self) {
         self.end_page_out();
-        let thawed = self.containers.as_ref().map_or(Ok(()), |containers| containers.thaw());
+        let thawed = self
+            .containers
+            .as_ref()
+            .map_or(Ok(()), |containers| containers.thaw());
         self.is_stuck = thawed.is_err();
         if let Err(error) = thawed {
             tracing::error!(%error, pod = %self.candidate.pod.name, "failed to thaw the pod; will retry");
@@ -497,20 +592,31 @@ impl ManagedPod {
             return;
         }
         let end = Arc::new(AtomicBool::new(false));
-        let (containers, proc, ending) = (Arc::clone(containers), proc.to_owned(), Arc::clone(&end));
+        let (containers, proc, ending) =
+            (Arc::clone(containers), proc.to_owned(), Arc::clone(&end));
         let task = tokio::task::spawn_blocking(move || containers.page_out(&proc, &ending));
         self.page_out = Some(PageOut { end, task });
     }
 
     fn end_page_out(&self) {
-        self.page_out.iter().for_each(|page_out| page_out.end.store(true, Ordering::Relaxed));
+        self.page_out
+            .iter()
+            .for_each(|page_out| page_out.end.store(true, Ordering::Relaxed));
     }
 
     fn follow_page_out(&mut self) {
-        if !self.page_out.as_ref().is_some_and(|page_out| page_out.task.is_finished()) {
+        if !self
+            .page_out
+            .as_ref()
+            .is_some_and(|page_out| page_out.task.is_finished())
+        {
             return;
         }
-        match self.page_out.take().and_then(|page_out| page_out.task.now_or_never()) {
+        match self
+            .page_out
+            .take()
+            .and_then(|page_out| page_out.task.now_or_never())
+        {
             Some(Ok(Ok(is_out))) if is_out => self.plan.paged_out(),
             Some(Ok(Err(error))) => {
                 tracing::warn!(%error, pod = %self.candidate.pod.name, "failed to page out the memory of a frozen pod");
@@ -521,13 +627,19 @@ impl ManagedPod {
 
     fn report(&self, is_watched: bool) -> PodReport {
         let owner = &self.candidate.pod.owner;
-        let lasting = self.failure.as_ref().filter(|(_, since)| clock::now() > *since + FAILURE_GRACE_PERIOD);
+        let lasting = self
+            .failure
+            .as_ref()
+            .filter(|(_, since)| clock::now() > *since + FAILURE_GRACE_PERIOD);
         let unfit = match (self.obstacle, lasting) {
             (Some(obstacle), _) => Some(obstacle),
             (None, _) if !is_watched => Some("the agent's watchdog is not running"),
             (None, failure) => failure.map(|(reason, _)| &**reason),
         };
-        let state = unfit.map_or_else(|| self.plan.state(), |reason| FreezeState::Unfit(reason.to_owned()));
+        let state = unfit.map_or_else(
+            || self.plan.state(),
+            |reason| FreezeState::Unfit(reason.to_owned()),
+        );
         PodReport {
             namespace: owner.namespace.to_string(),
             function: owner.name.to_string(),

@@ -1,4 +1,5 @@
-//! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their maps.
+//! The eBPF programs as the agent uses them: loads and attaches them, and reads and writes their
+//! maps.
 
 mod arrivals;
 mod connections;
@@ -59,7 +60,8 @@ const EVERYWHERE: [Attachment; 4] = [
     (program_names::CONNECT6, 11),
     (program_names::GETSOCKOPT, 21),
 ];
-/// The guard program. It attaches to the parent of all pods, so it is in place before a new pod starts.
+/// The guard program. It attaches to the parent of all pods, so it is in place before a new pod
+/// starts.
 const GUARD: Attachment = (program_names::GUARD, 0);
 /// The program that counts arrivals. It attaches only to pods that may be frozen.
 const ARRIVALS: Attachment = (program_names::ARRIVALS, 0);
@@ -91,20 +93,25 @@ pub struct LoadedProgram {
     pub name: &'static str,
     /// Size in 8-byte instructions, after the verifier's rewrites.
     pub instructions: u32,
-    /// Instructions that the verifier processed, over all paths; its limit is a million. `None` before Linux 5.16.
+    /// Instructions that the verifier processed, over all paths; its limit is a million. `None`
+    /// before Linux 5.16.
     pub verified_instructions: Option<u32>,
 }
 
 impl Kernel {
-    /// Loads the programs without attaching them. With pins, the maps of an earlier agent are reused with their
-    /// contents.
+    /// Loads the programs without attaching them. With pins, the maps of an earlier agent are
+    /// reused with their contents.
     ///
     /// # Errors
-    /// Fails if the object is invalid or incomplete, the kernel rejects it, or the maps cannot be pinned.
+    /// Fails if the object is invalid or incomplete, the kernel rejects it, or the maps cannot be
+    /// pinned.
     pub fn load(options: LoadOptions<'_>) -> Result<Self, KernelError> {
-        // Before Linux 5.11 maps count as locked memory, which containers may have little of. If this fails, so does
-        // loading, with a better error.
-        let unlimited = Rlimit { current: None, maximum: None };
+        // Before Linux 5.11 maps count as locked memory, which containers may have little of. If
+        // this fails, so does loading, with a better error.
+        let unlimited = Rlimit {
+            current: None,
+            maximum: None,
+        };
         let _kept = rustix::process::setrlimit(Resource::Memlock, unlimited);
         let mut loader = EbpfLoader::new();
         // The programs use none of the kernel's types, so they load without its BTF.
@@ -121,22 +128,36 @@ impl Kernel {
             load_program(program).map_err(|error| KernelError::program(name, "load", error))?;
         }
         let maps = maps::Maps::take(&mut ebpf)?;
-        let log =
-            EbpfLogger::init_with_logger(&mut ebpf, ProgramLog).map_err(|error| KernelError::Log(error.to_string()))?;
-        let (connections, redirects) = (ConnectionCounts::take(&mut ebpf)?, redirects::Redirects::take(&mut ebpf)?);
-        Ok(Self { ebpf, maps, log, links: links::CgroupLinks::new(options.pins), connections, redirects })
+        let log = EbpfLogger::init_with_logger(&mut ebpf, ProgramLog)
+            .map_err(|error| KernelError::Log(error.to_string()))?;
+        let (connections, redirects) = (
+            ConnectionCounts::take(&mut ebpf)?,
+            redirects::Redirects::take(&mut ebpf)?,
+        );
+        Ok(Self {
+            ebpf,
+            maps,
+            log,
+            links: links::CgroupLinks::new(options.pins),
+            connections,
+            redirects,
+        })
     }
 
-    /// Attaches the guard as [`Kernel::guard`] does, and the other programs to a cgroup and all below it. Then
-    /// detaches the programs of an earlier agent.
+    /// Attaches the guard as [`Kernel::guard`] does, and the other programs to a cgroup and all
+    /// below it. Then detaches the programs of an earlier agent.
     ///
-    /// Call it only once the maps are complete. After a change of their layout they start empty, and until this call
-    /// the earlier programs keep enforcing with the earlier maps.
+    /// Call it only once the maps are complete. After a change of their layout they start empty,
+    /// and until this call the earlier programs keep enforcing with the earlier maps.
     ///
     /// # Errors
-    /// Fails if a link cannot be created, pinned or removed. If attaching fails, the earlier programs stay and the new
-    /// ones are removed.
-    pub fn attach(&mut self, root: &Path, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
+    /// Fails if a link cannot be created, pinned or removed. If attaching fails, the earlier
+    /// programs stay and the new ones are removed.
+    pub fn attach(
+        &mut self,
+        root: &Path,
+        parents: &BTreeMap<u64, PathBuf>,
+    ) -> Result<(), KernelError> {
         self.guard(parents).and_then(|()| self.attach_everywhere(root)).inspect_err(|_| {
             if let Err(error) = self.links.abandon() {
                 tracing::error!(%error, "failed to detach new programs; old and new are both attached");
@@ -152,24 +173,35 @@ impl Kernel {
         })
     }
 
-    /// Attaches the guard to exactly these parents of pods, by inode number; skips those that no longer exist.
+    /// Attaches the guard to exactly these parents of pods, by inode number; skips those that no
+    /// longer exist.
     ///
     /// # Errors
     /// Returns the first failure to attach or detach, after attempting every cgroup.
     pub fn guard(&mut self, parents: &BTreeMap<u64, PathBuf>) -> Result<(), KernelError> {
         let what = attachable(&self.ebpf, GUARD)?;
         let prefix = format!("{}-", what.name);
-        let wanted: BTreeMap<String, &Path> =
-            parents.iter().map(|(id, path)| (format!("{prefix}{id}"), path.as_path())).collect();
+        let wanted: BTreeMap<String, &Path> = parents
+            .iter()
+            .map(|(id, path)| (format!("{prefix}{id}"), path.as_path()))
+            .collect();
         let mut result = Ok(());
         for (link, path) in &wanted {
             if !self.links.has(link) {
-                result = result.and(self.links.add(link.clone(), what, path).or_else(KernelError::unless_gone));
+                result = result.and(
+                    self.links
+                        .add(link.clone(), what, path)
+                        .or_else(KernelError::unless_gone),
+                );
             }
         }
         for link in self.links.with_prefix(&prefix) {
             if !wanted.contains_key(&link) {
-                let fail = |source| KernelError::Link { name: what.name, operation: "detach", source };
+                let fail = |source| KernelError::Link {
+                    name: what.name,
+                    operation: "detach",
+                    source,
+                };
                 result = result.and(self.links.remove(&link).map_err(fail));
             }
         }
@@ -192,19 +224,25 @@ impl Kernel {
     /// Applies changes in order.
     ///
     /// # Errors
-    /// Stops at the first write that fails, for example to a full map. [`Kernel::read`] shows which changes took
-    /// effect.
+    /// Stops at the first write that fails, for example to a full map. [`Kernel::read`] shows which
+    /// changes took effect.
     pub fn apply(&mut self, changes: &[MapChange]) -> Result<(), KernelError> {
-        changes.iter().try_for_each(|change| self.maps.apply(*change))
+        changes
+            .iter()
+            .try_for_each(|change| self.maps.apply(*change))
     }
 
-    /// Closes unclassified pods to all but the node for this time from now, replacing any earlier deadline.
+    /// Closes unclassified pods to all but the node for this time from now, replacing any earlier
+    /// deadline.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn hold_unclassified(&mut self, time: Duration) -> Result<(), KernelError> {
         let until = now().saturating_add(time).as_nanos();
-        self.maps.set(KernelSetting::HoldUntil, u64::try_from(until).unwrap_or(u64::MAX))
+        self.maps.set(
+            KernelSetting::HoldUntil,
+            u64::try_from(until).unwrap_or(u64::MAX),
+        )
     }
 
     /// Enables or disables the programs' rate-limited log of dropped connections.
@@ -253,14 +291,18 @@ impl Kernel {
     /// Fails if the kernel rejects the query.
     pub fn programs(&self) -> Result<Vec<LoadedProgram>, KernelError> {
         let info = |(name, _)| {
-            let info = program(&self.ebpf, name)?.info().map_err(|error| KernelError::program(name, "query", error))?;
+            let info = program(&self.ebpf, name)?
+                .info()
+                .map_err(|error| KernelError::program(name, "query", error))?;
             Ok(LoadedProgram {
                 name,
                 instructions: info.size_translated().unwrap_or(0) / 8,
                 verified_instructions: info.verified_instruction_count(),
             })
         };
-        let loaded = programs().chain([ARRIVALS]).filter(|(name, _)| self.is_loaded(name));
+        let loaded = programs()
+            .chain([ARRIVALS])
+            .filter(|(name, _)| self.is_loaded(name));
         loaded.map(info).collect()
     }
 }
@@ -269,13 +311,16 @@ fn programs() -> impl Iterator<Item = Attachment> {
     EVERYWHERE.into_iter().chain([GUARD])
 }
 
-/// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses. Its own are four on
-/// the root, and one on the parent of all pods.
+/// Counts all programs that are attached directly to a cgroup, at the hooks that this agent uses.
+/// Its own are four on the root, and one on the parent of all pods.
 ///
 /// # Errors
 /// Fails if the cgroup cannot be opened or queried.
 pub fn attached_programs(cgroup: &Path) -> Result<usize, KernelError> {
-    let fail = |source| KernelError::Cgroup { path: cgroup.to_owned(), source };
+    let fail = |source| KernelError::Cgroup {
+        path: cgroup.to_owned(),
+        source,
+    };
     let file = File::open(cgroup).map_err(fail)?;
     let count = |(_, attach_type)| bpf::count_attached(file.as_fd(), attach_type).map_err(fail);
     programs().map(count).sum()
@@ -285,9 +330,18 @@ fn program<'a>(ebpf: &'a Ebpf, name: &'static str) -> Result<&'a Program, Kernel
     ebpf.program(name).ok_or(KernelError::Missing(name))
 }
 
-fn attachable(ebpf: &Ebpf, (name, attach_type): Attachment) -> Result<links::Attachable<'_>, KernelError> {
-    let program = program(ebpf, name)?.fd().map_err(|error| KernelError::program(name, "find", error))?;
-    Ok(links::Attachable { name, program: program.as_fd(), attach_type })
+fn attachable(
+    ebpf: &Ebpf,
+    (name, attach_type): Attachment,
+) -> Result<links::Attachable<'_>, KernelError> {
+    let program = program(ebpf, name)?
+        .fd()
+        .map_err(|error| KernelError::program(name, "find", error))?;
+    Ok(links::Attachable {
+        name,
+        program: program.as_fd(),
+        attach_type,
+    })
 }
 
 struct ProgramLog;

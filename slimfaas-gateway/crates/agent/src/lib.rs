@@ -1,13 +1,13 @@
-//! The node agent: loads the eBPF programs that tag connections and guard private functions, and keeps their maps up to
-//! date.
+//! The node agent: loads the eBPF programs that tag connections and guard private functions, and
+//! keeps their maps up to date.
 //!
-//! Start with `run`, which watches the API server and the node. `observed` holds what it has seen, including the
-//! `authority` of installations, the `secrets`, and the progress of an `uninstall`. `policy` derives the map contents
-//! ([`desired`]) from that, [`kernel`] writes them, and [`pins`] lets them outlive the agent's process. `gateways`
-//! reports the result, and the direct `connections` of pods. `redirects` sends connections for sleeping functions to
-//! a gateway.
-//! [`capabilities`] reports what a node lacks, `paths` locates the cgroups and the bpffs, and [`freezer`] freezes idle
-//! pods.
+//! Start with `run`, which watches the API server and the node. `observed` holds what it has seen,
+//! including the `authority` of installations, the `secrets`, and the progress of an `uninstall`.
+//! `policy` derives the map contents ([`desired`]) from that, [`kernel`] writes them, and [`pins`]
+//! lets them outlive the agent's process. `gateways` reports the result, and the direct
+//! `connections` of pods. `redirects` sends connections for sleeping functions to a gateway.
+//! [`capabilities`] reports what a node lacks, `paths` locates the cgroups and the bpffs, and
+//! [`freezer`] freezes idle pods.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod authority;

@@ -40,7 +40,8 @@ struct AgentCli {
 enum AgentCommand {
     /// Tag the connections of this node's pods and guard its private functions
     ///
-    /// Where a bpffs is mounted, the programs stay attached after the agent ends, unless it is uninstalled.
+    /// Where a bpffs is mounted, the programs stay attached after the agent ends, unless it is
+    /// uninstalled.
     Run(Box<RunArguments>),
     /// Replace the key that signs tags on all nodes, without rejecting any caller
     ///
@@ -109,7 +110,10 @@ fn main() -> ExitCode {
     let result = match arguments.command {
         AgentCommand::Check { json } => return check(json),
         AgentCommand::Run(options) => run(*options),
-        AgentCommand::RotateKey { namespace, step_seconds } => rotate_key(&namespace, step_seconds),
+        AgentCommand::RotateKey {
+            namespace,
+            step_seconds,
+        } => rotate_key(&namespace, step_seconds),
         AgentCommand::Watchdog { dir, cgroup } => watchdog(&dir, cgroup),
         AgentCommand::Verify { programs, freezing } => verify(programs.as_deref(), freezing),
         AgentCommand::Detach { pins } => detach(pins.as_deref()),
@@ -127,7 +131,10 @@ fn main() -> ExitCode {
 }
 
 fn print_usage(error: &clap::Error) -> ExitCode {
-    let wanted = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    let wanted = matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+    );
     match error.print() {
         Err(_) => ExitCode::from(EXIT_OUTPUT),
         Ok(()) if wanted => ExitCode::SUCCESS,
@@ -136,26 +143,46 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 }
 
 fn run(RunArguments { options, log }: RunArguments) -> anyhow::Result<String> {
-    log::start(&Log { filter: log, format: LogFormat::Json, no_color: true })?;
+    log::start(&Log {
+        filter: log,
+        format: LogFormat::Json,
+        no_color: true,
+    })?;
     runtime()?.block_on(async {
         let termination = Termination::listen().context("cannot listen for signals")?;
-        Box::pin(slimfaas_agent::run(options, termination)).await.map_err(anyhow::Error::from)
+        Box::pin(slimfaas_agent::run(options, termination))
+            .await
+            .map_err(anyhow::Error::from)
     })?;
     Ok(String::new())
 }
 
 fn rotate_key(namespace: &str, step_seconds: u32) -> anyhow::Result<String> {
-    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true })?;
-    runtime()?.block_on(slimfaas_agent::rotate_key(namespace, Duration::from_secs(step_seconds.into())))?;
+    log::start(&Log {
+        filter: "info".to_owned(),
+        format: LogFormat::Json,
+        no_color: true,
+    })?;
+    runtime()?.block_on(slimfaas_agent::rotate_key(
+        namespace,
+        Duration::from_secs(step_seconds.into()),
+    ))?;
     Ok("rotated the tag key\n".to_owned())
 }
 
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start a runtime")
 }
 
 fn watchdog(dir: &Path, cgroup: Option<PathBuf>) -> anyhow::Result<String> {
-    log::start(&Log { filter: "info".to_owned(), format: LogFormat::Json, no_color: true })?;
+    log::start(&Log {
+        filter: "info".to_owned(),
+        format: LogFormat::Json,
+        no_color: true,
+    })?;
     let root = match cgroup {
         Some(root) => root,
         None => AgentPaths::find_cgroups()?,
@@ -188,11 +215,20 @@ fn verify(programs: Option<&Path>, freezing: bool) -> anyhow::Result<String> {
     let object = read_object(programs)?;
     // Reports missing requirements more clearly than the kernel does.
     AgentPaths::find()?;
-    let kernel = Kernel::load(LoadOptions { object: &object, pins: None, freezing })?;
+    let kernel = Kernel::load(LoadOptions {
+        object: &object,
+        pins: None,
+        freezing,
+    })?;
     let mut table = String::from("program          instructions    processed by the verifier\n");
     for program in kernel.programs()? {
-        let verified = program.verified_instructions.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
-        table += &format!("{:<16} {:>12}  {verified:>28}\n", program.name, program.instructions);
+        let verified = program
+            .verified_instructions
+            .map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+        table += &format!(
+            "{:<16} {:>12}  {verified:>28}\n",
+            program.name, program.instructions
+        );
     }
     Ok(table)
 }

@@ -57,19 +57,31 @@ impl AgentPaths {
     /// Fails if the hierarchy is not mounted, or only a subtree is.
     pub fn find_cgroups() -> Result<PathBuf, AgentPathsError> {
         let found = Facts::read(Path::new("/")).cgroup_roots.into_iter().next();
-        found.ok_or_else(|| AgentPathsError::Unsupported("cgroup v2: the whole hierarchy is not mounted".to_owned()))
+        found.ok_or_else(|| {
+            AgentPathsError::Unsupported("cgroup v2: the whole hierarchy is not mounted".to_owned())
+        })
     }
 
     fn of(facts: &Facts) -> Result<Self, AgentPathsError> {
         let report = CapabilityReport::of(facts);
-        let missing = report.findings.iter().filter(|finding| finding.state == FindingState::Missing);
-        let missing: Vec<String> = missing.map(|finding| format!("{}: {}", finding.topic, finding.found)).collect();
+        let missing = report
+            .findings
+            .iter()
+            .filter(|finding| finding.state == FindingState::Missing);
+        let missing: Vec<String> = missing
+            .map(|finding| format!("{}: {}", finding.topic, finding.found))
+            .collect();
         let Some(cgroups) = facts.cgroup_roots.first().filter(|_| missing.is_empty()) else {
             return Err(AgentPathsError::Unsupported(missing.join("; ")));
         };
         let mounts = facts.mounts.as_deref().unwrap_or_default();
-        let bpffs = mounts.iter().find(|mount| mount.is_bpffs() && !mount.read_only);
-        Ok(Self { cgroups: cgroups.clone(), pins: bpffs.map(|mount| Pins::new(&mount.point.join(PINS))) })
+        let bpffs = mounts
+            .iter()
+            .find(|mount| mount.is_bpffs() && !mount.read_only);
+        Ok(Self {
+            cgroups: cgroups.clone(),
+            pins: bpffs.map(|mount| Pins::new(&mount.point.join(PINS))),
+        })
     }
 }
 
@@ -80,7 +92,9 @@ impl AgentPaths {
 pub fn read_object(named: Option<&Path>) -> Result<Vec<u8>, AgentPathsError> {
     let path = match named {
         Some(path) => path.to_owned(),
-        None => std::env::current_exe().map_err(AgentPathsError::Own)?.with_file_name(OBJECT),
+        None => std::env::current_exe()
+            .map_err(AgentPathsError::Own)?
+            .with_file_name(OBJECT),
     };
     std::fs::read(&path).map_err(|source| AgentPathsError::Object { path, source })
 }

@@ -1,8 +1,8 @@
 //! Pins programs and maps in a bpffs, so that they outlive the agent.
 //!
-//! `<root>/maps-<version>/<map>` is shared by all agents with the same layout of the maps. `<root>/links-<generation>/`
-//! holds the links of one start of the agent; the next start attaches its own links before it removes these, so
-//! enforcement has no gap.
+//! `<root>/maps-<version>/<map>` is shared by all agents with the same layout of the maps.
+//! `<root>/links-<generation>/` holds the links of one start of the agent; the next start attaches
+//! its own links before it removes these, so enforcement has no gap.
 
 use std::fs;
 use std::io;
@@ -33,7 +33,9 @@ pub struct Pins {
 impl Pins {
     /// Uses `root`, a directory in a bpffs that is reserved for the agent and need not exist yet.
     pub fn new(root: &Path) -> Self {
-        Self { root: root.to_owned() }
+        Self {
+            root: root.to_owned(),
+        }
     }
 
     /// The directory of this version's maps; created if missing.
@@ -45,23 +47,39 @@ impl Pins {
 
     /// Creates a directory for the links of one start.
     pub(crate) fn new_links(&self) -> Result<PathBuf, PinsError> {
-        let last = self.entries()?.iter().filter_map(|name| name.strip_prefix(LINKS)?.parse::<u64>().ok()).max();
-        let path = self.root.join(format!("{LINKS}{}", last.map_or(1, |last| last.saturating_add(1))));
+        let last = self
+            .entries()?
+            .iter()
+            .filter_map(|name| name.strip_prefix(LINKS)?.parse::<u64>().ok())
+            .max();
+        let path = self.root.join(format!(
+            "{LINKS}{}",
+            last.map_or(1, |last| last.saturating_add(1))
+        ));
         create(&path)?;
         Ok(path)
     }
 
-    /// Removes the links of earlier starts, then the maps of other versions. Returns the number of removed links.
+    /// Removes the links of earlier starts, then the maps of other versions. Returns the number of
+    /// removed links.
     pub(crate) fn remove_all_but(&self, links: &Path) -> Result<usize, PinsError> {
         let own_maps = format!("{MAPS}{MAPS_VERSION}");
         let mut removed = 0;
-        for name in self.entries()?.iter().filter(|name| name.starts_with(LINKS)) {
+        for name in self
+            .entries()?
+            .iter()
+            .filter(|name| name.starts_with(LINKS))
+        {
             let path = self.root.join(name);
             if path != links {
                 removed += remove_links(&path)?;
             }
         }
-        for name in self.entries()?.iter().filter(|name| name.starts_with(MAPS) && **name != own_maps) {
+        for name in self
+            .entries()?
+            .iter()
+            .filter(|name| name.starts_with(MAPS) && **name != own_maps)
+        {
             remove(&self.root.join(name))?;
         }
         Ok(removed)
@@ -82,15 +100,21 @@ impl Pins {
             removed += remove(&self.root.join(name))?;
         }
         match fs::remove_dir(&self.root) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(PinsError { operation: "remove", path: self.root.clone(), source })
-            }
+            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(PinsError {
+                operation: "remove",
+                path: self.root.clone(),
+                source,
+            }),
             _ => Ok(removed),
         }
     }
 
     fn entries(&self) -> Result<Vec<String>, PinsError> {
-        let fail = |source| PinsError { operation: "list", path: self.root.clone(), source };
+        let fail = |source| PinsError {
+            operation: "list",
+            path: self.root.clone(),
+            source,
+        };
         let entries = match fs::read_dir(&self.root) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -106,25 +130,44 @@ impl Pins {
 }
 
 fn create(path: &Path) -> Result<(), PinsError> {
-    fs::create_dir_all(path).map_err(|source| PinsError { operation: "create", path: path.to_owned(), source })
+    fs::create_dir_all(path).map_err(|source| PinsError {
+        operation: "create",
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Detaches the links in a directory and removes it; returns their number.
 pub(crate) fn remove_links(path: &Path) -> Result<usize, PinsError> {
     for link in files(path)? {
-        detach_pinned(&link).map_err(|source| PinsError { operation: "detach", path: link, source })?;
+        detach_pinned(&link).map_err(|source| PinsError {
+            operation: "detach",
+            path: link,
+            source,
+        })?;
     }
     remove(path)
 }
 
 fn files(path: &Path) -> Result<Vec<PathBuf>, PinsError> {
-    let fail = |source| PinsError { operation: "list", path: path.to_owned(), source };
-    fs::read_dir(path).map_err(fail)?.map(|entry| entry.map(|entry| entry.path()).map_err(fail)).collect()
+    let fail = |source| PinsError {
+        operation: "list",
+        path: path.to_owned(),
+        source,
+    };
+    fs::read_dir(path)
+        .map_err(fail)?
+        .map(|entry| entry.map(|entry| entry.path()).map_err(fail))
+        .collect()
 }
 
 /// Removes a directory with its files; returns their number.
 fn remove(path: &Path) -> Result<usize, PinsError> {
-    let fail = |source| PinsError { operation: "remove", path: path.to_owned(), source };
+    let fail = |source| PinsError {
+        operation: "remove",
+        path: path.to_owned(),
+        source,
+    };
     let files = files(path)?;
     for file in &files {
         fs::remove_file(file).map_err(fail)?;

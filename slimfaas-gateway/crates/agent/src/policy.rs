@@ -1,13 +1,16 @@
-//! Derives the contents of the kernel's maps from the observed state. Gateways have no influence on them. Pure.
+//! Derives the contents of the kernel's maps from the observed state. Gateways have no influence on
+//! them. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use slimfaas_cluster::kube::node::objects::{AGENT_NAME, Installation, NodePod, PodAccess, PodOwner};
+use slimfaas_cluster::kube::node::objects::{
+    AGENT_NAME, Installation, NodePod, PodAccess, PodOwner,
+};
 use slimfaas_ebpf::contract::{
-    GuardEntry, GuardFlags, Identity, IdentityFlags, Key, NameDigest, PortFlags, PortKey, RULES_PER_POD, RuleFlags,
-    RuleKey, TagKeys,
+    GuardEntry, GuardFlags, Identity, IdentityFlags, Key, NameDigest, PortFlags, PortKey,
+    RULES_PER_POD, RuleFlags, RuleKey, TagKeys,
 };
 use slimfaas_ebpf::identity::{identity_of, installation_digest, name_digest, namespace_digest};
 use slimfaas_model::agent::GuardReport;
@@ -39,31 +42,59 @@ pub(crate) struct NodePolicy {
     pub(crate) maps: MapContents,
     /// The workload of each known identity.
     pub(crate) workloads: BTreeMap<Identity, PodOwner>,
-    /// Workloads whose identities collide. Their connections are not tagged, so no node can confuse them.
+    /// Workloads whose identities collide. Their connections are not tagged, so no node can confuse
+    /// them.
     pub(crate) contested: BTreeSet<PodOwner>,
 }
 
 impl NodePolicy {
-    /// Returns the policy, or `None` until the Secret is known. `held` are the keys that the kernel has.
-    pub(crate) fn plan(observed: &ObservedState, settings: &PolicySettings, held: TagKeys) -> Option<Self> {
+    /// Returns the policy, or `None` until the Secret is known. `held` are the keys that the kernel
+    /// has.
+    pub(crate) fn plan(
+        observed: &ObservedState,
+        settings: &PolicySettings,
+        held: TagKeys,
+    ) -> Option<Self> {
         let keyring = observed.secret.keyring?;
-        let maps = MapContents { keys: keyring.tag_keys(held), ..MapContents::default() };
-        let mut policy = Self { maps, ..Self::default() };
+        let maps = MapContents {
+            keys: keyring.tag_keys(held),
+            ..MapContents::default()
+        };
+        let mut policy = Self {
+            maps,
+            ..Self::default()
+        };
         policy.add_workloads(observed, settings, keyring.salt());
         policy.add_node(observed);
         for (pod, cgroup) in observed.local_pods() {
-            let Some(cgroup) = cgroup.map(|cgroup| cgroup.id) else { continue };
+            let Some(cgroup) = cgroup.map(|cgroup| cgroup.id) else {
+                continue;
+            };
             let namespace = &*pod.owner.namespace;
             let is_contested = policy.contested.contains(&pod.owner);
-            let function = if is_contested { Identity::NONE } else { identity(keyring.salt(), &pod.owner) };
-            let access = pod.access.as_deref().filter(|_| observed.authority.guards(namespace));
+            let function = if is_contested {
+                Identity::NONE
+            } else {
+                identity(keyring.salt(), &pod.owner)
+            };
+            let access = pod
+                .access
+                .as_deref()
+                .filter(|_| observed.authority.guards(namespace));
             let flags = match access.filter(|access| access.is_guarded) {
                 None => GuardFlags::OPEN,
                 Some(access) if access.is_gateways_only => GuardFlags::GATEWAYS_ONLY,
                 Some(_) => GuardFlags::default(),
             };
             policy.maps.cgroups.insert(cgroup, function);
-            policy.maps.guards.insert(cgroup, GuardEntry { function, namespace: namespace_digest(namespace), flags });
+            policy.maps.guards.insert(
+                cgroup,
+                GuardEntry {
+                    function,
+                    namespace: namespace_digest(namespace),
+                    flags,
+                },
+            );
             if let Some(access) = access {
                 policy.add_ports(cgroup, access);
                 policy.add_rules(cgroup, rules(observed, settings, namespace, access));
@@ -71,7 +102,10 @@ impl NodePolicy {
             if let (Some(installation), Some(port)) = (observed.installation_of(pod), pod.peer_port)
                 && has_agents_everywhere(observed, settings, &installation)
             {
-                policy.maps.ports.insert(PortKey::new(cgroup, port), PortFlags::PEER);
+                policy
+                    .maps
+                    .ports
+                    .insert(PortKey::new(cgroup, port), PortFlags::PEER);
                 policy.add_rules(cgroup, [(digest_of(&installation), RuleFlags::PEER)]);
             }
         }
@@ -82,7 +116,10 @@ impl NodePolicy {
     fn add_workloads(&mut self, observed: &ObservedState, settings: &PolicySettings, salt: Key) {
         for (pod, entry) in observed.pods() {
             let identity = identity(salt, &pod.owner);
-            let first = self.workloads.entry(identity).or_insert_with(|| pod.owner.clone());
+            let first = self
+                .workloads
+                .entry(identity)
+                .or_insert_with(|| pod.owner.clone());
             if *first != pod.owner {
                 self.contested.extend([first.clone(), pod.owner.clone()]);
             }
@@ -111,27 +148,45 @@ impl NodePolicy {
         if !found.parents.is_empty() {
             self.maps.cgroups.insert(found.root, Identity::NODE);
         }
-        self.maps.cgroups.extend(found.parents.keys().map(|parent| (*parent, Identity::NONE)));
-        // A forged mirror pod opens nothing: the entry of the pod that it names replaces this one.
-        let mirrored = observed.local_pods().filter_map(|(pod, _)| found.pods.get(pod.mirror_of.as_ref()?));
         self.maps
-            .guards
-            .extend(mirrored.map(|cgroup| cgroup.id).chain(static_pods(observed)).map(|id| (id, STATIC_POD)));
+            .cgroups
+            .extend(found.parents.keys().map(|parent| (*parent, Identity::NONE)));
+        // A forged mirror pod opens nothing: the entry of the pod that it names replaces this one.
+        let mirrored = observed
+            .local_pods()
+            .filter_map(|(pod, _)| found.pods.get(pod.mirror_of.as_ref()?));
+        self.maps.guards.extend(
+            mirrored
+                .map(|cgroup| cgroup.id)
+                .chain(static_pods(observed))
+                .map(|id| (id, STATIC_POD)),
+        );
     }
 
     fn add_ports(&mut self, pod: CgroupId, access: &PodAccess) {
-        let open = access.open_ports.iter().map(|port| (*port, PortFlags::OPEN));
-        let scraped = access.scrape_ports.iter().map(|port| match access.only_serves_metrics(*port) {
-            true => (*port, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
-            false => (*port, PortFlags::SCRAPE),
-        });
+        let open = access
+            .open_ports
+            .iter()
+            .map(|port| (*port, PortFlags::OPEN));
+        let scraped =
+            access
+                .scrape_ports
+                .iter()
+                .map(|port| match access.only_serves_metrics(*port) {
+                    true => (*port, PortFlags::SCRAPE.with(PortFlags::NO_CALLS)),
+                    false => (*port, PortFlags::SCRAPE),
+                });
         for (port, added) in open.chain(scraped) {
             let flags = self.maps.ports.entry(PortKey::new(pod, port)).or_default();
             *flags = flags.with(added);
         }
     }
 
-    fn add_rules(&mut self, pod: CgroupId, rules: impl IntoIterator<Item = (NameDigest, RuleFlags)>) {
+    fn add_rules(
+        &mut self,
+        pod: CgroupId,
+        rules: impl IntoIterator<Item = (NameDigest, RuleFlags)>,
+    ) {
         for (caller, added) in rules.into_iter().take(RULES_PER_POD as usize) {
             let flags = self.maps.rules.entry(RuleKey { pod, caller }).or_default();
             *flags = flags.with(added);
@@ -140,15 +195,24 @@ impl NodePolicy {
 }
 
 /// The guard of a static pod, which is open and has no identity.
-pub(crate) const STATIC_POD: GuardEntry =
-    GuardEntry { function: Identity::NONE, namespace: NameDigest::NONE, flags: GuardFlags::OPEN };
+pub(crate) const STATIC_POD: GuardEntry = GuardEntry {
+    function: Identity::NONE,
+    namespace: NameDigest::NONE,
+    flags: GuardFlags::OPEN,
+};
 
 /// Returns the cgroups of the static pods that can be recognized without the API server.
 pub(crate) fn static_pods(observed: &ObservedState) -> impl Iterator<Item = CgroupId> {
-    observed.found.pods.iter().filter(|(uid, _)| uid.len() != UID_LEN).map(|(_, cgroup)| cgroup.id)
+    observed
+        .found
+        .pods
+        .iter()
+        .filter(|(uid, _)| uid.len() != UID_LEN)
+        .map(|(_, cgroup)| cgroup.id)
 }
 
-/// Returns the rules of a function's pod. Exclusions come first, so that exceeding the pod's share only drops grants.
+/// Returns the rules of a function's pod. Exclusions come first, so that exceeding the pod's share
+/// only drops grants.
 fn rules(
     observed: &ObservedState,
     settings: &PolicySettings,
@@ -159,21 +223,53 @@ fn rules(
         Some(name) => name_digest(&caller.namespace, name),
         None => namespace_digest(&caller.namespace),
     };
-    let excluded = access.excluded.iter().map(|name| (name_digest(namespace, name), RuleFlags::EXCLUDED));
+    let excluded = access
+        .excluded
+        .iter()
+        .map(|name| (name_digest(namespace, name), RuleFlags::EXCLUDED));
     excluded
-        .chain(observed.authority.over(namespace).map(|installation| (digest_of(installation), RuleFlags::GATEWAY)))
-        .chain(access.allowed.iter().map(|caller| (selected(caller), RuleFlags::ALLOWED)))
-        .chain(settings.monitors.iter().map(|caller| (selected(caller), RuleFlags::MONITOR)))
-        .chain(access.passive.iter().map(|caller| (selected(caller), RuleFlags::PASSIVE)))
+        .chain(
+            observed
+                .authority
+                .over(namespace)
+                .map(|installation| (digest_of(installation), RuleFlags::GATEWAY)),
+        )
+        .chain(
+            access
+                .allowed
+                .iter()
+                .map(|caller| (selected(caller), RuleFlags::ALLOWED)),
+        )
+        .chain(
+            settings
+                .monitors
+                .iter()
+                .map(|caller| (selected(caller), RuleFlags::MONITOR)),
+        )
+        .chain(
+            access
+                .passive
+                .iter()
+                .map(|caller| (selected(caller), RuleFlags::PASSIVE)),
+        )
         .collect()
 }
 
-/// Returns whether each gateway of an installation has a ready agent. If not, a guard on the peer port could partition
-/// Raft, and only the peer key protects that port.
-fn has_agents_everywhere(observed: &ObservedState, settings: &PolicySettings, installation: &Installation) -> bool {
+/// Returns whether each gateway of an installation has a ready agent. If not, a guard on the peer
+/// port could partition Raft, and only the peer key protects that port.
+fn has_agents_everywhere(
+    observed: &ObservedState,
+    settings: &PolicySettings,
+    installation: &Installation,
+) -> bool {
     let pods = || observed.pods().map(|(pod, _)| pod);
-    let nodes: BTreeSet<_> = pods().filter(|pod| pod.is_ready && settings.is_agent(pod)).map(|pod| &pod.node).collect();
-    pods().all(|pod| nodes.contains(&pod.node) || observed.installation_of(pod).as_ref() != Some(installation))
+    let nodes: BTreeSet<_> = pods()
+        .filter(|pod| pod.is_ready && settings.is_agent(pod))
+        .map(|pod| &pod.node)
+        .collect();
+    pods().all(|pod| {
+        nodes.contains(&pod.node) || observed.installation_of(pod).as_ref() != Some(installation)
+    })
 }
 
 pub(crate) fn identity(salt: Key, owner: &PodOwner) -> Identity {
@@ -200,7 +296,8 @@ pub(crate) struct KnownGateway {
 pub(crate) struct NodeFacts {
     pub(crate) gateways: Vec<KnownGateway>,
     pub(crate) guards: Vec<GuardReport>,
-    /// Number of nodes with an agent's pod and a ready pod. A node that is down soon has none of the latter.
+    /// Number of nodes with an agent's pod and a ready pod. A node that is down soon has none of
+    /// the latter.
     pub(crate) agents: u32,
 }
 
@@ -209,14 +306,23 @@ pub(crate) fn node_facts(observed: &ObservedState, settings: &PolicySettings) ->
     let gateways = observed.pods().filter_map(|(pod, _)| {
         let (address, installation) = (pod.address?, observed.installation_of(pod)?);
         let authority = observed.authority.of(&installation);
-        Some(KnownGateway { namespace: installation.namespace, name: Arc::clone(&pod.name), address, authority })
+        Some(KnownGateway {
+            namespace: installation.namespace,
+            name: Arc::clone(&pod.name),
+            address,
+            authority,
+        })
     });
     let guards = observed.local_pods().filter_map(|(pod, cgroup)| {
         let access = pod.access.as_ref().filter(|access| access.is_guarded)?;
         let problem = match cgroup {
-            _ if access.is_sandboxed => Some("its RuntimeClass bypasses the node's network stack; use a NetworkPolicy"),
+            _ if access.is_sandboxed => {
+                Some("its RuntimeClass bypasses the node's network stack; use a NetworkPolicy")
+            }
             Some(_) => None,
-            None if pod.is_ready => Some("the agent cannot find its cgroup; run `slimfaas-agent check` on its node"),
+            None if pod.is_ready => {
+                Some("the agent cannot find its cgroup; run `slimfaas-agent check` on its node")
+            }
             None => return None,
         };
         Some(GuardReport {
@@ -227,10 +333,20 @@ pub(crate) fn node_facts(observed: &ObservedState, settings: &PolicySettings) ->
         })
     });
     let nodes = |has: &dyn Fn(&NodePod) -> bool| -> BTreeSet<&Arc<str>> {
-        observed.pods().filter(|(pod, _)| has(pod)).map(|(pod, _)| &pod.node).collect()
+        observed
+            .pods()
+            .filter(|(pod, _)| has(pod))
+            .map(|(pod, _)| &pod.node)
+            .collect()
     };
-    let agents = nodes(&|pod| settings.is_agent(pod)).intersection(&nodes(&|pod| pod.is_ready)).count();
-    NodeFacts { gateways: gateways.collect(), guards: guards.collect(), agents: agents.try_into().unwrap_or(u32::MAX) }
+    let agents = nodes(&|pod| settings.is_agent(pod))
+        .intersection(&nodes(&|pod| pod.is_ready))
+        .count();
+    NodeFacts {
+        gateways: gateways.collect(),
+        guards: guards.collect(),
+        agents: agents.try_into().unwrap_or(u32::MAX),
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! Decides which connections of this node's pods go to a gateway instead of a function's Service or pod. Pure.
+//! Decides which connections of this node's pods go to a gateway instead of a function's Service or
+//! pod. Pure.
 //!
-//! Gateways ask for that in their EndpointSlices. All addresses come from the API server, so a tenant can only redirect
-//! the Services and pods of its own namespace, and only to a gateway with authority over it.
+//! Gateways ask for that in their EndpointSlices. All addresses come from the API server, so a
+//! tenant can only redirect the Services and pods of its own namespace, and only to a gateway with
+//! authority over it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,9 +16,11 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::switch::SliceMode;
 use slimfaas_runtime::clock::Instant;
 
-/// Maximum number of cached Services and slices in one namespace; Kubernetes is tested with 5,000 Services in one.
+/// Maximum number of cached Services and slices in one namespace; Kubernetes is tested with 5,000
+/// Services in one.
 const OBJECTS_PER_NAMESPACE_MAX: usize = if cfg!(test) { 4 } else { 5000 };
-/// Time for which the address of a deleted pod stays redirected, for ingress controllers that learn of that late.
+/// Time for which the address of a deleted pod stays redirected, for ingress controllers that learn
+/// of that late.
 const ADDRESS_LINGER: Duration = Duration::from_secs(30);
 
 /// The Services of the cluster, and the slices of gateways.
@@ -72,8 +76,8 @@ impl ObservedServices {
         self.slices.keys().cloned()
     }
 
-    /// Plans the redirects. `may_use` says whether an address is that of a working gateway with authority over a
-    /// namespace, and `seed` spreads the nodes over the gateways.
+    /// Plans the redirects. `may_use` says whether an address is that of a working gateway with
+    /// authority over a namespace, and `seed` spreads the nodes over the gateways.
     pub(crate) fn plan<'a>(
         &mut self,
         pods: impl Iterator<Item = &'a NodePod>,
@@ -82,12 +86,20 @@ impl ObservedServices {
         now: Instant,
     ) -> RedirectPlan {
         let is_active = |slice: &&ServiceSlice| slice.mode != SliceMode::Standby;
-        let active = self.slices.values().flat_map(BTreeMap::values).map(|(_, slice)| slice).filter(is_active);
+        let active = self
+            .slices
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|(_, slice)| slice)
+            .filter(is_active);
         let mut functions = BTreeMap::<(&str, &str), bool>::new();
         for ServiceSlice { function, mode, .. } in active {
-            *functions.entry((&function.namespace, &function.name)).or_default() |= *mode != SliceMode::Active;
+            *functions
+                .entry((&function.namespace, &function.name))
+                .or_default() |= *mode != SliceMode::Active;
         }
-        self.addresses.retain(|_, (_, seen)| now < *seen + ADDRESS_LINGER);
+        self.addresses
+            .retain(|_, (_, seen)| now < *seen + ADDRESS_LINGER);
         let mut plan = RedirectPlan::default();
         if functions.is_empty() {
             self.addresses.clear();
@@ -95,7 +107,10 @@ impl ObservedServices {
         }
         let mut others = Vec::new();
         for (pod, ip) in pods.filter_map(|pod| Some((pod, pod.ip?))) {
-            match functions.get(&(&*pod.owner.namespace, &*pod.owner.name)).filter(|_| pod.is_function) {
+            match functions
+                .get(&(&*pod.owner.namespace, &*pod.owner.name))
+                .filter(|_| pod.is_function)
+            {
                 Some(&is_closing) if is_closing || pod.may_refuse => {
                     self.addresses.insert(ip, (pod.owner.clone(), now));
                 }
@@ -109,24 +124,46 @@ impl ObservedServices {
         others.iter().for_each(|ip| _ = self.addresses.remove(ip));
         let mut addresses = BTreeMap::<FunctionId, Vec<(IpAddr, &PodOwner)>>::new();
         for (ip, (owner, _)) in &self.addresses {
-            addresses.entry(FunctionId::new(&owner.namespace, &owner.name)).or_default().push((*ip, owner));
+            addresses
+                .entry(FunctionId::new(&owner.namespace, &owner.name))
+                .or_default()
+                .push((*ip, owner));
         }
         for (namespace, slices) in &self.slices {
             // A namespace never takes more than it leaves free.
             let limit = plan.redirects.len().midpoint(REDIRECTS_MAX as usize);
             for slice in slices.values().map(|(_, slice)| slice).filter(is_active) {
-                let service = self.services.get(namespace).and_then(|services| services.get(&slice.service));
-                let gateways: Vec<_> =
-                    slice.gateways.iter().map(|it| it.0).filter(|ip| may_use(namespace, *ip)).collect();
-                let gateway = seed.wrapping_add(slice.gateway_port.into()).checked_rem(gateways.len());
-                let (Some((_, service)), Some(gateway), Some(pod_port)) = (service, gateway, slice.pod_port) else {
+                let service = self
+                    .services
+                    .get(namespace)
+                    .and_then(|services| services.get(&slice.service));
+                let gateways: Vec<_> = slice
+                    .gateways
+                    .iter()
+                    .map(|it| it.0)
+                    .filter(|ip| may_use(namespace, *ip))
+                    .collect();
+                let gateway = seed
+                    .wrapping_add(slice.gateway_port.into())
+                    .checked_rem(gateways.len());
+                let (Some((_, service)), Some(gateway), Some(pod_port)) =
+                    (service, gateway, slice.pod_port)
+                else {
                     continue;
                 };
-                let ports: Vec<_> = service.ports.iter().filter(|(name, _)| slice.port_names.contains(name)).collect();
+                let ports: Vec<_> = service
+                    .ports
+                    .iter()
+                    .filter(|(name, _)| slice.port_names.contains(name))
+                    .collect();
                 if ports.len() != slice.port_names.len() {
                     continue;
                 }
-                let of_address = |&ip| ports.iter().map(move |(_, port)| (SocketAddr::new(ip, *port), None));
+                let of_address = |&ip| {
+                    ports
+                        .iter()
+                        .map(move |(_, port)| (SocketAddr::new(ip, *port), None))
+                };
                 let to = SocketAddr::new(gateways[gateway], slice.gateway_port);
                 let pods = addresses.get(&slice.function).into_iter().flatten();
                 let sources: Vec<_> = (service.addresses.iter().flat_map(of_address))
@@ -136,7 +173,11 @@ impl ObservedServices {
                 if plan.redirects.len() + sources.len() > limit {
                     continue;
                 }
-                plan.redirects.extend(sources.into_iter().map(|(from, owner)| (from, (to, owner.cloned()))));
+                plan.redirects.extend(
+                    sources
+                        .into_iter()
+                        .map(|(from, owner)| (from, (to, owner.cloned()))),
+                );
                 if let SliceMode::Closing(id) = slice.mode {
                     plan.closings.push((Arc::clone(namespace), id));
                 }
@@ -147,7 +188,12 @@ impl ObservedServices {
 }
 
 /// Stores an object unless its namespace has too many, and returns whether it did.
-fn put<T>(objects: &mut ByService<T>, uid: &Arc<str>, (namespace, name): &(Arc<str>, String), object: T) -> bool {
+fn put<T>(
+    objects: &mut ByService<T>,
+    uid: &Arc<str>,
+    (namespace, name): &(Arc<str>, String),
+    object: T,
+) -> bool {
     let objects = objects.entry(Arc::clone(namespace)).or_default();
     let has_room = objects.len() < OBJECTS_PER_NAMESPACE_MAX || objects.contains_key(name);
     if has_room {
@@ -158,8 +204,13 @@ fn put<T>(objects: &mut ByService<T>, uid: &Arc<str>, (namespace, name): &(Arc<s
 
 /// Removes an object, unless another one has taken its name.
 fn remove<T>(all: &mut ByService<T>, uid: &str, (namespace, name): &(Arc<str>, String)) {
-    let Some(objects) = all.get_mut(namespace) else { return };
-    if objects.get(name).is_some_and(|(stored, _)| **stored == *uid) {
+    let Some(objects) = all.get_mut(namespace) else {
+        return;
+    };
+    if objects
+        .get(name)
+        .is_some_and(|(stored, _)| **stored == *uid)
+    {
         objects.remove(name);
     }
     if objects.is_empty() {
@@ -184,9 +235,23 @@ mod tests {
         NodePod::of(&serde_json::from_value(object).unwrap(), "n").unwrap()
     }
 
-    fn add(observed: &mut ObservedServices, namespace: &str, name: &str, last: u8, mode: SliceMode) {
-        let (addresses, ports) = (vec![[10, 96, 0, last].into()], vec![("other".into(), 81), ("http".into(), 80)]);
-        let service = NodeService { namespace: namespace.into(), name: name.into(), addresses, ports };
+    fn add(
+        observed: &mut ObservedServices,
+        namespace: &str,
+        name: &str,
+        last: u8,
+        mode: SliceMode,
+    ) {
+        let (addresses, ports) = (
+            vec![[10, 96, 0, last].into()],
+            vec![("other".into(), 81), ("http".into(), 80)],
+        );
+        let service = NodeService {
+            namespace: namespace.into(),
+            name: name.into(),
+            addresses,
+            ports,
+        };
         observed.put_service(format!("service-{last}").into(), service);
         let slice = ServiceSlice {
             function: FunctionId::new(namespace, name),
@@ -201,41 +266,86 @@ mod tests {
         observed.put_slice(format!("slice-{last}").into(), slice);
     }
 
-    /// Returns the redirected destinations and the confirmed closings. The gateway has authority over `shop`.
-    fn plan(observed: &mut ObservedServices, pods: &[NodePod], now: Instant) -> (Vec<String>, usize) {
-        let plan =
-            observed.plan(pods.iter(), |namespace, ip| namespace == "shop" && ip == IpAddr::from(GATEWAY), 0, now);
-        assert!(plan.redirects.values().all(|(to, _)| *to == (GATEWAY, 20_000).into()));
-        (plan.redirects.keys().map(ToString::to_string).collect(), plan.closings.len())
+    /// Returns the redirected destinations and the confirmed closings. The gateway has authority
+    /// over `shop`.
+    fn plan(
+        observed: &mut ObservedServices,
+        pods: &[NodePod],
+        now: Instant,
+    ) -> (Vec<String>, usize) {
+        let plan = observed.plan(
+            pods.iter(),
+            |namespace, ip| namespace == "shop" && ip == IpAddr::from(GATEWAY),
+            0,
+            now,
+        );
+        assert!(
+            plan.redirects
+                .values()
+                .all(|(to, _)| *to == (GATEWAY, 20_000).into())
+        );
+        (
+            plan.redirects.keys().map(ToString::to_string).collect(),
+            plan.closings.len(),
+        )
     }
 
     #[test]
     fn redirects_only_the_own_service_and_pods_to_a_gateway_with_authority() {
         let (mut observed, now) = (ObservedServices::default(), clock::now());
-        let pods =
-            [pod("shop", "orders", "10.0.1.1"), pod("shop", "web", "10.0.1.2"), pod("bank", "orders", "10.0.1.3")];
+        let pods = [
+            pod("shop", "orders", "10.0.1.1"),
+            pod("shop", "web", "10.0.1.2"),
+            pod("bank", "orders", "10.0.1.3"),
+        ];
         add(&mut observed, "shop", "orders", 1, SliceMode::Closing(7));
         add(&mut observed, "shop", "web", 2, SliceMode::Standby);
         add(&mut observed, "bank", "orders", 3, SliceMode::Closing(7));
-        assert_eq!(plan(&mut observed, &pods, now), (vec!["10.0.1.1:8080".into(), "10.96.0.1:80".into()], 1));
+        assert_eq!(
+            plan(&mut observed, &pods, now),
+            (vec!["10.0.1.1:8080".into(), "10.96.0.1:80".into()], 1)
+        );
         observed.remove("service-1");
-        assert_eq!(plan(&mut observed, &pods, now), (Vec::new(), 0), "nothing is confirmed that is not in force");
+        assert_eq!(
+            plan(&mut observed, &pods, now),
+            (Vec::new(), 0),
+            "nothing is confirmed that is not in force"
+        );
     }
 
     #[test]
     fn a_deleted_pods_address_is_redirected_until_it_expires_or_is_reused() {
         let (mut observed, now) = (ObservedServices::default(), clock::now());
         add(&mut observed, "shop", "orders", 1, SliceMode::Active);
-        plan(&mut observed, &[pod("shop", "orders", "10.0.1.1"), pod("shop", "orders", "10.0.1.2")], now);
+        plan(
+            &mut observed,
+            &[
+                pod("shop", "orders", "10.0.1.1"),
+                pod("shop", "orders", "10.0.1.2"),
+            ],
+            now,
+        );
         let reused = [pod("bank", "ledger", "10.0.1.2")];
-        assert_eq!(plan(&mut observed, &reused, now).0, ["10.0.1.1:8080", "10.96.0.1:80"]);
-        assert_eq!(plan(&mut observed, &[], now + ADDRESS_LINGER).0, ["10.96.0.1:80"]);
+        assert_eq!(
+            plan(&mut observed, &reused, now).0,
+            ["10.0.1.1:8080", "10.96.0.1:80"]
+        );
+        assert_eq!(
+            plan(&mut observed, &[], now + ADDRESS_LINGER).0,
+            ["10.96.0.1:80"]
+        );
     }
 
     #[test]
     fn a_pod_with_a_readiness_probe_is_reached_by_its_address_until_a_closing() {
         let (mut observed, now) = (ObservedServices::default(), clock::now());
-        let probed = |is_ready| [NodePod { may_refuse: false, is_ready, ..pod("shop", "orders", "10.0.1.1") }];
+        let probed = |is_ready| {
+            [NodePod {
+                may_refuse: false,
+                is_ready,
+                ..pod("shop", "orders", "10.0.1.1")
+            }]
+        };
         for (mode, is_ready, redirects) in [
             (SliceMode::Active, false, 1),
             (SliceMode::Active, true, 1),
@@ -244,14 +354,26 @@ mod tests {
             (SliceMode::Active, false, 1),
         ] {
             add(&mut observed, "shop", "orders", 1, mode);
-            assert_eq!(plan(&mut observed, &probed(is_ready), now).0.len(), redirects, "{mode:?}, ready: {is_ready}");
+            assert_eq!(
+                plan(&mut observed, &probed(is_ready), now).0.len(),
+                redirects,
+                "{mode:?}, ready: {is_ready}"
+            );
         }
     }
 
     #[test]
     fn a_namespace_with_many_services_displaces_no_other() {
         let mut observed = ObservedServices::default();
-        (10..30).for_each(|last| add(&mut observed, "bank", &last.to_string(), last, SliceMode::Active));
+        (10..30).for_each(|last| {
+            add(
+                &mut observed,
+                "bank",
+                &last.to_string(),
+                last,
+                SliceMode::Active,
+            )
+        });
         add(&mut observed, "shop", "orders", 1, SliceMode::Active);
         assert_eq!(observed.names.len(), 2 * (OBJECTS_PER_NAMESPACE_MAX + 1));
         assert_eq!(plan(&mut observed, &[], clock::now()).0, ["10.96.0.1:80"]);

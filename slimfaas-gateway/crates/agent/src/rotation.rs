@@ -28,8 +28,8 @@ pub enum RotationError {
     Invalid,
 }
 
-/// Replaces the tag key of the agents in `namespace`, or completes an interrupted rotation. Each update of the Secret
-/// must reach all agents within `step`.
+/// Replaces the tag key of the agents in `namespace`, or completes an interrupted rotation. Each
+/// update of the Secret must reach all agents within `step`.
 ///
 /// # Errors
 /// Fails if the Secret is invalid, cannot be accessed, or is changed by another writer.
@@ -38,9 +38,13 @@ pub async fn rotate_key(namespace: &str, step: Duration) -> Result<(), RotationE
     loop {
         let secret = api.read_secret().await?;
         let keyring = Keyring::read(&secret).ok_or(RotationError::Invalid)?;
-        // Between the read and the conditional write, so that concurrent rotations cannot shorten a step.
+        // Between the read and the conditional write, so that concurrent rotations cannot shorten a
+        // step.
         if keyring.is_rotating() {
-            tracing::info!(seconds = step.as_secs(), "waiting for all agents to receive the keys");
+            tracing::info!(
+                seconds = step.as_secs(),
+                "waiting for all agents to receive the keys"
+            );
             tokio::time::sleep(step).await;
         }
         let keyring = keyring.advance(random_key);

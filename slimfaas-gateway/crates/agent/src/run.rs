@@ -32,14 +32,15 @@ use super::rotation::random_key;
 use super::status::{self, AgentStatus};
 use super::{cgroups, connections, denials};
 
-/// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect anywhere, since a
-/// process without a known cgroup has no identity.
+/// Scan period while a new pod's cgroup is missing: shorter than its containers take to connect
+/// anywhere, since a process without a known cgroup has no identity.
 const FAST_SCAN_PERIOD: Duration = Duration::from_millis(10);
 /// Default period of cgroup scans, and of metric updates.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 /// Period at which connections are sampled and redirects are planned.
 const TRAFFIC_PERIOD: Duration = Duration::from_millis(250);
-/// Time after an event of a local pod for which the short scan period applies: a pod's cgroup may never appear.
+/// Time after an event of a local pod for which the short scan period applies: a pod's cgroup may
+/// never appear.
 const FAST_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after writing the Secret, in which the watch reports the result.
 const SECRET_PAUSE: Duration = Duration::from_secs(2);
@@ -58,10 +59,12 @@ pub struct RunOptions {
     /// Namespace of the agents, which holds their Secret
     #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
     namespace: String,
-    /// Callers that may scrape all guarded pods: comma-separated `namespace` or `namespace/workload`
+    /// Callers that may scrape all guarded pods: comma-separated `namespace` or
+    /// `namespace/workload`
     #[arg(long, env = "SLIMFAAS_MONITORING_CALLERS", default_value = "monitoring", value_parser = parse_callers)]
     monitoring_callers: Box<[CallerSelector]>,
-    /// Seconds without a working agent for which new pods stay closed until they are classified; 0 leaves them open
+    /// Seconds without a working agent for which new pods stay closed until they are classified; 0
+    /// leaves them open
     #[arg(long, env = "SLIMFAAS_HOLD_SECONDS", default_value_t = 300)]
     hold_seconds: u32,
     /// Address of /health, /ready and /metrics
@@ -78,8 +81,15 @@ pub struct RunOptions {
 }
 
 fn parse_callers(text: &str) -> Result<Box<[CallerSelector]>, &'static str> {
-    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-    entries.map(|entry| CallerSelector::parse(entry).ok_or("expected `namespace` or `namespace/workload`")).collect()
+    let entries = text
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty());
+    entries
+        .map(|entry| {
+            CallerSelector::parse(entry).ok_or("expected `namespace` or `namespace/workload`")
+        })
+        .collect()
 }
 
 /// The agent could not start, or could not clean up.
@@ -106,7 +116,9 @@ pub enum AgentError {
         source: io::Error,
     },
     /// The freezer could not start.
-    #[error("cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are mounted writable)")]
+    #[error(
+        "cannot freeze pods: {0} (check the directory of --watchdog, and that the cgroups are mounted writable)"
+    )]
     Freezer(#[source] io::Error),
     /// The cgroup hierarchy could not be scanned.
     #[error("cannot scan the cgroups below {path}: {source}")]
@@ -118,11 +130,12 @@ pub enum AgentError {
     },
 }
 
-/// Runs until termination is requested. Pinned programs stay attached after that, unless the agents are uninstalled.
+/// Runs until termination is requested. Pinned programs stay attached after that, unless the agents
+/// are uninstalled.
 ///
 /// # Errors
-/// Fails if a step of the startup fails, or the programs cannot be attached or detached. Other failures are logged and
-/// retried.
+/// Fails if a step of the startup fails, or the programs cannot be attached or detached. Other
+/// failures are logged and retried.
 pub async fn run(options: RunOptions, termination: Termination) -> Result<(), AgentError> {
     let api = NodeApi::connect(&options.namespace).await?;
     let mut agent = Agent::load(&options)?;
@@ -130,10 +143,15 @@ pub async fn run(options: RunOptions, termination: Termination) -> Result<(), Ag
     agent.publish_status();
     let listener = net::listen(options.listen)
         .and_then(net::TcpListener::from_std)
-        .map_err(|source| AgentError::Listen { address: options.listen, source })?;
+        .map_err(|source| AgentError::Listen {
+            address: options.listen,
+            source,
+        })?;
     let mut tasks = JoinSet::new();
     let shown = Arc::clone(&agent.status);
-    tasks.spawn(net::status::serve(listener, move |path| status::answer(path, &shown.lock())));
+    tasks.spawn(net::status::serve(listener, move |path| {
+        status::answer(path, &shown.lock())
+    }));
     agent.follow(&api, &options.node, termination).await?;
     if !agent.observed.own.is_uninstalled() {
         tracing::info!("shutting down; pinned programs stay attached");
@@ -165,7 +183,8 @@ struct Agent {
     /// The last reading of the callers of pods.
     callers: CallerCounts,
     status: Arc<Mutex<AgentStatus>>,
-    /// This process has attached its programs. Before that, those of an earlier agent enforce its last policy.
+    /// This process has attached its programs. Before that, those of an earlier agent enforce its
+    /// last policy.
     is_attached: bool,
     /// The observed state has changed since the last successful update of the maps.
     is_behind: bool,
@@ -184,11 +203,20 @@ impl Agent {
         }
         let root = options.cgroup.clone().unwrap_or(paths.cgroups);
         let watchdog = options.freezing.watchdog.as_ref();
-        let mut kernel =
-            Kernel::load(LoadOptions { object: &object, pins: pins.clone(), freezing: watchdog.is_some() })?;
+        let mut kernel = Kernel::load(LoadOptions {
+            object: &object,
+            pins: pins.clone(),
+            freezing: watchdog.is_some(),
+        })?;
         // Without a watchdog, nothing would thaw the pods if the agent failed.
         let freezer = watchdog.map(|dir| {
-            Freezer::start(root.clone(), dir, &options.freezing, kernel.take_arrivals()?).map_err(AgentError::Freezer)
+            Freezer::start(
+                root.clone(),
+                dir,
+                &options.freezing,
+                kernel.take_arrivals()?,
+            )
+            .map_err(AgentError::Freezer)
         });
         let (freezer, channels) = freezer.transpose()?.unzip();
         Ok(Self {
@@ -202,7 +230,10 @@ impl Agent {
             },
             hold: Duration::from_secs(options.hold_seconds.into()),
             observed: ObservedState::new(&options.node),
-            held: NodePolicy { maps: kernel.read()?, ..NodePolicy::default() },
+            held: NodePolicy {
+                maps: kernel.read()?,
+                ..NodePolicy::default()
+            },
             denials: kernel.denials()?,
             callers: CallerCounts::new(),
             status: Arc::default(),
@@ -214,9 +245,14 @@ impl Agent {
         })
     }
 
-    /// Reconciles until termination was requested and its cause is known. Requests to the API server run in tasks,
-    /// because a new pod must be identified before its first connection.
-    async fn follow(&mut self, api: &NodeApi, node: &str, mut termination: Termination) -> Result<(), AgentError> {
+    /// Reconciles until termination was requested and its cause is known. Requests to the API
+    /// server run in tasks, because a new pod must be identified before its first connection.
+    async fn follow(
+        &mut self,
+        api: &NodeApi,
+        node: &str,
+        mut termination: Termination,
+    ) -> Result<(), AgentError> {
         let mut changes = api.follow(node).ready_chunks(BATCH);
         let (mut reviews, mut secret_writes) = (JoinSet::new(), JoinSet::new());
         let [mut scanned_at, mut reported_at, mut sampled_at] = [clock::now(); 3];
@@ -266,12 +302,17 @@ impl Agent {
 
     fn observe(&mut self, change: NodeChange, node: &str) {
         match &change {
-            NodeChange::Pod(pod) if *pod.node == *node => self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT,
+            NodeChange::Pod(pod) if *pod.node == *node => {
+                self.fast_scan_until = clock::now() + FAST_SCAN_TIMEOUT
+            }
             NodeChange::Gone(
                 kind @ (AgentWatch::DaemonSet | AgentWatch::ServiceAccount | AgentWatch::Namespace),
                 _,
             ) => {
-                tracing::info!(?kind, "an object of the agents was deleted; this may be an uninstall");
+                tracing::info!(
+                    ?kind,
+                    "an object of the agents was deleted; this may be an uninstall"
+                );
             }
             NodeChange::Failed(watch, error) => {
                 tracing::warn!(?watch, %error, "a watch failed; keeping the last known policy, and will retry");
@@ -281,8 +322,13 @@ impl Agent {
         self.is_behind |= self.observed.apply(change);
     }
 
-    /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not due yet.
-    fn start_review(&self, api: &NodeApi, running: &mut JoinSet<(ReviewRequest, Option<bool>)>) -> Option<Instant> {
+    /// Starts the next SubjectAccessReview, one at a time. Returns its time instead if it is not
+    /// due yet.
+    fn start_review(
+        &self,
+        api: &NodeApi,
+        running: &mut JoinSet<(ReviewRequest, Option<bool>)>,
+    ) -> Option<Instant> {
         if !running.is_empty() {
             return None;
         }
@@ -302,9 +348,16 @@ impl Agent {
         None
     }
 
-    /// Writes the Secret if it is missing or invalid. One agent succeeds, and all use what the watch reports.
+    /// Writes the Secret if it is missing or invalid. One agent succeeds, and all use what the
+    /// watch reports.
     fn repair_secret(&self, api: &NodeApi, running: &mut JoinSet<()>) {
-        let Some(secret) = self.observed.secret_to_write(random_key).filter(|_| running.is_empty()) else { return };
+        let Some(secret) = self
+            .observed
+            .secret_to_write(random_key)
+            .filter(|_| running.is_empty())
+        else {
+            return;
+        };
         let api = api.clone();
         running.spawn(async move {
             match api.write_secret(&secret).await {
@@ -317,7 +370,11 @@ impl Agent {
     }
 
     fn scan_period(&self) -> Duration {
-        if clock::now() < self.fast_scan_until && self.observed.awaited() > 0 { FAST_SCAN_PERIOD } else { SCAN_PERIOD }
+        if clock::now() < self.fast_scan_until && self.observed.awaited() > 0 {
+            FAST_SCAN_PERIOD
+        } else {
+            SCAN_PERIOD
+        }
     }
 
     async fn scan_cgroups(&mut self) -> Result<(), AgentError> {
@@ -325,25 +382,35 @@ impl Agent {
         // A full node has hundreds of directories.
         let found = tokio::task::spawn_blocking(move || cgroups::find(&root)).await;
         let found = found.map_err(io::Error::other).flatten();
-        let found = found.map_err(|source| AgentError::Cgroups { path: self.root.clone(), source })?;
+        let found = found.map_err(|source| AgentError::Cgroups {
+            path: self.root.clone(),
+            source,
+        })?;
         self.is_behind |= self.observed.set_found(found);
         Ok(())
     }
 
-    /// Updates the maps, and attaches the programs after the first complete update. Only a failure to attach is fatal.
+    /// Updates the maps, and attaches the programs after the first complete update. Only a failure
+    /// to attach is fatal.
     fn reconcile(&mut self) -> Result<(), KernelError> {
         self.observed.track_authority(&self.held.maps, clock::now());
         let is_complete = self.is_attached || self.observed.pending().is_empty();
-        let planned = is_complete.then(|| NodePolicy::plan(&self.observed, &self.settings, self.held.maps.keys));
+        let planned = is_complete
+            .then(|| NodePolicy::plan(&self.observed, &self.settings, self.held.maps.keys));
         let Some(planned) = planned.flatten() else {
             // The API server that this agent is waiting for may be a static pod of this node.
             let mut maps = self.held.maps.clone();
-            maps.guards.extend(policy::static_pods(&self.observed).map(|cgroup| (cgroup, policy::STATIC_POD)));
+            maps.guards.extend(
+                policy::static_pods(&self.observed).map(|cgroup| (cgroup, policy::STATIC_POD)),
+            );
             self.write(maps);
             return Ok(());
         };
         for workload in planned.contested.difference(&self.held.contested) {
-            tracing::error!(?workload, "identity collision; the workload counts as external until it is renamed");
+            tracing::error!(
+                ?workload,
+                "identity collision; the workload counts as external until it is renamed"
+            );
         }
         (self.held.workloads, self.held.contested) = (planned.workloads, planned.contested);
         self.write(planned.maps);
@@ -351,8 +418,17 @@ impl Agent {
             return Ok(());
         }
         // After the rules, by which connections are classified.
-        let cgroups: BTreeSet<_> = self.observed.found.pods.values().map(|cgroup| cgroup.id).collect();
-        if let Err(error) = self.kernel.connections.follow(self.counted().map(|(_, id)| id), |id| cgroups.contains(&id))
+        let cgroups: BTreeSet<_> = self
+            .observed
+            .found
+            .pods
+            .values()
+            .map(|cgroup| cgroup.id)
+            .collect();
+        if let Err(error) = self
+            .kernel
+            .connections
+            .follow(self.counted().map(|(_, id)| id), |id| cgroups.contains(&id))
         {
             tracing::error!(%error, "failed to count the connections of a pod; it may be stopped while in use");
         }
@@ -360,20 +436,25 @@ impl Agent {
             self.is_attached = true;
             self.renew_settings()?;
             // The redirects of an earlier agent end with its programs.
-            self.link.publish(policy::node_facts(&self.observed, &self.settings));
+            self.link
+                .publish(policy::node_facts(&self.observed, &self.settings));
             self.update_redirects()?;
-            self.kernel.attach(&self.root, &self.observed.own_parents())?;
+            self.kernel
+                .attach(&self.root, &self.observed.own_parents())?;
             tracing::info!(pinned = self.pins.is_some(), "enforcing identity");
             self.publish_status();
         }
-        self.link.publish(policy::node_facts(&self.observed, &self.settings));
+        self.link
+            .publish(policy::node_facts(&self.observed, &self.settings));
         self.follow_freezable();
         Ok(())
     }
 
     /// Writes the maps, and stays behind if the kernel rejects a change.
     fn write(&mut self, maps: MapContents) {
-        let mut result = self.renew_settings().and(self.kernel.apply(&self.held.maps.changes(&maps)));
+        let mut result = self
+            .renew_settings()
+            .and(self.kernel.apply(&self.held.maps.changes(&maps)));
         if self.is_attached {
             result = result.and(self.kernel.guard(&self.observed.own_parents()));
         }
@@ -389,7 +470,8 @@ impl Agent {
         }
     }
 
-    /// Renews the hold on unclassified pods, but only while this agent can classify them, and switches the log.
+    /// Renews the hold on unclassified pods, but only while this agent can classify them, and
+    /// switches the log.
     fn renew_settings(&mut self) -> Result<(), KernelError> {
         if self.is_attached && !self.observed.is_stale {
             self.kernel.hold_unclassified(self.hold)?;
@@ -399,44 +481,88 @@ impl Agent {
 
     /// Returns the pods whose connections are counted, with their cgroups.
     fn counted(&self) -> impl Iterator<Item = (&NodePod, CgroupId)> {
-        let is_counted = |pod: &NodePod| pod.access.as_ref().is_some_and(|access| !access.is_sandboxed);
-        self.observed.local_pods().filter_map(move |(pod, cgroup)| Some((pod, cgroup.filter(|_| is_counted(pod))?.id)))
+        let is_counted = |pod: &NodePod| {
+            pod.access
+                .as_ref()
+                .is_some_and(|access| !access.is_sandboxed)
+        };
+        self.observed
+            .local_pods()
+            .filter_map(move |(pod, cgroup)| Some((pod, cgroup.filter(|_| is_counted(pod))?.id)))
     }
 
-    /// Updates the redirects and then samples the connections, so that no confirmation comes with an older sample.
+    /// Updates the redirects and then samples the connections, so that no confirmation comes with
+    /// an older sample.
     fn follow_traffic(&mut self) -> Result<(), KernelError> {
         if !self.is_attached {
             return Ok(());
         }
         let closings = self.update_redirects();
         let report = |(pod, id)| {
-            let (counts, callers) = (self.kernel.connections.read(id).ok()?, self.callers.get(&id));
-            Some(connections::report(pod, counts, callers.map_or(&[], |it| it), &self.held.workloads, kernel::now()))
+            let (counts, callers) = (
+                self.kernel.connections.read(id).ok()?,
+                self.callers.get(&id),
+            );
+            Some(connections::report(
+                pod,
+                counts,
+                callers.map_or(&[], |it| it),
+                &self.held.workloads,
+                kernel::now(),
+            ))
         };
         let connections = self.counted().filter_map(report).collect();
-        self.link
-            .publish_traffic(NodeTraffic { connections, closings: closings.as_ref().cloned().unwrap_or_default() });
+        self.link.publish_traffic(NodeTraffic {
+            connections,
+            closings: closings.as_ref().cloned().unwrap_or_default(),
+        });
         closings.map(drop)
     }
 
     /// Writes the redirects, and returns the closings that they confirm.
     fn update_redirects(&mut self) -> Result<Vec<(Arc<str>, u64)>, KernelError> {
         let gateways = self.link.working_gateways();
-        let may_use = |namespace: &str, ip| gateways.get(&ip).is_some_and(|authority| authority.contains(namespace));
+        let may_use = |namespace: &str, ip| {
+            gateways
+                .get(&ip)
+                .is_some_and(|authority| authority.contains(namespace))
+        };
         let plan = self.observed.plan_redirects(may_use, clock::now());
-        let salt = self.observed.secret.keyring.map(|keyring| keyring.salt()).unwrap_or_default();
-        let identity = |owner: Option<_>| owner.map_or(Identity::NONE, |owner| policy::identity(salt, &owner));
-        let wanted: BTreeMap<_, _> =
-            plan.redirects.into_iter().map(|(from, (to, pod))| (from, (to, identity(pod)))).collect();
+        let salt = self
+            .observed
+            .secret
+            .keyring
+            .map(|keyring| keyring.salt())
+            .unwrap_or_default();
+        let identity =
+            |owner: Option<_>| owner.map_or(Identity::NONE, |owner| policy::identity(salt, &owner));
+        let wanted: BTreeMap<_, _> = plan
+            .redirects
+            .into_iter()
+            .map(|(from, (to, pod))| (from, (to, identity(pod))))
+            .collect();
         self.kernel.redirects.set(&wanted).map(|()| plan.closings)
     }
 
     fn follow_freezable(&self) {
         let Some(freezer) = &self.freezer else { return };
         let candidates = self.observed.local_pods().filter_map(|(pod, cgroup)| {
-            let is_served = self.observed.authority.over(&pod.owner.namespace).next().is_some();
-            let cgroup = cgroup.filter(|_| is_served && pod.freezable.is_some())?.clone();
-            Some((Arc::clone(&pod.uid), FreezeCandidate { pod: pod.clone(), cgroup }))
+            let is_served = self
+                .observed
+                .authority
+                .over(&pod.owner.namespace)
+                .next()
+                .is_some();
+            let cgroup = cgroup
+                .filter(|_| is_served && pod.freezable.is_some())?
+                .clone();
+            Some((
+                Arc::clone(&pod.uid),
+                FreezeCandidate {
+                    pod: pod.clone(),
+                    cgroup,
+                },
+            ))
         });
         freezer.follow(candidates.collect());
     }
@@ -466,7 +592,11 @@ impl Agent {
             forgers: self.kernel.forgers().unwrap_or_default(),
             cgroups: maps.cgroups.len(),
             known: maps.known.len(),
-            guards: maps.guards.values().filter(|guard| !guard.flags.has(GuardFlags::OPEN)).count(),
+            guards: maps
+                .guards
+                .values()
+                .filter(|guard| !guard.flags.has(GuardFlags::OPEN))
+                .count(),
             installations: self.observed.authority.installations().len(),
             contested: self.held.contested.len(),
             evicted: self.observed.evicted,

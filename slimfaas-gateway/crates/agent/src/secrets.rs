@@ -5,7 +5,8 @@ use std::sync::Arc;
 use slimfaas_cluster::kube::node::objects::AgentSecret;
 use slimfaas_ebpf::contract::{Key, TagKeys};
 
-/// Entries of the Secret, each with 32 hexadecimal digits. The last two exist only during a rotation.
+/// Entries of the Secret, each with 32 hexadecimal digits. The last two exist only during a
+/// rotation.
 const ENTRIES: [&str; 4] = ["salt", "current", "next", "previous"];
 
 /// The contents of a valid Secret.
@@ -19,20 +20,37 @@ pub(crate) struct Keyring {
 
 impl Keyring {
     fn generate(random: fn() -> u128) -> Self {
-        Self { salt: random(), current: random(), next: None, previous: None }
+        Self {
+            salt: random(),
+            current: random(),
+            next: None,
+            previous: None,
+        }
     }
 
     /// Returns `None` without a salt or a current key. Malformed entries count as missing.
     pub(crate) fn read(secret: &AgentSecret) -> Option<Self> {
         let [salt, current, next, previous] = ENTRIES.map(|entry| {
             let digits = secret.get(entry)?.trim();
-            u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)
+            u128::from_str_radix(digits, 16)
+                .ok()
+                .filter(|_| digits.len() == 32)
         });
-        Some(Self { salt: salt?, current: current?, next, previous })
+        Some(Self {
+            salt: salt?,
+            current: current?,
+            next,
+            previous,
+        })
     }
 
     pub(crate) fn write(self, mut secret: AgentSecret) -> AgentSecret {
-        for (entry, value) in ENTRIES.into_iter().zip([Some(self.salt), Some(self.current), self.next, self.previous]) {
+        for (entry, value) in ENTRIES.into_iter().zip([
+            Some(self.salt),
+            Some(self.current),
+            self.next,
+            self.previous,
+        ]) {
             secret.set(entry, value.map(|value| format!("{value:032x}")));
         }
         secret
@@ -41,9 +59,20 @@ impl Keyring {
     /// Returns the next step of a rotation. Nodes that are one step apart accept each other's tags.
     pub(crate) fn advance(self, random: fn() -> u128) -> Self {
         match (self.next, self.previous) {
-            (None, None) => Self { next: Some(random()), ..self },
-            (Some(next), _) => Self { current: next, next: None, previous: Some(self.current), ..self },
-            (None, Some(_)) => Self { previous: None, ..self },
+            (None, None) => Self {
+                next: Some(random()),
+                ..self
+            },
+            (Some(next), _) => Self {
+                current: next,
+                next: None,
+                previous: Some(self.current),
+                ..self
+            },
+            (None, Some(_)) => Self {
+                previous: None,
+                ..self
+            },
         }
     }
 
@@ -55,7 +84,8 @@ impl Keyring {
         key(self.salt)
     }
 
-    /// Returns the keys in the layout of the eBPF map, with a new generation if they differ from `held`.
+    /// Returns the keys in the layout of the eBPF map, with a new generation if they differ from
+    /// `held`.
     pub(crate) fn tag_keys(self, held: TagKeys) -> TagKeys {
         let keys = TagKeys {
             current: key(self.current),
@@ -66,7 +96,10 @@ impl Keyring {
                 | self.previous.map_or(0, |_| TagKeys::HAS_PREVIOUS),
             generation: held.generation,
         };
-        TagKeys { generation: held.generation.wrapping_add(u32::from(keys != held)), ..keys }
+        TagKeys {
+            generation: held.generation.wrapping_add(u32::from(keys != held)),
+            ..keys
+        }
     }
 }
 
@@ -93,15 +126,19 @@ impl ObservedSecret {
         self.object.take_if(|(known, _)| **known == *uid);
     }
 
-    /// Returns the Secret to write if it is missing or invalid. It has the keys in use, if there are any, so that no
-    /// caller is rejected. `owner` is the UID of the agents' ServiceAccount.
+    /// Returns the Secret to write if it is missing or invalid. It has the keys in use, if there
+    /// are any, so that no caller is rejected. `owner` is the UID of the agents' ServiceAccount.
     pub(crate) fn repair(&self, owner: Option<&str>, random: fn() -> u128) -> Option<AgentSecret> {
         let secret = match &self.object {
             Some((_, secret)) if Keyring::read(secret).is_some() => return None,
             Some((_, secret)) => secret.clone(),
             None => AgentSecret::owned_by(owner),
         };
-        Some(self.keyring.unwrap_or_else(|| Keyring::generate(random)).write(secret))
+        Some(
+            self.keyring
+                .unwrap_or_else(|| Keyring::generate(random))
+                .write(secret),
+        )
     }
 }
 
@@ -133,16 +170,33 @@ mod tests {
     #[test]
     fn restores_a_deleted_or_invalid_secret_with_the_keys_in_use() {
         let mut observed = ObservedSecret::default();
-        let mut secret = observed.repair(None, random_key).expect("the Secret is missing");
-        assert!(observed.keyring.is_none(), "another agent may create the Secret first");
+        let mut secret = observed
+            .repair(None, random_key)
+            .expect("the Secret is missing");
+        assert!(
+            observed.keyring.is_none(),
+            "another agent may create the Secret first"
+        );
         observed.put("new".into(), secret.clone());
         observed.remove("old");
         assert!(observed.repair(None, random_key).is_none());
         let in_use = Some(observed.keyring.expect("the Secret is valid"));
         secret.set("current", Some("12".to_owned()));
         observed.put("new".into(), secret);
-        assert!(observed.repair(None, random_key).as_ref().and_then(Keyring::read) == in_use);
+        assert!(
+            observed
+                .repair(None, random_key)
+                .as_ref()
+                .and_then(Keyring::read)
+                == in_use
+        );
         observed.remove("new");
-        assert!(observed.repair(None, random_key).as_ref().and_then(Keyring::read) == in_use);
+        assert!(
+            observed
+                .repair(None, random_key)
+                .as_ref()
+                .and_then(Keyring::read)
+                == in_use
+        );
     }
 }

@@ -34,10 +34,20 @@ pub(crate) fn answer(path: &str, shown: &AgentStatus) -> (StatusCode, String) {
         "/health" => (StatusCode::OK, "OK".to_owned()),
         "/ready" if shown.pending.is_empty() => (StatusCode::OK, "READY".to_owned()),
         "/ready" => {
-            let reasons: String = shown.pending.iter().map(|what| format!("\nwaiting for {what}")).collect();
-            (StatusCode::SERVICE_UNAVAILABLE, format!("NOT_READY{reasons}"))
+            let reasons: String = shown
+                .pending
+                .iter()
+                .map(|what| format!("\nwaiting for {what}"))
+                .collect();
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("NOT_READY{reasons}"),
+            )
         }
-        "/metrics" => (StatusCode::OK, metrics(shown).expect("names and labels are valid constants")),
+        "/metrics" => (
+            StatusCode::OK,
+            metrics(shown).expect("names and labels are valid constants"),
+        ),
         _ => (StatusCode::NOT_FOUND, String::new()),
     }
 }
@@ -45,38 +55,100 @@ pub(crate) fn answer(path: &str, shown: &AgentStatus) -> (StatusCode, String) {
 /// Renders the status in the Prometheus text format.
 fn metrics(shown: &AgentStatus) -> prometheus::Result<String> {
     let registry = Registry::new_custom(Some("slimfaas_agent".to_owned()), None)?;
-    let opts = Opts::new("guarded_connections_total", "Connections to guarded ports of this node.");
+    let opts = Opts::new(
+        "guarded_connections_total",
+        "Connections to guarded ports of this node.",
+    );
     let outcomes = IntCounterVec::new(opts, &["outcome", "allowed"])?;
     for (outcome, count) in &shown.counters.outcomes {
-        outcomes.with_label_values(&[outcome.as_str(), &outcome.allows().to_string()]).inc_by(*count);
+        outcomes
+            .with_label_values(&[outcome.as_str(), &outcome.allows().to_string()])
+            .inc_by(*count);
     }
-    let forgers = GaugeVec::new(Opts::new("forged_tags", "Recent forged tags by source address."), &["address"])?;
+    let forgers = GaugeVec::new(
+        Opts::new("forged_tags", "Recent forged tags by source address."),
+        &["address"],
+    )?;
     for forger in &shown.forgers {
-        forgers.with_label_values(&[forger.address.to_string()]).set(forger.count as f64);
+        forgers
+            .with_label_values(&[forger.address.to_string()])
+            .set(forger.count as f64);
     }
     registry.register(Box::new(outcomes))?;
     registry.register(Box::new(forgers))?;
     let count = |counter: Counter| shown.counters.counted.get(&counter).copied().unwrap_or(0);
     for (name, help, value) in [
-        ("tags_written_total", "SYNs sent with a tag.", count(Counter::TagWritten)),
-        ("tags_refused_total", "SYNs without room for their tag.", count(Counter::TagRefused)),
-        ("tags_verified_total", "Accepted connections with a valid tag.", count(Counter::TagVerified)),
-        ("tags_forged_total", "Accepted connections with a forged tag.", count(Counter::TagForged)),
-        ("pods_evicted_total", "Pods dropped from the agent's full cache.", shown.evicted),
-        ("redirected_total", "Connections that the kernel sent to a gateway.", shown.redirected),
-        ("refusals_total", "Updates that the kernel rejected.", shown.refused),
+        (
+            "tags_written_total",
+            "SYNs sent with a tag.",
+            count(Counter::TagWritten),
+        ),
+        (
+            "tags_refused_total",
+            "SYNs without room for their tag.",
+            count(Counter::TagRefused),
+        ),
+        (
+            "tags_verified_total",
+            "Accepted connections with a valid tag.",
+            count(Counter::TagVerified),
+        ),
+        (
+            "tags_forged_total",
+            "Accepted connections with a forged tag.",
+            count(Counter::TagForged),
+        ),
+        (
+            "pods_evicted_total",
+            "Pods dropped from the agent's full cache.",
+            shown.evicted,
+        ),
+        (
+            "redirected_total",
+            "Connections that the kernel sent to a gateway.",
+            shown.redirected,
+        ),
+        (
+            "refusals_total",
+            "Updates that the kernel rejected.",
+            shown.refused,
+        ),
     ] {
         register_int_counter_with_registry!(name, help, registry)?.inc_by(value);
     }
     for (name, help, value) in [
         ("cgroups", "Cgroups with an identity.", shown.cgroups),
-        ("pods_awaited", "Pods without a known cgroup.", shown.awaited),
-        ("known_workloads", "Workloads that the kernel knows.", shown.known),
+        (
+            "pods_awaited",
+            "Pods without a known cgroup.",
+            shown.awaited,
+        ),
+        (
+            "known_workloads",
+            "Workloads that the kernel knows.",
+            shown.known,
+        ),
         ("guarded_pods", "Guarded pods of this node.", shown.guards),
-        ("redirects", "Addresses of Services and pods that lead to a gateway.", shown.redirects),
-        ("installations", "ServiceAccounts of gateways.", shown.installations),
-        ("contested_workloads", "Workloads without an identity because of a collision.", shown.contested),
-        ("key_generation", "Changes of the tag keys.", shown.key_generation as usize),
+        (
+            "redirects",
+            "Addresses of Services and pods that lead to a gateway.",
+            shown.redirects,
+        ),
+        (
+            "installations",
+            "ServiceAccounts of gateways.",
+            shown.installations,
+        ),
+        (
+            "contested_workloads",
+            "Workloads without an identity because of a collision.",
+            shown.contested,
+        ),
+        (
+            "key_generation",
+            "Changes of the tag keys.",
+            shown.key_generation as usize,
+        ),
     ] {
         register_gauge_with_registry!(name, help, registry)?.set(value as f64);
     }
@@ -102,10 +174,19 @@ mod tests {
 
     #[test]
     fn metrics_have_names_and_labels() {
-        let mut shown = AgentStatus { guards: 3, ..AgentStatus::default() };
-        shown.counters.outcomes.insert(GuardOutcome::OtherNamespace, 7);
+        let mut shown = AgentStatus {
+            guards: 3,
+            ..AgentStatus::default()
+        };
+        shown
+            .counters
+            .outcomes
+            .insert(GuardOutcome::OtherNamespace, 7);
         shown.counters.counted.insert(Counter::TagForged, 2);
-        shown.forgers.push(Forger { address: "10.0.0.7".parse().expect("an address"), count: 2 });
+        shown.forgers.push(Forger {
+            address: "10.0.0.7".parse().expect("an address"),
+            count: 2,
+        });
         let text = metrics(&shown).unwrap();
         for line in [
             "slimfaas_agent_guarded_connections_total{allowed=\"false\",outcome=\"other_namespace\"} 7",

@@ -1,4 +1,5 @@
-//! Distinguishes an uninstall, which detaches the programs, from a restart or an upgrade, which must not. Pure.
+//! Distinguishes an uninstall, which detaches the programs, from a restart or an upgrade, which
+//! must not. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,11 +9,12 @@ use slimfaas_cluster::kube::node::objects::AgentWatch;
 
 /// Wait after SIGTERM for watch events that are still in transit.
 const EVENT_WAIT: Duration = Duration::from_secs(1);
-/// Wait after SIGTERM for the rest of an uninstall that may have begun; half of the default termination grace period.
+/// Wait after SIGTERM for the rest of an uninstall that may have begun; half of the default
+/// termination grace period.
 const UNINSTALL_WAIT: Duration = Duration::from_secs(15);
 
-/// UIDs of the agents' DaemonSet, ServiceAccount and namespace; `None` after a deletion. An object that was never seen
-/// does not count as deleted.
+/// UIDs of the agents' DaemonSet, ServiceAccount and namespace; `None` after a deletion. An object
+/// that was never seen does not count as deleted.
 #[derive(Default)]
 pub(crate) struct OwnObjects(BTreeMap<AgentWatch, Option<Arc<str>>>);
 
@@ -44,7 +46,13 @@ impl OwnObjects {
 
     /// Returns whether an agent that received SIGTERM `elapsed` ago knows enough to exit.
     pub(crate) fn may_exit(&self, elapsed: Duration) -> bool {
-        self.is_uninstalled() || elapsed >= if self.is_any_deleted() { UNINSTALL_WAIT } else { EVENT_WAIT }
+        self.is_uninstalled()
+            || elapsed
+                >= if self.is_any_deleted() {
+                    UNINSTALL_WAIT
+                } else {
+                    EVENT_WAIT
+                }
     }
 }
 
@@ -59,15 +67,26 @@ mod tests {
         let check = |deleted: &[(AgentWatch, &str)], expected: (bool, bool)| {
             let mut own = OwnObjects::default();
             assert!(!own.is_uninstalled());
-            [DaemonSet, ServiceAccount, Namespace].into_iter().for_each(|kind| own.put(kind, "new".into()));
-            deleted.iter().for_each(|(kind, uid)| own.remove(*kind, uid));
-            assert_eq!((own.is_uninstalled(), own.may_exit(EVENT_WAIT)), expected, "{deleted:?}");
+            [DaemonSet, ServiceAccount, Namespace]
+                .into_iter()
+                .for_each(|kind| own.put(kind, "new".into()));
+            deleted
+                .iter()
+                .for_each(|(kind, uid)| own.remove(*kind, uid));
+            assert_eq!(
+                (own.is_uninstalled(), own.may_exit(EVENT_WAIT)),
+                expected,
+                "{deleted:?}"
+            );
             assert!(own.may_exit(UNINSTALL_WAIT));
         };
         check(&[], (false, true));
         check(&[(DaemonSet, "new")], (false, false));
         check(&[(ServiceAccount, "new")], (false, false));
-        check(&[(DaemonSet, "old"), (ServiceAccount, "old")], (false, true));
+        check(
+            &[(DaemonSet, "old"), (ServiceAccount, "old")],
+            (false, true),
+        );
         check(&[(DaemonSet, "new"), (ServiceAccount, "new")], (true, true));
         check(&[(Namespace, "new")], (true, true));
     }

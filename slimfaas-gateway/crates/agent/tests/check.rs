@@ -3,7 +3,10 @@
 use std::process::{Command, Output};
 
 fn run(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_slimfaas-agent")).args(arguments).output().expect("the agent can be started")
+    Command::new(env!("CARGO_BIN_EXE_slimfaas-agent"))
+        .args(arguments)
+        .output()
+        .expect("the agent can be started")
 }
 
 fn text(bytes: &[u8]) -> &str {
@@ -21,14 +24,20 @@ fn exit_code_of_check_matches_its_report() {
     let output = run(&["check"]);
     let verdict = if can_run { "can run" } else { "cannot run" };
     let first = text(&output.stdout).lines().next().expect("a line");
-    assert!(first.starts_with(&format!("In-kernel identity {verdict} on this node")), "{first}");
+    assert!(
+        first.starts_with(&format!("In-kernel identity {verdict} on this node")),
+        "{first}"
+    );
 }
 
 #[test]
 fn error_names_missing_programs() {
     let output = run(&["verify", "/nonexistent/programs.o"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stderr).contains("/nonexistent/programs.o"), "{output:?}");
+    assert!(
+        text(&output.stderr).contains("/nonexistent/programs.o"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -47,5 +56,8 @@ fn exit_codes_of_invalid_arguments_and_help() {
     let help = run(&["--help"]);
     assert_eq!(help.status.code(), Some(0));
     assert!(text(&help.stdout).contains("Exit status: 0 done"));
-    assert_eq!(text(&run(&["--version"]).stdout), concat!("slimfaas-agent ", env!("CARGO_PKG_VERSION"), "\n"));
+    assert_eq!(
+        text(&run(&["--version"]).stdout),
+        concat!("slimfaas-agent ", env!("CARGO_PKG_VERSION"), "\n")
+    );
 }

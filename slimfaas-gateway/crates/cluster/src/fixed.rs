@@ -1,4 +1,5 @@
-//! Static lists of functions (`MOCK_KUBERNETES_FUNCTIONS`) and of peers. Nothing is started, probed or scaled.
+//! Static lists of functions (`MOCK_KUBERNETES_FUNCTIONS`) and of peers. Nothing is started, probed
+//! or scaled.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,9 +70,10 @@ impl Cluster for FixedCluster {
     /// Listed functions are always ready; other dependencies are unknown.
     fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
         match name {
-            Dependency::Workload(name) => {
-                self.functions.contains(&FunctionId::new(&function.namespace, name)).then_some(true)
-            }
+            Dependency::Workload(name) => self
+                .functions
+                .contains(&FunctionId::new(&function.namespace, name))
+                .then_some(true),
             Dependency::Process(_) => None,
         }
     }
@@ -89,11 +91,20 @@ pub struct FixedPeers {
 impl FixedPeers {
     /// Creates the peer list without `me`, the name of this gateway.
     pub fn new(listed: &[PeerNode], me: &str) -> Self {
-        let listed: Vec<PeerNode> = listed.iter().filter(|node| node.name != me).cloned().collect();
-        // Readiness is unknown here. Peers count as ready, so decisions that need the data of all peers wait for them.
+        let listed: Vec<PeerNode> = listed
+            .iter()
+            .filter(|node| node.name != me)
+            .cloned()
+            .collect();
+        // Readiness is unknown here. Peers count as ready, so decisions that need the data of all
+        // peers wait for them.
         let peer = |node: &PeerNode| Peer {
             name: node.name.as_str().into(),
-            address: if let Address::Socket(address) = node.address { address } else { NOWHERE },
+            address: if let Address::Socket(address) = node.address {
+                address
+            } else {
+                NOWHERE
+            },
             ready: true,
         };
         let peers = watch::Sender::new(listed.iter().map(peer).collect());
@@ -113,11 +124,14 @@ impl FixedPeers {
                 match net::resolve(&node.address.to_string()).await {
                     Ok(found) => peer.address = found.first().copied().unwrap_or(peer.address),
                     // The last address may still be right.
-                    Err(error) => tracing::debug!(node = node.name, %error, "failed to resolve a peer's name"),
+                    Err(error) => {
+                        tracing::debug!(node = node.name, %error, "failed to resolve a peer's name")
+                    }
                 }
             }
             let peers: Arc<[Peer]> = peers.into();
-            self.peers.send_if_modified(|known| std::mem::replace(known, Arc::clone(&peers)) != peers);
+            self.peers
+                .send_if_modified(|known| std::mem::replace(known, Arc::clone(&peers)) != peers);
             tokio::time::sleep(RESOLVE_INTERVAL).await;
         }
     }
@@ -133,7 +147,8 @@ mod tests {
     use super::*;
 
     fn cluster() -> (FixedCluster, Arc<Table>) {
-        let base = UrlTemplates::parse("http://{function_name}:5000/base", None).expect("a template");
+        let base =
+            UrlTemplates::parse("http://{function_name}:5000/base", None).expect("a template");
         let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":2},{"Name":"other","Wat":1}]}"#;
         let list = fixed_functions::parse(text, &base, "demo").expect("valid");
         let table = Table::new("demo");
@@ -148,7 +163,9 @@ mod tests {
             .functions()
             .iter()
             .map(|f| {
-                let [endpoint] = &f.endpoints[..] else { panic!("one endpoint") };
+                let [endpoint] = &f.endpoints[..] else {
+                    panic!("one endpoint")
+                };
                 let base = endpoint.url.path.as_deref().unwrap_or_default();
                 (
                     f.id.to_string(),
@@ -159,8 +176,19 @@ mod tests {
                 )
             })
             .collect();
-        let expected = [("demo/fibonacci", "fibonacci:5000", 0), ("demo/other", "other:5000", 1)]
-            .map(|(id, address, problems)| (id.to_owned(), address.to_owned(), "/base".to_owned(), 1, problems));
+        let expected = [
+            ("demo/fibonacci", "fibonacci:5000", 0),
+            ("demo/other", "other:5000", 1),
+        ]
+        .map(|(id, address, problems)| {
+            (
+                id.to_owned(),
+                address.to_owned(),
+                "/base".to_owned(),
+                1,
+                problems,
+            )
+        });
         assert_eq!(seen, expected);
         let function = view.route("fibonacci").expect("routed by name");
         assert_eq!(function.spec.concurrency.per_function, Some(2));
@@ -170,13 +198,25 @@ mod tests {
     #[tokio::test]
     async fn scaling_is_unsupported() {
         let (cluster, _table) = cluster();
-        let to =
-            |name, to| Scaling { function: FunctionId::new("demo", name), from: 1, to, reason: "a test".to_owned() };
-        assert!(matches!(cluster.scale(&to("fibonacci", 0)).await, Err(ScaleError::Unsupported)));
-        assert!(matches!(cluster.scale(&to("fibonacci", 2)).await, Err(ScaleError::Unsupported)));
+        let to = |name, to| Scaling {
+            function: FunctionId::new("demo", name),
+            from: 1,
+            to,
+            reason: "a test".to_owned(),
+        };
+        assert!(matches!(
+            cluster.scale(&to("fibonacci", 0)).await,
+            Err(ScaleError::Unsupported)
+        ));
+        assert!(matches!(
+            cluster.scale(&to("fibonacci", 2)).await,
+            Err(ScaleError::Unsupported)
+        ));
         assert!(cluster.scale(&to("fibonacci", 1)).await.is_ok());
         let unknown = FunctionId::new("demo", "nothing");
-        assert!(matches!(cluster.scale(&to("nothing", 1)).await, Err(ScaleError::Unknown(id)) if id == unknown));
+        assert!(
+            matches!(cluster.scale(&to("nothing", 1)).await, Err(ScaleError::Unknown(id)) if id == unknown)
+        );
     }
 
     #[test]
@@ -188,13 +228,20 @@ mod tests {
             (Dependency::Workload("mysql".into()), None),
             (Dependency::Process("other".into()), None),
         ] {
-            assert_eq!(cluster.dependency_ready(&id, &dependency), expected, "{dependency:?}");
+            assert_eq!(
+                cluster.dependency_ready(&id, &dependency),
+                expected,
+                "{dependency:?}"
+            );
         }
     }
 
     #[tokio::test]
     async fn lists_all_gateways_but_this_one() {
-        let node = |name: &str, address| PeerNode { name: name.to_owned(), address };
+        let node = |name: &str, address| PeerNode {
+            name: name.to_owned(),
+            address,
+        };
         let here = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let listed = [
             node("a", Address::Socket(here(1))),
@@ -203,10 +250,17 @@ mod tests {
             node("d", Address::Host("no such name".into(), 4)),
         ];
         let nodes = FixedPeers::new(&listed, "a");
-        let named = |c| [("b", here(2)), ("c", c), ("d", NOWHERE)].map(|(name, address)| (name.to_owned(), address));
+        let named = |c| {
+            [("b", here(2)), ("c", c), ("d", NOWHERE)]
+                .map(|(name, address)| (name.to_owned(), address))
+        };
         let mut peers = nodes.peers();
         let known = |peers: &watch::Receiver<Arc<[Peer]>>| -> Vec<_> {
-            peers.borrow().iter().map(|peer| (peer.name.to_string(), peer.address)).collect()
+            peers
+                .borrow()
+                .iter()
+                .map(|peer| (peer.name.to_string(), peer.address))
+                .collect()
         };
         assert_eq!(known(&peers), named(NOWHERE));
         tokio::select! {

@@ -1,10 +1,12 @@
 //! Functions as Deployments and StatefulSets of a Kubernetes cluster.
 //!
-//! `watches` watches the API server. `workload`, `pod` and `serving` extract facts from its objects, `index` combines
-//! them, and `worker` writes the table and probes starting pods (`readiness`). Nothing here is on a request's path:
-//! while the API server is unavailable, the last known state stays in use. `failure` explains failed starts.
-//! `port` chooses the port that receives calls, from a pod and its `services`, and `switches` lets these wake functions.
-//! `resizer` releases the `requests` of frozen pods. [`remote`] and [`check`] serve the command line.
+//! `watches` watches the API server. `workload`, `pod` and `serving` extract facts from its
+//! objects, `index` combines them, and `worker` writes the table and probes starting pods
+//! (`readiness`). Nothing here is on a request's path: while the API server is unavailable, the
+//! last known state stays in use. `failure` explains failed starts. `port` chooses the port that
+//! receives calls, from a pod and its `services`, and `switches` lets these wake functions.
+//! `resizer` releases the `requests` of frozen pods. [`remote`] and [`check`] serve the command
+//! line.
 
 mod autoscalers;
 pub mod check;
@@ -84,7 +86,8 @@ pub struct KubeOptions {
     pub shares_key: bool,
     /// Ports for the Services of functions; `None` if no Service may lead to the gateways.
     pub service_ports: Option<RangeInclusive<u16>>,
-    /// Percentage of their requests that frozen pods may release; 0 if the gateways may not resize pods.
+    /// Percentage of their requests that frozen pods may release; 0 if the gateways may not resize
+    /// pods.
     pub release_percent: u8,
 }
 
@@ -124,13 +127,21 @@ impl KubeCluster {
     ///
     /// # Errors
     /// Fails if neither provides a valid client configuration.
-    pub async fn connect(options: KubeOptions, table: Arc<Table>) -> Result<Arc<Self>, ConnectError> {
-        let client = Client::try_default().await.map_err(|error| ConnectError(error.into()))?;
+    pub async fn connect(
+        options: KubeOptions,
+        table: Arc<Table>,
+    ) -> Result<Arc<Self>, ConnectError> {
+        let client = Client::try_default()
+            .await
+            .map_err(|error| ConnectError(error.into()))?;
         let (event_sender, event_queue) = events::channel();
         Ok(Arc::new(Self {
             client,
             table,
-            index: Mutex::new(Index::new(options.templates.clone(), options.release_percent)),
+            index: Mutex::new(Index::new(
+                options.templates.clone(),
+                options.release_percent,
+            )),
             event_sender,
             event_queue: Mutex::new(Some(event_queue)),
             own_workload: Mutex::default(),
@@ -149,11 +160,18 @@ impl KubeCluster {
         }))
     }
 
-    /// Reads the spec of the gateway's pod, which stores in `dir`. Returns `None` if there is no such pod, or the API
-    /// server does not provide it within 10 seconds.
+    /// Reads the spec of the gateway's pod, which stores in `dir`. Returns `None` if there is no
+    /// such pod, or the API server does not provide it within 10 seconds.
     pub async fn read_own_pod(&self, dir: &Path) -> Option<OwnPod> {
-        let pod = own_pod::read(self.client.clone(), &self.options.namespace, &self.options.pod_name, dir).await?;
-        self.desired.send_modify(|desired| desired.are_ephemeral = pod.is_ephemeral);
+        let pod = own_pod::read(
+            self.client.clone(),
+            &self.options.namespace,
+            &self.options.pod_name,
+            dir,
+        )
+        .await?;
+        self.desired
+            .send_modify(|desired| desired.are_ephemeral = pod.is_ephemeral);
         Some(pod)
     }
 
@@ -162,7 +180,8 @@ impl KubeCluster {
         self.led_store.clone()
     }
 
-    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have changed.
+    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have
+    /// changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
         self.dependencies.subscribe()
     }
@@ -177,12 +196,14 @@ impl KubeCluster {
         self.desired.subscribe()
     }
 
-    /// Subscribes to the shared keys of the peer port, which are empty until the API server has responded.
+    /// Subscribes to the shared keys of the peer port, which are empty until the API server has
+    /// responded.
     pub fn peer_keys(&self) -> watch::Receiver<Arc<Keys>> {
         self.peer_keys.subscribe()
     }
 
-    /// Subscribes to whether the initial list of pods is complete; until then the peers are unknown.
+    /// Subscribes to whether the initial list of pods is complete; until then the peers are
+    /// unknown.
     pub fn is_listed(&self) -> watch::Receiver<bool> {
         self.listed.subscribe()
     }
@@ -214,19 +235,25 @@ impl Cluster for KubeCluster {
     /// Any Deployment or StatefulSet in the function's namespace is ready when one of its pods is.
     fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
         match name {
-            Dependency::Workload(name) => self.index().dependency_ready(&FunctionId::new(&function.namespace, name)),
+            Dependency::Workload(name) => self
+                .index()
+                .dependency_ready(&FunctionId::new(&function.namespace, name)),
             Dependency::Process(_) => None,
         }
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
-        self.index().start_failure(workload, clock::utc().timestamp())
+        self.index()
+            .start_failure(workload, clock::utc().timestamp())
     }
 
     fn replicas_manager(&self, function: &FunctionId, replicas: u32) -> Option<Arc<str>> {
         let index = self.index();
         let workload = index.function_workload(function)?;
-        workload.replicas_manager.clone().filter(|_| workload.replicas_requested == replicas)
+        workload
+            .replicas_manager
+            .clone()
+            .filter(|_| workload.replicas_requested == replicas)
     }
 
     fn logs<'a>(
@@ -242,14 +269,20 @@ impl Cluster for KubeCluster {
     }
 
     fn report_protection(&self, function: &FunctionId, is_guarded: bool, text: &str) {
-        let workload = self.index().function_workload(function).map(Workload::reference);
+        let workload = self
+            .index()
+            .function_workload(function)
+            .map(Workload::reference);
         if let Some(about) = workload {
             self.event_sender.protection(about, is_guarded, text);
         }
     }
 
     fn report_attention(&self, function: &FunctionId, text: &str) {
-        let workload = self.index().function_workload(function).map(Workload::reference);
+        let workload = self
+            .index()
+            .function_workload(function)
+            .map(Workload::reference);
         if let Some(about) = workload {
             self.event_sender.attention(about, text);
         }
@@ -259,14 +292,20 @@ impl Cluster for KubeCluster {
 impl KubeCluster {
     fn caller_of(&self, peer: SocketAddr) -> Caller {
         let own = self.own_workload().clone();
-        self.index().caller(peer.ip().to_canonical(), own.as_ref()).unwrap_or(Caller::Outside)
+        self.index()
+            .caller(peer.ip().to_canonical(), own.as_ref())
+            .unwrap_or(Caller::Outside)
     }
 }
 
-/// Identifies callers by the address of their pod, on nodes without an agent. Host-network pods and processes of nodes
-/// are outside.
+/// Identifies callers by the address of their pod, on nodes without an agent. Host-network pods and
+/// processes of nodes are outside.
 impl CallerIndex for KubeCluster {
-    fn identify(&self, peer: SocketAddr, _local: SocketAddr) -> Pin<Box<dyn Future<Output = Caller> + Send + '_>> {
+    fn identify(
+        &self,
+        peer: SocketAddr,
+        _local: SocketAddr,
+    ) -> Pin<Box<dyn Future<Output = Caller> + Send + '_>> {
         Box::pin(std::future::ready(self.caller_of(peer)))
     }
 
@@ -283,7 +322,9 @@ impl CallerIndex for KubeCluster {
 impl IdentityIndex for KubeCluster {
     fn caller(&self, workload: NameDigest) -> Caller {
         let own = self.own_workload().clone();
-        self.index().identified(workload, own.as_ref()).unwrap_or(Caller::Outside)
+        self.index()
+            .identified(workload, own.as_ref())
+            .unwrap_or(Caller::Outside)
     }
 
     fn node_of(&self, address: IpAddr) -> Option<Arc<str>> {

@@ -1,9 +1,9 @@
 //! Functions as child processes, from `slimfaas.local.yaml`.
 //!
-//! [`manifest`] reads the file, `supervisor` holds the state of the [`LocalCluster`], and `worker` spawns a task for
-//! each replica (`replica`), job run (`job_runner`) and dependency (`dependency`). Each task owns a child process
-//! (`process`) and may lease a port (`ports`). `reload` applies changes of the manifest and of the files that
-//! functions `watch`.
+//! [`manifest`] reads the file, `supervisor` holds the state of the [`LocalCluster`], and `worker`
+//! spawns a task for each replica (`replica`), job run (`job_runner`) and dependency
+//! (`dependency`). Each task owns a child process (`process`) and may lease a port (`ports`).
+//! `reload` applies changes of the manifest and of the files that functions `watch`.
 
 mod caller;
 pub mod child;

@@ -1,8 +1,9 @@
 //! Parses `SlimFaas/…` annotations to a `FunctionSpec`. Pure.
 //!
-//! `ANNOTATIONS` defines all annotations. An invalid value never removes a function: it keeps the last valid value,
-//! else the default, and is reported as a [`Problem`]. Invalid visibility and trust are always private and untrusted,
-//! so that a typo exposes nothing and all nodes decide the same.
+//! `ANNOTATIONS` defines all annotations. An invalid value never removes a function: it keeps the
+//! last valid value, else the default, and is reported as a [`Problem`]. Invalid visibility and
+//! trust are always private and untrusted, so that a typo exposes nothing and all nodes decide the
+//! same.
 
 mod configuration;
 mod durable;
@@ -39,10 +40,12 @@ pub const RELEASE_REQUESTS: &str = "SlimFaas/ReleaseRequests";
 /// Annotation of a Service without a selector, which names the function that it leads to.
 pub const SERVICE: &str = "SlimFaas/Service";
 
-/// Upper bound on replica counts. More replicas are most likely a typo, and would harm the whole cluster.
+/// Upper bound on replica counts. More replicas are most likely a typo, and would harm the whole
+/// cluster.
 const REPLICAS_MAX: u32 = 10_000;
 
-/// The largest integer in SlimFaas (.NET), often used for "no limit" or "never". In seconds, it is 68 years.
+/// The largest integer in SlimFaas (.NET), often used for "no limit" or "never". In seconds, it is
+/// 68 years.
 const NUMBER_MAX: u32 = i32::MAX as u32;
 
 /// Maximum `HttpTimeout` in seconds: one day. The request holds a slot until its response starts.
@@ -84,8 +87,8 @@ struct SpecDraft<'a> {
     problems: Problems,
 }
 
-/// All annotations, in parsing order. The default visibility comes before the lists that use it. Where two names set
-/// one number, the later one wins.
+/// All annotations, in parsing order. The default visibility comes before the lists that use it.
+/// Where two names set one number, the later one wins.
 const ANNOTATIONS: &[Annotation] = &[
     Annotation {
         name: FUNCTION,
@@ -141,9 +144,12 @@ const ANNOTATIONS: &[Annotation] = &[
               to `ReplicasMin`. A frozen pod keeps its memory and answers within milliseconds. Pods that `ReplicasMin` \
               keeps stay frozen without a limit. `0`: they are not frozen ([freezing.md](freezing.md)).",
         read: |draft, from| {
-            let last = draft.last.freeze_for.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(NUMBER_MAX));
+            let last = draft.last.freeze_for.map_or(0, |time| {
+                u32::try_from(time.as_secs()).unwrap_or(NUMBER_MAX)
+            });
             let seconds = draft.integer(from, 0..=NUMBER_MAX, last);
-            draft.spec.freeze_for = (seconds > 0).then(|| std::time::Duration::from_secs(seconds.into()));
+            draft.spec.freeze_for =
+                (seconds > 0).then(|| std::time::Duration::from_secs(seconds.into()));
         },
     },
     Annotation {
@@ -156,7 +162,10 @@ const ANNOTATIONS: &[Annotation] = &[
             let is_on = draft.choice(from, BOOLEANS, draft.last.releases_requests);
             draft.spec.releases_requests = is_on && draft.spec.freeze_for.is_some();
             if is_on && !draft.spec.releases_requests {
-                draft.problems.push(from.key, "has no effect; set SlimFaas/FreezeSeconds too".to_owned());
+                draft.problems.push(
+                    from.key,
+                    "has no effect; set SlimFaas/FreezeSeconds too".to_owned(),
+                );
             }
         },
     },
@@ -167,7 +176,8 @@ const ANNOTATIONS: &[Annotation] = &[
         doc: "Maximum concurrent asynchronous requests to all pods, from all gateways together \
               ([concurrency limits](scaling.md#concurrency-limits)).",
         read: |draft, from| {
-            draft.spec.concurrency.per_function = draft.limit(from, draft.last.concurrency.per_function);
+            draft.spec.concurrency.per_function =
+                draft.limit(from, draft.last.concurrency.per_function);
         },
     },
     Annotation {
@@ -201,7 +211,9 @@ const ANNOTATIONS: &[Annotation] = &[
         allowed: "`true`, `false`",
         default: "`false`",
         doc: "A call to any function counts as a call to this one.",
-        read: |draft, from| draft.spec.wakes_with_any = draft.choice(from, BOOLEANS, draft.last.wakes_with_any),
+        read: |draft, from| {
+            draft.spec.wakes_with_any = draft.choice(from, BOOLEANS, draft.last.wakes_with_any)
+        },
     },
     Annotation {
         name: "SlimFaas/DependsOn",
@@ -216,7 +228,9 @@ const ANNOTATIONS: &[Annotation] = &[
         allowed: VISIBILITIES_DOC,
         default: "`Public`",
         doc: "The visibility of everything without a rule of its own. An invalid value counts as `Private`.",
-        read: |draft, from| draft.spec.default_visibility = draft.choice(from, VISIBILITIES, Visibility::Private),
+        read: |draft, from| {
+            draft.spec.default_visibility = draft.choice(from, VISIBILITIES, Visibility::Private)
+        },
     },
     Annotation {
         name: "SlimFaas/SubscribeEvents",
@@ -232,7 +246,9 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "`false`",
         doc: "An event wakes the function from zero and is delivered once it runs. Otherwise functions at zero get no \
               events.",
-        read: |draft, from| draft.spec.wake_on_event = draft.choice(from, BOOLEANS, draft.last.wake_on_event),
+        read: |draft, from| {
+            draft.spec.wake_on_event = draft.choice(from, BOOLEANS, draft.last.wake_on_event)
+        },
     },
     Annotation {
         name: "SlimFaas/PathsStartWithVisibility",
@@ -285,7 +301,9 @@ const ANNOTATIONS: &[Annotation] = &[
               `ByVisibility`: for a private function without public paths its authorized callers, for others everyone. \
               `Open`: everyone. `Guarded`: only the gateway and the node's own probes, so that limits and scaling \
               apply to every call. An invalid value counts as `Guarded`.",
-        read: |draft, from| draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, DirectAccess::Guarded),
+        read: |draft, from| {
+            draft.spec.direct_access = draft.choice(from, DIRECT_ACCESSES, DirectAccess::Guarded)
+        },
     },
     Annotation {
         name: "SlimFaas/OpenPorts",
@@ -376,7 +394,9 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "`false`",
         doc: "Connections to the function's own Services wake it, and go straight to its pods while it is awake \
               ([services.md](services.md)).",
-        read: |draft, from| draft.spec.wakes_on_service = draft.choice(from, BOOLEANS, draft.last.wakes_on_service),
+        read: |draft, from| {
+            draft.spec.wakes_on_service = draft.choice(from, BOOLEANS, draft.last.wakes_on_service)
+        },
     },
     Annotation {
         name: "SlimFaas/ExcludeDeploymentsFromWake",
@@ -384,8 +404,12 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "empty",
         doc: "Workloads whose connections to the function's pods and Services neither wake it nor keep it awake.",
         read: |draft, from| {
-            draft.spec.passive_callers =
-                lists::short_list(draft, from, "name or name.namespace", CallerSelector::parse_workload);
+            draft.spec.passive_callers = lists::short_list(
+                draft,
+                from,
+                "name or name.namespace",
+                CallerSelector::parse_workload,
+            );
         },
     },
     Annotation {
@@ -426,7 +450,10 @@ const ANNOTATIONS: &[Annotation] = &[
         default: "`false`",
         doc: "The function receives the client's `Host` instead of the replica's address below `/function/NAME` too, \
               and with queued requests and events.",
-        read: |draft, from| draft.spec.web.preserves_host = draft.choice(from, BOOLEANS, draft.last.web.preserves_host),
+        read: |draft, from| {
+            draft.spec.web.preserves_host =
+                draft.choice(from, BOOLEANS, draft.last.web.preserves_host)
+        },
     },
     Annotation {
         name: "SlimFaas/Cors",
@@ -451,7 +478,8 @@ const ANNOTATIONS: &[Annotation] = &[
         doc: "A browser that has waited a second for the function to start gets a page that shows the progress, and \
               then the application ([waiting page](web-applications.md#waiting-page)).",
         read: |draft, from| {
-            draft.spec.web.has_waiting_page = draft.choice(from, BOOLEANS, draft.last.web.has_waiting_page);
+            draft.spec.web.has_waiting_page =
+                draft.choice(from, BOOLEANS, draft.last.web.has_waiting_page);
         },
     },
     Annotation {
@@ -472,13 +500,19 @@ const ANNOTATIONS: &[Annotation] = &[
 ];
 
 const BOOLEANS: &[(&str, bool)] = &[("true", true), ("false", false)];
-const VISIBILITIES: &[(&str, Visibility)] = &[("Public", Visibility::Public), ("Private", Visibility::Private)];
+const VISIBILITIES: &[(&str, Visibility)] = &[
+    ("Public", Visibility::Public),
+    ("Private", Visibility::Private),
+];
 const VISIBILITIES_DOC: &str = "`Public`, `Private`";
 const CORS_OWNERS: &[(&str, bool)] = &[("Gateway", false), ("Function", true)];
 const TRUSTS: &[(&str, Trust)] = &[("Trusted", Trust::Trusted), ("Untrusted", Trust::Untrusted)];
 const TRUSTS_DOC: &str = "`Trusted`, `Untrusted`";
-const DIRECT_ACCESSES: &[(&str, DirectAccess)] =
-    &[("ByVisibility", DirectAccess::ByVisibility), ("Open", DirectAccess::Open), ("Guarded", DirectAccess::Guarded)];
+const DIRECT_ACCESSES: &[(&str, DirectAccess)] = &[
+    ("ByVisibility", DirectAccess::ByVisibility),
+    ("Open", DirectAccess::Open),
+    ("Guarded", DirectAccess::Guarded),
+];
 /// The HTTP version, and whether the function speaks no HTTP.
 const PROTOCOLS: &[(&str, (UpstreamProtocol, bool))] = &[
     ("http1", (UpstreamProtocol::Http1, false)),
@@ -492,7 +526,8 @@ fn replicas_min(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 }
 
 fn replicas_at_start(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.replicas_at_start = draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
+    draft.spec.replicas_at_start =
+        draft.integer(from, 0..=REPLICAS_MAX, draft.last.replicas_at_start);
 }
 
 fn trust(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
@@ -514,43 +549,70 @@ fn api_document(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
             ApiDocumentPath::At(path) => path,
             ApiDocumentPath::Nowhere => "none",
         };
-        draft.problems.bad(from.key, &quoted(from.text), "a path that starts with a slash, or none", used);
+        draft.problems.bad(
+            from.key,
+            &quoted(from.text),
+            "a path that starts with a slash, or none",
+            used,
+        );
         last.clone()
     };
 }
 
 /// Returns whether the workload with these annotations is a function.
 pub fn is_function(annotations: &BTreeMap<String, String>) -> bool {
-    annotations.get(FUNCTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
+    annotations
+        .get(FUNCTION)
+        .is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
 /// Returns the part of a function's annotations that parsing reads, which has a bounded size.
 pub fn relevant(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let is_known = |key: &str| scale::POD_METRICS.contains(&key) || ANNOTATIONS.iter().any(|known| known.name == key);
+    let is_known = |key: &str| {
+        scale::POD_METRICS.contains(&key) || ANNOTATIONS.iter().any(|known| known.name == key)
+    };
     let mut kept = within_limit(annotations, is_known);
-    let unknown = annotations.keys().filter(|key| is_ours(key) && !is_known(key));
-    kept.extend(unknown.take(PROBLEMS_MAX + 1).map(|key| (key.clone(), String::new())));
+    let unknown = annotations
+        .keys()
+        .filter(|key| is_ours(key) && !is_known(key));
+    kept.extend(
+        unknown
+            .take(PROBLEMS_MAX + 1)
+            .map(|key| (key.clone(), String::new())),
+    );
     kept
 }
 
-/// Copies the known annotations, and replaces the largest values with [`OVERSIZED`] until the others fit.
+/// Copies the known annotations, and replaces the largest values with [`OVERSIZED`] until the
+/// others fit.
 pub(crate) fn within_limit(
     annotations: &BTreeMap<String, String>,
     is_known: impl Fn(&str) -> bool,
 ) -> BTreeMap<String, String> {
-    let mut known: Vec<(&String, &String)> = annotations.iter().filter(|(key, _)| is_known(key)).collect();
+    let mut known: Vec<(&String, &String)> = annotations
+        .iter()
+        .filter(|(key, _)| is_known(key))
+        .collect();
     known.sort_by_key(|(_, text)| (*text == OVERSIZED, text.len()));
     let mut bytes = 0;
     let limited = known.into_iter().map(|(key, text)| {
         bytes += text.len();
-        (key.clone(), if bytes <= VALUE_BYTES_MAX { text.clone() } else { OVERSIZED.to_owned() })
+        (
+            key.clone(),
+            if bytes <= VALUE_BYTES_MAX {
+                text.clone()
+            } else {
+                OVERSIZED.to_owned()
+            },
+        )
     });
     limited.collect()
 }
 
 /// Returns whether an annotation has the prefix `SlimFaas/`, in any case.
 pub fn is_ours(key: &str) -> bool {
-    key.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+    key.get(..PREFIX.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 
 /// Parses the annotations of a new function. Invalid values get their defaults.
@@ -558,7 +620,8 @@ pub fn parse(annotations: &BTreeMap<String, String>) -> (FunctionSpec, Vec<Probl
     parse_with_last_good(annotations, None)
 }
 
-/// Parses the annotations of a function. Invalid values keep those of `last`; absent ones get their defaults.
+/// Parses the annotations of a function. Invalid values keep those of `last`; absent ones get their
+/// defaults.
 pub fn parse_with_last_good(
     annotations: &BTreeMap<String, String>,
     last: Option<&FunctionSpec>,
@@ -566,10 +629,20 @@ pub fn parse_with_last_good(
     let annotations = &relevant(annotations);
     let default = FunctionSpec::default();
     let last = last.unwrap_or(&default);
-    let mut draft = SpecDraft { spec: FunctionSpec::default(), last, problems: Problems::default() };
+    let mut draft = SpecDraft {
+        spec: FunctionSpec::default(),
+        last,
+        problems: Problems::default(),
+    };
     for annotation in ANNOTATIONS {
         if let Some(text) = annotations.get(annotation.name) {
-            (annotation.read)(&mut draft, AnnotationText { key: annotation.name, text });
+            (annotation.read)(
+                &mut draft,
+                AnnotationText {
+                    key: annotation.name,
+                    text,
+                },
+            );
         }
     }
     if draft.spec.is_guarded() && draft.spec.excluded_callers.contains(ALL_WORKLOADS) {
@@ -590,7 +663,8 @@ impl SpecDraft<'_> {
             Ok(number) if range.contains(&number) => number,
             _ => {
                 let allowed = format!("a whole number from {} to {}", range.start(), range.end());
-                self.problems.bad(from.key, &quoted(from.text), &allowed, &used.to_string());
+                self.problems
+                    .bad(from.key, &quoted(from.text), &allowed, &used.to_string());
                 used
             }
         }
@@ -606,21 +680,34 @@ impl SpecDraft<'_> {
                     || "no limit for synchronous calls and 10 for asynchronous ones".to_owned(),
                     |number| number.to_string(),
                 );
-                self.problems.bad(from.key, &quoted(from.text), &allowed, &shown);
+                self.problems
+                    .bad(from.key, &quoted(from.text), &allowed, &shown);
                 used
             }
         }
     }
 
     /// Parses one of `words`, ignoring case.
-    fn choice<T: Copy + PartialEq>(&mut self, from: AnnotationText<'_>, words: &[(&str, T)], used: T) -> T {
+    fn choice<T: Copy + PartialEq>(
+        &mut self,
+        from: AnnotationText<'_>,
+        words: &[(&str, T)],
+        used: T,
+    ) -> T {
         let text = from.text.trim();
-        if let Some((_, value)) = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)) {
+        if let Some((_, value)) = words
+            .iter()
+            .find(|(word, _)| word.eq_ignore_ascii_case(text))
+        {
             return *value;
         }
         let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        let shown = words.iter().find(|(_, value)| *value == used).map_or("", |(word, _)| *word);
-        self.problems.bad(from.key, &quoted(from.text), &allowed.join(" or "), shown);
+        let shown = words
+            .iter()
+            .find(|(_, value)| *value == used)
+            .map_or("", |(word, _)| *word);
+        self.problems
+            .bad(from.key, &quoted(from.text), &allowed.join(" or "), shown);
         used
     }
 
@@ -629,10 +716,14 @@ impl SpecDraft<'_> {
             return;
         }
         // Compared without the prefix, which would make all names similar.
-        let names = ANNOTATIONS.iter().map(|annotation| &annotation.name[PREFIX.len()..]);
-        let hint = suggest::nearest(&key[PREFIX.len()..], names)
-            .map_or_else(String::new, |name| format!("; did you mean {PREFIX}{name}?"));
-        self.problems.push(key, format!("unknown annotation, ignored{hint}"));
+        let names = ANNOTATIONS
+            .iter()
+            .map(|annotation| &annotation.name[PREFIX.len()..]);
+        let hint = suggest::nearest(&key[PREFIX.len()..], names).map_or_else(String::new, |name| {
+            format!("; did you mean {PREFIX}{name}?")
+        });
+        self.problems
+            .push(key, format!("unknown annotation, ignored{hint}"));
     }
 }
 
@@ -644,7 +735,10 @@ impl Problems {
     fn push(&mut self, key: &str, message: String) {
         match self.0.len() {
             ..PROBLEMS_MAX => self.0.push(Problem::new(excerpt(key), message)),
-            PROBLEMS_MAX => self.0.push(Problem::new(PREFIX, "there are more problems: fix these first")),
+            PROBLEMS_MAX => self.0.push(Problem::new(
+                PREFIX,
+                "there are more problems: fix these first",
+            )),
             _ => {}
         }
     }
@@ -675,8 +769,15 @@ fn excerpt(text: &str) -> String {
 pub fn reference() -> String {
     let mut out = include_str!("annotations/head.md").to_owned();
     for annotation in ANNOTATIONS {
-        let Annotation { name, allowed, default, doc, .. } = annotation;
-        writeln!(out, "| `{name}` | {allowed} | {default} | {doc} |").expect("writing to a string succeeds");
+        let Annotation {
+            name,
+            allowed,
+            default,
+            doc,
+            ..
+        } = annotation;
+        writeln!(out, "| `{name}` | {allowed} | {default} | {doc} |")
+            .expect("writing to a string succeeds");
     }
     out.push_str(include_str!("annotations/json.md"));
     out

@@ -1,4 +1,5 @@
-//! `SLIMFAAS_SUBSCRIBE_EVENTS`: external event subscribers, as `event=>url1;url2,event2=>url3`. Pure.
+//! `SLIMFAAS_SUBSCRIBE_EVENTS`: external event subscribers, as `event=>url1;url2,event2=>url3`.
+//! Pure.
 
 use serde::Serialize;
 use slimfaas_model::address::BaseUrl;
@@ -24,17 +25,25 @@ pub struct EventTarget {
     pub url: BaseUrl,
 }
 
-/// Parses the targets. Events without the prefix `Private:` may be published by every client of the gateway.
+/// Parses the targets. Events without the prefix `Private:` may be published by every client of the
+/// gateway.
 pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, String> {
     let mut targets: Vec<EventTarget> = Vec::new();
     for entry in entries(text) {
-        let invalid = |why: &str| format!("allowed: event=>url;url, separated by commas; {why} in {entry:?}");
-        let (event, urls) = entry.split_once("=>").ok_or_else(|| invalid("there is no =>"))?;
+        let invalid =
+            |why: &str| format!("allowed: event=>url;url, separated by commas; {why} in {entry:?}");
+        let (event, urls) = entry
+            .split_once("=>")
+            .ok_or_else(|| invalid("there is no =>"))?;
         let (visibility, event) = split_visibility(event.trim());
         if event.is_empty() {
             return Err(invalid("there is no event"));
         }
-        let mut urls = urls.split(';').map(str::trim).filter(|url| !url.is_empty()).peekable();
+        let mut urls = urls
+            .split(';')
+            .map(str::trim)
+            .filter(|url| !url.is_empty())
+            .peekable();
         if urls.peek().is_none() {
             return Err(invalid("there is no URL"));
         }
@@ -55,9 +64,14 @@ fn target(event: &str, visibility: Visibility, url: &str) -> Result<EventTarget,
     if url.contains(['{', '}']) {
         return Err("a URL has placeholders".to_owned());
     }
-    let target = UrlTemplate::parse(url).and_then(|template| template.target(&UrlValues::default()));
+    let target =
+        UrlTemplate::parse(url).and_then(|template| template.target(&UrlValues::default()));
     let url = target.map_err(|error| format!("a URL cannot be used ({error})"))?;
-    Ok(EventTarget { event: event.to_owned(), visibility, url })
+    Ok(EventTarget {
+        event: event.to_owned(),
+        visibility,
+        url,
+    })
 }
 
 fn split_visibility(event: &str) -> (Visibility, &str) {
@@ -87,20 +101,35 @@ mod tests {
                     Address::Host(host.into(), port.parse().expect("a port"))
                 }
             };
-            let url = BaseUrl { path: base_path.map(Into::into), ..BaseUrl::http(address) };
-            EventTarget { event: event.to_owned(), visibility, url }
+            let url = BaseUrl {
+                path: base_path.map(Into::into),
+                ..BaseUrl::http(address)
+            };
+            EventTarget {
+                event: event.to_owned(),
+                visibility,
+                url,
+            }
         };
         use Visibility::{Private, Public};
         assert_eq!(
-            parse("reload=>http://127.0.0.1:5002;http://audit/in/ , Private:pay=>http://ledger:8080/v1,"),
+            parse(
+                "reload=>http://127.0.0.1:5002;http://audit/in/ , Private:pay=>http://ledger:8080/v1,"
+            ),
             Ok(vec![
                 target("reload", Public, "127.0.0.1:5002", None),
                 target("reload", Public, "audit:80", Some("/in")),
                 target("pay", Private, "ledger:8080", Some("/v1")),
             ])
         );
-        assert_eq!(parse("a=>http://x;http://x/"), Ok(vec![target("a", Public, "x:80", None)]));
-        assert_eq!(parse("public:a:b=>http://x"), Ok(vec![target("a:b", Public, "x:80", None)]));
+        assert_eq!(
+            parse("a=>http://x;http://x/"),
+            Ok(vec![target("a", Public, "x:80", None)])
+        );
+        assert_eq!(
+            parse("public:a:b=>http://x"),
+            Ok(vec![target("a:b", Public, "x:80", None)])
+        );
         for (text, why) in [
             ("reload", "there is no =>"),
             ("=>http://x", "there is no event"),
@@ -113,7 +142,12 @@ mod tests {
             let message = parse(text).expect_err(text);
             assert!(message.contains(why), "{text}: {message}");
         }
-        let many = |count: usize| (1..=count).map(|n| format!("e=>http://h:{n}")).collect::<Vec<_>>().join(",");
+        let many = |count: usize| {
+            (1..=count)
+                .map(|n| format!("e=>http://h:{n}"))
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         assert!(parse(&many(TARGETS_MAX)).is_ok());
         assert!(parse(&many(TARGETS_MAX + 1)).is_err());
     }

@@ -83,15 +83,26 @@ const SCALING: [&str; 6] = [
 /// # Errors
 ///
 /// Reports malformed JSON, or all invalid addresses and invalid or duplicate names.
-pub fn parse(text: &str, templates: &UrlTemplates, namespace: &str) -> Result<FixedFunctions, Vec<Problem>> {
-    let document: FunctionsDocument = serde_json::from_str(text)
-        .map_err(|error| vec![Problem::new(KEY, format!("it must look like {EXAMPLE}: {error}"))])?;
+pub fn parse(
+    text: &str,
+    templates: &UrlTemplates,
+    namespace: &str,
+) -> Result<FixedFunctions, Vec<Problem>> {
+    let document: FunctionsDocument = serde_json::from_str(text).map_err(|error| {
+        vec![Problem::new(
+            KEY,
+            format!("it must look like {EXAMPLE}: {error}"),
+        )]
+    })?;
     let mut functions = Vec::with_capacity(document.functions.len());
     let mut errors = Vec::new();
     let mut names = BTreeSet::new();
     for entry in document.functions {
         if !names.insert(entry.name.clone()) {
-            errors.push(Problem::new(KEY, format!("there is more than one function {:?}", entry.name)));
+            errors.push(Problem::new(
+                KEY,
+                format!("there is more than one function {:?}", entry.name),
+            ));
         }
         match entry.check(templates, namespace) {
             Ok(function) => functions.push(function),
@@ -99,14 +110,27 @@ pub fn parse(text: &str, templates: &UrlTemplates, namespace: &str) -> Result<Fi
         }
     }
     let warnings = unknown_fields(KEY, &document.unknown, &DOCUMENT_FIELDS);
-    if errors.is_empty() { Ok(FixedFunctions { functions, warnings }) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(FixedFunctions {
+            functions,
+            warnings,
+        })
+    } else {
+        Err(errors)
+    }
 }
 
 const EXAMPLE: &str = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}]}"#;
 
 impl FixedEntry {
     fn check(self, templates: &UrlTemplates, namespace: &str) -> Result<FixedFunction, String> {
-        let Self { name, number_parallel_request, mut annotations, url, unknown } = self;
+        let Self {
+            name,
+            number_parallel_request,
+            mut annotations,
+            url,
+            unknown,
+        } = self;
         if !is_name(&name) {
             return Err(format!(
                 "{name:?} is not a valid name: use letters, digits, '-', '.' and '_', at most 253 of them"
@@ -116,7 +140,11 @@ impl FixedEntry {
             None => Ok(templates.calls.clone()),
             Some(url) => UrlTemplate::parse(url),
         };
-        let values = UrlValues { function_name: &name, namespace, ..UrlValues::default() };
+        let values = UrlValues {
+            function_name: &name,
+            namespace,
+            ..UrlValues::default()
+        };
         let target = template.and_then(|template| template.target(&values)).map_err(|error| match (error, &url) {
             (error @ UrlError::NoValue(_), None) => format!(
                 "the address of {name:?}: {error}, since a fixed list has no pods: \
@@ -125,12 +153,17 @@ impl FixedEntry {
             (error, _) => format!("the address of {name:?}: {error}"),
         })?;
         if let Some(number) = number_parallel_request {
-            annotations.entry("SlimFaas/NumberParallelRequest".to_owned()).or_insert_with(|| number.to_string());
+            annotations
+                .entry("SlimFaas/NumberParallelRequest".to_owned())
+                .or_insert_with(|| number.to_string());
         }
         let (mut spec, mut problems) = annotations::parse(&annotations);
         problems.extend(unknown_fields(&name, &unknown, &ENTRY_FIELDS));
         let pod_template = templates.pods.as_ref().filter(|_| url.is_none());
-        let direct_url = match pod_template.map(|template| template.target(&values)).transpose() {
+        let direct_url = match pod_template
+            .map(|template| template.target(&values))
+            .transpose()
+        {
             Ok(direct) => direct.filter(|direct| *direct != target),
             Err(error) => {
                 let message = format!("ignored: {error}; events use the address of calls");
@@ -138,15 +171,31 @@ impl FixedEntry {
                 None
             }
         };
-        for key in SCALING.into_iter().filter(|key| annotations.contains_key(*key)) {
-            problems.push(Problem::new(key, "ignored: a fixed list of functions is not scaled"));
+        for key in SCALING
+            .into_iter()
+            .filter(|key| annotations.contains_key(*key))
+        {
+            problems.push(Problem::new(
+                key,
+                "ignored: a fixed list of functions is not scaled",
+            ));
         }
         // The requested replicas equal the existing ones, so that the scaler does nothing.
         (spec.replicas_min, spec.replicas_at_start, spec.schedule) = (1, 1, None);
         // Triggers are still evaluated, so that queries can be tried out.
         let with_triggers = spec.scale.filter(|scale| !scale.triggers.is_empty());
-        spec.scale = with_triggers.map(|scale| ScaleSpec { replicas_max: Some(1), by_demand: false, ..scale });
-        Ok(FixedFunction { name, spec, problems, target, direct_url })
+        spec.scale = with_triggers.map(|scale| ScaleSpec {
+            replicas_max: Some(1),
+            by_demand: false,
+            ..scale
+        });
+        Ok(FixedFunction {
+            name,
+            spec,
+            problems,
+            target,
+            direct_url,
+        })
     }
 }
 
@@ -154,7 +203,9 @@ impl FixedEntry {
 fn is_name(name: &str) -> bool {
     matches!(name.len(), 1..=253)
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
 }
 
 fn unknown_fields(key: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {
@@ -175,22 +226,34 @@ mod tests {
 
     fn list(text: &str, base: &str) -> Result<FixedFunctions, Vec<String>> {
         let base = UrlTemplates::parse(base, None).expect("a template");
-        parse(text, &base, "demo").map_err(|problems| problems.iter().map(ToString::to_string).collect())
+        parse(text, &base, "demo")
+            .map_err(|problems| problems.iter().map(ToString::to_string).collect())
     }
 
     #[test]
     fn parses_a_typical_example() {
-        let text =
-            r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
+        let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
         let list = list(text, BASE).expect("valid");
         assert_eq!(list.warnings, []);
-        let [function] = &list.functions[..] else { panic!("one function") };
+        let [function] = &list.functions[..] else {
+            panic!("one function")
+        };
         assert_eq!(function.name, "fibonacci");
         assert_eq!(function.problems, []);
         assert_eq!(function.target.address.to_string(), "fibonacci.demo:5000");
         assert_eq!(function.target.path.as_deref(), Some("/base"));
-        let concurrency = ConcurrencyLimits { per_function: Some(1), ..ConcurrencyLimits::default() };
-        assert_eq!(function.spec, FunctionSpec { replicas_min: 1, concurrency, ..FunctionSpec::default() });
+        let concurrency = ConcurrencyLimits {
+            per_function: Some(1),
+            ..ConcurrencyLimits::default()
+        };
+        assert_eq!(
+            function.spec,
+            FunctionSpec {
+                replicas_min: 1,
+                concurrency,
+                ..FunctionSpec::default()
+            }
+        );
     }
 
     #[test]
@@ -200,12 +263,17 @@ mod tests {
                 "SlimFaas/Scale":"{}","SlimFaas/ReplicasMin":"x"},"NumberParalelRequest":1},
             {"Name":"b","NumberParallelRequest":"1"}], "functions": []}"#;
         let list = list(text, BASE).expect("valid");
-        let shown = |problems: &[Problem]| problems.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let shown =
+            |problems: &[Problem]| problems.iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(
             shown(&list.warnings),
-            [r#"MOCK_KUBERNETES_FUNCTIONS: unknown field "functions", ignored; did you mean Functions?"#]
+            [
+                r#"MOCK_KUBERNETES_FUNCTIONS: unknown field "functions", ignored; did you mean Functions?"#
+            ]
         );
-        let [a, b] = &list.functions[..] else { panic!("two functions") };
+        let [a, b] = &list.functions[..] else {
+            panic!("two functions")
+        };
         assert_eq!(a.target.address.to_string(), "127.0.0.1:81");
         assert_eq!(a.target.path, None);
         assert_eq!(a.spec.default_visibility.as_str(), "Private");
@@ -245,11 +313,18 @@ mod tests {
                     .to_owned()
             ])
         );
-        for text in ["", "[]", "{}", r#"{"Functions":[{}]}"#, r#"{"Functions":[{"Name":1}]}"#] {
+        for text in [
+            "",
+            "[]",
+            "{}",
+            r#"{"Functions":[{}]}"#,
+            r#"{"Functions":[{"Name":1}]}"#,
+        ] {
             let errors = list(text, BASE).expect_err("malformed");
             assert_eq!(errors.len(), 1, "{text}");
             assert!(
-                errors[0].starts_with("MOCK_KUBERNETES_FUNCTIONS: it must look like {\"Functions\":[{"),
+                errors[0]
+                    .starts_with("MOCK_KUBERNETES_FUNCTIONS: it must look like {\"Functions\":[{"),
                 "{errors:?}"
             );
         }

@@ -1,9 +1,11 @@
 //! Parses and validates the configuration of the gateway, its functions and its jobs.
 //!
-//! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`] parses the settings of
-//! functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and [`url_template`] cover individual options.
+//! Start with [`Config`], which [`mod@env`] loads from environment variables. [`annotations`]
+//! parses the settings of functions, and [`jobs`] those of jobs. [`fixed_functions`], [`otlp`] and
+//! [`url_template`] cover individual options.
 //!
-//! The tables in `env` and `annotations` also generate `docs/configuration.md` and `docs/annotations.md`.
+//! The tables in `env` and `annotations` also generate `docs/configuration.md` and
+//! `docs/annotations.md`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod annotations;
@@ -29,8 +31,8 @@ use slimfaas_model::network::IpNetwork;
 pub use crate::event_targets::EventTarget;
 use crate::url_template::{UrlError, UrlTemplates};
 
-/// The effective configuration of one gateway process. It is logged, so it has no secrets. `Default` is empty:
-/// [`env::load`] applies the defaults of the options.
+/// The effective configuration of one gateway process. It is logged, so it has no secrets.
+/// `Default` is empty: [`env::load`] applies the defaults of the options.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Config {
     /// The gateway's own namespace, whose functions are called by their plain names.
@@ -49,9 +51,11 @@ pub struct Config {
     pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
-    /// Addresses that result callbacks may connect to; `None` is [`CallbackNetworks::default_for`] the mode.
+    /// Addresses that result callbacks may connect to; `None` is [`CallbackNetworks::default_for`]
+    /// the mode.
     pub callback_networks: Option<CallbackNetworks>,
-    /// Ports on which the gateway accepts connections for functions' Services; `None` disables that.
+    /// Ports on which the gateway accepts connections for functions' Services; `None` disables
+    /// that.
     pub service_ports: Option<RangeInclusive<u16>>,
     /// Percentage of their requests that frozen pods may release; 0 disables that.
     pub release_percent: u8,
@@ -65,7 +69,8 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     /// Domains whose host names belong to functions, in lower case.
     pub function_domains: Vec<String>,
-    /// Template of a function's address (`{pod_ip}`, `{pod_port}`, `{pod_port_N}`, `{function_name}`, `{namespace}`).
+    /// Template of a function's address (`{pod_ip}`, `{pod_port}`, `{pod_port_N}`,
+    /// `{function_name}`, `{namespace}`).
     pub base_function_url: String,
     /// Template of the address of one replica, for events, metrics and API documents.
     pub base_function_pod_url: Option<String>,
@@ -81,7 +86,8 @@ pub struct Config {
     pub store_volume_bytes: Option<u64>,
     /// The store's directory is deleted when this process has ended.
     pub store_is_ephemeral: bool,
-    /// The store's directory is the default one in the system's temporary directory, which other users can write.
+    /// The store's directory is the default one in the system's temporary directory, which other
+    /// users can write.
     pub store_is_temporary: bool,
     /// Latest cluster version to which this gateway agrees; `None` for the latest of this release.
     pub store_version_max: Option<u32>,
@@ -110,7 +116,8 @@ pub struct Config {
     pub peer: PeerConfig,
     /// Settings for OTLP export.
     pub otlp: otlp::Otlp,
-    /// Time for which connections are still accepted after SIGTERM, while load balancers remove this process.
+    /// Time for which connections are still accepted after SIGTERM, while load balancers remove
+    /// this process.
     pub drain_delay: Duration,
     /// Time after the drain delay until in-flight requests are aborted.
     pub drain_timeout: Duration,
@@ -123,7 +130,10 @@ impl Config {
     ///
     /// Fails if one is invalid, which [`env::load`] rules out.
     pub fn url_templates(&self) -> Result<UrlTemplates, UrlError> {
-        UrlTemplates::parse(&self.base_function_url, self.base_function_pod_url.as_deref())
+        UrlTemplates::parse(
+            &self.base_function_url,
+            self.base_function_pod_url.as_deref(),
+        )
     }
 
     /// Returns which host names are the gateway's, and which belong to functions.
@@ -165,14 +175,19 @@ pub struct Listen {
 
 impl Default for Listen {
     fn default() -> Self {
-        Self { address: IpAddr::V6(Ipv6Addr::UNSPECIFIED), ports: Vec::new() }
+        Self {
+            address: IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+            ports: Vec::new(),
+        }
     }
 }
 
 impl Listen {
     /// Yields one socket address per port.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> + '_ {
-        self.ports.iter().map(|port| SocketAddr::new(self.address, *port))
+        self.ports
+            .iter()
+            .map(|port| SocketAddr::new(self.address, *port))
     }
 }
 
@@ -234,10 +249,11 @@ pub enum CorsOrigins {
 /// Limits and timeouts of HTTP traffic. `docs/configuration.md` explains the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
-    /// Client connections of all cores, plus requests beyond the first on each HTTP/2 connection. The effective limit
-    /// may be lower. `None` derives it from the memory limit.
+    /// Client connections of all cores, plus requests beyond the first on each HTTP/2 connection.
+    /// The effective limit may be lower. `None` derives it from the memory limit.
     pub connections: Option<u64>,
-    /// Memory from which budgets are derived, in bytes; `None` uses the limit of the process's cgroup.
+    /// Memory from which budgets are derived, in bytes; `None` uses the limit of the process's
+    /// cgroup.
     pub memory_bytes: Option<u64>,
     /// Maximum time from the first byte of a request, or from accept, to the end of its headers.
     pub headers_timeout: Duration,
@@ -261,7 +277,8 @@ pub struct Limits {
     pub h2_streams: u32,
     /// Requests that wait for one function to wake or for its slots.
     pub waiting_per_function: u32,
-    /// The longest wait of a synchronous call for a start; `None` uses the function's `HttpTimeout`.
+    /// The longest wait of a synchronous call for a start; `None` uses the function's
+    /// `HttpTimeout`.
     pub wake_timeout: Option<Duration>,
     /// The longest wait for a slot.
     pub slot_timeout: Duration,
@@ -269,7 +286,8 @@ pub struct Limits {
     pub connect_timeout: Duration,
     /// Idle connections per endpoint and core.
     pub idle_upstream: usize,
-    /// Lifetime of an idle upstream connection. It should be shorter than the server's keep-alive timeout.
+    /// Lifetime of an idle upstream connection. It should be shorter than the server's keep-alive
+    /// timeout.
     pub idle_upstream_timeout: Duration,
 }
 
@@ -290,7 +308,8 @@ pub struct QueueLimits {
     pub dead_age: Duration,
     /// Maximum size of a request body, in bytes.
     pub body_bytes: u64,
-    /// Free bytes of the store's disk below which requests are rejected; `None` derives it from the disk size.
+    /// Free bytes of the store's disk below which requests are rejected; `None` derives it from the
+    /// disk size.
     pub disk_reserve: Option<u64>,
 }
 
@@ -347,13 +366,19 @@ pub enum LogFormat {
     Json,
 }
 
-/// Fails unless the file, named from the repository's root, holds `text`; with `UPDATE_DOCS=1` it is written.
+/// Fails unless the file, named from the repository's root, holds `text`; with `UPDATE_DOCS=1` it
+/// is written.
 #[cfg(test)]
 fn check_document(file: &str, text: &str) {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(file);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../..")
+        .join(file);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, text).expect("the directory of the document exists");
     }
     let current = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(current == text, "{file} is out of date: run the tests once with UPDATE_DOCS=1");
+    assert!(
+        current == text,
+        "{file} is out of date: run the tests once with UPDATE_DOCS=1"
+    );
 }

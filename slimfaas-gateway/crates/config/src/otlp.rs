@@ -56,7 +56,8 @@ pub enum OtlpProtocol {
 /// The sampling policy for traces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub enum TraceSampler {
-    /// Follows the caller's decision. Without one, samples all traces up to a rate limit and a few beyond it.
+    /// Follows the caller's decision. Without one, samples all traces up to a rate limit and a few
+    /// beyond it.
     #[default]
     Limited,
     /// Samples a fixed fraction of traces.

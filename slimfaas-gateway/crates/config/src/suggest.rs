@@ -12,7 +12,8 @@ pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
     let length = word.chars().count();
     known
         .into_iter()
-        // The difference in length is a lower bound of the edit distance, which takes quadratic time.
+        // The difference in length is a lower bound of the edit distance, which takes quadratic
+        // time.
         .filter(|name| name.chars().count().abs_diff(length) <= tolerance(name))
         .map(|name| (strsim::levenshtein(&word, &name.to_ascii_lowercase()), name))
         .filter(|(distance, name)| *distance <= tolerance(name))

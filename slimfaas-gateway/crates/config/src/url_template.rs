@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use slimfaas_model::address::{Address, BaseUrl};
 
-/// A valid template. It is split before values are inserted, so that values cannot change its structure.
+/// A valid template. It is split before values are inserted, so that values cannot change its
+/// structure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlTemplate {
     is_https: bool,
@@ -50,9 +51,13 @@ pub struct PodUrls {
 }
 
 impl UrlTemplates {
-    /// Returns the port of a template such as `http://{pod_ip}:5000`, which is the same for all pods.
+    /// Returns the port of a template such as `http://{pod_ip}:5000`, which is the same for all
+    /// pods.
     pub fn fixed_pod_port(&self) -> Option<u16> {
-        let direct = [&self.calls].into_iter().chain(&self.pods).find(|template| template.host == "{pod_ip}")?;
+        let direct = [&self.calls]
+            .into_iter()
+            .chain(&self.pods)
+            .find(|template| template.host == "{pod_ip}")?;
         direct.port.as_ref()?.parse().ok()
     }
 
@@ -62,7 +67,10 @@ impl UrlTemplates {
     ///
     /// Fails if either is invalid.
     pub fn parse(calls: &str, pods: Option<&str>) -> Result<Self, UrlError> {
-        Ok(Self { calls: UrlTemplate::parse(calls)?, pods: pods.map(UrlTemplate::parse).transpose()? })
+        Ok(Self {
+            calls: UrlTemplate::parse(calls)?,
+            pods: pods.map(UrlTemplate::parse).transpose()?,
+        })
     }
 
     /// Expands both templates for a Kubernetes pod.
@@ -72,15 +80,24 @@ impl UrlTemplates {
     /// Fails if either template cannot be expanded.
     pub fn pod_urls(&self, values: &UrlValues<'_>) -> Result<PodUrls, UrlError> {
         let expand = |template: &UrlTemplate| {
-            template.target(values).map(|url| BaseUrl { is_service: matches!(url.address, Address::Host(..)), ..url })
+            template.target(values).map(|url| BaseUrl {
+                is_service: matches!(url.address, Address::Host(..)),
+                ..url
+            })
         };
         let url = expand(&self.calls)?;
         let direct = match &self.pods {
             Some(template) => expand(template)?,
             None if self.calls.names_pod() => url.clone(),
-            None => expand(&UrlTemplate { is_https: url.is_https, ..UrlTemplate::parse(POD_URL)? })?,
+            None => expand(&UrlTemplate {
+                is_https: url.is_https,
+                ..UrlTemplate::parse(POD_URL)?
+            })?,
         };
-        Ok(PodUrls { direct: (direct != url).then_some(direct), calls: url })
+        Ok(PodUrls {
+            direct: (direct != url).then_some(direct),
+            calls: url,
+        })
     }
 }
 
@@ -116,8 +133,7 @@ pub enum UrlError {
     Path(String),
 }
 
-pub(crate) const PLACEHOLDERS: &str =
-    "{function_name}, {namespace}, {service_name}, {pod_name}, {pod_ip}, {pod_port} or {pod_port_N}";
+pub(crate) const PLACEHOLDERS: &str = "{function_name}, {namespace}, {service_name}, {pod_name}, {pod_ip}, {pod_port} or {pod_port_N}";
 
 /// Sample values for validating a template.
 const SAMPLE: UrlValues<'_> = UrlValues {
@@ -135,7 +151,8 @@ impl UrlTemplate {
     ///
     /// # Errors
     ///
-    /// Fails unless the text is an HTTP(S) URL with known placeholders and without credentials, query or fragment.
+    /// Fails unless the text is an HTTP(S) URL with known placeholders and without credentials,
+    /// query or fragment.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").ok_or(UrlError::Scheme)?;
@@ -153,7 +170,12 @@ impl UrlTemplate {
         }
         let (host, port) = split_authority(authority)?;
         let path = path.trim_end_matches('/').to_owned();
-        let template = Self { is_https, host: host.to_owned(), port: port.map(str::to_owned), path };
+        let template = Self {
+            is_https,
+            host: host.to_owned(),
+            port: port.map(str::to_owned),
+            path,
+        };
         template.target(&SAMPLE)?;
         Ok(template)
     }
@@ -170,7 +192,10 @@ impl UrlTemplate {
             None => 80,
             Some(port) => {
                 let port = filled(port, values)?;
-                port.parse().ok().filter(|port| *port != 0).ok_or(UrlError::Port(port))?
+                port.parse()
+                    .ok()
+                    .filter(|port| *port != 0)
+                    .ok_or(UrlError::Port(port))?
             }
         };
         let address = match host.parse::<IpAddr>() {
@@ -179,17 +204,30 @@ impl UrlTemplate {
             Err(_) => return Err(UrlError::Host(host)),
         };
         let path = filled(&self.path, values)?;
-        let url = BaseUrl { is_https: self.is_https, ..BaseUrl::http(address) };
+        let url = BaseUrl {
+            is_https: self.is_https,
+            ..BaseUrl::http(address)
+        };
         if path.is_empty() {
             return Ok(url);
         }
-        let is_path = !path.contains(['?', '#']) && http::uri::PathAndQuery::try_from(path.as_str()).is_ok();
-        if is_path { Ok(BaseUrl { path: Some(path.into()), ..url }) } else { Err(UrlError::Path(path)) }
+        let is_path =
+            !path.contains(['?', '#']) && http::uri::PathAndQuery::try_from(path.as_str()).is_ok();
+        if is_path {
+            Ok(BaseUrl {
+                path: Some(path.into()),
+                ..url
+            })
+        } else {
+            Err(UrlError::Path(path))
+        }
     }
 
     /// Returns whether each pod gets a URL of its own.
     fn names_pod(&self) -> bool {
-        ["{pod_ip}", "{pod_name}"].into_iter().any(|name| self.host.contains(name) || self.path.contains(name))
+        ["{pod_ip}", "{pod_name}"]
+            .into_iter()
+            .any(|name| self.host.contains(name) || self.path.contains(name))
     }
 }
 
@@ -197,7 +235,9 @@ impl UrlTemplate {
 fn split_authority(authority: &str) -> Result<(&str, Option<&str>), UrlError> {
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => {
-            let (host, after) = rest.split_once(']').ok_or_else(|| UrlError::Host(authority.to_owned()))?;
+            let (host, after) = rest
+                .split_once(']')
+                .ok_or_else(|| UrlError::Host(authority.to_owned()))?;
             (host, if after.is_empty() { None } else { Some(after) })
         }
         None => match authority.find(':') {
@@ -227,10 +267,12 @@ fn filled(part: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
             "namespace" => out.push_str(values.namespace),
             "service_name" => out.push_str(values.service_name.ok_or_else(no_value)?),
             "pod_name" => out.push_str(values.pod_name.ok_or_else(no_value)?),
-            "pod_ip" => write!(out, "{}", values.pod_ip.ok_or_else(no_value)?).expect("writing to a string succeeds"),
+            "pod_ip" => write!(out, "{}", values.pod_ip.ok_or_else(no_value)?)
+                .expect("writing to a string succeeds"),
             "pod_port" => out.push_str(&values.pod_port.ok_or_else(no_value)?.to_string()),
             _ => {
-                let index = port_index(name).ok_or_else(|| UrlError::Placeholder(name.to_owned()))?;
+                let index =
+                    port_index(name).ok_or_else(|| UrlError::Placeholder(name.to_owned()))?;
                 let port = values.pod_ports.get(index).ok_or_else(no_value)?;
                 write!(out, "{port}").expect("writing to a string succeeds");
             }
@@ -247,7 +289,10 @@ fn port_index(name: &str) -> Option<usize> {
 }
 
 fn is_host_name(host: &str) -> bool {
-    matches!(host.len(), 1..=253) && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
+    matches!(host.len(), 1..=253)
+        && host
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
 }
 
 #[cfg(test)]
@@ -266,12 +311,16 @@ mod tests {
 
     fn target(text: &str, values: &UrlValues<'_>) -> Result<(String, Option<String>), UrlError> {
         let target = UrlTemplate::parse(text)?.target(values)?;
-        Ok((target.address.to_string(), target.path.map(|path| path.to_string())))
+        Ok((
+            target.address.to_string(),
+            target.path.map(|path| path.to_string()),
+        ))
     }
 
     #[track_caller]
     fn check(text: &str, expected: Result<(&str, Option<&str>), UrlError>) {
-        let expected = expected.map(|(address, path)| (address.to_owned(), path.map(str::to_owned)));
+        let expected =
+            expected.map(|(address, path)| (address.to_owned(), path.map(str::to_owned)));
         assert_eq!(target(text, &VALUES), expected, "{text}");
     }
 
@@ -284,7 +333,10 @@ mod tests {
             "http://{function_name}.{namespace}.svc.cluster.local:5000",
             Ok(("fib.demo.svc.cluster.local:5000", None)),
         );
-        check("http://gateway/base/{function_name}//", Ok(("gateway:80", Some("/base/fib"))));
+        check(
+            "http://gateway/base/{function_name}//",
+            Ok(("gateway:80", Some("/base/fib"))),
+        );
         check("http://[::1]:81/a", Ok(("[::1]:81", Some("/a"))));
         check("http://[::1]", Ok(("[::1]:80", None)));
         check("http://{pod_name}", Ok(("fib-0:80", None)));
@@ -292,24 +344,62 @@ mod tests {
 
     #[test]
     fn pods_behind_a_shared_url_get_a_direct_url() {
-        let show = |url: BaseUrl| format!("{}{}", url.origin(), if url.is_service { " (Service)" } else { "" });
+        let show = |url: BaseUrl| {
+            format!(
+                "{}{}",
+                url.origin(),
+                if url.is_service { " (Service)" } else { "" }
+            )
+        };
         for (calls, pods, expected) in [
             ("http://{pod_ip}:81", None, &["http://10.0.0.7:81"][..]),
-            (POD_URL, Some("http://{pod_ip}:5000"), &["http://10.0.0.7:5000"]),
-            ("http://{pod_name}.fib", None, &["http://fib-0.fib:80 (Service)"]),
-            ("http://{function_name}", Some("http://{pod_ip}:81"), &["http://fib:80 (Service)", "http://10.0.0.7:81"]),
-            ("https://{function_name}", None, &["https://fib (Service)", "https://10.0.0.7:5000"]),
+            (
+                POD_URL,
+                Some("http://{pod_ip}:5000"),
+                &["http://10.0.0.7:5000"],
+            ),
+            (
+                "http://{pod_name}.fib",
+                None,
+                &["http://fib-0.fib:80 (Service)"],
+            ),
+            (
+                "http://{function_name}",
+                Some("http://{pod_ip}:81"),
+                &["http://fib:80 (Service)", "http://10.0.0.7:81"],
+            ),
+            (
+                "https://{function_name}",
+                None,
+                &["https://fib (Service)", "https://10.0.0.7:5000"],
+            ),
         ] {
-            let PodUrls { calls: url, direct } = UrlTemplates::parse(calls, pods).unwrap().pod_urls(&VALUES).unwrap();
-            assert_eq!([url].into_iter().chain(direct).map(show).collect::<Vec<_>>(), expected);
+            let PodUrls { calls: url, direct } = UrlTemplates::parse(calls, pods)
+                .unwrap()
+                .pod_urls(&VALUES)
+                .unwrap();
+            assert_eq!(
+                [url]
+                    .into_iter()
+                    .chain(direct)
+                    .map(show)
+                    .collect::<Vec<_>>(),
+                expected
+            );
         }
     }
 
     #[test]
     fn an_ipv6_pod_needs_no_brackets_in_the_template() {
-        let values = UrlValues { pod_ip: Some("fd00::7".parse().expect("an address")), ..VALUES };
+        let values = UrlValues {
+            pod_ip: Some("fd00::7".parse().expect("an address")),
+            ..VALUES
+        };
         for text in ["http://{pod_ip}:{pod_port}", "http://[{pod_ip}]:{pod_port}"] {
-            assert_eq!(target(text, &values), Ok(("[fd00::7]:5000".to_owned(), None)));
+            assert_eq!(
+                target(text, &values),
+                Ok(("[fd00::7]:5000".to_owned(), None))
+            );
         }
     }
 
@@ -321,9 +411,18 @@ mod tests {
         check("http://{pod_ip:5000", Err(UrlError::Brace));
         check("http://pod_ip}:5000", Err(UrlError::Brace));
         check("http://{pod}:5000", Err(UrlError::Placeholder(text("pod"))));
-        check("http://{pod_ip}:{pod_port_x}", Err(UrlError::Placeholder(text("pod_port_x"))));
-        check("http://{pod_ip}:{pod_port_2}", Err(UrlError::NoValue(text("pod_port_2"))));
-        check("http://{service_name}", Err(UrlError::NoValue(text("service_name"))));
+        check(
+            "http://{pod_ip}:{pod_port_x}",
+            Err(UrlError::Placeholder(text("pod_port_x"))),
+        );
+        check(
+            "http://{pod_ip}:{pod_port_2}",
+            Err(UrlError::NoValue(text("pod_port_2"))),
+        );
+        check(
+            "http://{service_name}",
+            Err(UrlError::NoValue(text("service_name"))),
+        );
         check("http://", Err(UrlError::Host(String::new())));
         check("http://user:password@host", Err(UrlError::UserInfo));
         check("http://a/b", Ok(("a:80", Some("/b"))));
@@ -344,7 +443,13 @@ mod tests {
 
     #[test]
     fn values_cannot_change_the_structure() {
-        let values = UrlValues { function_name: "evil/x:1", ..VALUES };
-        assert_eq!(target("http://{function_name}:80", &values), Err(UrlError::Host("evil/x:1".to_owned())));
+        let values = UrlValues {
+            function_name: "evil/x:1",
+            ..VALUES
+        };
+        assert_eq!(
+            target("http://{function_name}:80", &values),
+            Err(UrlError::Host("evil/x:1".to_owned()))
+        );
     }
 }

@@ -21,7 +21,8 @@ pub(crate) type KafkaConsumer = StreamConsumer<ConnectorContext>;
 /// Minimum interval between log lines for the same error.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Errors that are not logged: they repeat the per-broker errors, or are transient while a broker starts.
+/// Errors that are not logged: they repeat the per-broker errors, or are transient while a broker
+/// starts.
 const EXPECTED: &[RDKafkaErrorCode] = &[
     RDKafkaErrorCode::AllBrokersDown,
     RDKafkaErrorCode::CoordinatorLoadInProgress,
@@ -58,12 +59,16 @@ pub(crate) struct ClientSettings {
 
 impl ClientSettings {
     pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>) -> Self {
-        let start = if binding.starts_at_end { "latest" } else { "earliest" };
+        let start = if binding.starts_at_end {
+            "latest"
+        } else {
+            "earliest"
+        };
         let own = [
             ("group.id", &*binding.group),
             ("auto.offset.reset", start),
-            // Offsets are stored once the gateway has their records. The client commits stored offsets, also before it
-            // gives a partition away.
+            // Offsets are stored once the gateway has their records. The client commits stored
+            // offsets, also before it gives a partition away.
             ("enable.auto.commit", "true"),
             ("auto.commit.interval.ms", "200"),
             ("enable.auto.offset.store", "false"),
@@ -72,9 +77,18 @@ impl ClientSettings {
         let mut properties: BTreeMap<String, String> = DEFAULTS.iter().map(text).collect();
         properties.extend(options.properties.clone());
         properties.extend(own.iter().map(text));
-        let error_log = Arc::new(ErrorLog { binding: Arc::clone(binding), errors: Mutex::default() });
+        let error_log = Arc::new(ErrorLog {
+            binding: Arc::clone(binding),
+            errors: Mutex::default(),
+        });
         let (timeout, check_interval) = (options.kafka_timeout, options.check_interval);
-        Self { binding: Arc::clone(binding), timeout, check_interval, properties, error_log }
+        Self {
+            binding: Arc::clone(binding),
+            timeout,
+            check_interval,
+            properties,
+            error_log,
+        }
     }
 
     /// Creates a consumer that sends the numbers of revoked partitions to `revoked`.
@@ -83,8 +97,13 @@ impl ClientSettings {
         revoked: Option<UnboundedSender<Vec<i32>>>,
     ) -> io::Result<C> {
         let config: ClientConfig = self.properties.clone().into_iter().collect();
-        let context = ConnectorContext { error_log: Arc::clone(&self.error_log), revoked };
-        config.create_with_context(context).map_err(io::Error::other)
+        let context = ConnectorContext {
+            error_log: Arc::clone(&self.error_log),
+            revoked,
+        };
+        config
+            .create_with_context(context)
+            .map_err(io::Error::other)
     }
 
     pub(crate) fn report(&self, error: &KafkaError, reason: &str) {
@@ -96,7 +115,11 @@ impl ClientSettings {
         let mut errors = self.error_log.errors.lock();
         if !errors.is_empty() {
             errors.clear();
-            tracing::info!(topic = self.binding.topic, group = self.binding.group, "connected to Kafka again");
+            tracing::info!(
+                topic = self.binding.topic,
+                group = self.binding.group,
+                "connected to Kafka again"
+            );
         }
     }
 }
@@ -104,7 +127,10 @@ impl ClientSettings {
 /// Validates the client properties, first individually and then in combination.
 pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
     let rejected = |(name, value): (&String, &String)| {
-        let error = ClientConfig::new().set(name, value).create_native_config().err()?;
+        let error = ClientConfig::new()
+            .set(name, value)
+            .create_native_config()
+            .err()?;
         let reason = match error {
             KafkaError::ClientConfig(_, reason, ..) => reason,
             other => other.to_string(),
@@ -116,9 +142,15 @@ pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
         return problems;
     }
     // A combination may be invalid too, such as a mechanism without a password.
-    let binding = options.bindings.first().map(|binding| ClientSettings::new(options, &Arc::new(binding.clone())));
+    let binding = options
+        .bindings
+        .first()
+        .map(|binding| ClientSettings::new(options, &Arc::new(binding.clone())));
     let failure = binding.and_then(|settings| settings.connect::<BaseConsumer<_>>(None).err());
-    failure.map(|error| Problem::new("Kafka", error.to_string())).into_iter().collect()
+    failure
+        .map(|error| Problem::new("Kafka", error.to_string()))
+        .into_iter()
+        .collect()
 }
 
 /// Receives the client's log, error and rebalance callbacks.
@@ -141,7 +173,11 @@ impl ClientContext for ConnectorContext {
 impl ConsumerContext for ConnectorContext {
     fn pre_rebalance(&self, _consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let (Rebalance::Revoke(partitions), Some(revoked)) = (rebalance, &self.revoked) {
-            let partitions = partitions.elements().iter().map(|element| element.partition()).collect();
+            let partitions = partitions
+                .elements()
+                .iter()
+                .map(|element| element.partition())
+                .collect();
             // Without a receiver the consumer ends.
             let _ended = revoked.send(partitions).is_err();
         }
@@ -163,7 +199,10 @@ impl ErrorLog {
         let key = code.map_or_else(|| error.to_string(), |code| format!("{code:?}"));
         let now = clock::now();
         let mut errors = self.errors.lock();
-        if errors.get(&key).is_some_and(|last| now.duration_since(*last) < ERROR_LOG_INTERVAL) {
+        if errors
+            .get(&key)
+            .is_some_and(|last| now.duration_since(*last) < ERROR_LOG_INTERVAL)
+        {
             return;
         }
         errors.insert(key, now);
@@ -183,8 +222,12 @@ fn describe(code: Option<RDKafkaErrorCode>) -> &'static str {
         Some(Code::Authentication | Code::SaslAuthenticationFailed) => {
             "Kafka rejects the user or the password: check sasl.username and sasl.password"
         }
-        Some(Code::SSL) => "failed to establish TLS with Kafka: check ssl.ca.location and the broker's certificate",
-        Some(Code::UnknownTopicOrPartition | Code::UnknownTopic | Code::UnknownPartition) => "the topic does not exist",
+        Some(Code::SSL) => {
+            "failed to establish TLS with Kafka: check ssl.ca.location and the broker's certificate"
+        }
+        Some(Code::UnknownTopicOrPartition | Code::UnknownTopic | Code::UnknownPartition) => {
+            "the topic does not exist"
+        }
         Some(Code::TopicAuthorizationFailed) => {
             "the user may not read the topic: grant the operations Read and Describe on it"
         }

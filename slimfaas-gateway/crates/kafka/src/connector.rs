@@ -29,16 +29,24 @@ pub fn load_options(variables: &BTreeMap<String, String>) -> Result<KafkaOptions
     let read = |file: &str| std::fs::read_to_string(file).map_err(|error| error.to_string());
     let options = options::load(variables, read)?;
     let problems = client::check(&options);
-    if problems.is_empty() { Ok(options) } else { Err(problems) }
+    if problems.is_empty() {
+        Ok(options)
+    } else {
+        Err(problems)
+    }
 }
 
-/// Runs the connector on the calling thread until SIGTERM or SIGINT, then drains. librdkafka has its own threads.
+/// Runs the connector on the calling thread until SIGTERM or SIGINT, then drains. librdkafka has
+/// its own threads.
 ///
 /// # Errors
-/// Fails if the runtime, the signal handlers or the metrics port cannot be set up, or if a worker fails.
+/// Fails if the runtime, the signal handlers or the metrics port cannot be set up, or if a worker
+/// fails.
 pub fn run(options: &KafkaOptions) -> anyhow::Result<()> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start a runtime")?;
     let result = runtime.block_on(serve(options));
     // Calls to Kafka may still block.
     runtime.shutdown_background();
@@ -50,8 +58,8 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
     let (trigger, watch) = drain::channel();
     let metrics = Arc::<ConnectorMetrics>::default();
     let mut workers = Workers::default();
-    let listener =
-        net::listen_everywhere(options.port).with_context(|| format!("cannot listen on port {}", options.port))?;
+    let listener = net::listen_everywhere(options.port)
+        .with_context(|| format!("cannot listen on port {}", options.port))?;
     let shown = Arc::clone(&metrics);
     let server = net::status::serve(listener, move |path| match path {
         "/metrics" => (StatusCode::OK, shown.text()),
@@ -66,9 +74,15 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
         let client = client::ClientSettings::new(options, &binding);
         let gateway = Arc::new(GatewayClient::new(options, &binding, &metrics));
         let stop = watch.named(&name);
-        workers.spawn(format!("monitor of {name}"), monitor::run(client.clone(), Arc::clone(&gateway), stop.clone()));
+        workers.spawn(
+            format!("monitor of {name}"),
+            monitor::run(client.clone(), Arc::clone(&gateway), stop.clone()),
+        );
         if !matches!(binding.delivery, DeliveryMode::Wake(_)) {
-            workers.spawn(format!("consumer of {name}"), consumer::run(client, gateway, stop));
+            workers.spawn(
+                format!("consumer of {name}"),
+                consumer::run(client, gateway, stop),
+            );
         }
         tracing::info!(
             topic = binding.topic,
@@ -86,5 +100,8 @@ async fn serve(options: &KafkaOptions) -> anyhow::Result<()> {
         signal = termination.wait() => tracing::info!(signal, "stopping"),
     }
     trigger.drain(DRAIN_TIMEOUT).await;
-    workers.join(Duration::from_secs(5)).await.map_or(Ok(()), |failure| Err(failure.into()))
+    workers
+        .join(Duration::from_secs(5))
+        .await
+        .map_or(Ok(()), |failure| Err(failure.into()))
 }

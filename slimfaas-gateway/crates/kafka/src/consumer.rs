@@ -23,23 +23,37 @@ use crate::request::RecordRequest;
 
 /// Memory budget for the undelivered records of a binding, in KiB.
 const BUDGET_KIB: u32 = 32 * 1024;
-/// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are fetched again.
+/// Maximum wait for permits before a partition is paused. Pausing is costly: prefetched records are
+/// fetched again.
 const FULL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval for resuming paused partitions.
 const RESUME_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Consumes the topic until the drain. Broker errors are logged and retried.
-pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, mut stop: Watch) -> io::Result<()> {
+pub(crate) async fn run(
+    settings: ClientSettings,
+    gateway: Arc<GatewayClient>,
+    mut stop: Watch,
+) -> io::Result<()> {
     let (sender, mut revoked) = mpsc::unbounded_channel();
     let consumer: Arc<KafkaConsumer> = Arc::new(settings.connect(Some(sender))?);
-    consumer.subscribe(&[&settings.binding.topic]).map_err(io::Error::other)?;
+    consumer
+        .subscribe(&[&settings.binding.topic])
+        .map_err(io::Error::other)?;
     let budget = Arc::new(Semaphore::new(BUDGET_KIB as usize));
     let (partitions, tasks) = (BTreeMap::new(), JoinSet::new());
-    let mut assigned = Assigned { consumer: Arc::clone(&consumer), gateway, budget, partitions, tasks };
+    let mut assigned = Assigned {
+        consumer: Arc::clone(&consumer),
+        gateway,
+        budget,
+        partitions,
+        tasks,
+    };
     let mut resume = interval(RESUME_INTERVAL);
     loop {
         tokio::select! {
-            // A revocation is handled before the partition's next record, which may come from a new assignment.
+            // A revocation is handled before the partition's next record, which may come from a new
+            // assignment.
             biased;
             Some(partitions) = revoked.recv() => assigned.revoke(&partitions),
             () = stop.signaled() => break,
@@ -70,25 +84,51 @@ struct Assigned {
 }
 
 impl Assigned {
-    /// Sends a record to its partition's task, and pauses the partition if the record gets no permits in time.
+    /// Sends a record to its partition's task, and pauses the partition if the record gets no
+    /// permits in time.
     async fn accept(&mut self, number: i32, offset: i64, request: RecordRequest) -> io::Result<()> {
-        if self.partitions.get(&number).is_some_and(|partition| offset < partition.next) {
-            tracing::warn!(partition = number, offset, "offsets were reset: the topic was recreated or truncated");
+        if self
+            .partitions
+            .get(&number)
+            .is_some_and(|partition| offset < partition.next)
+        {
+            tracing::warn!(
+                partition = number,
+                offset,
+                "offsets were reset: the topic was recreated or truncated"
+            );
             self.revoke(&[number]);
         }
         let partition = self.partitions.entry(number).or_insert_with(|| {
             let window = Arc::new(Semaphore::new(WINDOW));
             let (records, received) = mpsc::unbounded_channel();
-            let task = crate::partition::run(number, Arc::clone(&self.consumer), Arc::clone(&self.gateway), received);
-            Partition { window, records, next: 0, is_paused: false, task: self.tasks.spawn(task) }
+            let task = crate::partition::run(
+                number,
+                Arc::clone(&self.consumer),
+                Arc::clone(&self.gateway),
+                received,
+            );
+            Partition {
+                window,
+                records,
+                next: 0,
+                is_paused: false,
+                task: self.tasks.spawn(task),
+            }
         });
         let window = Arc::clone(&partition.window).acquire_owned();
         let budget = Arc::clone(&self.budget).acquire_many_owned(request.kib().min(BUDGET_KIB));
-        let permits = timeout(FULL_TIMEOUT, async { (window.await.ok(), budget.await.ok()) }).await.ok();
+        let permits = timeout(FULL_TIMEOUT, async {
+            (window.await.ok(), budget.await.ok())
+        })
+        .await
+        .ok();
         partition.next = offset + 1;
         if permits.is_none() && !partition.is_paused {
             partition.is_paused = true;
-            self.consumer.pause(&list(&self.gateway.binding, number)).map_err(io::Error::other)?;
+            self.consumer
+                .pause(&list(&self.gateway.binding, number))
+                .map_err(io::Error::other)?;
             self.count_paused();
         }
         // The task runs until its sender is dropped.
@@ -102,13 +142,20 @@ impl Assigned {
     /// Resumes paused partitions that have capacity again.
     fn resume(&mut self) -> io::Result<()> {
         let has_budget = self.budget.available_permits() >= BUDGET_KIB as usize / 2;
-        let has_capacity = |partition: &Partition| has_budget && partition.window.available_permits() >= WINDOW / 2;
-        let paused = self.partitions.iter_mut().filter(|(_, partition)| partition.is_paused && has_capacity(partition));
+        let has_capacity = |partition: &Partition| {
+            has_budget && partition.window.available_permits() >= WINDOW / 2
+        };
+        let paused = self
+            .partitions
+            .iter_mut()
+            .filter(|(_, partition)| partition.is_paused && has_capacity(partition));
         let mut resumed = false;
         for (number, partition) in paused {
             partition.is_paused = false;
             resumed = true;
-            self.consumer.resume(&list(&self.gateway.binding, *number)).map_err(io::Error::other)?;
+            self.consumer
+                .resume(&list(&self.gateway.binding, *number))
+                .map_err(io::Error::other)?;
         }
         if resumed {
             self.count_paused();
@@ -119,23 +166,38 @@ impl Assigned {
     /// Drops the undelivered records of revoked partitions, which another consumer may now read.
     fn revoke(&mut self, numbers: &[i32]) {
         for number in numbers {
-            let Some(partition) = self.partitions.remove(number) else { continue };
+            let Some(partition) = self.partitions.remove(number) else {
+                continue;
+            };
             partition.task.abort();
             if partition.is_paused {
-                // It would still be paused when it is assigned again. Fails if the client has forgotten it already.
-                let _forgotten = self.consumer.resume(&list(&self.gateway.binding, *number)).is_err();
+                // It would still be paused when it is assigned again. Fails if the client has
+                // forgotten it already.
+                let _forgotten = self
+                    .consumer
+                    .resume(&list(&self.gateway.binding, *number))
+                    .is_err();
             }
         }
         self.count_paused();
     }
 
     fn count_paused(&self) {
-        let paused = self.partitions.values().filter(|partition| partition.is_paused).count();
-        let gauge = self.gateway.metrics.paused.with_label_values(&labels(&self.gateway.binding));
+        let paused = self
+            .partitions
+            .values()
+            .filter(|partition| partition.is_paused)
+            .count();
+        let gauge = self
+            .gateway
+            .metrics
+            .paused
+            .with_label_values(&labels(&self.gateway.binding));
         gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
-    /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their offsets.
+    /// Waits for in-flight requests, within the drain timeout. Dropping the consumer commits their
+    /// offsets.
     async fn finish(mut self, stop: &mut Watch) {
         self.partitions.clear();
         tokio::select! {

@@ -22,14 +22,16 @@ use crate::options::{Binding, KafkaOptions};
 use crate::request::RecordRequest;
 use crate::verdict::{DeliveryVerdict, RETRY_SECONDS, RouteKind, backoff, classify, problem};
 
-/// Timeout for a function's response, or for all deliveries of an event. The gateway's own timeouts are shorter.
+/// Timeout for a function's response, or for all deliveries of an event. The gateway's own timeouts
+/// are shorter.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// TCP keepalive interval; detects a dead gateway within a minute.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Retention of a record's idempotency key. Uncommitted records are sent again after a restart, which the kubelet may
-/// delay by five minutes, and only when the backlogs of other partitions leave them a turn.
+/// Retention of a record's idempotency key. Uncommitted records are sent again after a restart,
+/// which the kubelet may delay by five minutes, and only when the backlogs of other partitions
+/// leave them a turn.
 const KEY_RETENTION_SECS: u32 = 600;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -78,7 +80,8 @@ struct GatewayResult {
 }
 
 impl GatewayResult {
-    /// Reads a response to its end, since closing the connection would cancel the function's handler.
+    /// Reads a response to its end, since closing the connection would cancel the function's
+    /// handler.
     async fn read(kind: RouteKind, response: Response<Incoming>) -> Self {
         let (head, mut body) = response.into_parts();
         let mut start = Vec::new();
@@ -93,24 +96,42 @@ impl GatewayResult {
             start.extend_from_slice(&data[..data.len().min(RESPONSE_BYTES_MAX - start.len())]);
         }
         let retry_after = match kind {
-            RouteKind::Sync => delivery::retry_after(&head.headers, clock::utc().into()).min(RETRY_AFTER_IN_MEMORY_MAX),
+            RouteKind::Sync => delivery::retry_after(&head.headers, clock::utc().into())
+                .min(RETRY_AFTER_IN_MEMORY_MAX),
             // The gateway's own value is a constant, during which a short queue would run empty.
             RouteKind::Async => Duration::ZERO,
         };
         let status = head.status.as_u16();
-        let detail = head.headers.get(header::LOCATION).map_or(start.as_slice(), |location| location.as_bytes());
+        let detail = head
+            .headers
+            .get(header::LOCATION)
+            .map_or(start.as_slice(), |location| location.as_bytes());
         let detail = String::from_utf8_lossy(&detail[..detail.len().min(200)]).into_owned();
         let verdict = classify(kind, status, problem(&start).as_deref());
-        Self { verdict, cause: status.to_string(), detail, retry_after }
+        Self {
+            verdict,
+            cause: status.to_string(),
+            detail,
+            retry_after,
+        }
     }
 
     fn incomplete(verdict: DeliveryVerdict, error: anyhow::Error) -> Self {
-        Self { verdict, cause: "none".to_owned(), detail: format!("{error:#}"), retry_after: Duration::ZERO }
+        Self {
+            verdict,
+            cause: "none".to_owned(),
+            detail: format!("{error:#}"),
+            retry_after: Duration::ZERO,
+        }
     }
 }
 
 impl GatewayClient {
-    pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>, metrics: &Arc<ConnectorMetrics>) -> Self {
+    pub(crate) fn new(
+        options: &KafkaOptions,
+        binding: &Arc<Binding>,
+        metrics: &Arc<ConnectorMetrics>,
+    ) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(options.http_timeout));
@@ -118,7 +139,9 @@ impl GatewayClient {
         connector.set_keepalive_interval(Some(KEEPALIVE));
         connector.set_keepalive_retries(Some(3));
         let mut client = Client::builder(TokioExecutor::new());
-        client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
+        client
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT);
         Self {
             binding: Arc::clone(binding),
             metrics: Arc::clone(metrics),
@@ -145,11 +168,16 @@ impl GatewayClient {
         let (mut waits, mut failures) = (0, 0);
         let (mut permit, mut retry_lock) = (None, None);
         loop {
-            // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's permit.
+            // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's
+            // permit.
             if permit.is_none() {
                 permit = Some(self.permits.acquire().await.expect("it is never closed"));
             }
-            let kind = if self.queue_route.is_some() { RouteKind::Sync } else { RouteKind::Async };
+            let kind = if self.queue_route.is_some() {
+                RouteKind::Sync
+            } else {
+                RouteKind::Async
+            };
             let mut result = self.send(&self.route, kind, record).await;
             if result.verdict == DeliveryVerdict::Failed && failures < RETRY_SECONDS.len() {
                 (permit, retry_lock) = (None, None);
@@ -158,13 +186,23 @@ impl GatewayClient {
                 failures += 1;
                 continue;
             }
-            let is_over = matches!(result.verdict, DeliveryVerdict::Failed | DeliveryVerdict::Rejected);
+            let is_over = matches!(
+                result.verdict,
+                DeliveryVerdict::Failed | DeliveryVerdict::Rejected
+            );
             if let Some(queue) = self.queue_route.as_ref().filter(|_| is_over) {
                 // The queue retries the record, and finally keeps it as a dead letter.
                 let (status, detail) = (result.cause, result.detail);
                 result = self.send(queue, RouteKind::Async, record).await;
                 if result.verdict == DeliveryVerdict::Delivered {
-                    tracing::warn!(topic, partition, offset, status, detail, "the function failed; queued the record");
+                    tracing::warn!(
+                        topic,
+                        partition,
+                        offset,
+                        status,
+                        detail,
+                        "the function failed; queued the record"
+                    );
                     return "set_aside";
                 }
             }
@@ -195,8 +233,8 @@ impl GatewayClient {
                         );
                     }
                     metrics::count(&self.metrics.waits, &self.binding, &result.cause);
-                    // The queue would reject all other records too, so only one retries. Functions and subscribers may
-                    // respond differently to each record.
+                    // The queue would reject all other records too, so only one retries. Functions
+                    // and subscribers may respond differently to each record.
                     if is_queued(&self.route) && retry_lock.is_none() {
                         // No backoff here: the previous holder of the lock may have succeeded.
                         retry_lock = Some(self.retry_lock.lock().await);
@@ -222,37 +260,68 @@ impl GatewayClient {
 
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
         let result = self.send_once(route, kind, record, is_queued(route)).await;
-        // The key belongs to another request, or the gateway has no room for keys. The record must not suffer for it.
-        let is_key_rejected = result.cause == "422" || result.detail.contains("function_retained_bytes");
-        if is_queued(route) && is_key_rejected { self.send_once(route, kind, record, false).await } else { result }
+        // The key belongs to another request, or the gateway has no room for keys. The record must
+        // not suffer for it.
+        let is_key_rejected =
+            result.cause == "422" || result.detail.contains("function_retained_bytes");
+        if is_queued(route) && is_key_rejected {
+            self.send_once(route, kind, record, false).await
+        } else {
+            result
+        }
     }
 
-    async fn send_once(&self, route: &str, kind: RouteKind, record: &RecordRequest, is_keyed: bool) -> GatewayResult {
-        let limit = if is_queued(route) { self.http_timeout } else { CALL_TIMEOUT };
+    async fn send_once(
+        &self,
+        route: &str,
+        kind: RouteKind,
+        record: &RecordRequest,
+        is_keyed: bool,
+    ) -> GatewayResult {
+        let limit = if is_queued(route) {
+            self.http_timeout
+        } else {
+            CALL_TIMEOUT
+        };
         let sent = timeout(limit, async {
             let (in_use, released) = oneshot::channel();
-            let body = Bytes::from_owner(TrackedBody { bytes: record.body.clone(), _in_use: in_use });
+            let body = Bytes::from_owner(TrackedBody {
+                bytes: record.body.clone(),
+                _in_use: in_use,
+            });
             let mut headers = record.headers.clone();
             if is_keyed {
                 headers.insert("idempotency-key", record.key.clone());
-                headers.insert("slimfaas-idempotency-ttl", HeaderValue::from(KEY_RETENTION_SECS));
+                headers.insert(
+                    "slimfaas-idempotency-ttl",
+                    HeaderValue::from(KEY_RETENTION_SECS),
+                );
             }
             let response = self.post(route, headers, body).await?;
             let result = GatewayResult::read(kind, response).await;
             if result.verdict == DeliveryVerdict::Delivered {
-                // A function may respond before it reads the record, whose offset must not be committed yet.
+                // A function may respond before it reads the record, whose offset must not be
+                // committed yet.
                 let _closed = released.await;
             }
             anyhow::Ok(result)
         });
-        let result = sent.await.unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}")));
+        let result = sent
+            .await
+            .unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}")));
         result.unwrap_or_else(|error| GatewayResult::incomplete(DeliveryVerdict::Wait, error))
     }
 
-    async fn post(&self, route: &str, headers: HeaderMap, body: Bytes) -> anyhow::Result<Response<Incoming>> {
+    async fn post(
+        &self,
+        route: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> anyhow::Result<Response<Incoming>> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = Uri::try_from(format!("{}{route}", self.base)).context("invalid address")?;
+        *request.uri_mut() =
+            Uri::try_from(format!("{}{route}", self.base)).context("invalid address")?;
         *request.headers_mut() = headers;
         Ok(self.client.request(request).await?)
     }
@@ -260,8 +329,15 @@ impl GatewayClient {
     /// Wakes the binding's function.
     pub(crate) async fn wake(&self) -> anyhow::Result<()> {
         let request = self.post(&self.wake_route, HeaderMap::new(), Bytes::new());
-        let status = timeout(self.http_timeout, request).await.context("no response")??.status().as_u16();
-        anyhow::ensure!((200..300).contains(&status), "the gateway responded with {status}");
+        let status = timeout(self.http_timeout, request)
+            .await
+            .context("no response")??
+            .status()
+            .as_u16();
+        anyhow::ensure!(
+            (200..300).contains(&status),
+            "the gateway responded with {status}"
+        );
         Ok(())
     }
 }

@@ -10,7 +10,9 @@ pub(crate) struct Lanes<R> {
 
 impl<R> Default for Lanes<R> {
     fn default() -> Self {
-        Self { waiting: BTreeMap::new() }
+        Self {
+            waiting: BTreeMap::new(),
+        }
     }
 }
 
@@ -47,7 +49,12 @@ mod tests {
         assert_eq!(lanes.enter(b"b", 3), Some(3));
         assert_eq!(lanes.enter(b"a", 4), None);
         assert_eq!(
-            [lanes.leave(b"a"), lanes.leave(b"a"), lanes.leave(b"a"), lanes.leave(b"b")],
+            [
+                lanes.leave(b"a"),
+                lanes.leave(b"a"),
+                lanes.leave(b"a"),
+                lanes.leave(b"b")
+            ],
             [Some(2), Some(4), None, None]
         );
         assert!(lanes.waiting.is_empty());

@@ -16,7 +16,11 @@ const EXIT_CONFIG: u8 = 64;
 ///
 /// Options are environment variables: see docs/kafka.md.
 #[derive(Parser)]
-#[command(name = "slimfaas-kafka", version, after_help = "Exit status: 0 stopped, 1 failure, 64 invalid options.")]
+#[command(
+    name = "slimfaas-kafka",
+    version,
+    after_help = "Exit status: 0 stopped, 1 failure, 64 invalid options."
+)]
 struct KafkaCli {
     /// Log filter, for example `info` or `info,librdkafka=debug`
     #[arg(long, env = "SLIMFAAS_LOG", default_value = "info")]
@@ -25,12 +29,21 @@ struct KafkaCli {
 
 fn main() -> ExitCode {
     let KafkaCli { log: filter } = KafkaCli::parse();
-    let format = if io::stderr().is_terminal() { LogFormat::Text } else { LogFormat::Json };
+    let format = if io::stderr().is_terminal() {
+        LogFormat::Text
+    } else {
+        LogFormat::Json
+    };
     let options = match slimfaas_kafka::load_options(&env::process_variables()) {
         Ok(options) => options,
         Err(problems) => return report_invalid(&problems),
     };
-    let started = log::start(&Log { filter, format, no_color: false }).map_err(anyhow::Error::from);
+    let started = log::start(&Log {
+        filter,
+        format,
+        no_color: false,
+    })
+    .map_err(anyhow::Error::from);
     match started.and_then(|()| slimfaas_kafka::run(&options)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -43,7 +56,9 @@ fn main() -> ExitCode {
 
 fn report_invalid(problems: &[Problem]) -> ExitCode {
     let mut text = "slimfaas-kafka: the environment has invalid options\n".to_owned();
-    problems.iter().for_each(|problem| text += &format!("  {problem}\n"));
+    problems
+        .iter()
+        .for_each(|problem| text += &format!("  {problem}\n"));
     let _closed = io::stderr().write_all(text.as_bytes());
     ExitCode::from(EXIT_CONFIG)
 }

@@ -1,5 +1,5 @@
-//! The connector's metrics in the Prometheus text format. The three metrics of SlimFaas (.NET) keep their names and
-//! labels.
+//! The connector's metrics in the Prometheus text format. The three metrics of SlimFaas (.NET) keep
+//! their names and labels.
 
 use prometheus::{
     IntCounterVec, IntGaugeVec, Registry, TextEncoder, register_int_counter_vec_with_registry,
@@ -24,18 +24,41 @@ impl Default for ConnectorMetrics {
         const VALID: &str = "names and labels are valid constants";
         let registry = Registry::new_custom(Some("slimfaaskafka".to_owned()), None).expect(VALID);
         let gauge = |name: &str, help: &str| {
-            register_int_gauge_vec_with_registry!(name, help, &["topic", "group", "function"], registry).expect(VALID)
+            register_int_gauge_vec_with_registry!(
+                name,
+                help,
+                &["topic", "group", "function"],
+                registry
+            )
+            .expect(VALID)
         };
         let counter = |name: &str, label, help: &str| {
             let labels = ["topic", "group", "function", label];
             register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(VALID)
         };
         Self {
-            pending: gauge("pending_messages", "Records of the topic that the group has not committed."),
-            paused: gauge("paused_partitions", "Partitions that are paused until the gateway accepts more records."),
-            last_activity: gauge("last_activity_timestamp_seconds", "When the group last committed an offset."),
-            records: counter("records_total", "outcome", "Records by outcome: delivered, set_aside or skipped."),
-            waits: counter("waits_total", "status", "Responses after which a record was retried, by status."),
+            pending: gauge(
+                "pending_messages",
+                "Records of the topic that the group has not committed.",
+            ),
+            paused: gauge(
+                "paused_partitions",
+                "Partitions that are paused until the gateway accepts more records.",
+            ),
+            last_activity: gauge(
+                "last_activity_timestamp_seconds",
+                "When the group last committed an offset.",
+            ),
+            records: counter(
+                "records_total",
+                "outcome",
+                "Records by outcome: delivered, set_aside or skipped.",
+            ),
+            waits: counter(
+                "waits_total",
+                "status",
+                "Responses after which a record was retried, by status.",
+            ),
             wakeups: counter("wakeups_total", "reason", "Wake requests, by reason."),
             registry,
         }
@@ -44,7 +67,9 @@ impl Default for ConnectorMetrics {
 
 impl ConnectorMetrics {
     pub(crate) fn text(&self) -> String {
-        TextEncoder::new().encode_to_string(&self.registry.gather()).expect("gathered families are not empty")
+        TextEncoder::new()
+            .encode_to_string(&self.registry.gather())
+            .expect("gathered families are not empty")
     }
 }
 
@@ -56,7 +81,9 @@ pub(crate) fn labels(binding: &Binding) -> [&str; 3] {
 /// Increments a binding's counter whose own label has `value`.
 pub(crate) fn count(counter: &IntCounterVec, binding: &Binding, value: &str) {
     let [topic, group, function] = labels(binding);
-    counter.with_label_values(&[topic, group, function, value]).inc();
+    counter
+        .with_label_values(&[topic, group, function, value])
+        .inc();
 }
 
 #[cfg(test)]

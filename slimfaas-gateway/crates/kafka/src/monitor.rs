@@ -22,7 +22,11 @@ struct Lag {
     committed: i64,
 }
 
-pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, mut stop: Watch) -> io::Result<()> {
+pub(crate) async fn run(
+    settings: ClientSettings,
+    gateway: Arc<GatewayClient>,
+    mut stop: Watch,
+) -> io::Result<()> {
     let consumer: Arc<BaseConsumer<ConnectorContext>> = Arc::new(settings.connect(None)?);
     let mut checks = interval(settings.check_interval);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -44,18 +48,36 @@ pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, m
             Err(error) => {
                 settings.report(&error, "failed to read the group's offsets");
                 // The value is unknown, and zero would be misleading.
-                gateway.metrics.pending.remove_label_values(&labels(&settings.binding)).ok();
+                gateway
+                    .metrics
+                    .pending
+                    .remove_label_values(&labels(&settings.binding))
+                    .ok();
                 continue;
             }
         };
-        gateway.metrics.pending.with_label_values(&labels(&settings.binding)).set(lag.pending);
-        if last_committed.replace(lag.committed).is_some_and(|last| last != lag.committed) {
+        gateway
+            .metrics
+            .pending
+            .with_label_values(&labels(&settings.binding))
+            .set(lag.pending);
+        if last_committed
+            .replace(lag.committed)
+            .is_some_and(|last| last != lag.committed)
+        {
             let seconds = i64::try_from(clock::unix_millis() / 1000).unwrap_or(i64::MAX);
-            gateway.metrics.last_activity.with_label_values(&labels(&settings.binding)).set(seconds);
+            gateway
+                .metrics
+                .last_activity
+                .with_label_values(&labels(&settings.binding))
+                .set(seconds);
         }
         if let DeliveryMode::Wake(rule) = &settings.binding.delivery {
             settings.recovered();
-            let Some(reason) = seen.check(rule, lag.pending, lag.committed, Tick::of(clock::now())) else { continue };
+            let Some(reason) = seen.check(rule, lag.pending, lag.committed, Tick::of(clock::now()))
+            else {
+                continue;
+            };
             let function = &settings.binding.target;
             match gateway.wake().await {
                 Ok(()) => {
@@ -77,7 +99,10 @@ pub(crate) async fn run(settings: ClientSettings, gateway: Arc<GatewayClient>, m
 }
 
 /// Measures the lag. Blocks for several round trips to the brokers.
-fn measure(consumer: &BaseConsumer<ConnectorContext>, settings: &ClientSettings) -> Result<Lag, KafkaError> {
+fn measure(
+    consumer: &BaseConsumer<ConnectorContext>,
+    settings: &ClientSettings,
+) -> Result<Lag, KafkaError> {
     let (topic, timeout) = (&*settings.binding.topic, settings.timeout);
     // Runs the client's callbacks, for example for a failed authentication.
     let _nothing = consumer.poll(std::time::Duration::ZERO);
@@ -92,7 +117,10 @@ fn measure(consumer: &BaseConsumer<ConnectorContext>, settings: &ClientSettings)
         });
     }
     let committed = consumer.committed_offsets(partitions, timeout)?;
-    let mut lag = Lag { pending: 0, committed: 0 };
+    let mut lag = Lag {
+        pending: 0,
+        committed: 0,
+    };
     for element in committed.elements() {
         element.error()?;
         let (low, high) = consumer.fetch_watermarks(topic, element.partition(), timeout)?;

@@ -14,11 +14,14 @@ use crate::lanes::Lanes;
 use crate::progress::Progress;
 use crate::request::RecordRequest;
 
-/// Maximum number of records from the oldest undelivered one on. Bounds the redeliveries after a crash.
+/// Maximum number of records from the oldest undelivered one on. Bounds the redeliveries after a
+/// crash.
 pub(crate) const WINDOW: usize = 2000;
 
-/// The window and memory permits that a record holds until its offset can be committed; `None` if the wait timed out.
-pub(crate) type RecordPermits = Option<(Option<OwnedSemaphorePermit>, Option<OwnedSemaphorePermit>)>;
+/// The window and memory permits that a record holds until its offset can be committed; `None` if
+/// the wait timed out.
+pub(crate) type RecordPermits =
+    Option<(Option<OwnedSemaphorePermit>, Option<OwnedSemaphorePermit>)>;
 
 /// The consumer's side of a partition.
 pub(crate) struct Partition {
@@ -55,8 +58,8 @@ pub(crate) async fn run(
                     deliveries.spawn(deliver(next, request));
                 }
                 if let Some(committable) = progress.finish(offset) {
-                    // Fails if the partition was just revoked: then its next reader repeats these records. The client
-                    // counts from the last processed offset.
+                    // Fails if the partition was just revoked: then its next reader repeats these
+                    // records. The client counts from the last processed offset.
                     let _revoked = consumer.store_offset(&gateway.binding.topic, partition, committable - 1).is_err();
                 }
             }

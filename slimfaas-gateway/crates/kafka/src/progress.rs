@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// The records of one partition from the first unfinished one on. Each keeps a guard until its offset can be committed,
-/// which bounds how many records are consumed again after a crash.
+/// The records of one partition from the first unfinished one on. Each keeps a guard until its
+/// offset can be committed, which bounds how many records are consumed again after a crash.
 #[derive(Debug)]
 pub(crate) struct Progress<G> {
     records: VecDeque<Received<G>>,
@@ -18,24 +18,40 @@ struct Received<G> {
 
 impl<G> Default for Progress<G> {
     fn default() -> Self {
-        Self { records: VecDeque::new() }
+        Self {
+            records: VecDeque::new(),
+        }
     }
 }
 
 impl<G> Progress<G> {
     /// Adds a record. Offsets must increase; compaction and transaction markers leave gaps.
     pub(crate) fn receive(&mut self, offset: i64, guard: G) {
-        debug_assert!(self.records.back().is_none_or(|last| last.offset < offset), "offsets rise");
-        self.records.push_back(Received { offset, is_finished: false, _guard: guard });
+        debug_assert!(
+            self.records.back().is_none_or(|last| last.offset < offset),
+            "offsets rise"
+        );
+        self.records.push_back(Received {
+            offset,
+            is_finished: false,
+            _guard: guard,
+        });
     }
 
     /// Marks a record as delivered, and returns the offset to commit if it has advanced.
     pub(crate) fn finish(&mut self, offset: i64) -> Option<i64> {
-        let index = self.records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+        let index = self
+            .records
+            .binary_search_by_key(&offset, |record| record.offset)
+            .ok()?;
         self.records[index].is_finished = true;
         let mut committable = None;
         while let Some(first) = self.records.pop_front_if(|first| first.is_finished) {
-            committable = Some(self.records.front().map_or(first.offset + 1, |next| next.offset));
+            committable = Some(
+                self.records
+                    .front()
+                    .map_or(first.offset + 1, |next| next.offset),
+            );
         }
         committable
     }
@@ -61,7 +77,11 @@ mod tests {
         for (offset, committable) in finished {
             assert_eq!(progress.finish(offset), committable, "{offset}");
         }
-        assert_eq!(Rc::strong_count(&guard), 3, "records 7 and 8 keep their guards");
+        assert_eq!(
+            Rc::strong_count(&guard),
+            3,
+            "records 7 and 8 keep their guards"
+        );
         assert_eq!(progress.finish(7), Some(9));
         assert!(progress.records.is_empty());
     }

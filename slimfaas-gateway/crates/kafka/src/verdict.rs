@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use slimfaas_model::delivery;
 
-/// Retry delays of a failed in-order delivery, in seconds. After the last one, the record goes to the function's queue.
+/// Retry delays of a failed in-order delivery, in seconds. After the last one, the record goes to
+/// the function's queue.
 pub(crate) const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 16];
 
 /// Initial backoff while the gateway accepts no records; doubles up to the maximum below.
@@ -31,16 +32,18 @@ pub(crate) enum DeliveryVerdict {
     Rejected,
 }
 
-/// Classifies a complete response. `problem` is the problem type if the gateway itself rejected the request.
+/// Classifies a complete response. `problem` is the problem type if the gateway itself rejected the
+/// request.
 pub(crate) fn classify(route: RouteKind, status: u16, problem: Option<&str>) -> DeliveryVerdict {
     match (route, status) {
         (RouteKind::Async, 200..=299) => DeliveryVerdict::Delivered,
         (RouteKind::Sync, _) if delivery::is_success(status) => DeliveryVerdict::Delivered,
-        // Only these are about the record. Others, such as 403 and 404, come from a configuration that can be
-        // corrected.
+        // Only these are about the record. Others, such as 403 and 404, come from a configuration
+        // that can be corrected.
         (RouteKind::Async, 400 | 413 | 414 | 415 | 422 | 431) => DeliveryVerdict::Rejected,
         (RouteKind::Async, _) | (RouteKind::Sync, 408 | 425 | 429) => DeliveryVerdict::Wait,
-        // The queue follows redirects: only the gateway knows whether a `Location` names the function's replica.
+        // The queue follows redirects: only the gateway knows whether a `Location` names the
+        // function's replica.
         (RouteKind::Sync, 300..=499) => DeliveryVerdict::Rejected,
         // A record may be what makes the function crash or hang.
         (RouteKind::Sync, _) => match problem {
@@ -57,12 +60,16 @@ pub(crate) fn problem(body: &[u8]) -> Option<String> {
         r#type: String,
     }
     let ProblemType { r#type } = serde_json::from_slice(body).ok()?;
-    r#type.strip_prefix("urn:slimfaas:problem:").map(str::to_owned)
+    r#type
+        .strip_prefix("urn:slimfaas:problem:")
+        .map(str::to_owned)
 }
 
 /// Returns the delay before the next attempt, after `waits` consecutive delays.
 pub(crate) fn backoff(waits: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(1 << waits.min(10)).min(BACKOFF_MAX)
+    BACKOFF_MIN
+        .saturating_mul(1 << waits.min(10))
+        .min(BACKOFF_MAX)
 }
 
 #[cfg(test)]
@@ -74,7 +81,11 @@ mod tests {
         use DeliveryVerdict::{Delivered, Failed, Rejected, Wait};
         use RouteKind::{Async, Sync};
         let check = |route, status, problem, expected| {
-            assert_eq!(classify(route, status, problem), expected, "{route:?} {status} {problem:?}");
+            assert_eq!(
+                classify(route, status, problem),
+                expected,
+                "{route:?} {status} {problem:?}"
+            );
         };
         check(Async, 202, None, Delivered);
         check(Async, 204, None, Delivered);
@@ -107,6 +118,9 @@ mod tests {
 
     #[test]
     fn backoff_grows_to_a_limit() {
-        assert_eq!([0, 2, 90].map(|waits| backoff(waits).as_millis()), [100, 400, 2000]);
+        assert_eq!(
+            [0, 2, 90].map(|waits| backoff(waits).as_millis()),
+            [100, 400, 2000]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Decides when to wake a function that consumes a topic itself, by the rules of SlimFaas (.NET). Pure.
+//! Decides when to wake a function that consumes a topic itself, by the rules of SlimFaas (.NET).
+//! Pure.
 
 use std::time::Duration;
 
@@ -22,13 +23,22 @@ pub(crate) struct WakeState {
 
 impl WakeState {
     /// Returns the reason to wake the function now. `committed` is the sum over all partitions.
-    pub(crate) fn check(&mut self, rule: &WakeRule, pending: i64, committed: i64, now: Tick) -> Option<&'static str> {
+    pub(crate) fn check(
+        &mut self,
+        rule: &WakeRule,
+        pending: i64,
+        committed: i64,
+        now: Tick,
+    ) -> Option<&'static str> {
         let consumed = committed - self.committed.replace(committed).unwrap_or(committed);
         if consumed >= rule.min_consumed {
             self.active = Some(now);
         }
         let is_within = |tick: Option<Tick>, time| tick.is_some_and(|tick| tick.until(now) < time);
-        let reason = match (pending >= rule.min_pending, is_within(self.active, rule.keep_alive)) {
+        let reason = match (
+            pending >= rule.min_pending,
+            is_within(self.active, rule.keep_alive),
+        ) {
             (true, true) => "pending_and_activity",
             (true, false) => "pending",
             (false, true) => "activity",
@@ -54,9 +64,15 @@ mod tests {
     #[test]
     fn wakes_for_pending_records_and_for_activity() {
         let seconds = Duration::from_secs;
-        let rule = WakeRule { min_pending: 1, min_consumed: 1, keep_alive: seconds(60), cooldown: seconds(30) };
+        let rule = WakeRule {
+            min_pending: 1,
+            min_consumed: 1,
+            keep_alive: seconds(60),
+            cooldown: seconds(30),
+        };
         let mut seen = WakeState::default();
-        let mut check = |at: u64, pending, committed| seen.check(&rule, pending, committed, Tick(1000 * at));
+        let mut check =
+            |at: u64, pending, committed| seen.check(&rule, pending, committed, Tick(1000 * at));
         assert_eq!(check(1, 0, 100), None);
         assert_eq!(check(6, 5, 100), Some("pending"));
         assert_eq!(check(11, 5, 100), None, "within the cooldown");

@@ -49,25 +49,40 @@ pub struct BaseUrl {
     pub path: Option<Arc<str>>,
     /// Connections use TLS.
     pub is_https: bool,
-    /// The host is a DNS name of a Kubernetes Service, whose routes lag behind the readiness of its pods.
+    /// The host is a DNS name of a Kubernetes Service, whose routes lag behind the readiness of its
+    /// pods.
     pub is_service: bool,
 }
 
 impl BaseUrl {
     /// Creates the URL `http://{address}`.
     pub fn http(address: Address) -> Self {
-        Self { address, path: None, is_https: false, is_service: false }
+        Self {
+            address,
+            path: None,
+            is_https: false,
+            is_service: false,
+        }
     }
 
-    /// Returns the value of the `Host` header. It omits the default port of HTTPS, which some virtual hosts reject.
+    /// Returns the value of the `Host` header. It omits the default port of HTTPS, which some
+    /// virtual hosts reject.
     pub fn authority(&self) -> String {
         let address = self.address.to_string();
-        address.strip_suffix(":443").filter(|_| self.is_https).unwrap_or(&address).to_owned()
+        address
+            .strip_suffix(":443")
+            .filter(|_| self.is_https)
+            .unwrap_or(&address)
+            .to_owned()
     }
 
     /// Returns the URL without its path, which may be a secret.
     pub fn origin(&self) -> String {
-        format!("{}://{}", if self.is_https { "https" } else { "http" }, self.authority())
+        format!(
+            "{}://{}",
+            if self.is_https { "https" } else { "http" },
+            self.authority()
+        )
     }
 }
 

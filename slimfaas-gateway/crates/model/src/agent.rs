@@ -1,6 +1,7 @@
 //! The messages between node agents and gateways: an agent posts a report, and the gateway replies.
 //!
-//! Agents and gateways may run different versions, so both messages are JSON and unknown fields are ignored.
+//! Agents and gateways may run different versions, so both messages are JSON and unknown fields are
+//! ignored.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,8 @@ use crate::freeze::PodReport;
 /// Path on a gateway's HTTP port that receives a [`NodeReport`].
 pub const REPORT_PATH: &str = "/agent/report";
 
-/// The state of one node, restricted to the namespaces that the receiving gateway has authority over.
+/// The state of one node, restricted to the namespaces that the receiving gateway has authority
+/// over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
@@ -27,7 +29,8 @@ pub struct NodeReport {
     pub connections: Vec<PodConnections>,
     /// The id of each EndpointSlice's closing whose redirects are in force on this node.
     pub closings: Vec<u64>,
-    /// Number of working nodes that should have an agent, so that a gateway notices one that has never reported.
+    /// Number of working nodes that should have an agent, so that a gateway notices one that has
+    /// never reported.
     pub agents: u32,
 }
 
@@ -43,7 +46,8 @@ pub struct PodConnections {
     pub pod: String,
     /// Number of open connections.
     pub open: u32,
-    /// Number of further open connections, of gateways, the node and passive callers; `None` from older agents.
+    /// Number of further open connections, of gateways, the node and passive callers; `None` from
+    /// older agents.
     pub passive: Option<u32>,
     /// A number that changes whenever a connection begins or ends; zero if none has.
     pub version: u64,
@@ -85,7 +89,8 @@ pub struct Denial {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReportReply {
-    /// For each entry of [`NodeReport::freezable`], whether the pod may be frozen; `None` if the gateway does not serve
-    /// it. Positions are used instead of names, so that a reply cannot refer to another tenant's pod.
+    /// For each entry of [`NodeReport::freezable`], whether the pod may be frozen; `None` if the
+    /// gateway does not serve it. Positions are used instead of names, so that a reply cannot refer
+    /// to another tenant's pod.
     pub may_freeze: Vec<Option<bool>>,
 }

@@ -15,7 +15,8 @@ pub struct Autoscaler {
 }
 
 impl Autoscaler {
-    /// Returns whether the autoscaler handles scaling to and from zero. Otherwise it is inactive at zero replicas.
+    /// Returns whether the autoscaler handles scaling to and from zero. Otherwise it is inactive at
+    /// zero replicas.
     pub fn decides_zero(&self) -> bool {
         self.is_keda || self.replicas_min == 0
     }
@@ -23,7 +24,11 @@ impl Autoscaler {
 
 impl fmt::Display for Autoscaler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.is_keda { "KEDA's HorizontalPodAutoscaler" } else { "the HorizontalPodAutoscaler" };
+        let kind = if self.is_keda {
+            "KEDA's HorizontalPodAutoscaler"
+        } else {
+            "the HorizontalPodAutoscaler"
+        };
         write!(f, "{kind} {}", self.name)
     }
 }

@@ -13,7 +13,11 @@ pub struct Backoff {
 impl Backoff {
     /// Creates a backoff that starts at `first` and is capped at `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
-        Self { first, longest, next: first }
+        Self {
+            first,
+            longest,
+            next: first,
+        }
     }
 
     /// Returns the current delay and doubles the next one.
@@ -23,7 +27,8 @@ impl Backoff {
         delay
     }
 
-    /// Returns the delay before a restart. A run that lasted at least the longest delay resets the backoff.
+    /// Returns the delay before a restart. A run that lasted at least the longest delay resets the
+    /// backoff.
     pub fn after_run(&mut self, ran: Duration) -> Duration {
         if ran >= self.longest {
             self.reset();

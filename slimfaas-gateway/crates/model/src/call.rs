@@ -1,4 +1,5 @@
-//! The status URL of an asynchronous call. It is a capability: the id, which appears in logs, grants nothing. Pure.
+//! The status URL of an asynchronous call. It is a capability: the id, which appears in logs,
+//! grants nothing. Pure.
 
 use std::fmt;
 
@@ -20,7 +21,8 @@ record! {
 impl PartialEq for CallSecret {
     /// Compares all bytes, so that the time does not tell how many are right.
     fn eq(&self, other: &Self) -> bool {
-        std::hint::black_box(u128::from_ne_bytes(self.bytes) ^ u128::from_ne_bytes(other.bytes)) == 0
+        std::hint::black_box(u128::from_ne_bytes(self.bytes) ^ u128::from_ne_bytes(other.bytes))
+            == 0
     }
 }
 
@@ -32,19 +34,31 @@ impl fmt::Debug for CallSecret {
 
 /// Returns the path of a call's status: `/async-calls/{id}.{secret}`.
 pub fn status_path(id: RequestId, secret: CallSecret) -> String {
-    format!("{STATUS_PREFIX}{id}.{:032x}", u128::from_be_bytes(secret.bytes))
+    format!(
+        "{STATUS_PREFIX}{id}.{:032x}",
+        u128::from_be_bytes(secret.bytes)
+    )
 }
 
 /// Parses the last segment of [`status_path`].
 pub fn parse_segment(segment: &str) -> Option<(RequestId, CallSecret)> {
-    let (id, secret) = segment.split_once('.').filter(|(_, secret)| secret.len() == 32)?;
-    Some((RequestId::parse(id)?, CallSecret { bytes: u128::from_str_radix(secret, 16).ok()?.to_be_bytes() }))
+    let (id, secret) = segment
+        .split_once('.')
+        .filter(|(_, secret)| secret.len() == 32)?;
+    Some((
+        RequestId::parse(id)?,
+        CallSecret {
+            bytes: u128::from_str_radix(secret, 16).ok()?.to_be_bytes(),
+        },
+    ))
 }
 
-/// Truncates a path before the secret of a status URL, for logs and traces. It also recognizes one that a client has
-/// appended to a wrong base URL.
+/// Truncates a path before the secret of a status URL, for logs and traces. It also recognizes one
+/// that a client has appended to a wrong base URL.
 pub fn without_secret(path: &str) -> &str {
-    let end = path.find(STATUS_PREFIX).and_then(|start| Some(start + path[start..].find('.')?));
+    let end = path
+        .find(STATUS_PREFIX)
+        .and_then(|start| Some(start + path[start..].find('.')?));
     &path[..end.unwrap_or(path.len())]
 }
 
@@ -56,9 +70,15 @@ mod tests {
     fn status_path_round_trips_and_is_logged_without_its_secret() {
         let (id, secret) = (RequestId::new(1, [2; 10]), CallSecret { bytes: [3; 16] });
         let path = status_path(id, secret);
-        assert_eq!(parse_segment(&path[STATUS_PREFIX.len()..]), Some((id, secret)));
+        assert_eq!(
+            parse_segment(&path[STATUS_PREFIX.len()..]),
+            Some((id, secret))
+        );
         assert_eq!(parse_segment(&id.to_string()), None);
-        assert_eq!(without_secret(&format!("/base{path}/result")), format!("/base/async-calls/{id}"));
+        assert_eq!(
+            without_secret(&format!("/base{path}/result")),
+            format!("/base/async-calls/{id}")
+        );
         assert_eq!(without_secret("/function/a/b.json"), "/function/a/b.json");
     }
 }

@@ -1,4 +1,5 @@
-//! The targets of result callbacks: the URLs that a function allows, and the addresses that the operator allows. Pure.
+//! The targets of result callbacks: the URLs that a function allows, and the addresses that the
+//! operator allows. Pure.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +27,8 @@ pub struct CallbackUrl {
 impl CallbackUrl {
     /// Parses a URL without user information and fragment.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_plain = text.len() <= URL_BYTES_MAX && text.is_ascii() && !text.contains(['#', '\\']);
+        let is_plain =
+            text.len() <= URL_BYTES_MAX && text.is_ascii() && !text.contains(['#', '\\']);
         let uri: Uri = text.parse().ok().filter(|_| is_plain)?;
         let Some(authority) = uri.authority() else {
             return text.starts_with('/').then_some(Self { origin: None, uri });
@@ -38,7 +40,11 @@ impl CallbackUrl {
         };
         let host = authority.host();
         // This also rejects user information.
-        let port = match authority.as_str().strip_prefix(host).filter(|_| !host.is_empty())? {
+        let port = match authority
+            .as_str()
+            .strip_prefix(host)
+            .filter(|_| !host.is_empty())?
+        {
             "" if is_https => 443,
             "" => 80,
             port => port.strip_prefix(':')?.parse().ok()?,
@@ -47,12 +53,20 @@ impl CallbackUrl {
             Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
             Err(_name) => Address::Host(host.to_ascii_lowercase().into(), port),
         };
-        Some(Self { origin: Some(BaseUrl { is_https, ..BaseUrl::http(address) }), uri })
+        Some(Self {
+            origin: Some(BaseUrl {
+                is_https,
+                ..BaseUrl::http(address)
+            }),
+            uri,
+        })
     }
 
-    /// Returns whether this URL has the origin of `prefix`, and every server resolves its path below that of `prefix`.
+    /// Returns whether this URL has the origin of `prefix`, and every server resolves its path
+    /// below that of `prefix`.
     pub fn is_below(&self, prefix: &Self) -> bool {
-        self.origin == prefix.origin && RequestPath::new(self.uri.path()).is_below(&PathPrefix::new(prefix.uri.path()))
+        self.origin == prefix.origin
+            && RequestPath::new(self.uri.path()).is_below(&PathPrefix::new(prefix.uri.path()))
     }
 }
 
@@ -71,13 +85,16 @@ pub struct CallbackNetworks {
     pub networks: Vec<IpNetwork>,
 }
 
-/// Networks that cannot be allowed: unspecified, link-local and multicast addresses, and the metadata services of
-/// clouds that use other ones.
+/// Networks that cannot be allowed: unspecified, link-local and multicast addresses, and the
+/// metadata services of clouds that use other ones.
 static FORBIDDEN: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
-    networks("0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 168.63.129.16 fd00:ec2::/32")
+    networks(
+        "0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 168.63.129.16 fd00:ec2::/32",
+    )
 });
 
-/// Special-purpose networks (RFC 6890), and all of IPv6 outside `2000::/3`. Some of them embed an IPv4 address.
+/// Special-purpose networks (RFC 6890), and all of IPv6 outside `2000::/3`. Some of them embed an
+/// IPv4 address.
 static NOT_GLOBAL: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
     networks(
         "10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16 198.18.0.0/15 \
@@ -86,18 +103,28 @@ static NOT_GLOBAL: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
 });
 
 fn networks(list: &str) -> Vec<IpNetwork> {
-    list.split(' ').map(|network| network.parse().expect("the constants are networks")).collect()
+    list.split(' ')
+        .map(|network| network.parse().expect("the constants are networks"))
+        .collect()
 }
 
 impl CallbackNetworks {
     /// Returns the default: public addresses, and in local mode those of this machine too.
     pub fn default_for(is_local: bool) -> Self {
-        Self { has_public: true, networks: if is_local { networks("127.0.0.0/8 ::1") } else { Vec::new() } }
+        Self {
+            has_public: true,
+            networks: if is_local {
+                networks("127.0.0.0/8 ::1")
+            } else {
+                Vec::new()
+            },
+        }
     }
 
     /// Returns whether a callback may connect to `address`.
     pub fn allows(&self, address: IpAddr) -> bool {
-        let is_in = |networks: &[IpNetwork]| networks.iter().any(|network| network.contains(address));
+        let is_in =
+            |networks: &[IpNetwork]| networks.iter().any(|network| network.contains(address));
         !is_in(&FORBIDDEN) && (is_in(&self.networks) || self.has_public && !is_in(&NOT_GLOBAL))
     }
 }
@@ -124,14 +151,21 @@ mod tests {
             ("hooks.example.com", false),
             ("/done", false),
         ] {
-            assert_eq!(CallbackUrl::parse(url).is_some_and(|url| url.is_below(&prefix)), expected, "{url}");
+            assert_eq!(
+                CallbackUrl::parse(url).is_some_and(|url| url.is_below(&prefix)),
+                expected,
+                "{url}"
+            );
         }
     }
 
     #[test]
     fn private_addresses_must_be_listed_and_link_local_ones_cannot_be() {
         let public = CallbackNetworks::default_for(false);
-        let all = CallbackNetworks { has_public: false, networks: networks("0.0.0.0/0 ::/0") };
+        let all = CallbackNetworks {
+            has_public: false,
+            networks: networks("0.0.0.0/0 ::/0"),
+        };
         for (address, expected) in [
             ("93.184.216.34", (true, true)),
             ("2606:4700::1", (true, true)),

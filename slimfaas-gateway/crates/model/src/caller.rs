@@ -8,7 +8,8 @@ use crate::visibility::Trust;
 pub enum Caller {
     /// A client that is not a known workload.
     Outside,
-    /// A cross-origin web page in an internal browser. It has the permissions of an external caller.
+    /// A cross-origin web page in an internal browser. It has the permissions of an external
+    /// caller.
     Page,
     /// A pod (or, locally, a process) of a known workload.
     Pod {
@@ -29,7 +30,15 @@ pub enum Caller {
 impl Caller {
     /// Returns whether the caller is external to all functions and jobs.
     pub fn is_external(&self) -> bool {
-        matches!(self, Self::Outside | Self::Page | Self::Pod { trust: Trust::Untrusted, .. })
+        matches!(
+            self,
+            Self::Outside
+                | Self::Page
+                | Self::Pod {
+                    trust: Trust::Untrusted,
+                    ..
+                }
+        )
     }
 }
 

@@ -1,7 +1,8 @@
-//! The binary encoding for storage and peer messages: varints and length-prefixed bytes, without field names.
+//! The binary encoding for storage and peer messages: varints and length-prefixed bytes, without
+//! field names.
 //!
-//! `record!` and `tagged!` declare a type together with its encoding: fields are written in declaration order. Decoded
-//! [`Bytes`] share the memory of the buffer.
+//! `record!` and `tagged!` declare a type together with its encoding: fields are written in
+//! declaration order. Decoded [`Bytes`] share the memory of the buffer.
 
 use std::sync::Arc;
 
@@ -50,7 +51,8 @@ pub trait Codec: Sized {
     }
 }
 
-/// Declares a struct with a [`Codec`]. `field: Type as form` encodes a field with `form::write` and `form::read`.
+/// Declares a struct with a [`Codec`]. `field: Type as form` encodes a field with `form::write` and
+/// `form::read`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! record {
@@ -183,8 +185,8 @@ pub mod fixed {
     }
 }
 
-/// An encoding for a field that was added to the end of a row. The default value takes no bytes, so rows that do not
-/// use the field keep their former format.
+/// An encoding for a field that was added to the end of a row. The default value takes no bytes, so
+/// rows that do not use the field keep their former format.
 pub mod trailing {
     use super::{Codec, Reader, Result, Writer};
 
@@ -201,7 +203,11 @@ pub mod trailing {
     ///
     /// Fails if the value is malformed.
     pub fn read<T: Codec + Default>(reader: &mut Reader) -> Result<T> {
-        if reader.is_empty() { Ok(T::default()) } else { T::read(reader) }
+        if reader.is_empty() {
+            Ok(T::default())
+        } else {
+            T::read(reader)
+        }
     }
 }
 
@@ -288,7 +294,10 @@ impl Codec for FunctionId {
 
     fn read(reader: &mut Reader) -> Result<Self> {
         let mut name = || Ok(Arc::from(utf8(&reader.bytes()?)?));
-        Ok(Self { namespace: name()?, name: name()? })
+        Ok(Self {
+            namespace: name()?,
+            name: name()?,
+        })
     }
 }
 
@@ -348,7 +357,11 @@ impl Writer {
     }
 
     /// Appends the item count, then each item.
-    pub fn list<T>(&mut self, items: impl ExactSizeIterator<Item = T>, mut write: impl FnMut(&mut Self, T)) {
+    pub fn list<T>(
+        &mut self,
+        items: impl ExactSizeIterator<Item = T>,
+        mut write: impl FnMut(&mut Self, T),
+    ) {
         self.number(items.len() as u64);
         for item in items {
             write(self, item);
@@ -392,14 +405,18 @@ impl Reader {
         self.at
     }
 
-    /// Returns a reader of the next length-prefixed bytes. Its positions count from the start of the outer buffer.
+    /// Returns a reader of the next length-prefixed bytes. Its positions count from the start of
+    /// the outer buffer.
     ///
     /// # Errors
     ///
     /// Fails if the length is malformed or exceeds the input.
     pub fn nested(&mut self) -> Result<Self> {
         let bytes = self.bytes()?;
-        Ok(Self { at: self.at - bytes.len(), rest: bytes })
+        Ok(Self {
+            at: self.at - bytes.len(),
+            rest: bytes,
+        })
     }
 
     /// Finishes decoding.
@@ -408,7 +425,11 @@ impl Reader {
     ///
     /// Fails on trailing bytes, which a later version may have written.
     pub fn end(self) -> Result<()> {
-        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError("has trailing bytes")) }
+        if self.rest.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("has trailing bytes"))
+        }
     }
 
     /// Reads one byte.
@@ -463,7 +484,8 @@ impl Reader {
     ///
     /// Fails if the varint is truncated or does not fit `T`.
     pub fn narrow<T: TryFrom<u64>>(&mut self) -> Result<T> {
-        T::try_from(self.number()?).map_err(|_too_large| DecodeError("has a number above its type's range"))
+        T::try_from(self.number()?)
+            .map_err(|_too_large| DecodeError("has a number above its type's range"))
     }
 
     /// Reads eight bytes, big endian.
@@ -482,7 +504,9 @@ impl Reader {
     /// Fails if the input is truncated.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let bytes = self.take(N)?;
-        bytes[..].try_into().map_err(|_length| DecodeError("ends too early"))
+        bytes[..]
+            .try_into()
+            .map_err(|_length| DecodeError("ends too early"))
     }
 
     /// Reads length-prefixed bytes without copying them.
@@ -524,7 +548,11 @@ impl Reader {
     ///
     /// Fails if the flag is invalid, or if `read` fails.
     pub fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
-        if self.flag()? { read(self).map(Some) } else { Ok(None) }
+        if self.flag()? {
+            read(self).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     fn take(&mut self, length: usize) -> Result<Bytes> {
@@ -583,7 +611,10 @@ mod tests {
         let mut nested = reader.nested().unwrap();
         assert_eq!(nested.number(), Ok(300));
         let found = nested.bytes().unwrap();
-        assert_eq!(&bytes[nested.position() - found.len()..nested.position()], b"abc");
+        assert_eq!(
+            &bytes[nested.position() - found.len()..nested.position()],
+            b"abc"
+        );
         assert_eq!(reader.position(), bytes.len());
     }
 
@@ -593,7 +624,13 @@ mod tests {
         largest[9] = 1;
         assert_eq!(Reader::of(&largest).number(), Ok(u64::MAX));
         largest[9] = 2;
-        assert_eq!(Reader::of(&largest).number(), Err(DecodeError("has a number above 64 bits")));
-        assert_eq!(Reader::of(&[0xff; 11]).number(), Err(DecodeError("has a number above 64 bits")));
+        assert_eq!(
+            Reader::of(&largest).number(),
+            Err(DecodeError("has a number above 64 bits"))
+        );
+        assert_eq!(
+            Reader::of(&[0xff; 11]).number(),
+            Err(DecodeError("has a number above 64 bits"))
+        );
     }
 }

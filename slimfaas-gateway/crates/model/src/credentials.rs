@@ -4,7 +4,8 @@ use crate::percent;
 
 const HIDDEN: &str = "(hidden)";
 
-/// Parts of the names of credentials. Hiding too much does little harm, since a replay sends the original values.
+/// Parts of the names of credentials. Hiding too much does little harm, since a replay sends the
+/// original values.
 const SECRET_PARTS: &[&str] = &[
     "assertion",
     "auth",
@@ -26,7 +27,8 @@ const SECRET_PARTS: &[&str] = &[
     "token",
 ];
 
-/// Names of credentials that are also parts of harmless names. `Sec-WebSocket-Protocol` carries tokens of browsers.
+/// Names of credentials that are also parts of harmless names. `Sec-WebSocket-Protocol` carries
+/// tokens of browsers.
 const SECRET_NAMES: [&str; 5] = ["code", "otp", "sec-websocket-protocol", "sid", "sig"];
 
 fn is_secret(name: &str) -> bool {
@@ -54,22 +56,32 @@ const IDENTITY_PARTS: &[&str] = &[
 
 /// Returns whether a header, named in lower case, may tell one caller from another.
 pub fn identifies_caller(name: &str) -> bool {
-    !matches!(name, "user-agent" | "sec-fetch-user" | "idempotency-key" | "slimfaas-ordering-key")
-        && (is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part)))
+    !matches!(
+        name,
+        "user-agent" | "sec-fetch-user" | "idempotency-key" | "slimfaas-ordering-key"
+    ) && (is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part)))
 }
 
-/// Returns the `name=value` pairs of a request target's query that are credentials: `access_token` and `apiKey`, but
-/// not `author` or `monkey`.
+/// Returns the `name=value` pairs of a request target's query that are credentials: `access_token`
+/// and `apiKey`, but not `author` or `monkey`.
 pub fn in_query(target: &str) -> impl Iterator<Item = &str> {
     let is_credential = |name: &str| {
         let name = name.to_ascii_lowercase();
         let last_word = name.rsplit(['-', '_', '.']).next().unwrap_or_default();
         SECRET_NAMES.contains(&&*name)
             || SECRET_PARTS.contains(&last_word)
-            || ["apikey", "password", "secret", "signature", "token"].iter().any(|end| name.ends_with(end))
+            || ["apikey", "password", "secret", "signature", "token"]
+                .iter()
+                .any(|end| name.ends_with(end))
     };
-    let pairs = target.split_once('?').into_iter().flat_map(|(_, query)| query.split('&'));
-    pairs.filter(move |pair| pair.split_once('=').is_some_and(|(name, _)| is_credential(name)))
+    let pairs = target
+        .split_once('?')
+        .into_iter()
+        .flat_map(|(_, query)| query.split('&'));
+    pairs.filter(move |pair| {
+        pair.split_once('=')
+            .is_some_and(|(name, _)| is_credential(name))
+    })
 }
 
 fn is_secret_parameter(name: &str) -> bool {
@@ -83,20 +95,33 @@ pub fn redact_header(name: &str, value: &[u8]) -> String {
     }
     // `Referer` and others contain URLs.
     let value = String::from_utf8_lossy(value);
-    if name == "x-callback-url" { redact_callback(&value) } else { redact_query(&value) }
+    if name == "x-callback-url" {
+        redact_callback(&value)
+    } else {
+        redact_query(&value)
+    }
 }
 
-/// Returns the target of a result callback without its secret, which may be anywhere in the path or query of a URL.
+/// Returns the target of a result callback without its secret, which may be anywhere in the path or
+/// query of a URL.
 pub fn redact_callback(target: &str) -> String {
-    match target.split_once("://").filter(|_| !target.starts_with('/')) {
-        Some((scheme, rest)) => format!("{scheme}://{}/{HIDDEN}", rest.split(['/', '?']).next().unwrap_or_default()),
+    match target
+        .split_once("://")
+        .filter(|_| !target.starts_with('/'))
+    {
+        Some((scheme, rest)) => format!(
+            "{scheme}://{}/{HIDDEN}",
+            rest.split(['/', '?']).next().unwrap_or_default()
+        ),
         None => redact_query(target),
     }
 }
 
 /// Returns a URL or request target without the credentials in its query.
 pub fn redact_query(target: &str) -> String {
-    let Some((path, query)) = target.split_once('?') else { return target.to_owned() };
+    let Some((path, query)) = target.split_once('?') else {
+        return target.to_owned();
+    };
     let pairs = query.split('&').map(|pair| match pair.split_once('=') {
         Some((name, _)) if is_secret_parameter(name) => format!("{name}={HIDDEN}"),
         _ => pair.to_owned(),

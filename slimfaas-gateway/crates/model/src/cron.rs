@@ -1,8 +1,9 @@
 //! Cron expressions: five fields and a time zone. Pure.
 //!
-//! At changes of daylight saving time, a skipped minute fires at the first instant after the gap, and a repeated one
-//! fires the first time only. So each scheduled minute of a day fires once. Expressions with the hour `*` are
-//! intervals: they follow elapsed time and also fire in repeated hours.
+//! At changes of daylight saving time, a skipped minute fires at the first instant after the gap,
+//! and a repeated one fires the first time only. So each scheduled minute of a day fires once.
+//! Expressions with the hour `*` are intervals: they follow elapsed time and also fire in repeated
+//! hours.
 
 use chrono::{DateTime, Utc};
 use chrono_tz::Tz;
@@ -35,7 +36,9 @@ pub enum CronError {
     #[error("a schedule has five fields (minute hour day month weekday), found {0}")]
     Fields(usize),
     /// A field is malformed or out of range.
-    #[error("{field}: found {found:?}; allowed: {min} to {max}, *, lists, ranges and steps such as */5 or 1-5")]
+    #[error(
+        "{field}: found {found:?}; allowed: {min} to {max}, *, lists, ranges and steps such as */5 or 1-5"
+    )]
     Field {
         /// Name of the field, such as `minute`.
         field: &'static str,
@@ -55,8 +58,13 @@ pub enum CronError {
 }
 
 /// Name, minimum and maximum of each field, for error messages.
-const FIELDS: [(&str, u32, u32); 5] =
-    [("minute", 0, 59), ("hour", 0, 23), ("day", 1, 31), ("month", 1, 12), ("weekday", 0, 7)];
+const FIELDS: [(&str, u32, u32); 5] = [
+    ("minute", 0, 59),
+    ("hour", 0, 23),
+    ("day", 1, 31),
+    ("month", 1, 12),
+    ("weekday", 0, 7),
+];
 
 /// Maximum length of an expression, in bytes.
 const LINE_BYTES_MAX: usize = 256;
@@ -70,32 +78,48 @@ impl Cron {
     pub fn parse(line: &str, zone: Option<&str>) -> Result<Self, CronError> {
         let zone = match zone.map(str::trim).filter(|name| !name.is_empty()) {
             None => Tz::UTC,
-            Some(name) => zone::named(name).ok_or_else(|| CronError::Zone(name.chars().take(64).collect()))?,
+            Some(name) => {
+                zone::named(name).ok_or_else(|| CronError::Zone(name.chars().take(64).collect()))?
+            }
         };
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let fields = match <[&str; 5]>::try_from(&*fields) {
             Ok(fields) if line.len() <= LINE_BYTES_MAX => fields,
             _ => return Err(CronError::Fields(fields.len())),
         };
-        let cron = Self { pattern: parse_fields(fields).ok_or_else(|| invalid_field(fields))?, zone };
-        cron.next(DateTime::UNIX_EPOCH).map(|_| cron).ok_or(CronError::Never)
+        let cron = Self {
+            pattern: parse_fields(fields).ok_or_else(|| invalid_field(fields))?,
+            zone,
+        };
+        cron.next(DateTime::UNIX_EPOCH)
+            .map(|_| cron)
+            .ok_or(CronError::Never)
     }
 
     /// Returns the first scheduled instant after `after`.
     pub fn next(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        self.pattern.find_next_occurrence(&after.with_timezone(&self.zone), false).ok().map(|next| next.to_utc())
+        self.pattern
+            .find_next_occurrence(&after.with_timezone(&self.zone), false)
+            .ok()
+            .map(|next| next.to_utc())
     }
 
     /// Returns the last scheduled instant in the range `(after, upto]`.
     pub fn last(&self, after: DateTime<Utc>, upto: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let last = self.pattern.find_previous_occurrence(&upto.with_timezone(&self.zone), true).ok()?;
+        let last = self
+            .pattern
+            .find_previous_occurrence(&upto.with_timezone(&self.zone), true)
+            .ok()?;
         Some(last.to_utc()).filter(|last| *last > after)
     }
 }
 
 fn parse_fields(fields @ [_, hour, day, _, weekday]: [&str; 5]) -> Option<croner::Cron> {
     // croner would ignore an empty item.
-    if fields.iter().any(|field| field.split(',').any(str::is_empty)) {
+    if fields
+        .iter()
+        .any(|field| field.split(',').any(str::is_empty))
+    {
         return None;
     }
     let is_interval = matches!(hour, "*" | "*/1" | "0-23");
@@ -104,16 +128,27 @@ fn parse_fields(fields @ [_, hour, day, _, weekday]: [&str; 5]) -> Option<croner
         .sloppy_ranges(true)
         // As in Vixie cron, a match of either day field is enough only if both are restricted.
         .dom_and_dow(day.starts_with('*') || weekday.starts_with('*'))
-        .fixed_time_rule(if is_interval { FixedTimeRule::SingleValue } else { FixedTimeRule::All });
+        .fixed_time_rule(if is_interval {
+            FixedTimeRule::SingleValue
+        } else {
+            FixedTimeRule::All
+        });
     parser.build().parse(&fields.join(" ")).ok()
 }
 
 /// Names the first field that is invalid by itself, which croner's errors do not.
 fn invalid_field(fields: [&str; 5]) -> CronError {
     let alone = |at: usize| std::array::from_fn(|other| if other == at { fields[at] } else { "*" });
-    let at = (0..FIELDS.len()).find(|at| parse_fields(alone(*at)).is_none()).unwrap_or_default();
+    let at = (0..FIELDS.len())
+        .find(|at| parse_fields(alone(*at)).is_none())
+        .unwrap_or_default();
     let (field, min, max) = FIELDS[at];
-    CronError::Field { field, found: fields[at].chars().take(32).collect(), min, max }
+    CronError::Field {
+        field,
+        found: fields[at].chars().take(32).collect(),
+        min,
+        max,
+    }
 }
 
 #[cfg(test)]
@@ -145,17 +180,53 @@ mod tests {
         utc(
             "*/20 * * * *",
             "2026-01-01T00:00:00Z",
-            &["2026-01-01T00:20:00Z", "2026-01-01T00:40:00Z", "2026-01-01T01:00:00Z"],
+            &[
+                "2026-01-01T00:20:00Z",
+                "2026-01-01T00:40:00Z",
+                "2026-01-01T01:00:00Z",
+            ],
         );
-        utc("0/2 0 * * *", "2026-01-01T00:01:30Z", &["2026-01-01T00:02:00Z", "2026-01-01T00:04:00Z"]);
-        utc("30 4 1,15 * *", "2026-01-01T04:30:00Z", &["2026-01-15T04:30:00Z", "2026-02-01T04:30:00Z"]);
-        utc("0 9 * * mon-FRI", "2026-01-02T10:00:00Z", &["2026-01-05T09:00:00Z"]);
-        utc("0 0 * * 7", "2026-01-01T00:00:00Z", &["2026-01-04T00:00:00Z"]);
+        utc(
+            "0/2 0 * * *",
+            "2026-01-01T00:01:30Z",
+            &["2026-01-01T00:02:00Z", "2026-01-01T00:04:00Z"],
+        );
+        utc(
+            "30 4 1,15 * *",
+            "2026-01-01T04:30:00Z",
+            &["2026-01-15T04:30:00Z", "2026-02-01T04:30:00Z"],
+        );
+        utc(
+            "0 9 * * mon-FRI",
+            "2026-01-02T10:00:00Z",
+            &["2026-01-05T09:00:00Z"],
+        );
+        utc(
+            "0 0 * * 7",
+            "2026-01-01T00:00:00Z",
+            &["2026-01-04T00:00:00Z"],
+        );
         // With both day fields restricted, either one matches.
-        utc("0 0 13 * 5", "2026-02-10T00:00:00Z", &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"]);
-        utc("0 0 L 2 *", "2026-01-01T00:00:00Z", &["2026-02-28T00:00:00Z"]);
-        utc("0 0 29 2 *", "2026-01-01T00:00:00Z", &["2028-02-29T00:00:00Z"]);
-        utc("0 0 29 feb */7", "2096-03-01T00:00:00Z", &["2128-02-29T00:00:00Z"]);
+        utc(
+            "0 0 13 * 5",
+            "2026-02-10T00:00:00Z",
+            &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"],
+        );
+        utc(
+            "0 0 L 2 *",
+            "2026-01-01T00:00:00Z",
+            &["2026-02-28T00:00:00Z"],
+        );
+        utc(
+            "0 0 29 2 *",
+            "2026-01-01T00:00:00Z",
+            &["2028-02-29T00:00:00Z"],
+        );
+        utc(
+            "0 0 29 feb */7",
+            "2096-03-01T00:00:00Z",
+            &["2128-02-29T00:00:00Z"],
+        );
     }
 
     #[test]
@@ -178,13 +249,21 @@ mod tests {
         check("+1 * * * *", None, "minute");
         check("* * * * *", Some("Mars/Olympus"), "Mars/Olympus");
         check("0 0 30 2 *", None, "no day");
-        check(&format!("{} * * * *", vec!["1"; 300].join(",")), None, "found 5");
+        check(
+            &format!("{} * * * *", vec!["1"; 300].join(",")),
+            None,
+            "found 5",
+        );
     }
 
     #[test]
     fn a_skipped_minute_fires_once_after_the_gap() {
         // 29 March 2026: 02:00 CET is 03:00 CEST, at 01:00 UTC.
-        let days = ["2026-03-28T01:30:00Z", "2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"];
+        let days = [
+            "2026-03-28T01:30:00Z",
+            "2026-03-29T01:00:00Z",
+            "2026-03-30T00:30:00Z",
+        ];
         check("30 2 * * *", "Europe/Paris", "2026-03-27T12:00:00Z", &days);
         // Several skipped minutes fire once.
         let one = ["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"];
@@ -194,24 +273,48 @@ mod tests {
     #[test]
     fn a_repeated_minute_fires_once() {
         // 25 October 2026: 03:00 CEST is 02:00 CET, at 01:00 UTC.
-        let days = ["2026-10-24T00:30:00Z", "2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"];
+        let days = [
+            "2026-10-24T00:30:00Z",
+            "2026-10-25T00:30:00Z",
+            "2026-10-26T01:30:00Z",
+        ];
         check("30 2 * * *", "Europe/Paris", "2026-10-23T12:00:00Z", &days);
     }
 
     #[test]
     fn hourly_schedules_follow_elapsed_time() {
         let spring = ["2026-03-29T00:30:00Z", "2026-03-29T01:30:00Z"];
-        check("30 * * * *", "Europe/Paris", "2026-03-29T00:00:00Z", &spring);
-        let autumn = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-25T02:30:00Z"];
-        check("30 * * * *", "Europe/Paris", "2026-10-25T00:00:00Z", &autumn);
+        check(
+            "30 * * * *",
+            "Europe/Paris",
+            "2026-03-29T00:00:00Z",
+            &spring,
+        );
+        let autumn = [
+            "2026-10-25T00:30:00Z",
+            "2026-10-25T01:30:00Z",
+            "2026-10-25T02:30:00Z",
+        ];
+        check(
+            "30 * * * *",
+            "Europe/Paris",
+            "2026-10-25T00:00:00Z",
+            &autumn,
+        );
     }
 
     #[test]
     fn fractions_of_a_second_neither_repeat_nor_skip_a_run() {
         let cron = Cron::parse("* * * * *", None).expect("a schedule");
-        let (before, minute, after) =
-            (at("2026-01-01T00:00:59.900Z"), at("2026-01-01T00:01:00Z"), at("2026-01-01T00:01:00.100Z"));
-        assert_eq!((cron.next(before), cron.next(after)), (Some(minute), Some(at("2026-01-01T00:02:00Z"))));
+        let (before, minute, after) = (
+            at("2026-01-01T00:00:59.900Z"),
+            at("2026-01-01T00:01:00Z"),
+            at("2026-01-01T00:01:00.100Z"),
+        );
+        assert_eq!(
+            (cron.next(before), cron.next(after)),
+            (Some(minute), Some(at("2026-01-01T00:02:00Z")))
+        );
         assert_eq!(cron.last(before, after), Some(minute));
         assert_eq!(cron.last(minute, after), None);
     }
@@ -223,7 +326,8 @@ mod tests {
         let day = field(&["*", "1", "29", "25-31"]);
         let month = field(&["*", "3", "10", "2,12"]);
         let weekday = field(&["*", "0", "1-5", "sun"]);
-        (minute, hour, day, month, weekday).prop_map(|(a, b, c, d, e)| format!("{a} {b} {c} {d} {e}"))
+        (minute, hour, day, month, weekday)
+            .prop_map(|(a, b, c, d, e)| format!("{a} {b} {c} {d} {e}"))
     }
 
     proptest! {

@@ -1,7 +1,8 @@
-//! The outcome of a request that is delivered on a caller's behalf: a queued request, an event or a Kafka record.
+//! The outcome of a request that is delivered on a caller's behalf: a queued request, an event or a
+//! Kafka record.
 //!
-//! No client sees the response, so it counts as a success only if it shows that the work finished. A response that is
-//! truncated, or does not end in time, is a failed attempt whatever its status.
+//! No client sees the response, so it counts as a success only if it shows that the work finished.
+//! A response that is truncated, or does not end in time, is a failed attempt whatever its status.
 
 use std::time::{Duration, SystemTime};
 
@@ -27,7 +28,11 @@ pub struct CompleteResponse {
 impl CompleteResponse {
     /// Creates a response without `Retry-After` and `Location`.
     pub fn new(status: u16) -> Self {
-        Self { status, retry_after: Duration::ZERO, redirect_error: None }
+        Self {
+            status,
+            retry_after: Duration::ZERO,
+            redirect_error: None,
+        }
     }
 }
 
@@ -57,33 +62,37 @@ pub fn classify(status: u16, retry_statuses: &[u16]) -> ResponseClass {
 
 /// Returns whether the status shows that the request was processed.
 ///
-/// 303 and 304 refer to a result (RFC 9110 §15.4). Routers and login filters send the other redirects before any
-/// handler runs.
+/// 303 and 304 refer to a result (RFC 9110 §15.4). Routers and login filters send the other
+/// redirects before any handler runs.
 pub fn is_success(status: u16) -> bool {
     matches!(status, 200..=299 | 303 | 304)
 }
 
 /// Returns whether the status asks for the same request at another location.
 ///
-/// Clients turn a POST into a GET after 301 and 302, so their target may not expect the request. The target of a 302 is
-/// often a login page, whose 200 would count as a success.
+/// Clients turn a POST into a GET after 301 and 302, so their target may not expect the request.
+/// The target of a 302 is often a login page, whose 200 would count as a success.
 pub fn is_repeatable_redirect(status: u16, method: &Method) -> bool {
     matches!(status, 307 | 308) || (status == 301 && method.is_safe())
 }
 
-/// Returns the delay that a response's `Retry-After` asks for (RFC 9110 §10.2.3), up to [`RETRY_AFTER_MAX`]. It is zero
-/// if the header is absent or invalid.
+/// Returns the delay that a response's `Retry-After` asks for (RFC 9110 §10.2.3), up to
+/// [`RETRY_AFTER_MAX`]. It is zero if the header is absent or invalid.
 ///
 /// A date is compared with the response's `Date`, which cancels clock skew, or else with `now`.
 pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let date = |text: &str| httpdate::parse_http_date(text).ok();
-    let Some(value) = text(header::RETRY_AFTER).filter(|value| !value.is_empty()) else { return Duration::ZERO };
+    let Some(value) = text(header::RETRY_AFTER).filter(|value| !value.is_empty()) else {
+        return Duration::ZERO;
+    };
     let delay = if value.bytes().all(|byte| byte.is_ascii_digit()) {
         Duration::from_secs(value.parse().unwrap_or(u64::MAX))
     } else {
         let sent = text(header::DATE).and_then(date).unwrap_or(now);
-        date(value).and_then(|due| due.duration_since(sent).ok()).unwrap_or_default()
+        date(value)
+            .and_then(|due| due.duration_since(sent).ok())
+            .unwrap_or_default()
     };
     delay.min(RETRY_AFTER_MAX)
 }
@@ -97,18 +106,27 @@ mod tests {
     fn classifies_statuses_under_the_default_policy() {
         let check = |statuses: &[u16], expected: ResponseClass| {
             for status in statuses {
-                assert_eq!(classify(*status, &CallPolicy::queued_default().retry_statuses), expected, "{status}");
+                assert_eq!(
+                    classify(*status, &CallPolicy::queued_default().retry_statuses),
+                    expected,
+                    "{status}"
+                );
             }
         };
         check(&[200, 202, 204, 303, 304], ResponseClass::Success);
         check(&[429, 500, 502, 503, 504], ResponseClass::TransientFailure);
-        check(&[101, 300, 301, 302, 307, 308, 400, 404, 501, 999], ResponseClass::PermanentFailure);
+        check(
+            &[101, 300, 301, 302, 307, 308, 400, 404, 501, 999],
+            ResponseClass::PermanentFailure,
+        );
     }
 
     #[test]
     fn repeats_only_redirects_that_keep_the_request() {
         let repeated = |method: Method| -> Vec<u16> {
-            (100..600).filter(|status| is_repeatable_redirect(*status, &method)).collect()
+            (100..600)
+                .filter(|status| is_repeatable_redirect(*status, &method))
+                .collect()
         };
         assert_eq!(repeated(Method::POST), [307, 308]);
         assert_eq!(repeated(Method::GET), [301, 307, 308]);
@@ -121,7 +139,11 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::RETRY_AFTER, value.parse().unwrap());
             headers.insert(header::DATE, date.parse().unwrap());
-            assert_eq!(retry_after(&headers, now), Duration::from_secs(seconds), "{value}");
+            assert_eq!(
+                retry_after(&headers, now),
+                Duration::from_secs(seconds),
+                "{value}"
+            );
         };
         check("7", "", 7);
         check("3601", "", 3600);
@@ -130,7 +152,11 @@ mod tests {
         check("Sunday, 06-Nov-94 08:49:37 GMT", "", 7);
         check("Mon, 07 Nov 1994 08:49:37 GMT", "", 3600);
         check("Sun, 06 Nov 1994 08:00:09 GMT", "", 0);
-        check("Sun, 06 Nov 1994 08:00:09 GMT", "Sun, 06 Nov 1994 08:00:00 GMT", 9);
+        check(
+            "Sun, 06 Nov 1994 08:00:09 GMT",
+            "Sun, 06 Nov 1994 08:00:00 GMT",
+            9,
+        );
         for invalid in ["", "-1", "1.5", "soon"] {
             check(invalid, "", 0);
         }

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// Maximum length of a message, in bytes. Containers and admission webhooks choose their own messages.
+/// Maximum length of a message, in bytes. Containers and admission webhooks choose their own
+/// messages.
 const MESSAGE_MAX: usize = 800;
 
 /// The cluster's explanation of a start that has not succeeded.
@@ -21,17 +22,27 @@ pub struct StartFailure {
 pub enum FailureSeverity {
     /// Healthy starts look the same for a while: an image is pulled, or a probe does not pass yet.
     Slow,
-    /// The cause is abnormal but often ends by itself: no node has room, or a container is restarted.
+    /// The cause is abnormal but often ends by itself: no node has room, or a container is
+    /// restarted.
     Delayed,
     /// The start is not expected to succeed without a repair.
     Broken,
 }
 
 impl StartFailure {
-    /// Creates a failure. Truncates `message` and replaces its control characters, since terminals display it.
+    /// Creates a failure. Truncates `message` and replaces its control characters, since terminals
+    /// display it.
     pub fn new(severity: FailureSeverity, reason: &str, message: &str) -> Self {
-        let line = |text: &str| text[..text.floor_char_boundary(MESSAGE_MAX)].trim().replace(char::is_control, " ");
-        Self { severity, reason: line(reason), message: line(message) }
+        let line = |text: &str| {
+            text[..text.floor_char_boundary(MESSAGE_MAX)]
+                .trim()
+                .replace(char::is_control, " ")
+        };
+        Self {
+            severity,
+            reason: line(reason),
+            message: line(message),
+        }
     }
 
     /// Returns whether the severity is [`FailureSeverity::Broken`].
@@ -39,12 +50,17 @@ impl StartFailure {
         self.severity == FailureSeverity::Broken
     }
 
-    /// Returns the worst failure among replicas that are not ready; `None` stands for one that starts normally. The
-    /// result is only broken if all of them are.
+    /// Returns the worst failure among replicas that are not ready; `None` stands for one that
+    /// starts normally. The result is only broken if all of them are.
     pub fn worst(replicas: impl IntoIterator<Item = Option<Self>>) -> Option<Self> {
         let replicas: Vec<_> = replicas.into_iter().collect();
-        let are_all_broken = replicas.iter().all(|failure| failure.as_ref().is_some_and(Self::is_broken));
-        let mut worst = replicas.into_iter().flatten().max_by_key(|failure| failure.severity)?;
+        let are_all_broken = replicas
+            .iter()
+            .all(|failure| failure.as_ref().is_some_and(Self::is_broken));
+        let mut worst = replicas
+            .into_iter()
+            .flatten()
+            .max_by_key(|failure| failure.severity)?;
         if !are_all_broken {
             worst.severity = worst.severity.min(FailureSeverity::Delayed);
         }
@@ -66,15 +82,29 @@ mod tests {
 
     #[test]
     fn messages_are_bounded_lines() {
-        assert_eq!(StartFailure::new(Broken, "Error", "a\n\x1b[2Jb\n").to_string(), "Error: a  [2Jb");
-        assert!(StartFailure::new(Broken, "Error", &"€".repeat(MESSAGE_MAX)).message.len() <= MESSAGE_MAX);
+        assert_eq!(
+            StartFailure::new(Broken, "Error", "a\n\x1b[2Jb\n").to_string(),
+            "Error: a  [2Jb"
+        );
+        assert!(
+            StartFailure::new(Broken, "Error", &"€".repeat(MESSAGE_MAX))
+                .message
+                .len()
+                <= MESSAGE_MAX
+        );
     }
 
     #[test]
     fn function_is_broken_only_if_all_replicas_are() {
         let check = |replicas: &[Option<FailureSeverity>], expected: Option<FailureSeverity>| {
-            let failures = replicas.iter().map(|replica| replica.map(|severity| StartFailure::new(severity, "", "")));
-            assert_eq!(StartFailure::worst(failures).map(|failure| failure.severity), expected, "{replicas:?}");
+            let failures = replicas
+                .iter()
+                .map(|replica| replica.map(|severity| StartFailure::new(severity, "", "")));
+            assert_eq!(
+                StartFailure::worst(failures).map(|failure| failure.severity),
+                expected,
+                "{replicas:?}"
+            );
         };
         check(&[None], None);
         check(&[Some(Slow), None], Some(Slow));

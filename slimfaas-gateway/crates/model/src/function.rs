@@ -15,17 +15,27 @@ pub struct FunctionId {
 impl FunctionId {
     /// Creates an id from copies of both strings.
     pub fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.into(), name: name.into() }
+        Self {
+            namespace: namespace.into(),
+            name: name.into(),
+        }
     }
 
-    /// Returns the id under which the store keeps one part of this workload, apart from its queue and its runs.
+    /// Returns the id under which the store keeps one part of this workload, apart from its queue
+    /// and its runs.
     pub fn part(&self, part: StoredPart) -> Self {
-        Self { namespace: Arc::clone(&self.namespace), name: format!("{}{}", self.name, part.suffix()).into() }
+        Self {
+            namespace: Arc::clone(&self.namespace),
+            name: format!("{}{}", self.name, part.suffix()).into(),
+        }
     }
 
     /// Returns the workload of which this id is a [`Self::part`], or else the id itself.
     pub fn owner(&self) -> Self {
-        Self::new(&self.namespace, self.name.split('~').next().unwrap_or_default())
+        Self::new(
+            &self.namespace,
+            self.name.split('~').next().unwrap_or_default(),
+        )
     }
 
     /// Returns whether this id is a result of [`Self::part`].
@@ -46,7 +56,8 @@ pub enum StoredPart {
 }
 
 impl StoredPart {
-    /// Returns the suffix of the id's name, which is part of the storage format. No workload has `~` in its name.
+    /// Returns the suffix of the id's name, which is part of the storage format. No workload has
+    /// `~` in its name.
     pub fn suffix(self) -> &'static str {
         match self {
             Self::Callbacks => "~callbacks",

@@ -1,5 +1,5 @@
-//! Identifiers of queued requests, job runs and schedules. They share one binary form and one text form, that of a UUID
-//! (RFC 9562), and are distinct types so that they cannot be confused.
+//! Identifiers of queued requests, job runs and schedules. They share one binary form and one text
+//! form, that of a UUID (RFC 9562), and are distinct types so that they cannot be confused.
 
 use std::fmt;
 
@@ -16,7 +16,8 @@ macro_rules! uuid_type {
         pub struct $name(pub [u8; 16]);
 
         impl $name {
-            /// Creates a version 7 UUID: 48 bits of time, then `entropy` except for six bits of version and variant.
+            /// Creates a version 7 UUID: 48 bits of time, then `entropy` except for six bits of
+            /// version and variant.
             pub fn new(unix_millis: u64, entropy: [u8; 10]) -> Self {
                 Self(Builder::from_unix_timestamp_millis(unix_millis, &entropy).into_uuid().into_bytes())
             }
@@ -52,7 +53,8 @@ macro_rules! uuid_type {
 }
 
 uuid_type! {
-    /// Identifier of a queued request. Ids increase with time, so that new requests are adjacent in the database.
+    /// Identifier of a queued request. Ids increase with time, so that new requests are adjacent in
+    /// the database.
     RequestId
 }
 
@@ -76,11 +78,18 @@ mod tests {
         assert_eq!(id.to_string(), "01234567-89ab-7fff-bfff-ffffffffffff");
         assert_eq!(RequestId::parse(&id.to_string().to_uppercase()), Some(id));
         assert!(RequestId::new(0x0123_4567_89ac, [0; 10]) > id);
-        for text in
-            ["", "01234567-89ab-7fff-bfff-fffffffffff", "01234567-89ab-7fff-bfff-ffffffffffff0", "é", &"0".repeat(32)]
-        {
+        for text in [
+            "",
+            "01234567-89ab-7fff-bfff-fffffffffff",
+            "01234567-89ab-7fff-bfff-ffffffffffff0",
+            "é",
+            &"0".repeat(32),
+        ] {
             assert_eq!(RequestId::parse(text), None, "{text}");
         }
-        assert_eq!(RequestId::parse("01234567089ab-7fff-bfff-ffffffffffff"), None);
+        assert_eq!(
+            RequestId::parse("01234567089ab-7fff-bfff-ffffffffffff"),
+            None
+        );
     }
 }

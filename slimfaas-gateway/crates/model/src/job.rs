@@ -28,8 +28,8 @@ pub struct JobSpec {
     pub environments: Vec<EnvVar>,
     /// Names of variables that external callers may set.
     pub environments_whitelist: Vec<String>,
-    /// The command's last word if it is an option, such as the `-c` of `sh -c`: a run's first argument would be its
-    /// value.
+    /// The command's last word if it is an option, such as the `-c` of `sh -c`: a run's first
+    /// argument would be its value.
     pub last_option: Option<String>,
     /// Retries of a failed run.
     pub backoff_limit: u32,
@@ -50,12 +50,17 @@ impl Default for JobSpec {
     fn default() -> Self {
         let quantities = || {
             let list = [("cpu", "100m"), ("memory", "100Mi")];
-            list.into_iter().map(|(name, quantity)| (name.to_owned(), quantity.to_owned())).collect()
+            list.into_iter()
+                .map(|(name, quantity)| (name.to_owned(), quantity.to_owned()))
+                .collect()
         };
         Self {
             image: String::new(),
             images_whitelist: Vec::new(),
-            resources: Resources { requests: quantities(), limits: quantities() },
+            resources: Resources {
+                requests: quantities(),
+                limits: quantities(),
+            },
             depends_on: Vec::new(),
             environments: Vec::new(),
             environments_whitelist: Vec::new(),
@@ -72,7 +77,10 @@ impl Default for JobSpec {
 
 /// Returns the last word of a command, if it is an option that may take a value.
 pub fn last_option(command: &[String]) -> Option<String> {
-    command.last().filter(|word| word.starts_with('-') && *word != "--").cloned()
+    command
+        .last()
+        .filter(|word| word.starts_with('-') && *word != "--")
+        .cloned()
 }
 
 /// Container resources, as Kubernetes quantities by resource name.
@@ -80,10 +88,18 @@ pub fn last_option(command: &[String]) -> Option<String> {
 #[serde(rename_all = "PascalCase")]
 pub struct Resources {
     /// Amounts that the scheduler reserves.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "or_default")]
+    #[serde(
+        default,
+        skip_serializing_if = "BTreeMap::is_empty",
+        deserialize_with = "or_default"
+    )]
     pub requests: BTreeMap<String, String>,
     /// Amounts that the container may not exceed.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "or_default")]
+    #[serde(
+        default,
+        skip_serializing_if = "BTreeMap::is_empty",
+        deserialize_with = "or_default"
+    )]
     pub limits: BTreeMap<String, String>,
 }
 
@@ -181,7 +197,8 @@ impl RestartPolicy {
     }
 }
 
-/// The body of `POST /job/{name}`, with the field names of SlimFaas (.NET). The job's definition supplies the defaults.
+/// The body of `POST /job/{name}`, with the field names of SlimFaas (.NET). The job's definition
+/// supplies the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunRequest {
@@ -295,7 +312,9 @@ impl RunState {
 
 /// Converts Unix milliseconds to .NET ticks: units of 100 ns since the year 1.
 pub fn ticks(unix_ms: u64) -> u64 {
-    unix_ms.saturating_mul(TICKS_PER_MS).saturating_add(EPOCH_TICKS)
+    unix_ms
+        .saturating_mul(TICKS_PER_MS)
+        .saturating_add(EPOCH_TICKS)
 }
 
 /// Converts .NET ticks to Unix milliseconds, saturating at 1970.

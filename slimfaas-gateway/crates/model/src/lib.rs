@@ -1,9 +1,11 @@
 //! Value types shared by all SlimFaas crates, without I/O, clocks or locks. Pure.
 //!
-//! Start with [`function`] and [`spec`], which identify and configure a function. The other modules are, by topic:
+//! Start with [`function`] and [`spec`], which identify and configure a function. The other modules
+//! are, by topic:
 //!
 //! - access control: [`caller`], [`visibility`], [`path`], [`agent`];
-//! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary encoding in [`codec`];
+//! - queue and jobs: [`id`], [`request`], [`delivery`], [`job`], [`cron`], and their binary
+//!   encoding in [`codec`];
 //! - scaling: [`schedule`], [`trigger`], [`autoscaler`], [`freeze`];
 //! - functions behind their own Services: [`service`], [`switch`];
 //! - networking: [`address`], [`host`], [`network`], [`peer`];

@@ -21,7 +21,8 @@ impl IpNetwork {
         self.0.prefix_len() == self.0.max_prefix_len()
     }
 
-    /// Returns whether the network contains `address`. IPv4-mapped IPv6 addresses (`::ffff:10.0.0.7`) count as IPv4.
+    /// Returns whether the network contains `address`. IPv4-mapped IPv6 addresses
+    /// (`::ffff:10.0.0.7`) count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
@@ -31,8 +32,13 @@ impl FromStr for IpNetwork {
     type Err = NotANetwork;
 
     fn from_str(text: &str) -> Result<Self, NotANetwork> {
-        let single = text.parse::<IpAddr>().map(|address| IpNet::from(address.to_canonical()));
-        single.or_else(|_not_an_address| text.parse()).map(Self).map_err(|_error| NotANetwork)
+        let single = text
+            .parse::<IpAddr>()
+            .map(|address| IpNet::from(address.to_canonical()));
+        single
+            .or_else(|_not_an_address| text.parse())
+            .map(Self)
+            .map_err(|_error| NotANetwork)
     }
 }
 
@@ -51,7 +57,11 @@ mod tests {
         #[track_caller]
         fn check(network: &str, address: &str, expected: bool) {
             let network: IpNetwork = network.parse().unwrap();
-            assert_eq!(network.contains(address.parse().unwrap()), expected, "{network:?} {address}");
+            assert_eq!(
+                network.contains(address.parse().unwrap()),
+                expected,
+                "{network:?} {address}"
+            );
         }
         check("10.0.0.7", "10.0.0.7", true);
         check("10.0.0.7", "::ffff:10.0.0.7", true);
@@ -68,7 +78,16 @@ mod tests {
 
     #[test]
     fn rejects_invalid_networks() {
-        for text in ["", "10.0.0", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0.0/-1", "ingress", "10.0.0.0/8/8"] {
+        for text in [
+            "",
+            "10.0.0",
+            "10.0.0.0/33",
+            "::/129",
+            "10.0.0.0/",
+            "10.0.0.0/-1",
+            "ingress",
+            "10.0.0.0/8/8",
+        ] {
             assert_eq!(text.parse::<IpNetwork>(), Err(NotANetwork), "{text}");
         }
     }

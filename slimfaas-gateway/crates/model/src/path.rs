@@ -1,15 +1,17 @@
 //! Path prefixes of visibility rules, and how a request's path is compared with them.
 //!
-//! Servers disagree on what `/a%2f..%2Fadmin` means, so there is no normal form. A private prefix covers every path
-//! that any server could resolve below it; a public prefix only covers paths that all servers resolve below it. A path
-//! with a `..` segment may be below every prefix and is certainly below none.
+//! Servers disagree on what `/a%2f..%2Fadmin` means, so there is no normal form. A private prefix
+//! covers every path that any server could resolve below it; a public prefix only covers paths that
+//! all servers resolve below it. A path with a `..` segment may be below every prefix and is
+//! certainly below none.
 
 use std::borrow::Cow;
 
 use super::percent;
 
-/// The path of a visibility rule. `/admin` covers `/admin` and `/admin/x`. In a private rule it also covers
-/// `/admin.json` and `/administrator`, as in SlimFaas (.NET), unless it is written with a trailing slash.
+/// The path of a visibility rule. `/admin` covers `/admin` and `/admin/x`. In a private rule it
+/// also covers `/admin.json` and `/administrator`, as in SlimFaas (.NET), unless it is written with
+/// a trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathPrefix {
     /// The prefix as written, without dot segments and trailing slashes; empty for `/`.
@@ -21,17 +23,31 @@ pub struct PathPrefix {
 }
 
 impl PathPrefix {
-    /// Parses a prefix, with or without the leading slash. The empty prefix and `/` cover every path.
+    /// Parses a prefix, with or without the leading slash. The empty prefix and `/` cover every
+    /// path.
     pub fn new(text: &str) -> Self {
         let names = resolve(&String::from_utf8_lossy(&decode(text)));
         let has_trailing_slash = text.ends_with('/') && !names.is_empty();
-        Self { text: resolve(text), names: fold(names), has_trailing_slash }
+        Self {
+            text: resolve(text),
+            names: fold(names),
+            has_trailing_slash,
+        }
     }
 }
 
 impl std::fmt::Display for PathPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}", self.text, if self.text.is_empty() || self.has_trailing_slash { "/" } else { "" })
+        write!(
+            f,
+            "{}{}",
+            self.text,
+            if self.text.is_empty() || self.has_trailing_slash {
+                "/"
+            } else {
+                ""
+            }
+        )
     }
 }
 
@@ -39,8 +55,8 @@ impl std::fmt::Display for PathPrefix {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestPath<'a> {
     raw: &'a str,
-    /// The path without the parts that some servers ignore, for case-insensitive comparison. `None`: servers could
-    /// resolve it to any path.
+    /// The path without the parts that some servers ignore, for case-insensitive comparison.
+    /// `None`: servers could resolve it to any path.
     names: Option<Cow<'a, str>>,
 }
 
@@ -50,18 +66,32 @@ impl<'a> RequestPath<'a> {
 
     /// Parses a path that starts with a slash and has no query, in linear time.
     pub fn new(path: &'a str) -> Self {
-        if is_plain(path) { Self::plain(path) } else { Self { raw: path, names: names_of(path).map(Cow::Owned) } }
+        if is_plain(path) {
+            Self::plain(path)
+        } else {
+            Self {
+                raw: path,
+                names: names_of(path).map(Cow::Owned),
+            }
+        }
     }
 
     /// Wraps a path for which [`is_plain`] holds, or a suffix of one, without parsing it.
     pub const fn plain(path: &'a str) -> Self {
-        Self { raw: path, names: Some(Cow::Borrowed(path)) }
+        Self {
+            raw: path,
+            names: Some(Cow::Borrowed(path)),
+        }
     }
 
-    /// Returns whether any server could resolve this path to one that starts with the text of `prefix`.
+    /// Returns whether any server could resolve this path to one that starts with the text of
+    /// `prefix`.
     pub fn may_be_below(&self, prefix: &PathPrefix) -> bool {
         self.names.as_ref().is_none_or(|names| {
-            let (start, rest) = names.as_bytes().split_at_checked(prefix.names.len()).unwrap_or_default();
+            let (start, rest) = names
+                .as_bytes()
+                .split_at_checked(prefix.names.len())
+                .unwrap_or_default();
             start.eq_ignore_ascii_case(prefix.names.as_bytes())
                 && (!prefix.has_trailing_slash || matches!(rest, [] | [b'/', ..]))
         })
@@ -74,34 +104,45 @@ impl<'a> RequestPath<'a> {
     }
 }
 
-/// Returns whether a server or a proxy could resolve `path` outside its first `root` segments. Plain paths do not.
+/// Returns whether a server or a proxy could resolve `path` outside its first `root` segments.
+/// Plain paths do not.
 pub fn climbs_above(root: usize, path: &str) -> bool {
     let mut depth = 0;
     decode(path).split(|byte| *byte == b'/').any(|segment| {
-        // Some servers treat it as one name, or cut it at its first parameter: only its first part counts as a name.
-        segment.split(|byte| *byte == b'\\').enumerate().any(|(index, part)| {
-            match part.split(ends_name).next().unwrap_or_default() {
-                b".." if depth <= root => return true,
-                b".." => depth -= 1,
-                b"" | b"." => {}
-                _name if index > 0 => {}
-                _name => depth += 1,
-            }
-            false
-        })
+        // Some servers treat it as one name, or cut it at its first parameter: only its first part
+        // counts as a name.
+        segment
+            .split(|byte| *byte == b'\\')
+            .enumerate()
+            .any(|(index, part)| {
+                match part.split(ends_name).next().unwrap_or_default() {
+                    b".." if depth <= root => return true,
+                    b".." => depth -= 1,
+                    b"" | b"." => {}
+                    _name if index > 0 => {}
+                    _name => depth += 1,
+                }
+                false
+            })
     })
 }
 
-/// Returns whether all servers resolve the path to what is written, except for upper and lower case.
+/// Returns whether all servers resolve the path to what is written, except for upper and lower
+/// case.
 pub fn is_plain(path: &str) -> bool {
     let bytes = path.as_bytes();
     // Without early exits, so that the compiler can vectorize both loops.
-    let has_special = bytes.iter().fold(false, |found, byte| found | matches!(byte, b'%' | b'\\' | b';' | 0x80..));
+    let has_special = bytes.iter().fold(false, |found, byte| {
+        found | matches!(byte, b'%' | b'\\' | b';' | 0x80..)
+    });
     let pairs = bytes.iter().zip(bytes.get(1..).unwrap_or_default());
-    !pairs.fold(has_special, |found, pair| found | matches!(pair, (b'/', b'/' | b'.')))
+    !pairs.fold(has_special, |found, pair| {
+        found | matches!(pair, (b'/', b'/' | b'.'))
+    })
 }
 
-/// Returns whether some servers treat this byte as the start of a parameter (`;`) or the end of the decoded path.
+/// Returns whether some servers treat this byte as the start of a parameter (`;`) or the end of the
+/// decoded path.
 fn ends_name(byte: &u8) -> bool {
     matches!(byte, b';' | b'?' | b'#' | b'\0')
 }
@@ -135,8 +176,9 @@ fn names_of(path: &str) -> Option<String> {
     String::from_utf8(names).ok().map(fold)
 }
 
-/// Decodes until no percent-encoding is left, in one pass: `%252e` is a dot. An encoded slash becomes a backslash: only
-/// some servers treat either as a separator. Tabs and line breaks are dropped, as browsers and Node do.
+/// Decodes until no percent-encoding is left, in one pass: `%252e` is a dot. An encoded slash
+/// becomes a backslash: only some servers treat either as a separator. Tabs and line breaks are
+/// dropped, as browsers and Node do.
 fn decode(path: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(path.len());
     for byte in path.bytes() {
@@ -172,9 +214,17 @@ fn resolve(path: &str) -> String {
 
 /// Folds the case of all but pure ASCII names, which are compared without case.
 fn fold(names: String) -> String {
-    // Upper case first: some letters share an upper case but not a lower case. Letter by letter, because
-    // `str::to_lowercase` spells a sigma differently at the end of a prefix.
-    if names.is_ascii() { names } else { names.to_uppercase().chars().flat_map(char::to_lowercase).collect() }
+    // Upper case first: some letters share an upper case but not a lower case. Letter by letter,
+    // because `str::to_lowercase` spells a sigma differently at the end of a prefix.
+    if names.is_ascii() {
+        names
+    } else {
+        names
+            .to_uppercase()
+            .chars()
+            .flat_map(char::to_lowercase)
+            .collect()
+    }
 }
 
 #[cfg(test)]
@@ -185,7 +235,11 @@ mod tests {
     #[track_caller]
     fn check(prefix: &str, path: &str, expected: (bool, bool)) {
         let (prefix, path) = (PathPrefix::new(prefix), RequestPath::new(path));
-        assert_eq!((path.may_be_below(&prefix), path.is_below(&prefix)), expected, "{prefix} {path:?}");
+        assert_eq!(
+            (path.may_be_below(&prefix), path.is_below(&prefix)),
+            expected,
+            "{prefix} {path:?}"
+        );
     }
 
     const CERTAIN: (bool, bool) = (true, true);
@@ -208,7 +262,13 @@ mod tests {
 
     #[test]
     fn a_longer_segment_is_possible_unless_the_prefix_ends_with_a_slash() {
-        for path in ["/administrator", "/admin.json", "/ADMIN2/x", "/%61dmin-x", "/admin%20"] {
+        for path in [
+            "/administrator",
+            "/admin.json",
+            "/ADMIN2/x",
+            "/%61dmin-x",
+            "/admin%20",
+        ] {
             check("/admin", path, POSSIBLE);
             check("/admin/", path, NO);
         }
@@ -218,10 +278,11 @@ mod tests {
 
     #[test]
     fn a_path_that_only_some_servers_resolve_below_a_prefix_is_possible() {
-        for path in "/Admin/x /./admin /%61dmin /%2561dmin /%252561dmin /%2e/admin /admin%2fx /admin%5cx \
+        for path in
+            "/Admin/x /./admin /%61dmin /%2561dmin /%252561dmin /%2e/admin /admin%2fx /admin%5cx \
             /admin\\x /admin;v=1 /admin%3bv=1 /;v=1/admin /.;/admin /admin%3f /admin%23 \
             /admin%00.html /ad%09min"
-            .split(' ')
+                .split(' ')
         {
             check("/admin", path, POSSIBLE);
         }
@@ -243,7 +304,14 @@ mod tests {
 
     #[test]
     fn a_rule_may_be_written_encoded() {
-        for rule in ["/caf%C3%A9", "/caf%c3%a9", "/café", "/x/../café", "./café/", "/x/%2e%2e/café"] {
+        for rule in [
+            "/caf%C3%A9",
+            "/caf%c3%a9",
+            "/café",
+            "/x/../café",
+            "./café/",
+            "/x/%2e%2e/café",
+        ] {
             check(rule, "/caf%C3%A9/x", (true, rule == "/caf%C3%A9"));
         }
         check("/100%", "/100%25", POSSIBLE);

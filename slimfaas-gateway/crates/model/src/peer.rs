@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// The address of a peer that exists but has no address yet. It still counts as a peer, so that a gateway that starts
-/// first does not assume to be alone.
+/// The address of a peer that exists but has no address yet. It still counts as a peer, so that a
+/// gateway that starts first does not assume to be alone.
 pub const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// Another gateway.
@@ -19,8 +19,8 @@ pub struct Peer {
     pub ready: bool,
 }
 
-/// The names of all gateways that should exist, running or not. By default they are unknown, and every gateway that
-/// stops is expected to return.
+/// The names of all gateways that should exist, running or not. By default they are unknown, and
+/// every gateway that stops is expected to return.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredNodes {
     names: Option<Arc<BTreeSet<Arc<str>>>>,
@@ -42,7 +42,8 @@ pub enum RecordedStore {
     Found(StoreRecord),
 }
 
-/// The identity of a store, kept outside of its volumes so that a gateway with an empty one bootstraps no second store.
+/// The identity of a store, kept outside of its volumes so that a gateway with an empty one
+/// bootstraps no second store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreRecord {
     /// Id of the Raft cluster.
@@ -52,10 +53,14 @@ pub struct StoreRecord {
 }
 
 impl DesiredNodes {
-    /// Creates the set from gateway names. An empty list counts as unknown: at least one gateway has to keep the store.
+    /// Creates the set from gateway names. An empty list counts as unknown: at least one gateway
+    /// has to keep the store.
     pub fn named(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         let names: BTreeSet<Arc<str>> = names.into_iter().collect();
-        Self { names: (!names.is_empty()).then(|| Arc::new(names)), ..Self::default() }
+        Self {
+            names: (!names.is_empty()).then(|| Arc::new(names)),
+            ..Self::default()
+        }
     }
 
     /// Returns the names; none if they are unknown.
@@ -65,12 +70,18 @@ impl DesiredNodes {
 
     /// Returns whether a gateway was removed permanently.
     pub fn exclude(&self, name: &str) -> bool {
-        self.names.as_ref().is_some_and(|names| !names.contains(name))
+        self.names
+            .as_ref()
+            .is_some_and(|names| !names.contains(name))
     }
 
     /// Returns the voters of the recorded store.
     pub fn recorded_voters(&self) -> impl Iterator<Item = &String> {
-        let voters = if let RecordedStore::Found(record) = &self.store { Some(&record.voters) } else { None };
+        let voters = if let RecordedStore::Found(record) = &self.store {
+            Some(&record.voters)
+        } else {
+            None
+        };
         voters.into_iter().flatten()
     }
 }

@@ -17,9 +17,11 @@ pub fn decode(text: &str) -> Option<String> {
     (decoded.len() + 2 * text.matches('%').count() == text.len()).then(|| decoded.into_owned())
 }
 
-/// Returns the first value of a query parameter, decoded. A parameter without `=` has an empty value.
+/// Returns the first value of a query parameter, decoded. A parameter without `=` has an empty
+/// value.
 pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
-    form_urlencoded::parse(query?.as_bytes()).find_map(|(key, value)| (key == name).then_some(value))
+    form_urlencoded::parse(query?.as_bytes())
+        .find_map(|(key, value)| (key == name).then_some(value))
 }
 
 /// Returns whether a query has the flag `name`: alone, or with the value `true` or `1`.
@@ -33,9 +35,11 @@ mod tests {
 
     #[test]
     fn text_survives_encoding() {
-        for (text, expected) in
-            [("a b", "a%20b"), ("100% \"é\"", "100%25%20%22%C3%A9%22"), ("com.example/x", "com.example/x")]
-        {
+        for (text, expected) in [
+            ("a b", "a%20b"),
+            ("100% \"é\"", "100%25%20%22%C3%A9%22"),
+            ("com.example/x", "com.example/x"),
+        ] {
             assert_eq!(encode(text.as_bytes()), expected);
             assert_eq!(decode(expected).as_deref(), Some(text));
         }
@@ -47,7 +51,13 @@ mod tests {
     #[test]
     fn reads_query_parameters() {
         let query = Some("ab=1&a=x%2Cy+z&a=2&on&off=false");
-        assert_eq!((parameter(query, "a").as_deref(), parameter(query, "b")), (Some("x,y z"), None));
-        assert_eq!(["on", "ab", "off", "absent"].map(|name| has_flag(query, name)), [true, true, false, false]);
+        assert_eq!(
+            (parameter(query, "a").as_deref(), parameter(query, "b")),
+            (Some("x,y z"), None)
+        );
+        assert_eq!(
+            ["on", "ab", "off", "absent"].map(|name| has_flag(query, name)),
+            [true, true, false, false]
+        );
     }
 }

@@ -15,7 +15,10 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem with the annotation, option or field `key`.
     pub fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { key: key.into(), message: message.into() }
+        Self {
+            key: key.into(),
+            message: message.into(),
+        }
     }
 }
 

@@ -5,9 +5,12 @@ pub fn bytes(text: &str) -> Option<u64> {
     u64::try_from(parse(text)? / 1_000_000_000).ok()
 }
 
-/// Returns the quantity in billionths, in which every suffix is a whole number, or `None` if it is malformed.
+/// Returns the quantity in billionths, in which every suffix is a whole number, or `None` if it is
+/// malformed.
 pub fn parse(text: &str) -> Option<u128> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let end = text
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(text.len());
     let (number, suffix) = text.split_at(end);
     let factor: u128 = match suffix {
         "n" => 1,
@@ -27,10 +30,20 @@ pub fn parse(text: &str) -> Option<u128> {
         _ => return None,
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.len() + fraction.len() == 0 || whole.len() > 15 || fraction.len() > 9 || fraction.contains('.') {
+    if whole.len() + fraction.len() == 0
+        || whole.len() > 15
+        || fraction.len() > 9
+        || fraction.contains('.')
+    {
         return None;
     }
-    let digits = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u128>().ok() };
+    let digits = |text: &str| {
+        if text.is_empty() {
+            Some(0)
+        } else {
+            text.parse::<u128>().ok()
+        }
+    };
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
     let fraction = digits(fraction)?.checked_mul(factor)? / scale;
     digits(whole)?.checked_mul(factor)?.checked_add(fraction)
@@ -42,14 +55,29 @@ mod tests {
 
     #[test]
     fn quantities_compare_across_suffixes() {
-        let ordered = ["0", "1n", "100m", "0.5", "1", "1.5", "1k", "1Ki", "400Mi", "0.5Gi", "1G", "1Gi", "2T"];
+        let ordered = [
+            "0", "1n", "100m", "0.5", "1", "1.5", "1k", "1Ki", "400Mi", "0.5Gi", "1G", "1Gi", "2T",
+        ];
         for pair in ordered.windows(2) {
-            assert!(parse(pair[0]).unwrap() < parse(pair[1]).unwrap(), "{pair:?}");
+            assert!(
+                parse(pair[0]).unwrap() < parse(pair[1]).unwrap(),
+                "{pair:?}"
+            );
         }
         assert_eq!(parse("1000m"), parse("1"));
         assert_eq!(parse("1024Mi"), parse("1Gi"));
         assert_eq!(parse(".5"), parse("500m"));
-        for wrong in ["", "-1", "1e3", "m", "1.2.3", "1 Gi", "1gb", "9999999999999999Pi", "Infinity"] {
+        for wrong in [
+            "",
+            "-1",
+            "1e3",
+            "m",
+            "1.2.3",
+            "1 Gi",
+            "1gb",
+            "9999999999999999Pi",
+            "Infinity",
+        ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }
     }

@@ -17,7 +17,8 @@ record! {
         pub path_and_query: String,
         /// Headers in the order of arrival; names may repeat.
         pub headers: Vec<(String, Bytes)>,
-        /// The caller was identified as internal, so redirects may lead to the function's private paths.
+        /// The caller was identified as internal, so redirects may lead to the function's private
+        /// paths.
         pub is_internal: bool,
         /// The body, or a reference to its file.
         pub body: QueuedBody,
@@ -36,7 +37,8 @@ tagged! {
 }
 
 record! {
-    /// A body that is too large for the log. Its file is named after the request id, so requests never share one.
+    /// A body that is too large for the log. Its file is named after the request id, so requests
+    /// never share one.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct BodyFile {
         /// SHA-256 of its content.
@@ -63,17 +65,26 @@ impl PayloadHead {
             writer.text(name);
             writer.bytes(value);
         });
-        Self { writer, is_internal: false }
+        Self {
+            writer,
+            is_internal: false,
+        }
     }
 
     /// Sets [`RequestPayload::is_internal`], which is false by default.
     pub fn internal(self, is_internal: bool) -> Self {
-        Self { is_internal, ..self }
+        Self {
+            is_internal,
+            ..self
+        }
     }
 
     /// Appends the body and returns the encoded request.
     pub fn with_body(self, body: &QueuedBody) -> Bytes {
-        let Self { mut writer, is_internal } = self;
+        let Self {
+            mut writer,
+            is_internal,
+        } = self;
         writer.flag(is_internal);
         if let QueuedBody::Inline(bytes) = body {
             writer.0.reserve_exact(bytes.len() + 8);

@@ -33,7 +33,13 @@ impl Resources {
     /// Returns `count` times the amounts.
     #[must_use]
     pub fn times(self, count: u64) -> Self {
-        self.zip(Self { cpu_millis: count, memory_bytes: count }, u64::saturating_mul)
+        self.zip(
+            Self {
+                cpu_millis: count,
+                memory_bytes: count,
+            },
+            u64::saturating_mul,
+        )
     }
 }
 

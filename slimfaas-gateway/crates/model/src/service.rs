@@ -31,7 +31,8 @@ pub struct ServiceStatus {
     pub port: Option<u16>,
     /// The path of new connections.
     pub state: ServiceState,
-    /// The reason why the Service or some of its ports cannot wake the function, with its remedy; otherwise empty.
+    /// The reason why the Service or some of its ports cannot wake the function, with its remedy;
+    /// otherwise empty.
     pub reason: String,
 }
 
@@ -51,24 +52,31 @@ pub struct FunctionServices {
 }
 
 impl FunctionServices {
-    /// Returns whether the function needs a replica for the callers of its Services, even if it is idle.
+    /// Returns whether the function needs a replica for the callers of its Services, even if it is
+    /// idle.
     pub fn needs_replica(&self, replicas_requested: u32) -> bool {
         self.cannot_wake || self.obstacle.is_some() && replicas_requested > 0
     }
 
     /// Returns whether a Service always leads through the gateways.
     pub fn is_proxied(&self) -> bool {
-        self.all.iter().any(|service| service.state == ServiceState::Proxied)
+        self.all
+            .iter()
+            .any(|service| service.state == ServiceState::Proxied)
     }
 
     /// Returns whether a Service leads straight to the pods now.
     pub fn is_direct(&self) -> bool {
-        self.all.iter().any(|service| service.state == ServiceState::Direct)
+        self.all
+            .iter()
+            .any(|service| service.state == ServiceState::Direct)
     }
 
     /// Returns whether a Service alternates between the pods and the gateways.
     pub fn is_switched(&self) -> bool {
-        self.all.iter().any(|service| !matches!(service.state, ServiceState::Proxied | ServiceState::NotUsed))
+        self.all
+            .iter()
+            .any(|service| !matches!(service.state, ServiceState::Proxied | ServiceState::NotUsed))
     }
 }
 

@@ -10,7 +10,9 @@ use crate::callback::CallbackUrl;
 use crate::cron::ConcurrencyPolicy;
 use crate::path::PathPrefix;
 use crate::schedule::Schedule;
-use crate::visibility::{CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility};
+use crate::visibility::{
+    CallerSelector, DirectAccess, EventSubscription, PathRule, Trust, Visibility,
+};
 
 /// The configuration of one function. `docs/annotations.md` describes each setting.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,7 +69,8 @@ pub struct FunctionSpec {
     pub is_tcp: bool,
     /// Connections to the function's Services wake it.
     pub wakes_on_service: bool,
-    /// Callers whose connections neither wake the function nor keep it awake. An empty namespace is the function's.
+    /// Callers whose connections neither wake the function nor keep it awake. An empty namespace is
+    /// the function's.
     pub passive_callers: Vec<CallerSelector>,
     /// HTTP/1.1 connections are not reused after a request with a body.
     pub closes_after_body: bool,
@@ -113,7 +116,8 @@ pub struct ScheduledCall {
     /// Request body.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
-    /// Media type of the body; by default JSON if the body parses as such, and plain text otherwise.
+    /// Media type of the body; by default JSON if the body parses as such, and plain text
+    /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
 }
@@ -125,7 +129,8 @@ pub struct WebSpec {
     pub hosts: Vec<String>,
     /// The function receives the client's `Host` on the prefix route too.
     pub preserves_host: bool,
-    /// The function answers CORS preflight requests on the prefix route too, and gets no CORS headers added.
+    /// The function answers CORS preflight requests on the prefix route too, and gets no CORS
+    /// headers added.
     pub owns_cors: bool,
     /// Parts of a request that bind it to one replica, in order of precedence.
     pub affinity: Vec<AffinityKey>,
@@ -152,24 +157,40 @@ pub enum AffinityKey {
 const BY_DEMAND_MAX: u32 = 10;
 
 impl FunctionSpec {
-    /// Lists the pairs of `replicas_min` and `replicas_at_start`: the function's own, and those of its schedule.
+    /// Lists the pairs of `replicas_min` and `replicas_at_start`: the function's own, and those of
+    /// its schedule.
     pub fn minimums(&self) -> impl Iterator<Item = (u32, u32)> {
         let (idle, active) = (self.replicas_min, self.replicas_at_start);
-        let scheduled = self.schedule.iter().flat_map(|schedule| &schedule.entries).map(move |entry| {
-            (entry.overrides.replicas_min.unwrap_or(idle), entry.overrides.replicas_at_start.unwrap_or(active))
-        });
+        let scheduled = self
+            .schedule
+            .iter()
+            .flat_map(|schedule| &schedule.entries)
+            .map(move |entry| {
+                (
+                    entry.overrides.replicas_min.unwrap_or(idle),
+                    entry.overrides.replicas_at_start.unwrap_or(active),
+                )
+            });
         scheduled.chain([(idle, active)])
     }
 
-    /// Returns the ready replicas from which dependents may start: a count that a wake reaches at any time of day.
+    /// Returns the ready replicas from which dependents may start: a count that a wake reaches at
+    /// any time of day.
     pub fn replicas_to_be_ready(&self) -> u32 {
-        self.minimums().map(|(_, active)| active).min().unwrap_or(0).max(1)
+        self.minimums()
+            .map(|(_, active)| active)
+            .min()
+            .unwrap_or(0)
+            .max(1)
     }
 
     /// Returns whether any path is restricted to internal callers.
     pub fn has_private_paths(&self) -> bool {
         self.default_visibility == Visibility::Private
-            || self.path_rules.iter().any(|rule| rule.visibility == Visibility::Private)
+            || self
+                .path_rules
+                .iter()
+                .any(|rule| rule.visibility == Visibility::Private)
     }
 
     /// Returns whether some callers must not connect to the function's pods.
@@ -184,7 +205,10 @@ impl FunctionSpec {
             DirectAccess::Guarded => true,
             DirectAccess::ByVisibility => {
                 self.default_visibility == Visibility::Private
-                    && self.path_rules.iter().all(|rule| rule.visibility == Visibility::Private)
+                    && self
+                        .path_rules
+                        .iter()
+                        .all(|rule| rule.visibility == Visibility::Private)
             }
         }
     }
@@ -196,12 +220,17 @@ impl FunctionSpec {
 
     /// Returns whether the function scales by metrics.
     pub fn has_triggers(&self) -> bool {
-        self.scale.as_ref().is_some_and(|scale| !scale.triggers.is_empty())
+        self.scale
+            .as_ref()
+            .is_some_and(|scale| !scale.triggers.is_empty())
     }
 
     /// Returns the replica limit for scaling by demand, or `None` if that is disabled.
     pub fn scales_by_demand(&self) -> Option<u32> {
-        let scale = self.scale.as_ref().filter(|scale| scale.by_demand || scale.triggers.is_empty())?;
+        let scale = self
+            .scale
+            .as_ref()
+            .filter(|scale| scale.by_demand || scale.triggers.is_empty())?;
         Some(scale.replicas_max.unwrap_or(BY_DEMAND_MAX))
     }
 }
@@ -261,14 +290,18 @@ pub struct ConcurrencyLimits {
 }
 
 impl ConcurrencyLimits {
-    /// Returns the limits that need permits. The queue limits the total of asynchronous requests by itself, but does
-    /// not choose their pods.
+    /// Returns the limits that need permits. The queue limits the total of asynchronous requests by
+    /// itself, but does not choose their pods.
     pub fn needing_permits(self) -> Self {
         if self.includes_synchronous {
             return self;
         }
         let total = self.per_function.unwrap_or(CONCURRENCY_DEFAULT);
-        Self { per_function: None, per_pod: self.per_pod.filter(|per_pod| *per_pod < total), ..self }
+        Self {
+            per_function: None,
+            per_pod: self.per_pod.filter(|per_pod| *per_pod < total),
+            ..self
+        }
     }
 
     /// Returns whether either limit is set.
@@ -289,7 +322,8 @@ pub enum Dependency {
 /// Timeout and retries of one kind of call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallPolicy {
-    /// Maximum wait for the response headers of a synchronous call, and for the whole response otherwise.
+    /// Maximum wait for the response headers of a synchronous call, and for the whole response
+    /// otherwise.
     pub http_timeout: Duration,
     /// The delay before each retry.
     pub retry_delays: Vec<Duration>,
@@ -299,7 +333,11 @@ pub struct CallPolicy {
 
 impl CallPolicy {
     pub(crate) fn sync_default() -> Self {
-        Self { http_timeout: Duration::from_secs(120), retry_delays: Vec::new(), retry_statuses: Vec::new() }
+        Self {
+            http_timeout: Duration::from_secs(120),
+            retry_delays: Vec::new(),
+            retry_statuses: Vec::new(),
+        }
     }
 
     /// Returns the default policy for queued requests and events.
@@ -379,14 +417,20 @@ pub struct PodMetrics {
 
 impl Default for PodMetrics {
     fn default() -> Self {
-        Self { is_on: false, port: None, path: "/metrics".to_owned(), is_https: false }
+        Self {
+            is_on: false,
+            port: None,
+            path: "/metrics".to_owned(),
+            is_https: false,
+        }
     }
 }
 
 /// A PromQL query and its target value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScaleTrigger {
-    /// Name of an entry in [`ScaleSpec::sources`]; `None` queries the function's pods and its queue.
+    /// Name of an entry in [`ScaleSpec::sources`]; `None` queries the function's pods and its
+    /// queue.
     pub source: Option<String>,
     /// Method of comparing the result with the threshold.
     pub metric_type: MetricType,

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the duration buckets, in microseconds: 0.5 ms × 2ⁿ up to 131 s, which covers the gateway's own
-/// latency and timeouts.
+/// Upper bounds of the duration buckets, in microseconds: 0.5 ms × 2ⁿ up to 131 s, which covers the
+/// gateway's own latency and timeouts.
 pub const BUCKETS_MICROS: [u64; 19] = {
     let mut bounds = [500; 19];
     let mut i = 1;
@@ -32,7 +32,10 @@ impl Durations {
 
     /// Returns the count of each bucket; the last one is unbounded.
     pub fn read(&self) -> Vec<u64> {
-        self.buckets.iter().map(|count| count.load(Ordering::Relaxed)).collect()
+        self.buckets
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .collect()
     }
 }
 
@@ -64,7 +67,10 @@ impl StatusCounts {
 
     /// Lists the classes that have occurred, with their counts.
     pub fn occurred(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
-        STATUS_CLASSES.into_iter().zip(self.read()).filter(|(_, count)| *count > 0)
+        STATUS_CLASSES
+            .into_iter()
+            .zip(self.read())
+            .filter(|(_, count)| *count > 0)
     }
 }
 

@@ -1,22 +1,25 @@
 //! Switches a function's Services between its pods and the gateways without losing a connection.
 //!
-//! kube-proxy does not confirm a change of endpoints. So before the last pod stops, all node agents redirect new
-//! connections to a gateway and confirm that, and then the pods must stay unused for [`SETTLE_TIME`].
+//! kube-proxy does not confirm a change of endpoints. So before the last pod stops, all node agents
+//! redirect new connections to a gateway and confirm that, and then the pods must stay unused for
+//! [`SETTLE_TIME`].
 //!
 //! Times are durations since any fixed instant. `docs/services.md` describes the states.
 
 use std::time::Duration;
 
-/// Time from the last confirmation until the pods may stop. It covers two retransmissions of a SYN that was under way,
-/// after 1 s and 3 s, and the age of an agent's sample.
+/// Time from the last confirmation until the pods may stop. It covers two retransmissions of a SYN
+/// that was under way, after 1 s and 3 s, and the age of an agent's sample.
 pub const SETTLE_TIME: Duration = Duration::from_secs(4);
 /// Maximum duration of a closing: 10 s for the confirmations, and the settle time.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(14);
-/// Time for which requests wait if a function is woken before its pods are seen to terminate, which they still may.
+/// Time for which requests wait if a function is woken before its pods are seen to terminate, which
+/// they still may.
 const LEAVING_TIME: Duration = Duration::from_secs(3);
 /// Time for which a pod must be ready before the gateways step back, so that all proxies know it.
 const WAKING_TIME: Duration = Duration::from_secs(10);
-/// Maximum time for which a gateway holds requests for one closing, in case the leader or the API server fails.
+/// Maximum time for which a gateway holds requests for one closing, in case the leader or the API
+/// server fails.
 pub const HOLD_MAX: Duration = Duration::from_secs(30);
 
 /// The role of the gateways in a Service, as its EndpointSlice records it.
@@ -39,11 +42,13 @@ pub struct SwitchInput {
     pub has_replicas: bool,
     /// A pod is ready and not terminating.
     pub has_ready_pod: bool,
-    /// The id of the scaler's request to stop the last pod, until the API server has answered the scale request.
+    /// The id of the scaler's request to stop the last pod, until the API server has answered the
+    /// scale request.
     pub stop: Option<u64>,
     /// Time of the latest call or direct connection; `now` while the function is needed.
     pub used_at: Duration,
-    /// If all agents confirm the current closing: the time of the oldest among their latest reports.
+    /// If all agents confirm the current closing: the time of the oldest among their latest
+    /// reports.
     pub reported_at: Option<Duration>,
 }
 
@@ -79,9 +84,19 @@ pub struct Switch(SwitchPhase);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SwitchPhase {
     Direct,
-    Closing { id: u64, since: Duration, confirmed_at: Option<Duration>, was_direct: bool },
-    Leaving { id: u64, since: Duration },
-    Active { ready_since: Option<Duration> },
+    Closing {
+        id: u64,
+        since: Duration,
+        confirmed_at: Option<Duration>,
+        was_direct: bool,
+    },
+    Leaving {
+        id: u64,
+        since: Duration,
+    },
+    Active {
+        ready_since: Option<Duration>,
+    },
 }
 
 impl Switch {
@@ -98,25 +113,50 @@ impl Switch {
     pub fn mode(self) -> SliceMode {
         match self.0 {
             SwitchPhase::Direct => SliceMode::Standby,
-            SwitchPhase::Closing { id, .. } | SwitchPhase::Leaving { id, .. } => SliceMode::Closing(id),
+            SwitchPhase::Closing { id, .. } | SwitchPhase::Leaving { id, .. } => {
+                SliceMode::Closing(id)
+            }
             SwitchPhase::Active { .. } => SliceMode::Active,
         }
     }
 
     /// Returns whether only a change of the pods, or a request to stop them, can change the mode.
     pub fn is_at_rest(self) -> bool {
-        matches!(self.0, SwitchPhase::Direct | SwitchPhase::Active { ready_since: None })
+        matches!(
+            self.0,
+            SwitchPhase::Direct | SwitchPhase::Active { ready_since: None }
+        )
     }
 
-    /// Advances the state, and returns the answer to [`SwitchInput::stop`] once there is one. After any answer but
-    /// [`ClosingOutcome::Done`], the next input must not have that request.
+    /// Advances the state, and returns the answer to [`SwitchInput::stop`] once there is one. After
+    /// any answer but [`ClosingOutcome::Done`], the next input must not have that request.
     pub fn step(&mut self, input: &SwitchInput) -> Option<ClosingOutcome> {
         use SwitchPhase::{Active, Closing, Direct, Leaving};
-        let SwitchInput { now, has_replicas, has_ready_pod, stop, used_at, reported_at } = *input;
+        let SwitchInput {
+            now,
+            has_replicas,
+            has_ready_pod,
+            stop,
+            used_at,
+            reported_at,
+        } = *input;
         let is_up = has_replicas && has_ready_pod;
-        let (active, mut outcome) = (Active { ready_since: is_up.then_some(now) }, None);
+        let (active, mut outcome) = (
+            Active {
+                ready_since: is_up.then_some(now),
+            },
+            None,
+        );
         self.0 = match (self.0, stop) {
-            (Closing { id, since, confirmed_at, was_direct }, _) => {
+            (
+                Closing {
+                    id,
+                    since,
+                    confirmed_at,
+                    was_direct,
+                },
+                _,
+            ) => {
                 let back = if was_direct && is_up { Direct } else { active };
                 let confirmed_at = reported_at.map(|_| confirmed_at.unwrap_or(now));
                 let (next, ended) = if stop != Some(id) {
@@ -128,17 +168,44 @@ impl Switch {
                 } else if now >= since + CLOSING_TIMEOUT {
                     (back, Some(ClosingOutcome::AgentMissing))
                 } else {
-                    (Closing { id, since, confirmed_at, was_direct }, None)
+                    (
+                        Closing {
+                            id,
+                            since,
+                            confirmed_at,
+                            was_direct,
+                        },
+                        None,
+                    )
                 };
                 outcome = ended;
                 next
             }
-            (Leaving { id, .. }, _) if stop == Some(id) || has_ready_pod && !has_replicas => Leaving { id, since: now },
-            (leaving @ Leaving { since, .. }, _) if has_ready_pod && now < since + LEAVING_TIME => leaving,
-            (phase, Some(id)) => Closing { id, since: now, confirmed_at: None, was_direct: phase == Direct },
+            (Leaving { id, .. }, _) if stop == Some(id) || has_ready_pod && !has_replicas => {
+                Leaving { id, since: now }
+            }
+            (leaving @ Leaving { since, .. }, _) if has_ready_pod && now < since + LEAVING_TIME => {
+                leaving
+            }
+            (phase, Some(id)) => Closing {
+                id,
+                since: now,
+                confirmed_at: None,
+                was_direct: phase == Direct,
+            },
             (Direct, None) if is_up => Direct,
-            (Active { ready_since: Some(since) }, None) if is_up && now >= since + WAKING_TIME => Direct,
-            (waking @ Active { ready_since: Some(_) }, None) if is_up => waking,
+            (
+                Active {
+                    ready_since: Some(since),
+                },
+                None,
+            ) if is_up && now >= since + WAKING_TIME => Direct,
+            (
+                waking @ Active {
+                    ready_since: Some(_),
+                },
+                None,
+            ) if is_up => waking,
             (Direct | Leaving { .. } | Active { .. }, None) => active,
         };
         outcome

@@ -78,28 +78,48 @@ pub struct CallerSelector {
 }
 
 impl CallerSelector {
-    /// Parses `name` or `name.namespace`. The former yields an empty namespace; see [`Self::relative_to`].
+    /// Parses `name` or `name.namespace`. The former yields an empty namespace; see
+    /// [`Self::relative_to`].
     pub fn parse_workload(text: &str) -> Option<Self> {
-        let (name, namespace) = text.rsplit_once('.').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        let (name, namespace) = text
+            .rsplit_once('.')
+            .map_or((text, None), |(name, rest)| (name, Some(rest)));
         let parsed = Self::parse(&format!("{}/{name}", namespace.unwrap_or("own")))?;
-        Some(Self { namespace: namespace.unwrap_or_default().to_owned(), ..parsed })
+        Some(Self {
+            namespace: namespace.unwrap_or_default().to_owned(),
+            ..parsed
+        })
     }
 
     /// Returns the selector with `namespace` in place of an empty one.
     pub fn relative_to(&self, namespace: &str) -> Self {
-        let namespace = if self.namespace.is_empty() { namespace } else { &self.namespace };
-        Self { namespace: namespace.to_owned(), workload: self.workload.clone() }
+        let namespace = if self.namespace.is_empty() {
+            namespace
+        } else {
+            &self.namespace
+        };
+        Self {
+            namespace: namespace.to_owned(),
+            workload: self.workload.clone(),
+        }
     }
 
-    /// Parses `namespace` or `namespace/workload`. Returns `None` if a part cannot be a Kubernetes name.
+    /// Parses `namespace` or `namespace/workload`. Returns `None` if a part cannot be a Kubernetes
+    /// name.
     pub fn parse(text: &str) -> Option<Self> {
         let is_name = |name: &str| {
             (1..=253).contains(&name.len())
-                && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+                && name
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
         };
-        let (namespace, workload) = text.split_once('/').map_or((text, None), |(first, rest)| (first, Some(rest)));
-        (is_name(namespace) && workload.is_none_or(is_name))
-            .then(|| Self { namespace: namespace.to_owned(), workload: workload.map(str::to_owned) })
+        let (namespace, workload) = text
+            .split_once('/')
+            .map_or((text, None), |(first, rest)| (first, Some(rest)));
+        (is_name(namespace) && workload.is_none_or(is_name)).then(|| Self {
+            namespace: namespace.to_owned(),
+            workload: workload.map(str::to_owned),
+        })
     }
 }
 

@@ -5,7 +5,10 @@ use chrono_tz::{GapInfo, TZ_VARIANTS, Tz};
 
 /// Looks up a time zone by its IANA name, ignoring case.
 pub fn named(name: &str) -> Option<Tz> {
-    TZ_VARIANTS.iter().find(|zone| zone.name().eq_ignore_ascii_case(name.trim())).copied()
+    TZ_VARIANTS
+        .iter()
+        .find(|zone| zone.name().eq_ignore_ascii_case(name.trim()))
+        .copied()
 }
 
 /// Returns the first instant with the local time `wall` or later.

@@ -1,4 +1,5 @@
-//! Measures the peer port over loopback: call rate, bulk throughput, and the latency of short calls during a transfer.
+//! Measures the peer port over loopback: call rate, bulk throughput, and the latency of short calls
+//! during a transfer.
 //!
 //! Run it with `cargo bench -p slimfaas-peer`.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
@@ -29,7 +30,10 @@ async fn main() {
     }
     let began = clock::now();
     transfer(caller.client.clone(), server).await;
-    println!("bulk: {:.0} MiB/s", f64::from(TRANSFER_MIB) / began.elapsed().as_secs_f64());
+    println!(
+        "bulk: {:.0} MiB/s",
+        f64::from(TRANSFER_MIB) / began.elapsed().as_secs_f64()
+    );
     measure_latency_during_transfer(&caller.client, server).await;
 }
 
@@ -40,7 +44,10 @@ fn spawn_server() -> SocketAddr {
     network.register(CallKind::Snapshot, Arc::new(Size));
     let address = network.address();
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("starts");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("starts");
         runtime.block_on(async { run(network).tasks.join_all().await })
     });
     address
@@ -76,11 +83,24 @@ async fn measure_latency_during_transfer(client: &PeerClient, server: SocketAddr
     }
     latencies.sort();
     let at = |percent: usize| latencies[latencies.len() * percent / 100];
-    println!("1 KiB during a transfer: p50 {:?}, p99 {:?}, {} calls", at(50), at(99), latencies.len());
+    println!(
+        "1 KiB during a transfer: p50 {:?}, p99 {:?}, {} calls",
+        at(50),
+        at(99),
+        latencies.len()
+    );
 }
 
 async fn short_call(client: &PeerClient, server: SocketAddr) {
-    client.call(server, CallKind::Raft, Bytes::from_static(&[0; 1024]), soon()).await.expect("the server replies");
+    client
+        .call(
+            server,
+            CallKind::Raft,
+            Bytes::from_static(&[0; 1024]),
+            soon(),
+        )
+        .await
+        .expect("the server replies");
 }
 
 async fn transfer(client: PeerClient, server: SocketAddr) {
@@ -89,7 +109,12 @@ async fn transfer(client: PeerClient, server: SocketAddr) {
     let mut parts = JoinSet::new();
     for _ in 0..TRANSFER_MIB {
         let (client, part) = (client.clone(), part.clone());
-        parts.spawn(async move { client.call(server, CallKind::Snapshot, part, soon()).await.expect("arrives") });
+        parts.spawn(async move {
+            client
+                .call(server, CallKind::Snapshot, part, soon())
+                .await
+                .expect("arrives")
+        });
     }
     parts.join_all().await;
 }

@@ -1,8 +1,8 @@
-//! Exchanges function activity (last call, requests in flight and waiting) with the peers and merges theirs into the
-//! table: the scaler needs the calls of every gateway.
+//! Exchanges function activity (last call, requests in flight and waiting) with the peers and
+//! merges theirs into the table: the scaler needs the calls of every gateway.
 //!
-//! The first call after an idle period is reported at once, other changes within 250 ms, and the full state every
-//! 5 seconds.
+//! The first call after an idle period is reported at once, other changes within 250 ms, and the
+//! full state every 5 seconds.
 
 mod local;
 mod remote;
@@ -56,7 +56,8 @@ pub struct Activity {
 pub struct PeerSilence(Arc<ActivityState>);
 
 impl PeerSilence {
-    /// Returns the time since the last digest of `peer`: zero while digests are on time, `None` for an unknown peer.
+    /// Returns the time since the last digest of `peer`: zero while digests are on time, `None` for
+    /// an unknown peer.
     pub fn of(&self, peer: &str) -> Option<Duration> {
         self.0.remote.lock().silence(peer, clock::now())
     }
@@ -77,7 +78,8 @@ struct ActivityState {
 }
 
 impl Activity {
-    /// Registers with `network`. `wake` notifies the scaler of a function that was called on a peer; it must be quick.
+    /// Registers with `network`. `wake` notifies the scaler of a function that was called on a
+    /// peer; it must be quick.
     pub fn new(
         network: &PeerNetwork,
         table: Arc<Table>,
@@ -99,10 +101,15 @@ impl Activity {
         state.follow(&membership.borrow());
         state.check_peers(&mut Vec::new());
         network.register(CallKind::Activity, Arc::<ActivityState>::clone(&state));
-        Self { state, client: network.client(), membership }
+        Self {
+            state,
+            client: network.client(),
+            membership,
+        }
     }
 
-    /// Watches whether the activity of every ready peer is known. While it is not, nothing may be scaled down.
+    /// Watches whether the activity of every ready peer is known. While it is not, nothing may be
+    /// scaled down.
     pub fn is_complete(&self) -> watch::Receiver<bool> {
         self.state.complete.subscribe()
     }
@@ -119,7 +126,11 @@ impl Activity {
 
     /// Sends and receives digests until the drain starts. Run it with the network.
     pub async fn run(self, mut drain: drain::Watch) {
-        let Self { state, client, membership } = self;
+        let Self {
+            state,
+            client,
+            membership,
+        } = self;
         let versions = watch::Sender::new(0);
         tokio::select! {
             biased; // nothing has to be finished at the end
@@ -135,7 +146,9 @@ impl PeerService for ActivityState {
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         let accepted = self.accept(&from, request);
         self.received.notify_one();
-        let reply = accepted.map(|()| Bytes::new()).map_err(|error| ServiceError(error.to_string()));
+        let reply = accepted
+            .map(|()| Bytes::new())
+            .map_err(|error| ServiceError(error.to_string()));
         Box::pin(std::future::ready(reply))
     }
 }
@@ -182,13 +195,19 @@ impl ActivityState {
         let unreached: Arc<[Arc<str>]> = remote.unreached(now).into();
         let next = remote.next_change(now);
         drop(remote);
-        self.unreached.send_if_modified(|known| std::mem::replace(known, Arc::clone(&unreached)) != unreached);
+        self.unreached.send_if_modified(|known| {
+            std::mem::replace(known, Arc::clone(&unreached)) != unreached
+        });
         for peer in silent.iter().filter(|peer| !reported.contains(peer)) {
             tracing::info!(%peer, "no activity data from a ready peer; scale-down is paused");
         }
-        self.stats.silent.store(i64::try_from(silent.len()).unwrap_or(i64::MAX), Ordering::Relaxed);
+        self.stats.silent.store(
+            i64::try_from(silent.len()).unwrap_or(i64::MAX),
+            Ordering::Relaxed,
+        );
         let complete = silent.is_empty();
-        self.complete.send_if_modified(|known| std::mem::replace(known, complete) != complete);
+        self.complete
+            .send_if_modified(|known| std::mem::replace(known, complete) != complete);
         *reported = silent;
         next
     }
@@ -213,10 +232,17 @@ impl ActivityState {
         }
     }
 
-    /// Publishes the activity of functions that appeared in the table after peers had reported them.
+    /// Publishes the activity of functions that appeared in the table after peers had reported
+    /// them.
     fn publish_changed(&self, generation: &mut u64) {
         let changed = self.table.changed_since(generation);
-        let all = || self.table.view().iter().map(|function| function.id.clone()).collect();
+        let all = || {
+            self.table
+                .view()
+                .iter()
+                .map(|function| function.id.clone())
+                .collect()
+        };
         self.publish(&mut self.remote.lock(), &changed.unwrap_or_else(all));
     }
 
@@ -226,7 +252,8 @@ impl ActivityState {
         loop {
             let began = clock::now();
             let scan = self.local.lock().scan(&self.table.view());
-            versions.send_if_modified(|known| std::mem::replace(known, scan.version) != scan.version);
+            versions
+                .send_if_modified(|known| std::mem::replace(known, scan.version) != scan.version);
             // Idle functions announce their next call themselves; other changes need a scan.
             let again = if scan.idle { FULL_PERIOD } else { SCAN_PERIOD };
             tokio::select! {
@@ -247,11 +274,15 @@ impl ActivityState {
         let mut running: BTreeMap<SocketAddr, AbortHandle> = BTreeMap::new();
         loop {
             let peers = Arc::clone(&membership.borrow_and_update());
-            let is_member = |address: &SocketAddr| peers.iter().any(|peer| peer.address == *address);
-            running.extract_if(.., |address, _| !is_member(address)).for_each(|(_, task)| task.abort());
+            let is_member =
+                |address: &SocketAddr| peers.iter().any(|peer| peer.address == *address);
+            running
+                .extract_if(.., |address, _| !is_member(address))
+                .for_each(|(_, task)| task.abort());
             for peer in &*peers {
                 running.entry(peer.address).or_insert_with(|| {
-                    let (state, client, versions) = (Arc::clone(self), client.clone(), versions.subscribe());
+                    let (state, client, versions) =
+                        (Arc::clone(self), client.clone(), versions.subscribe());
                     let address = peer.address;
                     tasks.spawn(async move { state.report_to(&client, address, versions).await })
                 });
@@ -266,7 +297,12 @@ impl ActivityState {
     }
 
     /// Keeps one peer up to date, one digest at a time; never returns.
-    async fn report_to(&self, client: &PeerClient, address: SocketAddr, mut versions: watch::Receiver<u64>) {
+    async fn report_to(
+        &self,
+        client: &PeerClient,
+        address: SocketAddr,
+        mut versions: watch::Receiver<u64>,
+    ) {
         // The version that the peer has, and when the next full report is due.
         let mut sent: Option<(u64, Instant)> = None;
         loop {
@@ -283,8 +319,14 @@ impl ActivityState {
                 }
                 continue;
             }
-            if self.send(client, address, since.map(|(known, _)| known)).await {
-                sent = Some((version, since.map_or(now + FULL_PERIOD, |(_, full_at)| full_at)));
+            if self
+                .send(client, address, since.map(|(known, _)| known))
+                .await
+            {
+                sent = Some((
+                    version,
+                    since.map_or(now + FULL_PERIOD, |(_, full_at)| full_at),
+                ));
             } else {
                 // It is unknown what has arrived, so the next report is a full one.
                 sent = None;
@@ -304,7 +346,15 @@ impl ActivityState {
                 functions,
             };
             let deadline = clock::now() + DIGEST_TIMEOUT;
-            if let Err(error) = client.call(address, CallKind::Activity, digest.encode().into(), deadline).await {
+            if let Err(error) = client
+                .call(
+                    address,
+                    CallKind::Activity,
+                    digest.encode().into(),
+                    deadline,
+                )
+                .await
+            {
                 tracing::debug!(peer = %address, %error, "failed to send activity; will retry");
                 return false;
             }

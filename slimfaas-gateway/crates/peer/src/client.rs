@@ -23,7 +23,8 @@ pub struct PeerClient(Arc<ClientState>);
 struct ClientState {
     /// The links by peer, and by whether they are for bulk transfers.
     links: Mutex<BTreeMap<(SocketAddr, bool), Arc<PeerLink>>>,
-    /// Passes new links to the task that runs them. Holds at most [`CONNECTIONS_MAX`], and is closed at shutdown.
+    /// Passes new links to the task that runs them. Holds at most [`CONNECTIONS_MAX`], and is
+    /// closed at shutdown.
     new_links: mpsc::UnboundedSender<Arc<PeerLink>>,
     closing: AtomicBool,
     stats: Arc<PeerStats>,
@@ -41,8 +42,9 @@ impl PeerClient {
         (Self(Arc::new(state)), links)
     }
 
-    /// Calls the peer at `address` and waits for its reply; connects if necessary. Dropping the future cancels the
-    /// call. Concurrent calls to one peer are not ordered, and large payloads do not delay small ones.
+    /// Calls the peer at `address` and waits for its reply; connects if necessary. Dropping the
+    /// future cancels the call. Concurrent calls to one peer are not ordered, and large payloads do
+    /// not delay small ones.
     ///
     /// # Errors
     /// Returns a [`CallError`], whose variant says whether the peer may have processed the request.
@@ -87,7 +89,11 @@ impl PeerClient {
         if let Some(link) = links.get(&(address, is_bulk)) {
             match &*link.state.borrow() {
                 LinkState::Retired => {}
-                LinkState::Failed { until, backoff: longer, .. } if *until <= clock::now() => backoff = longer.clone(),
+                LinkState::Failed {
+                    until,
+                    backoff: longer,
+                    ..
+                } if *until <= clock::now() => backoff = longer.clone(),
                 _ => return Ok(Arc::clone(link)),
             }
         }
@@ -101,14 +107,21 @@ impl PeerClient {
             return Err(NotDone::TooManyPeers);
         }
         let link = Arc::new(PeerLink::new(address, backoff));
-        self.0.new_links.send(Arc::clone(&link)).map_err(|_ended| NotDone::Closing)?;
+        self.0
+            .new_links
+            .send(Arc::clone(&link))
+            .map_err(|_ended| NotDone::Closing)?;
         links.insert((address, is_bulk), Arc::clone(&link));
         Ok(link)
     }
 
     /// Closes the connections to a peer once their calls have ended.
     pub(crate) fn leave(&self, address: SocketAddr) {
-        self.0.links.lock().range((address, false)..=(address, true)).for_each(|(_, link)| link.retire());
+        self.0
+            .links
+            .lock()
+            .range((address, false)..=(address, true))
+            .for_each(|(_, link)| link.retire());
     }
 
     /// Starts no more calls, and closes every connection once its calls have ended.

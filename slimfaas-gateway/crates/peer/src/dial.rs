@@ -1,4 +1,5 @@
-//! The task of a link: connects, runs the connection, and retires it when it is idle or its key is outdated.
+//! The task of a link: connects, runs the connection, and retires it when it is idle or its key is
+//! outdated.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -52,21 +53,32 @@ impl Dialer {
         let mut backoff = link.backoff.clone();
         let delay = backoff.next_delay();
         if !matches!(reason, HandshakeError::Io(_)) {
-            self.stats.handshakes_failed_outgoing.fetch_add(1, Ordering::Relaxed);
+            self.stats
+                .handshakes_failed_outgoing
+                .fetch_add(1, Ordering::Relaxed);
         }
         // The first failure only; a missing key is logged by its source.
         if delay == BACKOFF_MIN && !matches!(reason, HandshakeError::NoKey) {
             tracing::warn!(peer = %link.address, %reason, "failed to connect to peer; will retry");
         }
         let why = match reason {
-            HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => NotDone::NotRunning,
+            HandshakeError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                NotDone::NotRunning
+            }
             _ => NotDone::Unreachable(reason.to_string().into()),
         };
-        link.state.send_replace(LinkState::Failed { why, until: clock::now() + delay, backoff });
+        link.state.send_replace(LinkState::Failed {
+            why,
+            until: clock::now() + delay,
+            backoff,
+        });
     }
 
     /// Tries the keys in order, since the peer may not have the current one yet.
-    async fn connect(&mut self, link: &PeerLink) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
+    async fn connect(
+        &mut self,
+        link: &PeerLink,
+    ) -> Result<(net::TcpStream, Negotiated), HandshakeError> {
         let keys = Arc::clone(&self.keys.borrow_and_update());
         let mut rejected = HandshakeError::NoKey;
         for key in keys.all() {
@@ -99,8 +111,11 @@ impl Dialer {
         let _open = InProgress::count(&stats.outgoing);
         let stream = EncryptedStream::new(stream, negotiated.session, &stats);
         let mut builder = wire::configured!(Builder::new());
-        let (sender, mut connection) =
-            builder.enable_push(false).initial_max_send_streams(CALLS_MAX).handshake(stream).await?;
+        let (sender, mut connection) = builder
+            .enable_push(false)
+            .initial_max_send_streams(CALLS_MAX)
+            .handshake(stream)
+            .await?;
         // The link may have been retired meanwhile.
         link.state.send_modify(|state| {
             if matches!(state, LinkState::Connecting) {
@@ -117,8 +132,12 @@ impl Dialer {
             link.retire();
             std::future::pending().await
         };
-        // `FuturesUnordered` polls the timers only when they were woken themselves, not for each call.
-        let mut timers = FuturesUnordered::from_iter([wire::keep_alive(pings).left_future(), retire.right_future()]);
+        // `FuturesUnordered` polls the timers only when they were woken themselves, not for each
+        // call.
+        let mut timers = FuturesUnordered::from_iter([
+            wire::keep_alive(pings).left_future(),
+            retire.right_future(),
+        ]);
         tokio::select! {
             biased; // a reply that has arrived counts, whatever happens to the connection
             ended = connection => Ok(ended?),
@@ -126,10 +145,16 @@ impl Dialer {
         }
     }
 
-    /// Resolves at once when the current key changes, and after a while when the peer did not have it yet.
+    /// Resolves at once when the current key changes, and after a while when the peer did not have
+    /// it yet.
     async fn outdated(&mut self, key: &PeerKey) {
-        let _is_changed = timeout(CURRENT_KEY_AFTER, self.keys.changed()).await.is_ok();
-        self.keys.wait_for(|keys| keys.current() != Some(key)).await.ok();
+        let _is_changed = timeout(CURRENT_KEY_AFTER, self.keys.changed())
+            .await
+            .is_ok();
+        self.keys
+            .wait_for(|keys| keys.current() != Some(key))
+            .await
+            .ok();
     }
 }
 

@@ -7,11 +7,11 @@
 //! other numbers: LEB128
 //! ```
 //!
-//! Version 1 has neither `ended` nor `busy`. Gateways that only know it reject this one, and scale nothing down until
-//! they are updated.
+//! Version 1 has neither `ended` nor `busy`. Gateways that only know it reject this one, and scale
+//! nothing down until they are updated.
 //!
-//! Times are ticks of the sender's clock, and `now` is its current tick: the receiver learns ages, and clocks are never
-//! compared.
+//! Times are ticks of the sender's clock, and `now` is its current tick: the receiver learns ages,
+//! and clocks are never compared.
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ pub(crate) struct Digest {
 pub(crate) enum Scope {
     /// Functions that are not listed have not changed.
     Changes,
-    /// Part of a full report. Functions that are in none of its parts, from the first to the last, no longer exist.
+    /// Part of a full report. Functions that are in none of its parts, from the first to the last,
+    /// no longer exist.
     Everything { first: bool, last: bool },
 }
 
@@ -59,8 +60,16 @@ pub(crate) struct FunctionActivity {
 impl Digest {
     /// Leaves out names of more than 255 bytes, which Kubernetes does not allow.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let fits = |id: &FunctionId| [&id.namespace, &id.name].iter().all(|text| (1..=255).contains(&text.len()));
-        let functions: Vec<_> = self.functions.iter().filter(|function| fits(&function.id)).collect();
+        let fits = |id: &FunctionId| {
+            [&id.namespace, &id.name]
+                .iter()
+                .all(|text| (1..=255).contains(&text.len()))
+        };
+        let functions: Vec<_> = self
+            .functions
+            .iter()
+            .filter(|function| fits(&function.id))
+            .collect();
         let mut out = Writer::with_capacity(32 + 40 * functions.len());
         out.byte(VERSION);
         out.fixed(self.run);
@@ -71,16 +80,33 @@ impl Digest {
             Scope::Everything { first, last } => 1 | u8::from(first) << 1 | u8::from(last) << 2,
         });
         let mut previous = "";
-        out.list(functions.into_iter(), |out, FunctionActivity { id, called, in_flight, waiting, work }| {
-            write_text(out, if *id.namespace == *previous { "" } else { &id.namespace });
-            previous = &id.namespace;
-            write_text(out, &id.name);
-            out.number(called.0);
-            out.number((*in_flight).into());
-            out.number((*waiting).into());
-            out.number(work.ended);
-            out.number(work.busy_millis);
-        });
+        out.list(
+            functions.into_iter(),
+            |out,
+             FunctionActivity {
+                 id,
+                 called,
+                 in_flight,
+                 waiting,
+                 work,
+             }| {
+                write_text(
+                    out,
+                    if *id.namespace == *previous {
+                        ""
+                    } else {
+                        &id.namespace
+                    },
+                );
+                previous = &id.namespace;
+                write_text(out, &id.name);
+                out.number(called.0);
+                out.number((*in_flight).into());
+                out.number((*waiting).into());
+                out.number(work.ended);
+                out.number(work.busy_millis);
+            },
+        );
         out.0
     }
 
@@ -88,12 +114,17 @@ impl Digest {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
         if ![VERSION, VERSION_WITHOUT_WORK].contains(&version) {
-            return Err(DecodeError("has an unknown version; update the older gateway"));
+            return Err(DecodeError(
+                "has an unknown version; update the older gateway",
+            ));
         }
         let (run, sequence, now) = (reader.fixed()?, reader.number()?, Tick(reader.number()?));
         let scope = match reader.byte()? {
             0 => Scope::Changes,
-            bits if bits & 1 == 1 && bits < 8 => Scope::Everything { first: bits & 2 != 0, last: bits & 4 != 0 },
+            bits if bits & 1 == 1 && bits < 8 => Scope::Everything {
+                first: bits & 2 != 0,
+                last: bits & 4 != 0,
+            },
             _ => return Err(DecodeError("has an unknown scope")),
         };
         let count: usize = reader.narrow()?;
@@ -114,12 +145,21 @@ impl Digest {
                 waiting: reader.narrow()?,
                 work: match version {
                     VERSION_WITHOUT_WORK => Work::default(),
-                    _ => Work { ended: reader.number()?, busy_millis: reader.number()? },
+                    _ => Work {
+                        ended: reader.number()?,
+                        busy_millis: reader.number()?,
+                    },
                 },
             });
         }
         reader.end()?;
-        Ok(Self { run, sequence, now, scope, functions })
+        Ok(Self {
+            run,
+            sequence,
+            now,
+            scope,
+            functions,
+        })
     }
 }
 
@@ -131,9 +171,16 @@ fn write_text(out: &mut Writer, text: &str) {
 
 fn read_text(reader: &mut Reader) -> Result<Option<Arc<str>>, DecodeError> {
     let length = reader.byte()?;
-    let bytes: Vec<u8> = (0..length).map(|_| reader.byte()).collect::<Result<_, _>>()?;
-    let text = String::from_utf8(bytes).map_err(|_invalid| DecodeError("has a name that is not UTF-8"))?;
-    Ok(if text.is_empty() { None } else { Some(text.into()) })
+    let bytes: Vec<u8> = (0..length)
+        .map(|_| reader.byte())
+        .collect::<Result<_, _>>()?;
+    let text =
+        String::from_utf8(bytes).map_err(|_invalid| DecodeError("has a name that is not UTF-8"))?;
+    Ok(if text.is_empty() {
+        None
+    } else {
+        Some(text.into())
+    })
 }
 
 #[cfg(test)]
@@ -142,9 +189,21 @@ mod tests {
 
     use super::*;
 
-    fn function(namespace: &str, name: &str, called: u64, in_flight: u32, waiting: u32) -> FunctionActivity {
+    fn function(
+        namespace: &str,
+        name: &str,
+        called: u64,
+        in_flight: u32,
+        waiting: u32,
+    ) -> FunctionActivity {
         let work = Work::default();
-        FunctionActivity { id: FunctionId::new(namespace, name), called: Tick(called), in_flight, waiting, work }
+        FunctionActivity {
+            id: FunctionId::new(namespace, name),
+            called: Tick(called),
+            in_flight,
+            waiting,
+            work,
+        }
     }
 
     fn decode(bytes: &[u8]) -> Result<Digest, DecodeError> {
@@ -154,10 +213,25 @@ mod tests {
     /// Peers of other releases read these bytes.
     #[test]
     fn layout_is_stable() {
-        let work = Work { ended: 5, busy_millis: 300 };
-        let busy = FunctionActivity { work, ..function("a", "f", 300, 1, 0) };
-        let scope = Scope::Everything { first: true, last: false };
-        let digest = |functions| Digest { run: 7, sequence: 1, now: Tick(301), scope, functions };
+        let work = Work {
+            ended: 5,
+            busy_millis: 300,
+        };
+        let busy = FunctionActivity {
+            work,
+            ..function("a", "f", 300, 1, 0)
+        };
+        let scope = Scope::Everything {
+            first: true,
+            last: false,
+        };
+        let digest = |functions| Digest {
+            run: 7,
+            sequence: 1,
+            now: Tick(301),
+            scope,
+            functions,
+        };
         let bytes = [
             &[2, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2],
@@ -167,19 +241,44 @@ mod tests {
         let both = digest(vec![busy, function("a", "g", 0, 0, 2)]);
         assert_eq!(both.encode(), bytes);
         assert_eq!(decode(&bytes), Ok(both));
-        let former = [&[1, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 1][..], &[1, b'a', 1, b'g', 0, 0, 2]].concat();
-        assert_eq!(decode(&former), Ok(digest(vec![function("a", "g", 0, 0, 2)])));
+        let former = [
+            &[1, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 1][..],
+            &[1, b'a', 1, b'g', 0, 0, 2],
+        ]
+        .concat();
+        assert_eq!(
+            decode(&former),
+            Ok(digest(vec![function("a", "g", 0, 0, 2)]))
+        );
         let long = "n".repeat(200);
         let functions = vec![function("a", &long, 0, 0, 0)];
-        let digest = Digest { run: 0, sequence: 0, now: Tick(0), scope: Scope::Changes, functions };
-        let bytes = [&[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200], long.as_bytes(), &[0; 5]].concat();
+        let digest = Digest {
+            run: 0,
+            sequence: 0,
+            now: Tick(0),
+            scope: Scope::Changes,
+            functions,
+        };
+        let bytes = [
+            &[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
+            long.as_bytes(),
+            &[0; 5],
+        ]
+        .concat();
         assert_eq!(digest.encode(), bytes);
         assert_eq!(decode(&bytes), Ok(digest));
     }
 
     #[test]
     fn rejects_malformed_digests() {
-        let empty = Digest { run: 0, sequence: 0, now: Tick(0), scope: Scope::Changes, functions: Vec::new() }.encode();
+        let empty = Digest {
+            run: 0,
+            sequence: 0,
+            now: Tick(0),
+            scope: Scope::Changes,
+            functions: Vec::new(),
+        }
+        .encode();
         let check = |bytes: &[u8], expected: &str| {
             let DecodeError(found) = decode(bytes).unwrap_err();
             assert!(found.contains(expected), "{bytes:?}: {found}");
@@ -194,19 +293,40 @@ mod tests {
         check(&with(&[1, 0, 1, b'f', 0, 0, 0, 0, 0]), "empty name");
         check(&with(&[1, 1, 0xff, 1, b'f', 0, 0, 0]), "UTF-8");
         check(&with(&[1, 1, b'a', 0, 0, 0, 0]), "empty name");
-        check(&with(&[1, 1, b'a', 1, b'f', 0, 0xff, 0xff, 0xff, 0xff, 0x1f, 0]), "number");
+        check(
+            &with(&[1, 1, b'a', 1, b'f', 0, 0xff, 0xff, 0xff, 0xff, 0x1f, 0]),
+            "number",
+        );
     }
 
     #[test]
     fn largest_digest_fits_a_call() {
         let name = "n".repeat(255);
         let all = |index| FunctionActivity {
-            work: Work { ended: u64::MAX, busy_millis: u64::MAX },
-            ..function(&name[..254 - index % 2], &name, u64::MAX, u32::MAX, u32::MAX)
+            work: Work {
+                ended: u64::MAX,
+                busy_millis: u64::MAX,
+            },
+            ..function(
+                &name[..254 - index % 2],
+                &name,
+                u64::MAX,
+                u32::MAX,
+                u32::MAX,
+            )
         };
         let functions: Vec<_> = (0..FUNCTIONS_MAX).map(all).collect();
-        let scope = Scope::Everything { first: true, last: true };
-        let digest = Digest { run: u64::MAX, sequence: u64::MAX, now: Tick(u64::MAX), scope, functions };
+        let scope = Scope::Everything {
+            first: true,
+            last: true,
+        };
+        let digest = Digest {
+            run: u64::MAX,
+            sequence: u64::MAX,
+            now: Tick(u64::MAX),
+            scope,
+            functions,
+        };
         let bytes = digest.encode();
         assert!(bytes.len() <= 1 << 20, "{}", bytes.len());
         assert_eq!(decode(&bytes), Ok(digest));

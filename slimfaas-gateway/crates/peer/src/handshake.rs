@@ -6,8 +6,9 @@
 //! initiator → a record, which shows that the first message was not replayed
 //! ```
 //!
-//! A caller without the key gets no reply at all. The version covers the requests and the payloads of all call kinds;
-//! it is negotiated inside the encrypted handshake, so a mismatch can be reported to holders of the key.
+//! A caller without the key gets no reply at all. The version covers the requests and the payloads
+//! of all call kinds; it is negotiated inside the encrypted handshake, so a mismatch can be
+//! reported to holders of the key.
 
 use std::fmt;
 use std::io;
@@ -33,7 +34,10 @@ pub(crate) struct Versions {
 }
 
 /// Version 1 had a multiplexing protocol of its own instead of HTTP/2.
-pub(crate) const VERSIONS: Versions = Versions { newest: 2, oldest: 2 };
+pub(crate) const VERSIONS: Versions = Versions {
+    newest: 2,
+    oldest: 2,
+};
 
 impl Versions {
     /// The newest version that both speak.
@@ -49,7 +53,10 @@ impl Versions {
 
     fn read(bytes: [u8; 4]) -> Self {
         let [n0, n1, o0, o1] = bytes;
-        Self { newest: u16::from_be_bytes([n0, n1]), oldest: u16::from_be_bytes([o0, o1]) }
+        Self {
+            newest: u16::from_be_bytes([n0, n1]),
+            oldest: u16::from_be_bytes([o0, o1]),
+        }
     }
 }
 
@@ -76,7 +83,9 @@ pub(crate) enum HandshakeError {
     Unauthenticated,
     #[error("the peer's reply is not authentic; check that no other process listens on this port")]
     NotAuthentic,
-    #[error("the peer speaks {theirs} and this gateway {ours} of the peer protocol; update the older one")]
+    #[error(
+        "the peer speaks {theirs} and this gateway {ours} of the peer protocol; update the older one"
+    )]
     Version { ours: Versions, theirs: Versions },
 }
 
@@ -99,48 +108,84 @@ pub(crate) async fn initiate(
     hello.extend_from_slice(name.as_bytes());
     let (mut handshake, first) = Handshake::initiate(key.bytes(), &hello);
     send(stream, &first).await?;
-    let second = receive(stream, SECOND_BYTES).await.map_err(|failed| match failed {
-        // A peer that cannot decrypt the first message closes the connection without a reply.
-        HandshakeError::Io(error) if is_close(&error) => HandshakeError::KeyRejected,
-        other => other,
-    })?;
-    let answer = handshake.read(&second).map_err(|_forged| HandshakeError::NotAuthentic)?;
-    let answer: [u8; 6] = answer.try_into().map_err(|_cut| HandshakeError::NotAuthentic)?;
+    let second = receive(stream, SECOND_BYTES)
+        .await
+        .map_err(|failed| match failed {
+            // A peer that cannot decrypt the first message closes the connection without a reply.
+            HandshakeError::Io(error) if is_close(&error) => HandshakeError::KeyRejected,
+            other => other,
+        })?;
+    let answer = handshake
+        .read(&second)
+        .map_err(|_forged| HandshakeError::NotAuthentic)?;
+    let answer: [u8; 6] = answer
+        .try_into()
+        .map_err(|_cut| HandshakeError::NotAuthentic)?;
     let [v0, v1, theirs @ ..] = answer;
     let (version, theirs) = (u16::from_be_bytes([v0, v1]), Versions::read(theirs));
     if version == 0 || ours.agree(theirs) != Some(version) {
         return Err(HandshakeError::Version { ours, theirs });
     }
-    Ok(Negotiated { session: handshake.finish(), key: key.clone(), caller: "".into() })
+    Ok(Negotiated {
+        session: handshake.finish(),
+        key: key.clone(),
+        caller: "".into(),
+    })
 }
 
-/// Performs the responder's side of the handshake. The initiator is authenticated only by its first record.
-pub(crate) async fn respond(stream: &mut TcpStream, keys: &Keys, ours: Versions) -> Result<Negotiated, HandshakeError> {
+/// Performs the responder's side of the handshake. The initiator is authenticated only by its first
+/// record.
+pub(crate) async fn respond(
+    stream: &mut TcpStream,
+    keys: &Keys,
+    ours: Versions,
+) -> Result<Negotiated, HandshakeError> {
     let first = receive(stream, FIRST_BYTES_MAX).await?;
-    let read =
-        |key: &PeerKey| Handshake::respond(key.bytes(), &first).ok().map(|(state, hello)| (key.clone(), state, hello));
-    let (key, mut handshake, hello) = keys.all().iter().find_map(read).ok_or(HandshakeError::Unauthenticated)?;
-    let (theirs, name) = hello.split_first_chunk().ok_or(HandshakeError::Unauthenticated)?;
+    let read = |key: &PeerKey| {
+        Handshake::respond(key.bytes(), &first)
+            .ok()
+            .map(|(state, hello)| (key.clone(), state, hello))
+    };
+    let (key, mut handshake, hello) = keys
+        .all()
+        .iter()
+        .find_map(read)
+        .ok_or(HandshakeError::Unauthenticated)?;
+    let (theirs, name) = hello
+        .split_first_chunk()
+        .ok_or(HandshakeError::Unauthenticated)?;
     let theirs = Versions::read(*theirs);
-    let caller = std::str::from_utf8(name).map_err(|_not_text| HandshakeError::Unauthenticated)?.into();
+    let caller = std::str::from_utf8(name)
+        .map_err(|_not_text| HandshakeError::Unauthenticated)?
+        .into();
     let version = ours.agree(theirs);
     let mut welcome = version.unwrap_or(0).to_be_bytes().to_vec();
     ours.write(&mut welcome);
     let second = handshake.write(&welcome);
     send(stream, &second).await?;
     match version {
-        Some(_) => Ok(Negotiated { session: handshake.finish(), key, caller }),
+        Some(_) => Ok(Negotiated {
+            session: handshake.finish(),
+            key,
+            caller,
+        }),
         None => Err(HandshakeError::Version { ours, theirs }),
     }
 }
 
 fn is_close(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+    matches!(
+        error.kind(),
+        UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe
+    )
 }
 
 async fn send(stream: &mut TcpStream, message: &[u8]) -> Result<(), HandshakeError> {
-    let mut framed = u16::try_from(message.len()).expect("handshake messages are short").to_be_bytes().to_vec();
+    let mut framed = u16::try_from(message.len())
+        .expect("handshake messages are short")
+        .to_be_bytes()
+        .to_vec();
     framed.extend_from_slice(message);
     Ok(stream.write_all(&framed).await?)
 }
@@ -172,6 +217,9 @@ mod tests {
             assert_eq!(of(one).agree(of(other)), expected, "{one:?} {other:?}");
             assert_eq!(of(other).agree(of(one)), expected, "{other:?} {one:?}");
         }
-        assert_eq!((of((1, 1)).to_string(), of((1, 2)).to_string()), ("version 1".into(), "versions 1 to 2".into()));
+        assert_eq!(
+            (of((1, 1)).to_string(), of((1, 2)).to_string()),
+            ("version 1".into(), "versions 1 to 2".into())
+        );
     }
 }

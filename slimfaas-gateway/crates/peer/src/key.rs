@@ -1,7 +1,9 @@
-//! The keys that authenticate the gateways of one cluster: from a file that is reloaded, or shared through the cluster.
+//! The keys that authenticate the gateways of one cluster: from a file that is reloaded, or shared
+//! through the cluster.
 //!
-//! Each line of the file is a key. All are accepted for incoming connections; outgoing ones try them in order. To
-//! rotate without downtime, add the new key before the old one everywhere, then remove the old one.
+//! Each line of the file is a key. All are accepted for incoming connections; outgoing ones try
+//! them in order. To rotate without downtime, add the new key before the old one everywhere, then
+//! remove the old one.
 
 use std::fmt;
 use std::io;
@@ -27,7 +29,10 @@ pub(crate) const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
 /// Generates a random key, as a line of a key file.
 pub fn generate() -> String {
-    noise::secret::<32>().iter().map(|byte| format!("{byte:02x}")).collect()
+    noise::secret::<32>()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// A pre-shared key; its `Debug` output is redacted.
@@ -87,7 +92,10 @@ impl Keys {
     /// # Errors
     /// Fails if there is no key, a key is too short, or there are too many.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
         let mut keys = Vec::new();
         for (index, line) in lines.enumerate() {
             if index == KEYS_MAX {
@@ -96,9 +104,16 @@ impl Keys {
             if line.chars().count() < CHARACTERS_MIN {
                 return Err(KeyError::TooShort(index + 1));
             }
-            keys.push(PeerKey(noise::digest(&[b"slimfaas peer key\n", line.as_bytes()])));
+            keys.push(PeerKey(noise::digest(&[
+                b"slimfaas peer key\n",
+                line.as_bytes(),
+            ])));
         }
-        if keys.is_empty() { Err(KeyError::None) } else { Ok(Self(keys)) }
+        if keys.is_empty() {
+            Err(KeyError::None)
+        } else {
+            Ok(Self(keys))
+        }
     }
 
     /// Generates one random key, for peers within a single process.
@@ -134,19 +149,23 @@ pub enum KeySource {
 }
 
 impl KeySource {
-    /// Reads the keys. A missing file is no error: a single gateway needs no key, and the file may appear later.
+    /// Reads the keys. A missing file is no error: a single gateway needs no key, and the file may
+    /// appear later.
     pub(crate) fn read(&self) -> Result<Keys, KeyError> {
         match self {
             Self::Fixed(keys) => Ok(keys.clone()),
             Self::Shared(shared) => Ok(Keys::clone(&shared.borrow())),
-            Self::File(path) | Self::FileEvery(path, _) => read(path).or_else(|error| match error.is_not_found() {
-                true => Ok(Keys::default()),
-                false => Err(error),
-            }),
+            Self::File(path) | Self::FileEvery(path, _) => {
+                read(path).or_else(|error| match error.is_not_found() {
+                    true => Ok(Keys::default()),
+                    false => Err(error),
+                })
+            }
         }
     }
 
-    /// Keeps `keys` up to date and never returns. If the file becomes invalid or is removed, the last keys stay in use.
+    /// Keeps `keys` up to date and never returns. If the file becomes invalid or is removed, the
+    /// last keys stay in use.
     pub(crate) async fn follow(self, keys: watch::Sender<Arc<Keys>>) {
         let (path, period) = match self {
             Self::File(path) => (path, RELOAD_PERIOD),
@@ -189,7 +208,10 @@ fn replace(keys: &watch::Sender<Arc<Keys>>, now: Arc<Keys>) {
 }
 
 fn read(path: &Path) -> Result<Keys, KeyError> {
-    let failed = |source| KeyError::Read { path: path.to_owned(), source };
+    let failed = |source| KeyError::Read {
+        path: path.to_owned(),
+        source,
+    };
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
         return Err(KeyError::TooLarge(path.to_owned()));
     }
@@ -203,10 +225,14 @@ mod tests {
     #[test]
     fn parses_one_key_per_line() {
         let check = |text: &str, expected: Result<usize, &str>| {
-            let found = Keys::parse(text).map(|keys| keys.0.len()).map_err(|error| error.to_string());
+            let found = Keys::parse(text)
+                .map(|keys| keys.0.len())
+                .map_err(|error| error.to_string());
             match (found, expected) {
                 (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{text:?}"),
-                (Err(found), Err(expected)) => assert!(found.starts_with(expected), "{text:?}: {found}"),
+                (Err(found), Err(expected)) => {
+                    assert!(found.starts_with(expected), "{text:?}: {found}")
+                }
                 (found, expected) => panic!("{text:?}: {found:?} instead of {expected:?}"),
             }
         };
@@ -243,7 +269,10 @@ mod tests {
         std::fs::write(&file, "k".repeat(65 << 10)).unwrap();
         assert!(matches!(source.read(), Err(KeyError::TooLarge(_))));
         std::fs::write(&file, "k".repeat(32)).unwrap();
-        assert_eq!(source.read().unwrap(), Keys::parse(&"k".repeat(32)).unwrap());
+        assert_eq!(
+            source.read().unwrap(),
+            Keys::parse(&"k".repeat(32)).unwrap()
+        );
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -1,12 +1,14 @@
 //! Encrypted RPC between gateways.
 //!
-//! Calls are HTTP/2 requests (`wire`) on an encrypted `stream`. A gateway opens two connections to each peer that it
-//! calls: one for small calls, and one for bulk transfers. Peers authenticate with a shared key (`noise`, `handshake`).
-//! Requests go to the service that is registered for their [`CallKind`]. Unauthenticated connections get no reply, and
-//! `limits` bounds the memory of every connection.
+//! Calls are HTTP/2 requests (`wire`) on an encrypted `stream`. A gateway opens two connections to
+//! each peer that it calls: one for small calls, and one for bulk transfers. Peers authenticate
+//! with a shared key (`noise`, `handshake`). Requests go to the service that is registered for
+//! their [`CallKind`]. Unauthenticated connections get no reply, and `limits` bounds the memory of
+//! every connection.
 //!
-//! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link` and `dial`, and an
-//! incoming one through `server` and `serving`. [`activity`] is a service on top, with its wire format in `digest`.
+//! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link`
+//! and `dial`, and an incoming one through `server` and `serving`. [`activity`] is a service on
+//! top, with its wire format in `digest`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod activity;
@@ -32,7 +34,9 @@ use std::sync::Arc;
 
 pub use client::PeerClient;
 use futures::future::join;
-pub use service::{CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture};
+pub use service::{
+    CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture,
+};
 use slimfaas_model::peer::Peer;
 use slimfaas_runtime::drain;
 use slimfaas_runtime::net::{self, TcpListener};
@@ -93,23 +97,43 @@ pub struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    /// Reads the keys and binds the port; needs no runtime. Without a key file no peer can connect or be reached.
+    /// Reads the keys and binds the port; needs no runtime. Without a key file no peer can connect
+    /// or be reached.
     ///
     /// # Errors
-    /// Fails if the name is too long, the key file is unreadable or invalid, or the port cannot be bound.
+    /// Fails if the name is too long, the key file is unreadable or invalid, or the port cannot be
+    /// bound.
     pub fn bind(options: PeerNetworkOptions) -> Result<Self, BindError> {
-        let PeerNetworkOptions { listen, name, keys: source } = options;
+        let PeerNetworkOptions {
+            listen,
+            name,
+            keys: source,
+        } = options;
         if name.len() > NAME_BYTES_MAX {
             return Err(BindError::Name);
         }
         let keys = watch::Sender::new(Arc::new(source.read()?));
-        let failed = |source| BindError::Listen { address: listen, source };
+        let failed = |source| BindError::Listen {
+            address: listen,
+            source,
+        };
         net::check_unused(listen).map_err(failed)?;
         let listener = net::listen(listen).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let (services, stats) = (Arc::default(), Arc::default());
         let (client, links) = PeerClient::new(&stats);
-        Ok(Self { listener, address, services, name, versions: VERSIONS, source, keys, stats, client, links })
+        Ok(Self {
+            listener,
+            address,
+            services,
+            name,
+            versions: VERSIONS,
+            source,
+            keys,
+            stats,
+            client,
+            links,
+        })
     }
 
     /// Returns the name that this gateway presents to its peers.
@@ -137,18 +161,46 @@ impl PeerNetwork {
         self.services.register(kind, service);
     }
 
-    /// Serves and calls peers until the drain starts; resolves when the running calls have ended, or at the drain's
-    /// deadline. Connections to peers that leave `membership` are closed.
+    /// Serves and calls peers until the drain starts; resolves when the running calls have ended,
+    /// or at the drain's deadline. Connections to peers that leave `membership` are closed.
     ///
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
-    pub async fn run(self, membership: watch::Receiver<Arc<[Peer]>>, drain: drain::Watch) -> io::Result<()> {
-        let Self { listener, services, name, versions, source, keys, stats, client, links, .. } = self;
+    pub async fn run(
+        self,
+        membership: watch::Receiver<Arc<[Peer]>>,
+        drain: drain::Watch,
+    ) -> io::Result<()> {
+        let Self {
+            listener,
+            services,
+            name,
+            versions,
+            source,
+            keys,
+            stats,
+            client,
+            links,
+            ..
+        } = self;
         let listener = TcpListener::from_std(listener)?;
-        let dialer = Dialer { name, versions, keys: keys.subscribe(), stats: Arc::clone(&stats) };
-        let server = PeerServer { versions, keys: keys.subscribe(), services, stats, logged: Arc::default() };
-        let connections =
-            join(server.run(listener, drain.clone()), run_links(dialer, &client, links, membership, drain));
+        let dialer = Dialer {
+            name,
+            versions,
+            keys: keys.subscribe(),
+            stats: Arc::clone(&stats),
+        };
+        let server = PeerServer {
+            versions,
+            keys: keys.subscribe(),
+            services,
+            stats,
+            logged: Arc::default(),
+        };
+        let connections = join(
+            server.run(listener, drain.clone()),
+            run_links(dialer, &client, links, membership, drain),
+        );
         tokio::select! {
             biased; // keys are reloaded until the last connection has ended
             _ended = connections => {}
@@ -158,7 +210,8 @@ impl PeerNetwork {
     }
 }
 
-/// Runs every link that the client creates; after the drain's start, resolves when the last one has ended.
+/// Runs every link that the client creates; after the drain's start, resolves when the last one has
+/// ended.
 async fn run_links(
     dialer: Dialer,
     client: &PeerClient,

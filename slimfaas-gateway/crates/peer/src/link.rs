@@ -62,11 +62,12 @@ impl PeerLink {
         payload: &Bytes,
         deadline: Instant,
     ) -> Option<Result<Bytes, CallError>> {
-        let (response, _permits) = match timeout_at(deadline, self.send(kind, payload, deadline)).await {
-            Ok(Ok(sent)) => sent?,
-            Ok(Err(why)) => return Some(Err(CallError::NotDone(why))),
-            Err(_elapsed) => return Some(Err(CallError::NotDone(NotDone::Deadline))),
-        };
+        let (response, _permits) =
+            match timeout_at(deadline, self.send(kind, payload, deadline)).await {
+                Ok(Ok(sent)) => sent?,
+                Ok(Err(why)) => return Some(Err(CallError::NotDone(why))),
+                Err(_elapsed) => return Some(Err(CallError::NotDone(NotDone::Deadline))),
+            };
         let reply = async {
             let (head, mut body) = response.await?.into_parts();
             let body = wire::read_body(&mut body, kind.limits().reply.max(ERROR_BYTES_MAX)).await?;
@@ -74,13 +75,20 @@ impl PeerLink {
         };
         let lost = match timeout_at(deadline, reply).await {
             Ok(Ok(result)) => return Some(result),
-            // The peer has not processed streams after the last one of its GOAWAY (RFC 9113, section 8.7).
-            Ok(Err(error)) if error.is_remote() && error.is_go_away() && error.reason() == Some(Reason::NO_ERROR) => {
+            // The peer has not processed streams after the last one of its GOAWAY (RFC 9113,
+            // section 8.7).
+            Ok(Err(error))
+                if error.is_remote()
+                    && error.is_go_away()
+                    && error.reason() == Some(Reason::NO_ERROR) =>
+            {
                 self.retire();
                 return None;
             }
             Ok(Err(error)) => match error.reason().filter(|_| error.is_remote()) {
-                Some(Reason::REFUSED_STREAM) => return Some(Err(CallError::NotDone(NotDone::Busy))),
+                Some(Reason::REFUSED_STREAM) => {
+                    return Some(Err(CallError::NotDone(NotDone::Busy)));
+                }
                 // The peer has noticed the deadline first.
                 Some(Reason::CANCEL) => Lost::Deadline,
                 _ => Lost::Disconnected,
@@ -98,16 +106,28 @@ impl PeerLink {
         deadline: Instant,
     ) -> Result<Option<(ResponseFuture, [SemaphorePermit<'_>; 2])>, NotDone> {
         const OPEN: &str = "the link is never closed";
-        let bulk = u32::try_from(bulk_bytes(kind, payload.len())).expect("a call fits an empty connection");
-        let permits = [self.bulk.acquire_many(bulk).await.expect(OPEN), self.calls.acquire().await.expect(OPEN)];
+        let bulk = u32::try_from(bulk_bytes(kind, payload.len()))
+            .expect("a call fits an empty connection");
+        let permits = [
+            self.bulk.acquire_many(bulk).await.expect(OPEN),
+            self.calls.acquire().await.expect(OPEN),
+        ];
         let mut state = self.state.subscribe();
-        let mut sender = match &*state.wait_for(|state| !matches!(state, LinkState::Connecting)).await.expect(OPEN) {
+        let mut sender = match &*state
+            .wait_for(|state| !matches!(state, LinkState::Connecting))
+            .await
+            .expect(OPEN)
+        {
             LinkState::Open(sender) => sender.clone(),
             LinkState::Failed { why, .. } => return Err(why.clone()),
             LinkState::Connecting | LinkState::Retired => return Ok(None),
         };
         self.is_used.store(true, Ordering::Relaxed);
-        let request = wire::request(kind, payload.len(), deadline.saturating_duration_since(clock::now()));
+        let request = wire::request(
+            kind,
+            payload.len(),
+            deadline.saturating_duration_since(clock::now()),
+        );
         // Fails after a GOAWAY, an error of the connection, or its last stream id.
         let Ok((response, mut body)) = sender.send_request(request, false) else {
             self.retire();

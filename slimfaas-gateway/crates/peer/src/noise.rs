@@ -1,10 +1,10 @@
-//! The cryptography of the peer port, and the only importer of `snow`: a Noise handshake with a pre-shared key, and the
-//! encryption of records.
+//! The cryptography of the peer port, and the only importer of `snow`: a Noise handshake with a
+//! pre-shared key, and the encryption of records.
 //!
-//! `NNpsk0`: gateways have no identities of their own; the shared key authenticates both as part of the cluster. `psk0`
-//! mixes it into the first message, so unauthenticated callers get no reply (with `psk2` they would). Two ephemeral
-//! keys give forward secrecy. The first message can be replayed, so the responder trusts the initiator only after its
-//! first record.
+//! `NNpsk0`: gateways have no identities of their own; the shared key authenticates both as part of
+//! the cluster. `psk0` mixes it into the first message, so unauthenticated callers get no reply
+//! (with `psk2` they would). Two ephemeral keys give forward secrecy. The first message can be
+//! replayed, so the responder trusts the initiator only after its first record.
 
 use curve25519_dalek::MontgomeryPoint;
 use snow::params::{CipherChoice, DHChoice, HashChoice};
@@ -35,38 +35,57 @@ pub(crate) struct Handshake(HandshakeState);
 impl Handshake {
     /// Starts as the initiator; returns the first message.
     pub(crate) fn initiate(key: &[u8; 32], payload: &[u8]) -> (Self, Vec<u8>) {
-        let mut handshake = Self(builder(key).build_initiator().expect("the builder has all that the pattern needs"));
+        let mut handshake = Self(
+            builder(key)
+                .build_initiator()
+                .expect("the builder has all that the pattern needs"),
+        );
         let message = handshake.write(payload);
         (handshake, message)
     }
 
     /// Starts as the responder; returns the payload of the first message.
     pub(crate) fn respond(key: &[u8; 32], message: &[u8]) -> Result<(Self, Vec<u8>), NotAuthentic> {
-        let mut handshake = Self(builder(key).build_responder().expect("the builder has all that the pattern needs"));
+        let mut handshake = Self(
+            builder(key)
+                .build_responder()
+                .expect("the builder has all that the pattern needs"),
+        );
         let payload = handshake.read(message)?;
         Ok((handshake, payload))
     }
 
     pub(crate) fn write(&mut self, payload: &[u8]) -> Vec<u8> {
         let mut message = vec![0; payload.len() + HANDSHAKE_OVERHEAD];
-        let len = self.0.write_message(payload, &mut message).expect("it is this side's turn and the buffer fits");
+        let len = self
+            .0
+            .write_message(payload, &mut message)
+            .expect("it is this side's turn and the buffer fits");
         message.truncate(len);
         message
     }
 
     pub(crate) fn read(&mut self, message: &[u8]) -> Result<Vec<u8>, NotAuthentic> {
         let mut payload = vec![0; message.len()];
-        let len = self.0.read_message(message, &mut payload).map_err(|_forged| NotAuthentic)?;
+        let len = self
+            .0
+            .read_message(message, &mut payload)
+            .map_err(|_forged| NotAuthentic)?;
         payload.truncate(len);
         Ok(payload)
     }
 
     pub(crate) fn finish(self) -> NoiseSession {
-        NoiseSession(self.0.into_stateless_transport_mode().expect("both messages were exchanged"))
+        NoiseSession(
+            self.0
+                .into_stateless_transport_mode()
+                .expect("both messages were exchanged"),
+        )
     }
 }
 
-/// Encrypts and decrypts records. The caller counts them: each number may be used once per direction.
+/// Encrypts and decrypts records. The caller counts them: each number may be used once per
+/// direction.
 pub(crate) struct NoiseSession(StatelessTransportState);
 
 impl NoiseSession {
@@ -74,13 +93,23 @@ impl NoiseSession {
     pub(crate) fn seal(&self, number: u64, plain: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         out.resize(start + plain.len() + TAG_BYTES, 0);
-        self.0.write_message(number, plain, &mut out[start..]).expect("the record fits");
+        self.0
+            .write_message(number, plain, &mut out[start..])
+            .expect("the record fits");
     }
 
     /// Decrypts a record into `plain` and replaces its content.
-    pub(crate) fn open(&self, number: u64, record: &[u8], plain: &mut Vec<u8>) -> Result<(), NotAuthentic> {
+    pub(crate) fn open(
+        &self,
+        number: u64,
+        record: &[u8],
+        plain: &mut Vec<u8>,
+    ) -> Result<(), NotAuthentic> {
         plain.resize(record.len(), 0);
-        let len = self.0.read_message(number, record, plain).map_err(|_forged| NotAuthentic)?;
+        let len = self
+            .0
+            .read_message(number, record, plain)
+            .map_err(|_forged| NotAuthentic)?;
         plain.truncate(len);
         Ok(())
     }
@@ -115,8 +144,8 @@ impl CryptoResolver for Primitives {
     }
 }
 
-/// The same as snow's feature `use-curve25519`, which does not build without a second implementation of a cipher and of
-/// a hash.
+/// The same as snow's feature `use-curve25519`, which does not build without a second
+/// implementation of a cipher and of a hash.
 #[derive(Default)]
 struct X25519 {
     private: [u8; 32],
@@ -166,7 +195,9 @@ impl Dh for X25519 {
 
 /// The only source of randomness of the peer port, so that a simulation can replace it.
 fn random() -> Box<dyn Random> {
-    RingResolver.resolve_rng().expect("ring has a random source")
+    RingResolver
+        .resolve_rng()
+        .expect("ring has a random source")
 }
 
 /// A random number that identifies this process among its restarts.
@@ -176,12 +207,16 @@ pub(crate) fn run_number() -> u64 {
 
 pub(crate) fn secret<const LENGTH: usize>() -> [u8; LENGTH] {
     let mut bytes = [0; LENGTH];
-    random().try_fill_bytes(&mut bytes).expect("the kernel provides random bytes");
+    random()
+        .try_fill_bytes(&mut bytes)
+        .expect("the kernel provides random bytes");
     bytes
 }
 
 pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
-    let mut hash = RingResolver.resolve_hash(&HashChoice::SHA256).expect("ring has SHA-256");
+    let mut hash = RingResolver
+        .resolve_hash(&HashChoice::SHA256)
+        .expect("ring has SHA-256");
     hash.reset();
     parts.iter().for_each(|part| hash.input(part));
     let mut digest = [0; 32];
@@ -248,24 +283,38 @@ mod tests {
         let (forger, _) = sessions();
         let mut record = Vec::new();
         forger.seal(0, b"x", &mut record);
-        assert_eq!(responder.finish().open(0, &record, &mut Vec::new()), Err(NotAuthentic));
+        assert_eq!(
+            responder.finish().open(0, &record, &mut Vec::new()),
+            Err(NotAuthentic)
+        );
     }
 
     #[test]
     fn curve_matches_rfc_7748() {
         let bytes = |hex: &str| -> Vec<u8> {
-            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+            (0..hex.len())
+                .step_by(2)
+                .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+                .collect()
         };
         // Section 6.1, Bob's keys.
         let mut bob = X25519::default();
-        bob.set(&bytes("5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb"));
-        assert_eq!(bob.pubkey(), bytes("de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f"));
+        bob.set(&bytes(
+            "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb",
+        ));
+        assert_eq!(
+            bob.pubkey(),
+            bytes("de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f")
+        );
         // Section 5.2, the first iteration.
         let nine = bytes(&format!("09{}", "00".repeat(31)));
         let (mut nines, mut shared) = (X25519::default(), [0; 32]);
         nines.set(&nine);
         nines.dh(&nine, &mut shared).unwrap();
-        assert_eq!(shared[..], bytes("422c8e7a6227d7bca1350b3e2bb7279f7897b87bb6854b783c60e80311ae3079"));
+        assert_eq!(
+            shared[..],
+            bytes("422c8e7a6227d7bca1350b3e2bb7279f7897b87bb6854b783c60e80311ae3079")
+        );
     }
 
     #[test]

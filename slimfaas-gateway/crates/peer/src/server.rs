@@ -86,7 +86,11 @@ impl PeerServer {
         while connections.join_next().await.is_some() {}
     }
 
-    async fn authenticate(self, stream: TcpStream, address: SocketAddr) -> Option<AuthenticatedPeer> {
+    async fn authenticate(
+        self,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) -> Option<AuthenticatedPeer> {
         let failure = match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream)).await {
             Ok(Ok(peer)) => return Some(peer),
             Ok(Err(failure)) => failure,
@@ -102,7 +106,11 @@ impl PeerServer {
         let negotiated = handshake::respond(&mut stream, &keys, self.versions).await?;
         let mut stream = EncryptedStream::new(stream, negotiated.session, &self.stats);
         match poll_fn(|cx| stream.poll_record(cx)).await {
-            Ok(true) => Ok(AuthenticatedPeer { stream, key: negotiated.key, caller: negotiated.caller }),
+            Ok(true) => Ok(AuthenticatedPeer {
+                stream,
+                key: negotiated.key,
+                caller: negotiated.caller,
+            }),
             Ok(false) | Err(_) => Err(HandshakeError::Unauthenticated),
         }
     }
@@ -115,20 +123,38 @@ impl PeerServer {
         }
     }
 
-    /// Runs the connection. When the process drains or the key is revoked, sends GOAWAY and lets the calls end.
-    async fn serve_calls(&self, peer: AuthenticatedPeer, drain: drain::Watch) -> Result<(), ConnectionError> {
-        let handshake = timeout(HANDSHAKE_TIMEOUT, wire::configured!(Builder::new()).handshake(peer.stream));
-        let mut connection = handshake.await.map_err(|_elapsed| ConnectionError::Silent)??;
+    /// Runs the connection. When the process drains or the key is revoked, sends GOAWAY and lets
+    /// the calls end.
+    async fn serve_calls(
+        &self,
+        peer: AuthenticatedPeer,
+        drain: drain::Watch,
+    ) -> Result<(), ConnectionError> {
+        let handshake = timeout(
+            HANDSHAKE_TIMEOUT,
+            wire::configured!(Builder::new()).handshake(peer.stream),
+        );
+        let mut connection = handshake
+            .await
+            .map_err(|_elapsed| ConnectionError::Silent)??;
         let pings = connection.ping_pong().expect("taken once");
-        let (serving, mut calls) = (IncomingCalls::new(peer.caller, &self.services, &self.stats), JoinSet::new());
+        let (serving, mut calls) = (
+            IncomingCalls::new(peer.caller, &self.services, &self.stats),
+            JoinSet::new(),
+        );
         let (mut signaled, mut forced) = (drain.clone(), drain);
         // `FuturesUnordered` polls these only when they were woken themselves, not for each call.
         let mut events = FuturesUnordered::from_iter([
             signaled.signaled().map(|()| None).boxed(),
             self.revoked(&peer.key).map(|()| None).boxed(),
             forced.forced().map(|()| Some(Ok(()))).boxed(),
-            self.revoked(&peer.key).then(|()| sleep(REVOKED_GRACE)).map(|()| Some(Ok(()))).boxed(),
-            wire::keep_alive(pings).map(|error| Some(Err(error))).boxed(),
+            self.revoked(&peer.key)
+                .then(|()| sleep(REVOKED_GRACE))
+                .map(|()| Some(Ok(())))
+                .boxed(),
+            wire::keep_alive(pings)
+                .map(|error| Some(Err(error)))
+                .boxed(),
         ]);
         loop {
             tokio::select! {
@@ -148,7 +174,13 @@ impl PeerServer {
     }
 
     async fn revoked(&self, key: &PeerKey) {
-        if self.keys.clone().wait_for(|keys| !keys.accepts(key)).await.is_err() {
+        if self
+            .keys
+            .clone()
+            .wait_for(|keys| !keys.accepts(key))
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -159,7 +191,9 @@ impl PeerServer {
             tracing::debug!(%address, %failure, "connection to the peer port ended before the handshake");
             return;
         }
-        self.stats.handshakes_failed_incoming.fetch_add(1, Ordering::Relaxed);
+        self.stats
+            .handshakes_failed_incoming
+            .fetch_add(1, Ordering::Relaxed);
         let now = clock::now();
         let mut logged = self.logged.lock();
         if logged.is_none_or(|last| now >= last + REJECTION_LOG_PERIOD) {

@@ -37,21 +37,43 @@ const MIB: usize = 1 << 20;
 
 impl CallKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [Self; 6] =
-        [Self::Activity, Self::Raft, Self::Snapshot, Self::BodyWrite, Self::BodyRead, Self::Permits];
+    pub const ALL: [Self; 6] = [
+        Self::Activity,
+        Self::Raft,
+        Self::Snapshot,
+        Self::BodyWrite,
+        Self::BodyRead,
+        Self::Permits,
+    ];
 
-    /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the overhead negligible,
-    /// small enough for a dozen of them within the memory limit of a connection.
+    /// Returns the size limits. Transfers are split into calls of 1 MiB: large enough to make the
+    /// overhead negligible, small enough for a dozen of them within the memory limit of a
+    /// connection.
     pub fn limits(self) -> PayloadLimits {
         match self {
             // About ten thousand functions; more are split.
-            Self::Activity => PayloadLimits { request: MIB, reply: 64 },
+            Self::Activity => PayloadLimits {
+                request: MIB,
+                reply: 64,
+            },
             // An entry contains every proposal that waited for a disk sync.
-            Self::Raft => PayloadLimits { request: 8 * MIB, reply: 16 * KIB },
-            Self::Snapshot | Self::BodyWrite => PayloadLimits { request: MIB + 4 * KIB, reply: 4 * KIB },
-            Self::BodyRead => PayloadLimits { request: 4 * KIB, reply: MIB + 4 * KIB },
+            Self::Raft => PayloadLimits {
+                request: 8 * MIB,
+                reply: 16 * KIB,
+            },
+            Self::Snapshot | Self::BodyWrite => PayloadLimits {
+                request: MIB + 4 * KIB,
+                reply: 4 * KIB,
+            },
+            Self::BodyRead => PayloadLimits {
+                request: 4 * KIB,
+                reply: MIB + 4 * KIB,
+            },
             // Small: these calls wait for others to end, and must not delay transfers.
-            Self::Permits => PayloadLimits { request: 16 * KIB, reply: 16 * KIB },
+            Self::Permits => PayloadLimits {
+                request: 16 * KIB,
+                reply: 16 * KIB,
+            },
         }
     }
 
@@ -68,7 +90,10 @@ impl CallKind {
     }
 
     pub(crate) fn index(self) -> usize {
-        Self::ALL.into_iter().position(|kind| kind == self).expect("every kind is listed")
+        Self::ALL
+            .into_iter()
+            .position(|kind| kind == self)
+            .expect("every kind is listed")
     }
 
     pub(crate) fn of(code: u8) -> Option<Self> {
@@ -83,8 +108,9 @@ pub type ServiceFuture<'a> = BoxFuture<'a, Result<Bytes, ServiceError>>;
 pub trait PeerService: Send + Sync + 'static {
     /// Handles one request. `from` is the name that the caller claims; only its key is verified.
     ///
-    /// Calls run concurrently and unordered. The future is dropped when the caller cancels, the deadline passes or the
-    /// connection ends: work that must not stop half-way belongs in a task of its own.
+    /// Calls run concurrently and unordered. The future is dropped when the caller cancels, the
+    /// deadline passes or the connection ends: work that must not stop half-way belongs in a task
+    /// of its own.
     fn serve(&self, from: Arc<str>, request: Bytes) -> ServiceFuture<'_>;
 }
 

@@ -53,13 +53,26 @@ impl AsRef<[u8]> for Reply {
 }
 
 impl IncomingCalls {
-    pub(crate) fn new(from: Arc<str>, services: &Arc<Services>, stats: &Arc<PeerStats>) -> Arc<Self> {
+    pub(crate) fn new(
+        from: Arc<str>,
+        services: &Arc<Services>,
+        stats: &Arc<PeerStats>,
+    ) -> Arc<Self> {
         let bulk = Arc::new(Semaphore::new(BULK_BYTES_MAX));
-        Arc::new(Self { from, services: Arc::clone(services), stats: Arc::clone(stats), bulk })
+        Arc::new(Self {
+            from,
+            services: Arc::clone(services),
+            stats: Arc::clone(stats),
+            bulk,
+        })
     }
 
     /// Serves one call, until its reply is queued or the caller cancels it.
-    pub(crate) async fn serve(self: Arc<Self>, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        request: Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+    ) {
         let answer = tokio::select! {
             biased; // most calls end without waiting
             answer = self.answer(request) => answer,
@@ -80,20 +93,32 @@ impl IncomingCalls {
     async fn answer(&self, mut request: Request<RecvStream>) -> Option<(StatusCode, Bytes)> {
         let refusal = |status| Some((status, Bytes::new()));
         let call = wire::parse(&request).and_then(|call| Some((call, self.services.of(call.0)?)));
-        let Some(((kind, bytes, time), service)) = call else { return refusal(StatusCode::NOT_FOUND) };
+        let Some(((kind, bytes, time), service)) = call else {
+            return refusal(StatusCode::NOT_FOUND);
+        };
         if bytes > kind.limits().request {
             return refusal(StatusCode::PAYLOAD_TOO_LARGE);
         }
-        let Ok(bulk) = Arc::clone(&self.bulk).try_acquire_many_owned(bulk_bytes(kind, bytes) as u32) else {
+        let Ok(bulk) =
+            Arc::clone(&self.bulk).try_acquire_many_owned(bulk_bytes(kind, bytes) as u32)
+        else {
             return refusal(StatusCode::TOO_MANY_REQUESTS);
         };
         let deadline = clock::now() + time;
-        let payload = timeout_at(deadline, wire::read_body(request.body_mut(), bytes)).await.ok()?.ok()?;
+        let payload = timeout_at(deadline, wire::read_body(request.body_mut(), bytes))
+            .await
+            .ok()?
+            .ok()?;
         self.stats.served[kind.index()].fetch_add(1, Ordering::Relaxed);
-        let served = AssertUnwindSafe(async { service.serve(Arc::clone(&self.from), payload).await }).catch_unwind();
+        let served =
+            AssertUnwindSafe(async { service.serve(Arc::clone(&self.from), payload).await })
+                .catch_unwind();
         let mut error = match timeout_at(deadline, served).await.ok()? {
             Ok(Ok(body)) if body.len() <= kind.limits().reply => {
-                return Some((StatusCode::OK, Bytes::from_owner(Reply { body, _bulk: bulk })));
+                return Some((
+                    StatusCode::OK,
+                    Bytes::from_owner(Reply { body, _bulk: bulk }),
+                ));
             }
             Ok(Ok(_)) => "the reply is larger than its kind allows".to_owned(),
             Ok(Err(error)) => error.0,

@@ -36,7 +36,8 @@ pub struct PeerStats {
 impl PeerStats {
     /// Declares the metrics of the peer port.
     pub fn register(self: Arc<Self>, instruments: &Instruments) {
-        let occurred = |count: &AtomicU64| Some(count.load(Ordering::Relaxed)).filter(|count| *count > 0);
+        let occurred =
+            |count: &AtomicU64| Some(count.load(Ordering::Relaxed)).filter(|count| *count > 0);
         let kind = |kind: CallKind| KeyValue::new("kind", kind.as_str());
         instruments
             .observe(self)

@@ -1,4 +1,5 @@
-//! The encrypted byte stream that HTTP/2 runs on. On the socket it is a sequence of records: length, then ciphertext.
+//! The encrypted byte stream that HTTP/2 runs on. On the socket it is a sequence of records:
+//! length, then ciphertext.
 
 use std::io;
 use std::pin::Pin;
@@ -58,7 +59,8 @@ impl EncryptedStream {
         }
     }
 
-    /// Decrypts the next record, unless the latest one is not read completely. Returns false at the end of the stream.
+    /// Decrypts the next record, unless the latest one is not read completely. Returns false at the
+    /// end of the stream.
     pub(crate) fn poll_record(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         while self.delivered == self.decrypted.len() {
             if self.delivered > LARGE_BYTES {
@@ -69,8 +71,13 @@ impl EncryptedStream {
                 return Poll::Pending;
             }
             let received = self.buffer[self.received.clone()].split_first_chunk();
-            if let Some(record) = received.and_then(|(len, rest)| rest.get(..u16::from_be_bytes(*len).into())) {
-                if let Err(forged) = self.session.open(self.records_read, record, &mut self.decrypted) {
+            if let Some(record) =
+                received.and_then(|(len, rest)| rest.get(..u16::from_be_bytes(*len).into()))
+            {
+                if let Err(forged) =
+                    self.session
+                        .open(self.records_read, record, &mut self.decrypted)
+                {
                     self.delivered = self.decrypted.len();
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, forged)));
                 }
@@ -88,14 +95,20 @@ impl EncryptedStream {
                 return Poll::Ready(Ok(false));
             }
             self.received.end += free.filled().len();
-            self.stats.bytes_received.fetch_add(free.filled().len() as u64, Ordering::Relaxed);
+            self.stats
+                .bytes_received
+                .fetch_add(free.filled().len() as u64, Ordering::Relaxed);
         }
         Poll::Ready(Ok(true))
     }
 }
 
 impl AsyncRead for EncryptedStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         ready!(self.poll_record(cx))?;
         let len = buf.remaining().min(self.decrypted.len() - self.delivered);
         buf.put_slice(&self.decrypted[self.delivered..][..len]);
@@ -105,7 +118,11 @@ impl AsyncRead for EncryptedStream {
 }
 
 impl AsyncWrite for EncryptedStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.unsealed.len() == PLAIN_BYTES_MAX {
             ready!(self.as_mut().poll_flush(cx))?;
         }
@@ -118,17 +135,22 @@ impl AsyncWrite for EncryptedStream {
         let this = self.get_mut();
         loop {
             while this.sent < this.sealed.len() {
-                let written = ready!(Pin::new(&mut this.socket).poll_write(cx, &this.sealed[this.sent..]))?;
+                let written =
+                    ready!(Pin::new(&mut this.socket).poll_write(cx, &this.sealed[this.sent..]))?;
                 this.sent += written;
-                this.stats.bytes_sent.fetch_add(written as u64, Ordering::Relaxed);
+                this.stats
+                    .bytes_sent
+                    .fetch_add(written as u64, Ordering::Relaxed);
             }
             if this.unsealed.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let len = u16::try_from(this.unsealed.len() + TAG_BYTES).expect("a record fits Noise's limit");
+            let len = u16::try_from(this.unsealed.len() + TAG_BYTES)
+                .expect("a record fits Noise's limit");
             this.sealed.clear();
             this.sealed.extend_from_slice(&len.to_be_bytes());
-            this.session.seal(this.records_written, &this.unsealed, &mut this.sealed);
+            this.session
+                .seal(this.records_written, &this.unsealed, &mut this.sealed);
             this.unsealed.clear();
             (this.records_written, this.sent) = (this.records_written + 1, 0);
         }

@@ -51,18 +51,39 @@ macro_rules! configured {
 pub(crate) use configured;
 
 pub(crate) fn request(kind: CallKind, bytes: usize, timeout: Duration) -> Request<()> {
-    const URLS: [&str; CallKind::ALL.len()] =
-        ["http://p/1", "http://p/2", "http://p/3", "http://p/4", "http://p/5", "http://p/7"];
+    const URLS: [&str; CallKind::ALL.len()] = [
+        "http://p/1",
+        "http://p/2",
+        "http://p/3",
+        "http://p/4",
+        "http://p/5",
+        "http://p/7",
+    ];
     let request = Request::post(Uri::from_static(URLS[kind.index()])).header(CONTENT_LENGTH, bytes);
     let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-    request.header(TIMEOUT_MS, millis).body(()).expect("numbers are valid header values")
+    request
+        .header(TIMEOUT_MS, millis)
+        .body(())
+        .expect("numbers are valid header values")
 }
 
 /// Returns the kind, the size in bytes and the timeout of a call.
 pub(crate) fn parse<B>(request: &Request<B>) -> Option<(CallKind, usize, Duration)> {
-    let number = |name| request.headers().get(name)?.to_str().ok()?.parse::<u32>().ok();
+    let number = |name| {
+        request
+            .headers()
+            .get(name)?
+            .to_str()
+            .ok()?
+            .parse::<u32>()
+            .ok()
+    };
     let kind = CallKind::of(request.uri().path().strip_prefix('/')?.parse().ok()?)?;
-    Some((kind, number(CONTENT_LENGTH)? as usize, Duration::from_millis(number(TIMEOUT_MS)?.into())))
+    Some((
+        kind,
+        number(CONTENT_LENGTH)? as usize,
+        Duration::from_millis(number(TIMEOUT_MS)?.into()),
+    ))
 }
 
 pub(crate) fn into_result(status: StatusCode, body: Bytes) -> Result<Bytes, CallError> {
@@ -75,8 +96,8 @@ pub(crate) fn into_result(status: StatusCode, body: Bytes) -> Result<Bytes, Call
     })
 }
 
-/// Reads a body of at most `bytes_max`, into an allocation of its own: services keep payloads, and those must not keep
-/// the connection's read buffer.
+/// Reads a body of at most `bytes_max`, into an allocation of its own: services keep payloads, and
+/// those must not keep the connection's read buffer.
 pub(crate) async fn read_body(body: &mut RecvStream, bytes_max: usize) -> Result<Bytes, h2::Error> {
     let mut whole = BytesMut::new();
     while let Some(part) = body.data().await.transpose()? {
@@ -86,7 +107,11 @@ pub(crate) async fn read_body(body: &mut RecvStream, bytes_max: usize) -> Result
         }
         if whole.is_empty() {
             // Untouched pages cost no memory, and growing would copy.
-            whole.reserve(if body.is_end_stream() { part.len() } else { bytes_max });
+            whole.reserve(if body.is_end_stream() {
+                part.len()
+            } else {
+                bytes_max
+            });
         }
         whole.extend_from_slice(&part);
     }

@@ -1,11 +1,11 @@
-//! Limits client connections, and concurrent requests on HTTP/2 connections. Each may need a file descriptor for a
-//! function, so all come out of one budget with a fair share per client.
+//! Limits client connections, and concurrent requests on HTTP/2 connections. Each may need a file
+//! descriptor for a function, so all come out of one budget with a fair share per client.
 //!
-//! When the budget is exhausted, connections are accepted in a small reserve, which serves health probes only. So
-//! probes always succeed, and other clients get a 503 instead of a reset.
+//! When the budget is exhausted, connections are accepted in a small reserve, which serves health
+//! probes only. So probes always succeed, and other clients get a 503 instead of a reset.
 //!
-//! One client, such as an ingress, may call many functions. The last eighth of the budget is kept for those with few
-//! calls, so that a function that hangs does not take all connections.
+//! One client, such as an ingress, may call many functions. The last eighth of the budget is kept
+//! for those with few calls, so that a function that hangs does not take all connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use tokio::task::AbortHandle;
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
 use crate::timeouts::ConnectionActivity;
 
-/// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may arrive between a
-/// probe's connection and its request.
+/// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may
+/// arrive between a probe's connection and its request.
 const RESERVE: u64 = 64;
 
 /// Number of concurrent calls that a function may have as long as any connection is free.
@@ -63,10 +63,16 @@ impl Drop for GaugeGuard {
 }
 
 impl Admission {
-    /// Creates a budget of `connections`. Each request beyond the first on a connection counts as one.
+    /// Creates a budget of `connections`. Each request beyond the first on a connection counts as
+    /// one.
     pub fn new(connections: u64) -> Self {
         let (open, reserve) = (Budget::new(connections), Budget::new(RESERVE));
-        Self { open, reserve, large_heads: Arc::default(), upstreams: Arc::default() }
+        Self {
+            open,
+            reserve,
+            large_heads: Arc::default(),
+            upstreams: Arc::default(),
+        }
     }
 
     /// Returns the usage of the budget.
@@ -80,15 +86,33 @@ impl Admission {
     }
 
     /// Admits an accepted connection, into the reserve if the budget is exhausted.
-    pub(crate) fn connection(&self, client: IpAddr, activity: &Arc<ConnectionActivity>) -> Result<Admitted, Exhausted> {
-        let holder = |kind| Arc::new(BudgetHolder { kind, task: Mutex::new(HolderTask::Starting) });
-        self.open.take(client, (), 1, holder(HolderKind::Connection(Arc::clone(activity)))).or_else(|_exhausted| {
-            let accepted = Tick::of(clock::now());
-            self.reserve.take(client, (), 1, holder(HolderKind::Reserve(accepted)))
-        })
+    pub(crate) fn connection(
+        &self,
+        client: IpAddr,
+        activity: &Arc<ConnectionActivity>,
+    ) -> Result<Admitted, Exhausted> {
+        let holder = |kind| {
+            Arc::new(BudgetHolder {
+                kind,
+                task: Mutex::new(HolderTask::Starting),
+            })
+        };
+        self.open
+            .take(
+                client,
+                (),
+                1,
+                holder(HolderKind::Connection(Arc::clone(activity))),
+            )
+            .or_else(|_exhausted| {
+                let accepted = Tick::of(clock::now());
+                self.reserve
+                    .take(client, (), 1, holder(HolderKind::Reserve(accepted)))
+            })
     }
 
-    /// Admits a request's head. A large one counts as further connections: it is in memory as received and as sent.
+    /// Admits a request's head. A large one counts as further connections: it is in memory as
+    /// received and as sent.
     pub(crate) fn head(
         &self,
         connection: &Admitted,
@@ -99,19 +123,25 @@ impl Admission {
             return Ok(None);
         }
         let amount = (2 * bytes as u64).div_ceil(CONNECTION_BYTES);
-        let admitted = self.open.take(connection.client(), (), amount, Arc::clone(connection.holding()))?;
+        let admitted = self.open.take(
+            connection.client(),
+            (),
+            amount,
+            Arc::clone(connection.holding()),
+        )?;
         Ok(Some((admitted, GaugeGuard::add(&self.large_heads, amount))))
     }
 
-    /// Returns whether the last eighth of the budget is in use. Connections that are accepted before then need no
-    /// [`Self::admits_call`], which keeps it off the fast path.
+    /// Returns whether the last eighth of the budget is in use. Connections that are accepted
+    /// before then need no [`Self::admits_call`], which keeps it off the fast path.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.open.used() + self.open.limit() / 8 > self.open.limit()
     }
 
-    /// Returns whether a function gets another synchronous call while `requests` are in progress. In the last eighth,
-    /// it may not hold more than remains free. Small clients are exempt, so that an attacker cannot lock them out.
-    /// Its undelivered `events` count as calls, since their publishers may be waiting.
+    /// Returns whether a function gets another synchronous call while `requests` are in progress.
+    /// In the last eighth, it may not hold more than remains free. Small clients are exempt, so
+    /// that an attacker cannot lock them out. Its undelivered `events` count as calls, since their
+    /// publishers may be waiting.
     pub(crate) fn admits_call(
         &self,
         client: IpAddr,
@@ -120,8 +150,13 @@ impl Admission {
         events: impl FnOnce() -> usize,
     ) -> bool {
         // Idle connections count as free, since they can be evicted.
-        let free = self.open.limit().saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
-        let calls = function.local_in_flight() + function.local_waiting() + function.passive.load(Ordering::Relaxed);
+        let free = self
+            .open
+            .limit()
+            .saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
+        let calls = function.local_in_flight()
+            + function.local_waiting()
+            + function.passive.load(Ordering::Relaxed);
         free >= self.open.limit() / 8
             || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
             || !self.open.is_among_largest(client)
@@ -132,26 +167,38 @@ impl Admission {
         GaugeGuard::add(&self.upstreams, 1)
     }
 
-    /// Returns whether large read buffers would exceed the budget if all transfers stalled, with three buffers each.
+    /// Returns whether large read buffers would exceed the budget if all transfers stalled, with
+    /// three buffers each.
     pub(crate) fn needs_small_buffers(&self) -> bool {
         self.upstreams.load(Ordering::Relaxed) > self.open.limit() / 4
     }
 
     /// Admits a further concurrent request on a connection.
     pub(crate) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
-        let holder = BudgetHolder { kind: HolderKind::Request, task: Mutex::new(HolderTask::Running(task)) };
+        let holder = BudgetHolder {
+            kind: HolderKind::Request,
+            task: Mutex::new(HolderTask::Running(task)),
+        };
         self.open.take(client, (), 1, Arc::new(holder))
     }
 }
 
 /// Returns the size of a request's target and headers in bytes.
 pub(crate) fn head_bytes(head: &request::Parts) -> usize {
-    let headers: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    headers + head.uri.path_and_query().map_or(0, |target| target.as_str().len())
+    let headers: usize = head
+        .headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    headers
+        + head
+            .uri
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len())
 }
 
-/// A connection or request that holds budget. Revoking it aborts its task, which closes the connection or resets the
-/// stream.
+/// A connection or request that holds budget. Revoking it aborts its task, which closes the
+/// connection or resets the stream.
 pub(crate) struct BudgetHolder {
     kind: HolderKind,
     task: Mutex<HolderTask>,
@@ -198,14 +245,18 @@ impl Holding for BudgetHolder {
         match &self.kind {
             // Its requests hold budget of their own, and are revoked before it.
             HolderKind::Connection(activity) if activity.is_shared() => Priority::InUse(0),
-            HolderKind::Connection(activity) => activity.unused_since().map_or(Priority::InUse(amount), unused),
+            HolderKind::Connection(activity) => activity
+                .unused_since()
+                .map_or(Priority::InUse(amount), unused),
             HolderKind::Reserve(since) => unused(*since),
             HolderKind::Request => Priority::InUse(amount),
         }
     }
 
     fn revoke(&self) {
-        if let HolderTask::Running(task) = std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked) {
+        if let HolderTask::Running(task) =
+            std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked)
+        {
             task.abort();
         }
     }

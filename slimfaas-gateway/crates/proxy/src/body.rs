@@ -44,8 +44,15 @@ struct Chunks {
 
 impl Chunks {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let has_ended = self.end.as_mut().is_some_and(|end| end.poll_unpin(cx).is_ready());
-        if has_ended { Poll::Ready(None) } else { self.source.poll_next_unpin(cx) }
+        let has_ended = self
+            .end
+            .as_mut()
+            .is_some_and(|end| end.poll_unpin(cx).is_ready());
+        if has_ended {
+            Poll::Ready(None)
+        } else {
+            self.source.poll_next_unpin(cx)
+        }
     }
 }
 
@@ -65,15 +72,22 @@ impl Body {
         Self::streamed(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local())
     }
 
-    /// Creates a body of the first `bytes` of a file, which holds no thread while the client is slow. A read error ends
-    /// it early, so the response must have a `Content-Length`.
+    /// Creates a body of the first `bytes` of a file, which holds no thread while the client is
+    /// slow. A read error ends it early, so the response must have a `Content-Length`.
     pub fn file(file: std::fs::File, bytes: u64) -> Self {
         let data = RequestBody::stored(file, bytes).into_data_stream();
-        Self::streamed(data.scan((), |(), data| std::future::ready(data.ok())).boxed_local())
+        Self::streamed(
+            data.scan((), |(), data| std::future::ready(data.ok()))
+                .boxed_local(),
+        )
     }
 
     fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
-        Self::of(BodyKind::Chunks(Box::new(Chunks { source, end: None, _outcome: None })))
+        Self::of(BodyKind::Chunks(Box::new(Chunks {
+            source,
+            end: None,
+            _outcome: None,
+        })))
     }
 
     /// Ends a body of [`Self::chunks`] when `end` is ready. Other bodies are not affected.
@@ -113,17 +127,26 @@ impl HttpBody for Body {
     type Data = Bytes;
     type Error = ResponseFault;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         let this = self.get_mut();
         let frame = match &mut this.kind {
-            BodyKind::Full(full) => Pin::new(full).poll_frame(cx).map_err(|never| match never {}),
+            BodyKind::Full(full) => Pin::new(full)
+                .poll_frame(cx)
+                .map_err(|never| match never {}),
             BodyKind::Function(body) => body.poll_frame(cx),
-            BodyKind::Chunks(chunks) => chunks.poll_next(cx).map(|chunk| chunk.map(Frame::data).map(Ok)),
+            BodyKind::Chunks(chunks) => chunks
+                .poll_next(cx)
+                .map(|chunk| chunk.map(Frame::data).map(Ok)),
         };
         if let Some(stream) = &this.stream {
             // hyper polls again once the client has room for more.
             stream.offer(match &frame {
-                Poll::Ready(Some(Ok(frame))) => frame.data_ref().map_or(1, |data| data.len() as u64),
+                Poll::Ready(Some(Ok(frame))) => {
+                    frame.data_ref().map_or(1, |data| data.len() as u64)
+                }
                 _ => 0,
             });
         }
@@ -153,8 +176,8 @@ impl From<Bytes> for Body {
     }
 }
 
-/// A response body with its connection. At its end the connection returns to the pool, the slot is released and the
-/// outcome is recorded.
+/// A response body with its connection. At its end the connection returns to the pool, the slot is
+/// released and the outcome is recorded.
 pub(crate) struct ResponseBody {
     /// The unread body; `None` once it is complete.
     incoming: Option<FunctionBody>,
@@ -164,11 +187,20 @@ pub(crate) struct ResponseBody {
 
 impl ResponseBody {
     pub(crate) fn new(incoming: FunctionBody, slot: Slot, outcome: RequestOutcome) -> Self {
-        Self { incoming: Some(incoming), slot: Some(slot), outcome: Some(outcome) }
+        Self {
+            incoming: Some(incoming),
+            slot: Some(slot),
+            outcome: Some(outcome),
+        }
     }
 
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
-        let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
+    fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+        let Some(incoming) = &mut self.incoming else {
+            return Poll::Ready(None);
+        };
         let mut frame = incoming.poll_frame(cx);
         match &mut frame {
             Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
@@ -189,8 +221,12 @@ impl ResponseBody {
     }
 
     fn complete(&mut self) {
-        let (Some(slot), Some(outcome)) = (self.slot.take(), self.outcome.take()) else { return };
-        let Some(mut incoming) = self.incoming.take() else { return };
+        let (Some(slot), Some(outcome)) = (self.slot.take(), self.outcome.take()) else {
+            return;
+        };
+        let Some(mut incoming) = self.incoming.take() else {
+            return;
+        };
         if incoming.expects_upload(outcome.status) {
             return early_response::spawn_upload(incoming, slot, outcome);
         }
@@ -199,16 +235,21 @@ impl ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.incoming.as_ref().is_none_or(FunctionBody::is_end_stream)
+        self.incoming
+            .as_ref()
+            .is_none_or(FunctionBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), FunctionBody::size_hint)
+        self.incoming
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(0), FunctionBody::size_hint)
     }
 }
 
 impl Drop for ResponseBody {
-    /// hyper drops a body of known length after its last byte, without polling its end, which HTTP/2 may send later.
+    /// hyper drops a body of known length after its last byte, without polling its end, which
+    /// HTTP/2 may send later.
     fn drop(&mut self) {
         if self.outcome.is_some() && (self.is_end_stream() || self.size_hint().exact() == Some(0)) {
             self.complete();

@@ -1,7 +1,8 @@
 //! Budgets for resources that clients can exhaust: connections, buffered bytes, files.
 //!
-//! Each grant is accounted to a client and a function. When a budget is exhausted, grants of the client that holds most
-//! are revoked for clients that hold less. Within one client, such as an ingress, this applies to functions.
+//! Each grant is accounted to a client and a function. When a budget is exhausted, grants of the
+//! client that holds most are revoked for clients that hold less. Within one client, such as an
+//! ingress, this applies to functions.
 
 pub mod body;
 
@@ -17,7 +18,8 @@ use slimfaas_model::stats::BudgetState;
 use slimfaas_runtime::clock;
 use tokio::sync::Notify;
 
-/// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker holds thousands.
+/// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker
+/// holds thousands.
 const COMPARED: usize = 32;
 
 /// Clients that are searched for an unused grant, in order of what they hold.
@@ -28,7 +30,8 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The owner of a grant, which the budget can revoke.
 pub trait Holding: Send + Sync {
-    /// Returns the revocation priority of a grant of `amount`. Runs with the budget locked, so it must be cheap.
+    /// Returns the revocation priority of a grant of `amount`. Runs with the budget locked, so it
+    /// must be cheap.
     fn priority(&self, amount: u64) -> Priority;
 
     /// Releases the resource at once: the budget already counts it as free.
@@ -42,7 +45,8 @@ pub enum Priority {
     Pinned,
     /// The grant is in use, and is revoked only for clients that hold less.
     InUse(u64),
-    /// The grant is unused, such as an idle connection. It is revoked before grants in use, even for the same client.
+    /// The grant is unused, such as an idle connection. It is revoked before grants in use, even
+    /// for the same client.
     Unused(u64),
 }
 
@@ -76,10 +80,23 @@ pub struct Budget<F, H> {
 impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     /// Creates a budget of `limit` units of a resource.
     pub fn new(limit: u64) -> Arc<Self> {
-        let accounts = Mutex::new(Accounts { used: 0, clients: BTreeMap::new(), by_held: BTreeSet::new(), next: 0 });
+        let accounts = Mutex::new(Accounts {
+            used: 0,
+            clients: BTreeMap::new(),
+            by_held: BTreeSet::new(),
+            next: 0,
+        });
         let zero = || AtomicU64::new(0);
         let (limit, released) = (AtomicU64::new(limit), Notify::new());
-        Arc::new(Self { limit, accounts, released, growing: zero(), used: zero(), refused: zero(), revoked: zero() })
+        Arc::new(Self {
+            limit,
+            accounts,
+            released,
+            growing: zero(),
+            used: zero(),
+            refused: zero(),
+            revoked: zero(),
+        })
     }
 
     /// Grants `amount` to a function of a client until the grant is dropped.
@@ -94,7 +111,8 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         amount: u64,
         holding: Arc<H>,
     ) -> Result<Grant<F, H>, Exhausted> {
-        self.try_take(client, &function, amount, &holding).inspect_err(|_exhausted| self.count_refusal())
+        self.try_take(client, &function, amount, &holding)
+            .inspect_err(|_exhausted| self.count_refusal())
     }
 
     /// Grants `amount` like `take`, but waits up to `timeout` for other grants to be released.
@@ -106,7 +124,10 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         holding: Arc<H>,
         timeout: Duration,
     ) -> Result<Grant<F, H>, Exhausted> {
-        self.within(timeout, || self.try_take(client, &function, amount, &holding)).await
+        self.within(timeout, || {
+            self.try_take(client, &function, amount, &holding)
+        })
+        .await
     }
 
     fn try_take(
@@ -128,7 +149,14 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
             id
         };
         let (budget, function, holding) = (Arc::clone(self), function.clone(), Arc::clone(holding));
-        Ok(Grant { budget, client: account, function, id, amount, holding })
+        Ok(Grant {
+            budget,
+            client: account,
+            function,
+            id,
+            amount,
+            holding,
+        })
     }
 
     /// Retries `attempt` after each release and at intervals.
@@ -143,7 +171,10 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
         let deadline = clock::now() + timeout;
         loop {
             let next = deadline.min(clock::now() + ATTEMPT_INTERVAL);
-            let is_over = tokio::time::timeout_at(next, self.released.notified()).await.is_err() && next == deadline;
+            let is_over = tokio::time::timeout_at(next, self.released.notified())
+                .await
+                .is_err()
+                && next == deadline;
             match attempt() {
                 Ok(taken) => {
                     // One release may be enough for several waiting requests.
@@ -166,12 +197,21 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
     /// The amount that a client holds.
     pub(crate) fn held_by(&self, client: IpAddr) -> u64 {
-        self.accounts.lock().clients.get(&account_of(client)).map_or(0, |client| client.held)
+        self.accounts
+            .lock()
+            .clients
+            .get(&account_of(client))
+            .map_or(0, |client| client.held)
     }
 
     /// Returns whether a client holds more than half as much as the one that holds most.
     pub(crate) fn is_among_largest(&self, client: IpAddr) -> bool {
-        let most = self.accounts.lock().by_held.last().map_or(0, |(held, _)| *held);
+        let most = self
+            .accounts
+            .lock()
+            .by_held
+            .last()
+            .map_or(0, |(held, _)| *held);
         self.held_by(client) > most / 2
     }
 
@@ -181,8 +221,14 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
 
     /// Returns the usage and counters for metrics.
     pub fn state(&self) -> BudgetState {
-        let [refused, revoked] = [&self.refused, &self.revoked].map(|count| count.load(Ordering::Relaxed));
-        BudgetState { used: self.used(), limit: self.limit(), refused, revoked }
+        let [refused, revoked] =
+            [&self.refused, &self.revoked].map(|count| count.load(Ordering::Relaxed));
+        BudgetState {
+            used: self.used(),
+            limit: self.limit(),
+            refused,
+            revoked,
+        }
     }
 
     /// Returns the current limit.
@@ -204,8 +250,14 @@ impl<F: Clone + Ord, H: Holding> Budget<F, H> {
     ) -> Result<(), Exhausted> {
         let limit = self.limit();
         while accounts.used.saturating_add(amount) > limit {
-            let victim = if amount > limit { None } else { accounts.victim(client, function, amount, limit) };
-            let Some((client, function, id)) = victim else { return Err(Exhausted { limit }) };
+            let victim = if amount > limit {
+                None
+            } else {
+                accounts.victim(client, function, amount, limit)
+            };
+            let Some((client, function, id)) = victim else {
+                return Err(Exhausted { limit });
+            };
             if let Some(holding) = accounts.close(client, &function, id) {
                 self.revoked.fetch_add(1, Ordering::Relaxed);
                 holding.revoke();
@@ -240,12 +292,18 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
     ///
     /// Fails if the grant was revoked or the budget is exhausted.
     pub fn grow(&mut self, by: u64) -> Result<(), Exhausted> {
-        self.try_grow(by).inspect_err(|_exhausted| self.budget.count_refusal())
+        self.try_grow(by)
+            .inspect_err(|_exhausted| self.budget.count_refusal())
     }
 
-    /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released. Does not wait
-    /// while waiting grants hold half of the budget: if all waited, none would be released.
-    pub(crate) async fn grow_within(&mut self, by: u64, timeout: Duration) -> Result<(), Exhausted> {
+    /// Increases the amount like `grow`, but waits up to `timeout` for other grants to be released.
+    /// Does not wait while waiting grants hold half of the budget: if all waited, none would be
+    /// released.
+    pub(crate) async fn grow_within(
+        &mut self,
+        by: u64,
+        timeout: Duration,
+    ) -> Result<(), Exhausted> {
         let budget = Arc::clone(&self.budget);
         let others = budget.growing.fetch_add(self.amount, Ordering::Relaxed);
         let _growing = Growing(&budget.growing, self.amount);
@@ -257,7 +315,9 @@ impl<F: Clone + Ord, H: Holding> Grant<F, H> {
 
     fn try_grow(&mut self, by: u64) -> Result<(), Exhausted> {
         let budget = &*self.budget;
-        let revoked = Exhausted { limit: budget.limit() };
+        let revoked = Exhausted {
+            limit: budget.limit(),
+        };
         let mut accounts = budget.accounts.lock();
         if !accounts.is_open(self.client, &self.function, self.id) {
             return Err(revoked);
@@ -369,26 +429,33 @@ struct FunctionAccount<H> {
     compared_to: u64,
     /// Grants that the last full scan found unused, with the highest priority last.
     unused: Vec<(Priority, u64)>,
-    /// Searches to skip before the next full scan, so that one costs [`COMPARED`] comparisons on average.
+    /// Searches to skip before the next full scan, so that one costs [`COMPARED`] comparisons on
+    /// average.
     scan_delay: usize,
 }
 
 impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     fn open(&mut self, client: IpAddr, function: F, id: u64, holding: Arc<H>) {
-        let client =
-            self.clients.entry(client).or_insert_with(|| ClientAccount { held: 0, functions: BTreeMap::new() });
-        let function = client.functions.entry(function).or_insert_with(|| FunctionAccount {
+        let client = self.clients.entry(client).or_insert_with(|| ClientAccount {
             held: 0,
-            grants: BTreeMap::new(),
-            compared_to: 0,
-            unused: Vec::new(),
-            scan_delay: 0,
+            functions: BTreeMap::new(),
         });
+        let function = client
+            .functions
+            .entry(function)
+            .or_insert_with(|| FunctionAccount {
+                held: 0,
+                grants: BTreeMap::new(),
+                compared_to: 0,
+                unused: Vec::new(),
+                scan_delay: 0,
+            });
         function.grants.insert(id, (0, holding));
     }
 
     fn is_open(&self, client: IpAddr, function: &F, id: u64) -> bool {
-        self.function(client, function).is_some_and(|function| function.grants.contains_key(&id))
+        self.function(client, function)
+            .is_some_and(|function| function.grants.contains_key(&id))
     }
 
     fn function(&self, client: IpAddr, function: &F) -> Option<&FunctionAccount<H>> {
@@ -396,9 +463,15 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
     }
 
     fn add(&mut self, address: IpAddr, function: &F, id: u64, amount: u64) {
-        let Some(client) = self.clients.get_mut(&address) else { return };
-        let Some(function) = client.functions.get_mut(function) else { return };
-        let Some((held, _)) = function.grants.get_mut(&id) else { return };
+        let Some(client) = self.clients.get_mut(&address) else {
+            return;
+        };
+        let Some(function) = client.functions.get_mut(function) else {
+            return;
+        };
+        let Some((held, _)) = function.grants.get_mut(&id) else {
+            return;
+        };
         *held += amount;
         function.held += amount;
         self.by_held.remove(&(client.held, address));
@@ -427,26 +500,53 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
         Some(holding)
     }
 
-    /// Chooses a grant to revoke for one of `amount`: an unused one of clients that hold more; else an unused one of
-    /// the same client if it exceeds an equal share of `limit`; else one in use of the client that holds most.
-    fn victim(&mut self, client: IpAddr, function: &F, amount: u64, limit: u64) -> Option<(IpAddr, F, u64)> {
+    /// Chooses a grant to revoke for one of `amount`: an unused one of clients that hold more; else
+    /// an unused one of the same client if it exceeds an equal share of `limit`; else one in use of
+    /// the client that holds most.
+    fn victim(
+        &mut self,
+        client: IpAddr,
+        function: &F,
+        amount: u64,
+        limit: u64,
+    ) -> Option<(IpAddr, F, u64)> {
         let own = self.clients.get(&client).map_or(0, |client| client.held) + amount;
-        let own_function = self.function(client, function).map_or(0, |function| function.held) + amount;
+        let own_function = self
+            .function(client, function)
+            .map_or(0, |function| function.held)
+            + amount;
         // Clients with equal shares are not revoked for each other.
-        let heavier = self.by_held.iter().rev().take_while(|(held, _)| *held > own).take(CLIENTS_COMPARED);
-        let compared: Vec<IpAddr> = heavier.map(|(_, address)| *address).chain([client]).collect();
+        let heavier = self
+            .by_held
+            .iter()
+            .rev()
+            .take_while(|(held, _)| *held > own)
+            .take(CLIENTS_COMPARED);
+        let compared: Vec<IpAddr> = heavier
+            .map(|(_, address)| *address)
+            .chain([client])
+            .collect();
         let is_over_share = own > limit / self.clients.len().max(1) as u64;
         let mut in_use = None;
         for address in compared {
-            let functions = self.clients.get_mut(&address).map(|client| client.functions.iter_mut());
-            let Some((name, largest)) = functions.and_then(|all| all.max_by_key(|(_, function)| function.held)) else {
+            let functions = self
+                .clients
+                .get_mut(&address)
+                .map(|client| client.functions.iter_mut());
+            let Some((name, largest)) =
+                functions.and_then(|all| all.max_by_key(|(_, function)| function.held))
+            else {
                 continue;
             };
             match largest.candidate() {
-                Some((id, Priority::Unused(_))) if address != client || is_over_share || in_use.is_none() => {
+                Some((id, Priority::Unused(_)))
+                    if address != client || is_over_share || in_use.is_none() =>
+                {
                     return Some((address, name.clone(), id));
                 }
-                Some((id, Priority::InUse(_))) if address != client || largest.held > own_function => {
+                Some((id, Priority::InUse(_)))
+                    if address != client || largest.held > own_function =>
+                {
                     in_use.get_or_insert_with(|| (address, name.clone(), id));
                 }
                 _ => {}
@@ -457,10 +557,15 @@ impl<F: Clone + Ord, H: Holding> Accounts<F, H> {
 }
 
 impl<H: Holding> FunctionAccount<H> {
-    /// The grant with the highest priority among the next few or, if these are all in use, an unused one.
+    /// The grant with the highest priority among the next few or, if these are all in use, an
+    /// unused one.
     fn candidate(&mut self) -> Option<(u64, Priority)> {
         let after = (Bound::Excluded(self.compared_to), Bound::Unbounded);
-        let compared = self.grants.range(after).chain(&self.grants).take(COMPARED.min(self.grants.len()));
+        let compared = self
+            .grants
+            .range(after)
+            .chain(&self.grants)
+            .take(COMPARED.min(self.grants.len()));
         let mut first = None;
         for (&id, (amount, holding)) in compared {
             self.compared_to = id;
@@ -469,13 +574,20 @@ impl<H: Holding> FunctionAccount<H> {
                 first = Some((id, priority));
             }
         }
-        first.filter(|(_, priority)| priority.is_unused()).or_else(|| self.find_unused()).or(first)
+        first
+            .filter(|(_, priority)| priority.is_unused())
+            .or_else(|| self.find_unused())
+            .or(first)
     }
 
     /// Searches all grants for an unused one, which may follow thousands of calls that hang.
     fn find_unused(&mut self) -> Option<(u64, Priority)> {
         while let Some(&(_, id)) = self.unused.last() {
-            match self.grants.get(&id).map(|(amount, holding)| holding.priority(*amount)) {
+            match self
+                .grants
+                .get(&id)
+                .map(|(amount, holding)| holding.priority(*amount))
+            {
                 Some(priority) if priority.is_unused() => return Some((id, priority)),
                 _ => self.unused.pop(),
             };
@@ -484,7 +596,10 @@ impl<H: Holding> FunctionAccount<H> {
             self.scan_delay -= 1;
             return None;
         }
-        let all = self.grants.iter().map(|(id, (amount, holding))| (holding.priority(*amount), *id));
+        let all = self
+            .grants
+            .iter()
+            .map(|(id, (amount, holding))| (holding.priority(*amount), *id));
         self.unused = all.filter(|(priority, _)| priority.is_unused()).collect();
         self.unused.sort_unstable();
         self.scan_delay = (self.grants.len() / COMPARED).saturating_sub(self.unused.len());
@@ -503,15 +618,28 @@ mod tests {
     type Buffers = Budget<&'static str, Revocation>;
     type Held = Grant<&'static str, Revocation>;
 
-    fn take(budget: &Arc<Buffers>, client: u8, function: &'static str, amount: u64) -> Result<Held, Exhausted> {
-        budget.take(Ipv4Addr::new(10, 0, 0, client).into(), function, amount, Arc::default())
+    fn take(
+        budget: &Arc<Buffers>,
+        client: u8,
+        function: &'static str,
+        amount: u64,
+    ) -> Result<Held, Exhausted> {
+        budget.take(
+            Ipv4Addr::new(10, 0, 0, client).into(),
+            function,
+            amount,
+            Arc::default(),
+        )
     }
 
     #[test]
     fn grants_until_exhausted_and_again_after_release() {
         let budget = Buffers::new(10);
         let first = take(&budget, 1, "f", 10).unwrap();
-        assert_eq!(take(&budget, 1, "f", 1).err(), Some(Exhausted { limit: 10 }));
+        assert_eq!(
+            take(&budget, 1, "f", 1).err(),
+            Some(Exhausted { limit: 10 })
+        );
         assert!(take(&budget, 2, "f", 11).is_err());
         drop(first);
         assert_eq!(budget.used(), 0);
@@ -522,10 +650,16 @@ mod tests {
     #[test]
     fn revokes_grants_of_the_client_with_most() {
         let budget = Buffers::new(10);
-        let heavy = [take(&budget, 1, "f", 3).unwrap(), take(&budget, 1, "g", 5).unwrap()];
+        let heavy = [
+            take(&budget, 1, "f", 3).unwrap(),
+            take(&budget, 1, "g", 5).unwrap(),
+        ];
         let light = take(&budget, 2, "f", 2).unwrap();
         let newcomer = take(&budget, 3, "f", 2).unwrap();
-        assert_eq!(heavy.each_ref().map(|grant| grant.holding().is_revoked()), [false, true]);
+        assert_eq!(
+            heavy.each_ref().map(|grant| grant.holding().is_revoked()),
+            [false, true]
+        );
         assert!(!light.holding().is_revoked() && !newcomer.holding().is_revoked());
         assert_eq!(budget.used(), 7);
         // A revoked grant was already released.
@@ -536,10 +670,22 @@ mod tests {
     #[test]
     fn revokes_grants_of_the_function_with_most_within_a_client() {
         let budget = Buffers::new(10);
-        let flooded = [take(&budget, 1, "flooded", 4).unwrap(), take(&budget, 1, "flooded", 4).unwrap()];
+        let flooded = [
+            take(&budget, 1, "flooded", 4).unwrap(),
+            take(&budget, 1, "flooded", 4).unwrap(),
+        ];
         let other = take(&budget, 1, "other", 3).unwrap();
-        assert_eq!(flooded.iter().filter(|grant| grant.holding().is_revoked()).count(), 1);
-        assert!(take(&budget, 1, "flooded", 4).is_err(), "it would hold most");
+        assert_eq!(
+            flooded
+                .iter()
+                .filter(|grant| grant.holding().is_revoked())
+                .count(),
+            1
+        );
+        assert!(
+            take(&budget, 1, "flooded", 4).is_err(),
+            "it would hold most"
+        );
         assert!(!other.holding().is_revoked());
     }
 
@@ -562,12 +708,23 @@ mod tests {
             let holding = Arc::new(Connected(priority, Revocation::default()));
             budget.take(Ipv4Addr::LOCALHOST.into(), (), 1, holding)
         };
-        let priorities = [Priority::InUse(9), Priority::Unused(1), Priority::Unused(2), Priority::InUse(1)];
+        let priorities = [
+            Priority::InUse(9),
+            Priority::Unused(1),
+            Priority::Unused(2),
+            Priority::InUse(1),
+        ];
         let open = priorities.map(|priority| connect(priority).unwrap());
-        let later = [connect(Priority::InUse(0)).unwrap(), connect(Priority::InUse(0)).unwrap()];
+        let later = [
+            connect(Priority::InUse(0)).unwrap(),
+            connect(Priority::InUse(0)).unwrap(),
+        ];
         let revoked = open.each_ref().map(|grant| grant.holding().1.is_revoked());
         assert_eq!(revoked, [false, true, true, false]);
-        assert!(connect(Priority::InUse(0)).is_err(), "all are in use by the same client");
+        assert!(
+            connect(Priority::InUse(0)).is_err(),
+            "all are in use by the same client"
+        );
         drop(later);
     }
 
@@ -583,24 +740,46 @@ mod tests {
         }
     }
 
-    fn connect(budget: &Arc<Budget<(), Connected>>, client: u8, is_unused: bool) -> Grant<(), Connected> {
-        let priority = if is_unused { Priority::Unused(1) } else { Priority::InUse(1) };
+    fn connect(
+        budget: &Arc<Budget<(), Connected>>,
+        client: u8,
+        is_unused: bool,
+    ) -> Grant<(), Connected> {
+        let priority = if is_unused {
+            Priority::Unused(1)
+        } else {
+            Priority::InUse(1)
+        };
         let holding = Arc::new(Connected(priority, Revocation::default()));
-        budget.take(Ipv4Addr::new(10, 0, 0, client).into(), (), 1, holding).unwrap()
+        budget
+            .take(Ipv4Addr::new(10, 0, 0, client).into(), (), 1, holding)
+            .unwrap()
     }
 
     #[test]
     fn revokes_unused_grants_of_any_client_first() {
         let budget = Budget::new(9);
         let connect = |client, is_unused| connect(&budget, client, is_unused);
-        let revoked =
-            |grants: &[Grant<(), Connected>]| grants.iter().filter(|grant| grant.holding().1.is_revoked()).count();
+        let revoked = |grants: &[Grant<(), Connected>]| {
+            grants
+                .iter()
+                .filter(|grant| grant.holding().1.is_revoked())
+                .count()
+        };
         let busy: Vec<_> = (0..5).map(|_| connect(1, false)).collect();
         let idle: Vec<_> = (0..4).map(|_| connect(2, true)).collect();
         let newcomer = connect(3, false);
-        assert_eq!((revoked(&busy), revoked(&idle)), (0, 1), "the idle client gives way, though it holds less");
+        assert_eq!(
+            (revoked(&busy), revoked(&idle)),
+            (0, 1),
+            "the idle client gives way, though it holds less"
+        );
         let more = connect(2, true);
-        assert_eq!((revoked(&busy), revoked(&idle)), (0, 2), "over its share, the idle client gives way to itself");
+        assert_eq!(
+            (revoked(&busy), revoked(&idle)),
+            (0, 2),
+            "over its share, the idle client gives way to itself"
+        );
         drop((newcomer, more));
     }
 
@@ -612,7 +791,12 @@ mod tests {
         let busy: Vec<_> = (0..8).map(|_| connect(1, false)).collect();
         let further = connect(2, false);
         assert!(!kept.holding().1.is_revoked() && !further.holding().1.is_revoked());
-        assert_eq!(busy.iter().filter(|grant| grant.holding().1.is_revoked()).count(), 1);
+        assert_eq!(
+            busy.iter()
+                .filter(|grant| grant.holding().1.is_revoked())
+                .count(),
+            1
+        );
     }
 
     #[test]
@@ -627,7 +811,14 @@ mod tests {
             }
         }
         let budget = Budget::<(), Pinned>::new(4);
-        let from = |client, amount| budget.take(Ipv4Addr::new(10, 0, 0, client).into(), (), amount, Arc::new(Pinned));
+        let from = |client, amount| {
+            budget.take(
+                Ipv4Addr::new(10, 0, 0, client).into(),
+                (),
+                amount,
+                Arc::new(Pinned),
+            )
+        };
         let _held = from(1, 3).unwrap();
         assert!(from(2, 2).is_err());
         assert!(from(2, 1).is_ok());
@@ -647,8 +838,15 @@ mod tests {
     async fn waits_for_a_release_until_the_timeout() {
         let budget = Buffers::new(10);
         let timeout = Duration::from_secs(2);
-        let take_within =
-            |amount| budget.take_within(Ipv4Addr::new(10, 0, 0, 1).into(), "f", amount, Arc::default(), timeout);
+        let take_within = |amount| {
+            budget.take_within(
+                Ipv4Addr::new(10, 0, 0, 1).into(),
+                "f",
+                amount,
+                Arc::default(),
+                timeout,
+            )
+        };
         let first = take(&budget, 1, "f", 10).unwrap();
         let began = clock::now();
         assert!(take_within(1).await.is_err());
@@ -660,14 +858,22 @@ mod tests {
         // One release is enough for both.
         let (one, other, ()) = tokio::join!(take_within(5), take_within(5), release);
         assert!(one.is_ok() && other.is_ok());
-        assert_eq!((began.elapsed(), budget.state().refused), (Duration::from_secs(3), 1));
+        assert_eq!(
+            (began.elapsed(), budget.state().refused),
+            (Duration::from_secs(3), 1)
+        );
     }
 
     #[test]
     fn one_ipv6_network_is_one_client() {
         let budget = Buffers::new(10);
-        let from = |address: &str, amount| budget.take(address.parse().unwrap(), "f", amount, Arc::default());
-        let held = [from("2001:db8::1", 5).unwrap(), from("2001:db8::2", 5).unwrap()];
+        let from = |address: &str, amount| {
+            budget.take(address.parse().unwrap(), "f", amount, Arc::default())
+        };
+        let held = [
+            from("2001:db8::1", 5).unwrap(),
+            from("2001:db8::2", 5).unwrap(),
+        ];
         assert!(from("2001:db8::3", 1).is_err());
         assert!(from("2001:db8:0:1::1", 1).is_ok());
         drop(held);
@@ -682,7 +888,8 @@ mod tests {
     }
 
     proptest! {
-        /// A client is only rejected if no other client holds more, and the sum never exceeds the limit.
+        /// A client is only rejected if no other client holds more, and the sum never exceeds the
+        /// limit.
         #[test]
         fn only_the_heaviest_client_is_refused(
             steps in prop::collection::vec((0_u8..6, 0_u8..3, 1_u64..40, any::<bool>()), 1..200)

@@ -1,7 +1,9 @@
-//! Result callbacks: authorizes the target that a caller names, and sends a callback to another server.
+//! Result callbacks: authorizes the target that a caller names, and sends a callback to another
+//! server.
 //!
-//! A callback to a function is an ordinary queued request with the permissions of the original caller. One to another
-//! server connects only to an address that was checked after name resolution, has no identity, and follows no redirect.
+//! A callback to a function is an ordinary queued request with the permissions of the original
+//! caller. One to another server connects only to an address that was checked after name
+//! resolution, has no identity, and follows no redirect.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -56,8 +58,8 @@ pub enum CallbackReceiver {
     Server(String),
 }
 
-/// Authorizes the value of `X-Callback-Url` in a call of `function`. A URL with the request's own `host` is a path on
-/// the gateway.
+/// Authorizes the value of `X-Callback-Url` in a call of `function`. A URL with the request's own
+/// `host` is a path on the gateway.
 pub(crate) fn authorize(
     gateway: &Gateway,
     function: &Function,
@@ -66,43 +68,82 @@ pub(crate) fn authorize(
     url: CallbackUrl,
 ) -> Result<CallbackReceiver, Rejection> {
     let rejected = |reason: &str| Rejection::Invalid(format!("X-Callback-Url: {reason}"));
-    let target = url.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-    let is_own = url.uri.authority().is_none_or(|authority| authority.as_str().as_bytes().eq_ignore_ascii_case(host));
+    let target = url
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let is_own = url
+        .uri
+        .authority()
+        .is_none_or(|authority| authority.as_str().as_bytes().eq_ignore_ascii_case(host));
     let path = CallbackUrl::parse(target.as_str()).filter(|_| is_own);
     let mut prefixes = function.spec.durable.callback_urls.iter();
-    if !prefixes.any(|prefix| url.is_below(prefix) || path.as_ref().is_some_and(|path| path.is_below(prefix))) {
-        return Err(rejected("the URL is not below an entry of the function's SlimFaas/CallbackUrls"));
+    if !prefixes.any(|prefix| {
+        url.is_below(prefix) || path.as_ref().is_some_and(|path| path.is_below(prefix))
+    }) {
+        return Err(rejected(
+            "the URL is not below an entry of the function's SlimFaas/CallbackUrls",
+        ));
     }
     match (&url.origin, router::route(&Method::POST, None, &target)) {
         (_, Ok(Route::Function(call) | Route::Async(call))) if is_own => {
             let may_call = |to: &&Arc<Function>| {
-                visibility::decide(visibility::of_path(&to.spec, &call.path), caller, &to.id, &to.spec).is_ok()
+                visibility::decide(
+                    visibility::of_path(&to.spec, &call.path),
+                    caller,
+                    &to.id,
+                    &to.spec,
+                )
+                .is_ok()
             };
-            let function = crate::find(&gateway.table.view(), call.name, false).filter(may_call).cloned();
+            let function = crate::find(&gateway.table.view(), call.name, false)
+                .filter(may_call)
+                .cloned();
             let function = function.ok_or_else(|| rejected("there is no such function"))?;
             let inner = &target.as_str()[call.path_offset..];
-            let target = if inner.starts_with('/') { inner.to_owned() } else { format!("/{inner}") };
+            let target = if inner.starts_with('/') {
+                inner.to_owned()
+            } else {
+                format!("/{inner}")
+            };
             let is_internal = visibility::is_internal(caller, &function.id, &function.spec);
-            Ok(CallbackReceiver::Function { function, target, is_internal })
+            Ok(CallbackReceiver::Function {
+                function,
+                target,
+                is_internal,
+            })
         }
         (None, _) => Err(rejected("a path must start with /function/NAME")),
-        (Some(BaseUrl { address: Address::Socket(address), .. }), _)
-            if !gateway.callback_networks.allows(address.ip()) =>
-        {
-            Err(rejected(NOT_ALLOWED))
-        }
+        (
+            Some(BaseUrl {
+                address: Address::Socket(address),
+                ..
+            }),
+            _,
+        ) if !gateway.callback_networks.allows(address.ip()) => Err(rejected(NOT_ALLOWED)),
         (Some(_), _) => Ok(CallbackReceiver::Server(url.to_string())),
     }
 }
 
 /// Rejects a request that is itself a result callback, unless it is for a function.
 pub(crate) fn confine<'a>(head: &request::Parts, route: Route<'a>) -> Result<Route<'a>, Rejection> {
-    let is_denied = matches!(route, Route::Own | Route::Callback(_)) && head.headers.contains_key(CALLBACK);
-    if is_denied { Err(Rejection::NotFound) } else { Ok(route) }
+    let is_denied =
+        matches!(route, Route::Own | Route::Callback(_)) && head.headers.contains_key(CALLBACK);
+    if is_denied {
+        Err(Rejection::NotFound)
+    } else {
+        Ok(route)
+    }
 }
 
 /// Makes one attempt to send a callback to the absolute URL in `head`.
-pub(crate) async fn send(gateway: &Gateway, head: request::Parts, body: RequestBody, timeout: Duration) -> Delivered {
+pub(crate) async fn send(
+    gateway: &Gateway,
+    head: request::Parts,
+    body: RequestBody,
+    timeout: Duration,
+) -> Delivered {
     let server = head.uri.authority().cloned();
     match tokio::time::timeout(timeout, exchange(gateway, head, body)).await {
         Ok(Ok(response)) => Delivered::Response(response),
@@ -125,16 +166,33 @@ async fn exchange(
     mut head: request::Parts,
     body: RequestBody,
 ) -> Result<CompleteResponse, CallbackError> {
-    let origin = CallbackUrl::parse(&head.uri.to_string()).and_then(|url| url.origin).ok_or("the URL is invalid")?;
-    let host = head.uri.authority().map_or("", |authority| authority.as_str());
-    head.headers.insert(header::HOST, HeaderValue::from_str(host)?);
-    head.headers.insert(CALLBACK, HeaderValue::from_static("true"));
-    head.uri = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/")).into();
+    let origin = CallbackUrl::parse(&head.uri.to_string())
+        .and_then(|url| url.origin)
+        .ok_or("the URL is invalid")?;
+    let host = head
+        .uri
+        .authority()
+        .map_or("", |authority| authority.as_str());
+    head.headers
+        .insert(header::HOST, HeaderValue::from_str(host)?);
+    head.headers
+        .insert(CALLBACK, HeaderValue::from_static("true"));
+    head.uri = head
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"))
+        .into();
     let io = TokioIo::new(connect(gateway, &origin).await?);
-    let (mut sender, connection) =
-        http1::Builder::new().max_buf_size(client::BUFFER_BYTES.into()).handshake(io).await?;
+    let (mut sender, connection) = http1::Builder::new()
+        .max_buf_size(client::BUFFER_BYTES.into())
+        .handshake(io)
+        .await?;
     let exchange = async move {
-        let (response, mut body) = sender.send_request(Request::from_parts(head, body)).await?.into_parts();
+        let (response, mut body) = sender
+            .send_request(Request::from_parts(head, body))
+            .await?
+            .into_parts();
         // Closing the connection earlier could cancel the handler.
         let mut left = usize::from(client::BUFFER_BYTES);
         while left > 0
@@ -168,11 +226,16 @@ async fn connect(gateway: &Gateway, origin: &BaseUrl) -> Result<UpstreamStream, 
             continue;
         }
         if leads_to_private_function(gateway, address).await {
-            return Err("the address is that of a private function: name it as /function/NAME".into());
+            return Err(
+                "the address is that of a private function: name it as /function/NAME".into(),
+            );
         }
         match tokio::time::timeout(CONNECT_TIMEOUT, net::connect_anonymously(address)).await {
             Ok(Ok(stream)) if origin.is_https => {
-                return gateway.connector.handshake(stream, &origin.address, false).await;
+                return gateway
+                    .connector
+                    .handshake(stream, &origin.address, false)
+                    .await;
             }
             Ok(Ok(stream)) => return Ok(UpstreamStream::Plain(stream)),
             Ok(Err(error)) => failure = error.into(),
@@ -187,15 +250,27 @@ async fn leads_to_private_function(gateway: &Gateway, address: SocketAddr) -> bo
         return true;
     }
     let view = Arc::clone(&gateway.table.view());
-    let pods = view.iter().filter(|function| function.spec.is_restricted()).flat_map(|function| &function.pods);
+    let pods = view
+        .iter()
+        .filter(|function| function.spec.is_restricted())
+        .flat_map(|function| &function.pods);
     // The cluster knows the addresses of its Services.
-    for url in pods.flat_map(|pod| pod.url.iter().chain(&pod.direct_url)).filter(|url| !url.is_service) {
+    for url in pods
+        .flat_map(|pod| pod.url.iter().chain(&pod.direct_url))
+        .filter(|url| !url.is_service)
+    {
         if url.address.port() != address.port() {
             continue;
         }
         // A local process may listen on all addresses of its machine.
-        let is_same = |own: &SocketAddr| own.ip().is_loopback() || own.ip().to_canonical() == address.ip();
-        if net::resolve(&url.address.to_string()).await.unwrap_or_default().iter().any(is_same) {
+        let is_same =
+            |own: &SocketAddr| own.ip().is_loopback() || own.ip().to_canonical() == address.ip();
+        if net::resolve(&url.address.to_string())
+            .await
+            .unwrap_or_default()
+            .iter()
+            .any(is_same)
+        {
             return true;
         }
     }

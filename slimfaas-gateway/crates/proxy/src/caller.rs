@@ -32,7 +32,8 @@ use crate::service::ServiceClient;
 use crate::streams::{Stream, Streams};
 use crate::timeouts::ConnectionActivity;
 
-/// An accepted connection and what is known of its client. Lives as long as the connection, also after an upgrade.
+/// An accepted connection and what is known of its client. Lives as long as the connection, also
+/// after an upgrade.
 pub(crate) struct Connection {
     pub(crate) core: Rc<Core>,
     pub(crate) peer: SocketAddr,
@@ -40,8 +41,8 @@ pub(crate) struct Connection {
     local: SocketAddr,
     /// The peer's address, for `X-Forwarded-For`.
     peer_header: HeaderValue,
-    /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is external. Its permissions
-    /// are looked up per request.
+    /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is
+    /// external. Its permissions are looked up per request.
     kernel: Option<NameDigest>,
     /// The kernel has authenticated the client as a node agent.
     pub(crate) is_agent: bool,
@@ -74,39 +75,60 @@ impl Connection {
         admitted: Admitted,
     ) -> Self {
         // A dual-stack listener reports IPv4 peers as `::ffff:a.b.c.d`.
-        let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        let plain =
+            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let peer = plain(peer);
-        let peer_header = HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
+        let peer_header =
+            HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
         let reply = ask_kernel(core, stream);
         Self {
             core: Rc::clone(core),
             peer,
             local: plain(local),
             peer_header,
-            kernel: reply.as_ref().and_then(|reply| kernel_identity(core, reply, peer.ip())),
-            is_agent: reply.as_ref().and_then(authenticated).is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
+            kernel: reply
+                .as_ref()
+                .and_then(|reply| kernel_identity(core, reply, peer.ip())),
+            is_agent: reply
+                .as_ref()
+                .and_then(authenticated)
+                .is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
             service: None,
             by_address: OnceCell::new(),
             counted: RefCell::default(),
             activity,
             drain,
-            wide_windows: Cell::new(Arc::clone(&core.gateway.h2_windows).try_acquire_owned().ok()),
+            wide_windows: Cell::new(
+                Arc::clone(&core.gateway.h2_windows)
+                    .try_acquire_owned()
+                    .ok(),
+            ),
             admitted,
             streams: Streams::default(),
             upload_waker: Cell::default(),
         }
     }
 
-    /// Dedicates the connection to the function of a Service. Returns false if the client may not connect to it.
+    /// Dedicates the connection to the function of a Service. Returns false if the client may not
+    /// connect to it.
     pub(crate) fn bind_to_service(&mut self, stream: &TcpStream, function: &FunctionId) -> bool {
-        let reply = kernel_caller(stream).ok().flatten().filter(|_| self.kernel.is_some());
-        self.service = ServiceClient::of(self, reply.as_ref().and_then(authenticated), function).map(Box::new);
+        let reply = kernel_caller(stream)
+            .ok()
+            .flatten()
+            .filter(|_| self.kernel.is_some());
+        self.service =
+            ServiceClient::of(self, reply.as_ref().and_then(authenticated), function).map(Box::new);
         self.service.is_some()
     }
 
     /// Returns the function of the Service that has sent this connection.
     pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
-        self.core.gateway.table.view().function(&self.service.as_ref()?.function).cloned()
+        self.core
+            .gateway
+            .table
+            .view()
+            .function(&self.service.as_ref()?.function)
+            .cloned()
     }
 
     /// Returns the guard of the port on which the connection was accepted, if it has one.
@@ -126,7 +148,8 @@ impl Connection {
             && !gateway.admission.is_nearly_full()
     }
 
-    /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first request.
+    /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first
+    /// request.
     pub(crate) fn has_wide_windows(&self) -> bool {
         let permit = self.wide_windows.take();
         let is_wide = permit.is_some();
@@ -153,8 +176,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns whether the connection closes after the current response. HTTP/2 clients get a GOAWAY frame instead,
-    /// which loses no request.
+    /// Returns whether the connection closes after the current response. HTTP/2 clients get a
+    /// GOAWAY frame instead, which loses no request.
     pub(crate) fn is_last(&self) -> bool {
         self.core.gateway.leaving.load(Ordering::Relaxed) || self.admitted.holding().is_reserve()
     }
@@ -163,27 +186,41 @@ impl Connection {
         &self.peer_header
     }
 
-    /// The client that the request's resources are accounted to: the peer, or the last address in a trusted proxy's
-    /// `X-Forwarded-For`. It gives no permissions.
+    /// The client that the request's resources are accounted to: the peer, or the last address in a
+    /// trusted proxy's `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
-        let last = || headers.get_all(X_FORWARDED_FOR).iter().next_back()?.to_str().ok();
+        let last = || {
+            headers
+                .get_all(X_FORWARDED_FOR)
+                .iter()
+                .next_back()?
+                .to_str()
+                .ok()
+        };
         self.client_behind(last)
     }
 
     /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
     pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
-        forwarded_client(self.peer.ip(), forwarded, &self.core.gateway.trusted_proxies)
+        forwarded_client(
+            self.peer.ip(),
+            forwarded,
+            &self.core.gateway.trusted_proxies,
+        )
     }
 
-    /// Returns whether a declared proxy sent the request, which makes it external. A declared network may also contain
-    /// internal callers, so there only requests with a forwarding header count.
+    /// Returns whether a declared proxy sent the request, which makes it external. A declared
+    /// network may also contain internal callers, so there only requests with a forwarding header
+    /// count.
     pub(crate) fn is_proxied(&self, has_forwarding_header: bool) -> bool {
         let mut proxies = self.core.gateway.trusted_proxies.iter();
-        proxies.any(|proxy| proxy.contains(self.peer.ip()) && (has_forwarding_header || proxy.is_single_address()))
+        proxies.any(|proxy| {
+            proxy.contains(self.peer.ip()) && (has_forwarding_header || proxy.is_single_address())
+        })
     }
 
-    /// Identifies the sender of the request. Without the kernel's answer the first call may take milliseconds; the
-    /// result is cached.
+    /// Identifies the sender of the request. Without the kernel's answer the first call may take
+    /// milliseconds; the result is cached.
     pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
         // A port's guard has authorized the request.
         if head.extensions.get::<Access>().is_some() {
@@ -200,8 +237,8 @@ impl Connection {
         }
     }
 
-    /// Returns the workload at the other end of the connection, if it is known without waiting. If that runs a browser,
-    /// the request may still come from a cross-site page.
+    /// Returns the workload at the other end of the connection, if it is known without waiting. If
+    /// that runs a browser, the request may still come from a cross-site page.
     pub(crate) fn workload_now(&self) -> Option<Caller> {
         let kernel = self.kernel_workload();
         let is_kernel = kernel.is_some();
@@ -222,7 +259,10 @@ impl Connection {
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;
         }
-        self.by_address.get_or_init(|| gateway.callers.identify(self.peer, self.local)).await.clone()
+        self.by_address
+            .get_or_init(|| gateway.callers.identify(self.peer, self.local))
+            .await
+            .clone()
     }
 
     /// The caller as the kernel has identified it.
@@ -234,24 +274,38 @@ impl Connection {
     /// Records that `caller` was denied access to a private path or event of `function`.
     pub(crate) fn record_denial(&self, caller: &Caller, function: &Function) {
         let rule = match caller {
-            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => "other namespace",
+            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => {
+                "other namespace"
+            }
             Caller::Job { .. } => "other namespace",
-            Caller::Pod { trust: Trust::Untrusted, .. } => "untrusted",
+            Caller::Pod {
+                trust: Trust::Untrusted,
+                ..
+            } => "untrusted",
             Caller::Pod { .. } => "excluded",
             Caller::Page => "cross-site page",
             Caller::Outside | Caller::Gateway => "external",
         };
         let caller = match self.known_caller() {
-            Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => format!("{}/{}", id.namespace, id.name),
+            Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
+                format!("{}/{}", id.namespace, id.name)
+            }
             _ => self.peer.ip().to_string(),
         };
         let reason = format!("rejected by the gateway: {rule}");
-        function.live.protection.lock().deny(DeniedCaller { caller, reason, count: 1, at: clock::unix_millis() });
+        function.live.protection.lock().deny(DeniedCaller {
+            caller,
+            reason,
+            count: 1,
+            at: clock::unix_millis(),
+        });
     }
 
     /// The caller, if it is known without waiting.
     pub(crate) fn known_caller(&self) -> Option<Caller> {
-        let known = self.kernel_workload().or_else(|| self.core.gateway.callers.identify_now(self.peer));
+        let known = self
+            .kernel_workload()
+            .or_else(|| self.core.gateway.callers.identify_now(self.peer));
         known.or_else(|| self.by_address.get().cloned())
     }
 
@@ -261,16 +315,27 @@ impl Connection {
         if let Some(Counted { live, by }) = &*counted
             && Arc::ptr_eq(live, &function.live)
         {
-            return by.as_deref().unwrap_or(&live.callers.outside).count(status, at);
+            return by
+                .as_deref()
+                .unwrap_or(&live.callers.outside)
+                .count(status, at);
         }
         let by = match self.known_caller() {
-            Some(Caller::Pod { workload: caller, .. } | Caller::Job { job: caller }) => {
-                Some(function.live.callers.workload(&caller, at))
-            }
+            Some(
+                Caller::Pod {
+                    workload: caller, ..
+                }
+                | Caller::Job { job: caller },
+            ) => Some(function.live.callers.workload(&caller, at)),
             Some(Caller::Outside | Caller::Page | Caller::Gateway) | None => None,
         };
-        let Counted { live, by } = counted.insert(Counted { live: Arc::clone(&function.live), by });
-        by.as_deref().unwrap_or(&live.callers.outside).count(status, at);
+        let Counted { live, by } = counted.insert(Counted {
+            live: Arc::clone(&function.live),
+            by,
+        });
+        by.as_deref()
+            .unwrap_or(&live.callers.outside)
+            .count(status, at);
     }
 }
 
@@ -280,14 +345,23 @@ struct Counted {
     by: Option<Arc<CallCounts>>,
 }
 
-fn forwarded_client<'a>(peer: IpAddr, forwarded: impl FnOnce() -> Option<&'a str>, trusted: &[IpNetwork]) -> IpAddr {
+fn forwarded_client<'a>(
+    peer: IpAddr,
+    forwarded: impl FnOnce() -> Option<&'a str>,
+    trusted: &[IpNetwork],
+) -> IpAddr {
     if !trusted.iter().any(|proxy| proxy.contains(peer)) {
         return peer;
     }
-    let last = forwarded().and_then(|value| value.rsplit(',').next()).map(str::trim);
+    let last = forwarded()
+        .and_then(|value| value.rsplit(',').next())
+        .map(str::trim);
     // Some proxies append the port.
-    let address =
-        last.and_then(|text| text.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip())));
+    let address = last.and_then(|text| {
+        text.parse()
+            .ok()
+            .or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip()))
+    });
     address.unwrap_or(peer)
 }
 
@@ -296,24 +370,33 @@ fn authenticated(reply: &CallerReply) -> Option<&IdentityEntry> {
     (reply.verdict == Verdict::Known.as_u32()).then_some(&reply.entry)
 }
 
-/// Returns the workload of a connection, or `None` if its address identifies it: no agent serves this gateway, or the
-/// caller's node adds no tags.
+/// Returns the workload of a connection, or `None` if its address identifies it: no agent serves
+/// this gateway, or the caller's node adds no tags.
 fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<NameDigest> {
     let agents = &core.gateway.table.agents;
-    let identities = core.gateway.identities.as_ref().filter(|_| agents.have_reported())?;
+    let identities = core
+        .gateway
+        .identities
+        .as_ref()
+        .filter(|_| agents.have_reported())?;
     let lacks_agent = |node: Arc<str>| !agents.is_tagging(&node, Tick::of(clock::now()));
-    if reply.verdict == Verdict::Untagged.as_u32() && identities.node_of(peer).is_some_and(lacks_agent) {
+    if reply.verdict == Verdict::Untagged.as_u32()
+        && identities.node_of(peer).is_some_and(lacks_agent)
+    {
         return None;
     }
     Some(authenticated(reply).map_or(NameDigest::NONE, |entry| entry.workload))
 }
 
-/// Queries the kernel for the caller if the cluster can have agents, with one system call per connection.
+/// Queries the kernel for the caller if the cluster can have agents, with one system call per
+/// connection.
 fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
     core.gateway.identities.as_ref()?;
     match kernel_caller(stream) {
         Ok(Some(reply)) => {
-            core.gateway.stats.record_verdict(Verdict::from_u32(reply.verdict));
+            core.gateway
+                .stats
+                .record_verdict(Verdict::from_u32(reply.verdict));
             Some(reply)
         }
         Ok(None) => {
@@ -334,9 +417,15 @@ mod tests {
 
     #[track_caller]
     fn check(peer: &str, forwarded: Option<&str>, expected: &str) {
-        let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"].map(|text| text.parse().unwrap()).into();
+        let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"]
+            .map(|text| text.parse().unwrap())
+            .into();
         let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted);
-        assert_eq!(client, expected.parse::<IpAddr>().unwrap(), "{peer} {forwarded:?}");
+        assert_eq!(
+            client,
+            expected.parse::<IpAddr>().unwrap(),
+            "{peer} {forwarded:?}"
+        );
     }
 
     #[test]

@@ -24,8 +24,8 @@ use crate::web::affinity::{Placement, Session};
 use crate::web::mount::Mount;
 use crate::{callback, exchange, visibility};
 
-/// The longest wait for a slot of the function. The log considers an attempt lost if it takes much longer than this and
-/// its timeout.
+/// The longest wait for a slot of the function. The log considers an attempt lost if it takes much
+/// longer than this and its timeout.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// One attempt to deliver a queued request.
@@ -42,7 +42,8 @@ pub struct Delivery {
     pub timeout: Duration,
     /// Receives the response while it arrives, if the call has a result or a callback.
     pub response: Option<ResponseSink>,
-    /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the drain deadline.
+    /// Receives the outcome. It is dropped unused if the core stops, or aborts the attempt at the
+    /// drain deadline.
     pub report: oneshot::Sender<Delivered>,
 }
 
@@ -50,7 +51,8 @@ pub struct Delivery {
 const CONTENT_HEADERS: [&str; 3] = ["content-type", "content-encoding", "location"];
 const CONTENT_HEADER_BYTES_MAX: usize = 2048;
 
-/// The channel for the response of one attempt. It is complete only if the outcome is [`Delivered::Response`].
+/// The channel for the response of one attempt. It is complete only if the outcome is
+/// [`Delivered::Response`].
 pub type ResponseSink = mpsc::Sender<ResponsePart>;
 
 /// A part of a function's response.
@@ -65,7 +67,9 @@ pub enum ResponsePart {
 impl ResponsePart {
     pub(crate) fn head(headers: &HeaderMap) -> Self {
         let kept = |name: &str| {
-            let value = headers.get(name).filter(|value| value.len() <= CONTENT_HEADER_BYTES_MAX)?;
+            let value = headers
+                .get(name)
+                .filter(|value| value.len() <= CONTENT_HEADER_BYTES_MAX)?;
             Some((name.to_owned(), Bytes::copy_from_slice(value.as_bytes())))
         };
         Self::Head(CONTENT_HEADERS.into_iter().filter_map(kept).collect())
@@ -101,8 +105,12 @@ pub enum Delivered {
 /// Deliveries for one core, bounded by the slots of all functions.
 pub type Deliveries = mpsc::UnboundedReceiver<Delivery>;
 
-/// Delivers until the drain or until the senders are gone. Each attempt holds `drain` until its end.
-#[expect(clippy::disallowed_methods, reason = "an attempt's task is held by its drain watch")]
+/// Delivers until the drain or until the senders are gone. Each attempt holds `drain` until its
+/// end.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "an attempt's task is held by its drain watch"
+)]
 pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, drain: drain::Watch) {
     let mut end = drain.clone();
     loop {
@@ -116,7 +124,15 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
         };
         let (core, mut drain) = (std::rc::Rc::clone(&core), drain.clone());
         tokio::task::spawn_local(async move {
-            let Delivery { function, mut head, body, is_internal, timeout, response, report } = delivery;
+            let Delivery {
+                function,
+                mut head,
+                body,
+                is_internal,
+                timeout,
+                response,
+                report,
+            } = delivery;
             let mut trace = trace::begin_delivery(&core.gateway, &function, &mut head.headers);
             let body = match body {
                 Content::Whole(bytes) => RequestBody::of(bytes),
@@ -128,12 +144,22 @@ pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, dra
                     return Box::pin(callback::send(&core.gateway, head, body, timeout)).await;
                 }
                 let mut outbound = Outbound::new(head, body);
-                attempt(&core, &function, &mut outbound, is_internal, timeout, response, &mut trace).await
+                attempt(
+                    &core,
+                    &function,
+                    &mut outbound,
+                    is_internal,
+                    timeout,
+                    response,
+                    &mut trace,
+                )
+                .await
             };
             let delivered = tokio::select! {
                 biased; // a finished attempt counts
                 delivered = attempt => delivered,
-                // Not the function's failure: without a report the attempt is repeated, and does not count.
+                // Not the function's failure: without a report the attempt is repeated, and does
+                // not count.
                 () = drain.forced() => return,
             };
             trace::end_delivery(&core.gateway, trace, result_of(&delivered));
@@ -165,38 +191,74 @@ async fn attempt(
     let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);
     let mut affinity = None;
     if let Some(function) = table.view().function(id) {
-        affinity = Session::extract(function, outbound.headers_mut()).map(|session| session.affinity);
+        affinity =
+            Session::extract(function, outbound.headers_mut()).map(|session| session.affinity);
         if function.spec.web.preserves_host {
             outbound.restore_host();
         }
     }
-    let placement = Placement { kind: SlotUse::Asynchronous, affinity };
-    let sink = sink.map(|sink| (sink, Mount::new(&format!("/function/{}", table.view().name_of(id)), None, false)));
+    let placement = Placement {
+        kind: SlotUse::Asynchronous,
+        affinity,
+    };
+    let sink = sink.map(|sink| {
+        (
+            sink,
+            Mount::new(
+                &format!("/function/{}", table.view().name_of(id)),
+                None,
+                false,
+            ),
+        )
+    });
     for attempt in 0..CONNECT_ATTEMPTS_MAX {
-        let Some(function) = table.view().function(id).map(Arc::clone) else { return Delivered::Unsent };
+        let Some(function) = table.view().function(id).map(Arc::clone) else {
+            return Delivered::Unsent;
+        };
         if !function.is_serving {
             return Delivered::Unsent;
         }
         let now = Tick::of(clock::now());
         function.live.note_call(now);
         let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
-        let slot = placement.acquire(&core.gateway, &function, now, attempt > 0, slot_timeout).await;
-        let Ok(Some(slot)) = slot else { return Delivered::Unsent };
+        let slot = placement
+            .acquire(&core.gateway, &function, now, attempt > 0, slot_timeout)
+            .await;
+        let Ok(Some(slot)) = slot else {
+            return Delivered::Unsent;
+        };
         if let Some(trace) = trace {
             trace.sent_to(trace::replica(&slot.endpoint));
         }
-        let may_call =
-            |path: &RequestPath<'_>| is_internal || visibility::of_path(&function.spec, path) == Visibility::Public;
+        let may_call = |path: &RequestPath<'_>| {
+            is_internal || visibility::of_path(&function.spec, path) == Visibility::Public
+        };
         let endpoint = placement.endpoint(&slot);
-        match exchange::send(&core.pool, Some(id), endpoint, outbound, &may_call, timeout, sink.as_ref()).await {
+        match exchange::send(
+            &core.pool,
+            Some(id),
+            endpoint,
+            outbound,
+            &may_call,
+            timeout,
+            sink.as_ref(),
+        )
+        .await
+        {
             Ok(response) => {
                 function.live.note_call(Tick::of(clock::now()));
                 return Delivered::Response(response);
             }
             Err(ForwardFailure::Unsent(_)) => {}
-            Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => return Delivered::TimedOut,
-            Err(ForwardFailure::Final(rejection)) => return Delivered::Failed(rejection.name().to_owned()),
-            Err(ForwardFailure::ClientGone) => return Delivered::Failed("failed to send the request body".to_owned()),
+            Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
+                return Delivered::TimedOut;
+            }
+            Err(ForwardFailure::Final(rejection)) => {
+                return Delivered::Failed(rejection.name().to_owned());
+            }
+            Err(ForwardFailure::ClientGone) => {
+                return Delivered::Failed("failed to send the request body".to_owned());
+            }
         }
     }
     Delivered::Unsent

@@ -1,6 +1,8 @@
-//! Finishes the upload of a synchronous call whose function responds first, and reads the body afterwards.
+//! Finishes the upload of a synchronous call whose function responds first, and reads the body
+//! afterwards.
 //!
-//! The client gets the response at once. The call keeps its slot, and counts as running, until the upload ends.
+//! The client gets the response at once. The call keeps its slot, and counts as running, until the
+//! upload ends.
 
 use std::rc::Rc;
 
@@ -13,12 +15,17 @@ use crate::upstream::response::FunctionBody;
 
 /// Sends the rest of the request within the function's timeout, and then ends the call.
 pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) {
-    let function = outcome.function.as_ref().expect("a forwarded call has a function");
+    let function = outcome
+        .function
+        .as_ref()
+        .expect("a forwarded call has a function");
     let (function, timeout) = (&function.id, function.spec.sync_calls.http_timeout);
     match tokio::time::timeout(timeout, body.finish_upload()).await {
         Ok(Ok(())) => {}
         // Many clients stop sending once they have a response.
-        Ok(Err(error)) => tracing::debug!(%function, %error, "upload ended after an early response"),
+        Ok(Err(error)) => {
+            tracing::debug!(%function, %error, "upload ended after an early response")
+        }
         Err(_elapsed) => {
             tracing::warn!(%function, ?timeout, "upload timed out after an early response; the body is truncated");
         }
@@ -27,8 +34,8 @@ pub(crate) async fn finish_upload(body: FunctionBody, slot: Slot, outcome: Reque
     outcome.complete();
 }
 
-/// Runs [`finish_upload`] in a task, since hyper drops a response after its last byte. The client may begin further
-/// requests meanwhile, so the task is admitted like an HTTP/2 request.
+/// Runs [`finish_upload`] in a task, since hyper drops a response after its last byte. The client
+/// may begin further requests meanwhile, so the task is admitted like an HTTP/2 request.
 #[cold]
 pub(crate) fn spawn_upload(body: FunctionBody, slot: Slot, outcome: RequestOutcome) {
     let (connection, stream) = (Rc::clone(&outcome.connection), Rc::<Stream>::default());

@@ -35,8 +35,8 @@ use crate::router::{Callback, FunctionCall};
 use crate::upstream::{self, ForwardFailure};
 use crate::{trace, visibility};
 
-/// Largest body in the log; larger ones are stored in files. A log entry delays those behind it, and the store limits
-/// its size, headers included.
+/// Largest body in the log; larger ones are stored in files. A log entry delays those behind it,
+/// and the store limits its size, headers included.
 pub const LOGGED_BODY_BYTES_MAX: usize = 192 * 1024;
 
 const TRACEPARENT_BYTES_MAX: usize = 64;
@@ -86,7 +86,8 @@ pub(crate) struct CallHead<'a> {
     pub(crate) headers: &'a [Header<'a>],
     /// The client's `Host`.
     pub(crate) host: &'a [u8],
-    /// A page or a client of a proxy has sent it, which do not get the permissions of the workload that connects.
+    /// A page or a client of a proxy has sent it, which do not get the permissions of the workload
+    /// that connects.
     pub(crate) is_indirect: bool,
 }
 
@@ -105,8 +106,8 @@ pub trait Intake: Send + Sync + 'static {
     /// Resolves once the request is on the disks of a majority.
     fn store(&self, request: Accepted) -> IntakeFuture<'_, Receipt>;
 
-    /// Starts to store a body that is too large for the log. `declared`: its length, if known. `buffer`: the memory
-    /// budget that the upload holds.
+    /// Starts to store a body that is too large for the log. `declared`: its length, if known.
+    /// `buffer`: the memory budget that the upload holds.
     fn upload(
         &self,
         function: FunctionId,
@@ -114,9 +115,14 @@ pub trait Intake: Send + Sync + 'static {
         buffer: Buffer,
     ) -> IntakeFuture<'_, Box<dyn BodyUpload>>;
 
-    /// Completes a request that `function` answered with 202. Ignores unknown ids and those of other functions'
-    /// requests.
-    fn called_back<'a>(&'a self, function: &'a FunctionId, id: &'a str, succeeded: bool) -> IntakeFuture<'a, ()>;
+    /// Completes a request that `function` answered with 202. Ignores unknown ids and those of
+    /// other functions' requests.
+    fn called_back<'a>(
+        &'a self,
+        function: &'a FunctionId,
+        id: &'a str,
+        succeeded: bool,
+    ) -> IntakeFuture<'a, ()>;
 }
 
 /// A body that is being stored. Dropping it removes what was written.
@@ -131,7 +137,8 @@ pub trait BodyUpload: Send {
 /// The pending result of an [`Intake`] or [`BodyUpload`] operation.
 pub type IntakeFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
 
-/// Queues an authorized call. The function's own path starts at byte `path_offset` of the request's path.
+/// Queues an authorized call. The function's own path starts at byte `path_offset` of the request's
+/// path.
 pub(crate) async fn serve(
     connection: &Connection,
     function: Arc<Function>,
@@ -145,10 +152,18 @@ pub(crate) async fn serve(
     let client = connection.client(&head.headers);
     // Identifying a caller may take milliseconds, and only matters for redirects to private paths.
     let is_internal = function.spec.has_private_paths()
-        && visibility::is_internal(&connection.caller(&head).await, &function.id, &function.spec);
-    let is_indirect = head.headers.contains_key(header::ORIGIN) || connection.is_proxied(is_forwarded(&head.headers));
+        && visibility::is_internal(
+            &connection.caller(&head).await,
+            &function.id,
+            &function.spec,
+        );
+    let is_indirect = head.headers.contains_key(header::ORIGIN)
+        || connection.is_proxied(is_forwarded(&head.headers));
     let host = head.uri.authority().map(|host| host.as_str().as_bytes());
-    let host = host.or(head.headers.get(header::HOST).map(HeaderValue::as_bytes)).unwrap_or_default().to_vec();
+    let host = host
+        .or(head.headers.get(header::HOST).map(HeaderValue::as_bytes))
+        .unwrap_or_default()
+        .to_vec();
     upstream::prepare(&mut head, path_offset, connection.peer_header(), &[]);
     let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let (_context, traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name);
@@ -157,18 +172,45 @@ pub(crate) async fn serve(
     }
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);
-    let headers: Vec<_> = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let call = CallHead { method: head.method.as_str(), target, headers: &headers, host: &host, is_indirect };
-    let (intake, request, limits) =
-        match prepare(connection, function, &call, is_internal, declared, &mut outcome).await {
-            Ok(prepared) => prepared,
-            Err(rejection) => return outcome.reject(rejection),
-        };
-    let stored = store(gateway, intake, client, request, declared, RequestBody::new(body, limits)).await;
+    let headers: Vec<_> = head
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect();
+    let call = CallHead {
+        method: head.method.as_str(),
+        target,
+        headers: &headers,
+        host: &host,
+        is_indirect,
+    };
+    let (intake, request, limits) = match prepare(
+        connection,
+        function,
+        &call,
+        is_internal,
+        declared,
+        &mut outcome,
+    )
+    .await
+    {
+        Ok(prepared) => prepared,
+        Err(rejection) => return outcome.reject(rejection),
+    };
+    let stored = store(
+        gateway,
+        intake,
+        client,
+        request,
+        declared,
+        RequestBody::new(body, limits),
+    )
+    .await;
     answer(stored, outcome)
 }
 
-/// Checks what is known before the body is read. Returns the request without its body, and the limits of the body.
+/// Checks what is known before the body is read. Returns the request without its body, and the
+/// limits of the body.
 pub(crate) async fn prepare<'a>(
     connection: &'a Connection,
     function: Arc<Function>,
@@ -179,12 +221,19 @@ pub(crate) async fn prepare<'a>(
 ) -> Result<(&'a dyn Intake, Accepted, BodyLimits), Rejection> {
     outcome.set_passive(&function);
     let gateway = &connection.core.gateway;
-    let intake = gateway.intake.as_deref().ok_or(Rejection::QueueUnavailable)?;
+    let intake = gateway
+        .intake
+        .as_deref()
+        .ok_or(Rejection::QueueUnavailable)?;
     let limit = gateway.limits.body_bytes.min(intake.body_bytes_max());
     if declared.is_some_and(|length| length > limit) {
         return Err(Rejection::BodyTooLarge { limit });
     }
-    let asked = CallHeaders::parse(call.headers, !function.spec.durable.callback_urls.is_empty(), clock::utc)?;
+    let asked = CallHeaders::parse(
+        call.headers,
+        !function.spec.durable.callback_urls.is_empty(),
+        clock::utc,
+    )?;
     // The function starts while the call is stored, unless it may sleep through a delay.
     if asked.delay.is_none() {
         outcome.set_function(&function);
@@ -194,10 +243,26 @@ pub(crate) async fn prepare<'a>(
         intake.has_room(&function.id, declared.unwrap_or(0))?;
     }
     let has_options = asked != CallHeaders::default();
-    let options = if has_options { Some(authorize(connection, &function, call, asked).await?) } else { None };
+    let options = if has_options {
+        Some(authorize(connection, &function, call, asked).await?)
+    } else {
+        None
+    };
     let head = PayloadHead::new(call.method, call.target, call.headers).internal(is_internal);
-    let limits = BodyLimits { bytes: limit, ..body_limits(&gateway.limits) };
-    Ok((intake, Accepted { function, head, body: Bytes::new(), options }, limits))
+    let limits = BodyLimits {
+        bytes: limit,
+        ..body_limits(&gateway.limits)
+    };
+    Ok((
+        intake,
+        Accepted {
+            function,
+            head,
+            body: Bytes::new(),
+            options,
+        },
+        limits,
+    ))
 }
 
 /// Binds the options to the caller.
@@ -205,42 +270,87 @@ async fn authorize(
     connection: &Connection,
     function: &Function,
     call: &CallHead<'_>,
-    CallHeaders { key, delay, ordering, callback }: CallHeaders<'_>,
+    CallHeaders {
+        key,
+        delay,
+        ordering,
+        callback,
+    }: CallHeaders<'_>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
-    let CallHead { method, target, headers, host, is_indirect } = *call;
+    let CallHead {
+        method,
+        target,
+        headers,
+        host,
+        is_indirect,
+    } = *call;
     let is_needed = !is_indirect && (key.is_some() || callback.is_some());
-    let caller = if is_needed { connection.workload().await } else { Caller::Outside };
-    let (workload, identity_headers) = (&function.id, &connection.core.gateway.identity_headers[..]);
-    let scope = KeyScope { kind: "call", workload, caller: &caller, method, target, headers, identity_headers };
-    let callback = callback.map(|url| callback::authorize(&connection.core.gateway, function, &caller, host, url));
-    let traceparent = headers.iter().find(|(name, value)| *name == TRACEPARENT && value.len() <= TRACEPARENT_BYTES_MAX);
+    let caller = if is_needed {
+        connection.workload().await
+    } else {
+        Caller::Outside
+    };
+    let (workload, identity_headers) =
+        (&function.id, &connection.core.gateway.identity_headers[..]);
+    let scope = KeyScope {
+        kind: "call",
+        workload,
+        caller: &caller,
+        method,
+        target,
+        headers,
+        identity_headers,
+    };
+    let callback = callback
+        .map(|url| callback::authorize(&connection.core.gateway, function, &caller, host, url));
+    let traceparent = headers
+        .iter()
+        .find(|(name, value)| *name == TRACEPARENT && value.len() <= TRACEPARENT_BYTES_MAX);
     Ok(Box::new(RequestedOptions {
         key: key.map(|key| ScopedKey::new(key, &scope)),
         delay,
         ordering: ordering.map(|key| ordering_digest(&function.id, key)),
-        traceparent: traceparent.filter(|_| callback.is_some()).map(|(_, value)| Bytes::copy_from_slice(value)),
+        traceparent: traceparent
+            .filter(|_| callback.is_some())
+            .map(|(_, value)| Bytes::copy_from_slice(value)),
         callback: callback.transpose()?,
     }))
 }
 
 /// Responds with 202 and the id of the queued request, or with the failure.
-pub(crate) fn answer(stored: Result<Receipt, ForwardFailure>, mut outcome: RequestOutcome) -> Response<Body> {
+pub(crate) fn answer(
+    stored: Result<Receipt, ForwardFailure>,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
     match stored {
-        Ok(Receipt { id, secret, is_replayed }) => {
-            let value = |text: String| HeaderValue::try_from(text).expect("ids and secrets are hexadecimal");
-            let (location, id) = (secret.map(|secret| call::status_path(id, secret)), id.to_string());
+        Ok(Receipt {
+            id,
+            secret,
+            is_replayed,
+        }) => {
+            let value = |text: String| {
+                HeaderValue::try_from(text).expect("ids and secrets are hexadecimal")
+            };
+            let (location, id) = (
+                secret.map(|secret| call::status_path(id, secret)),
+                id.to_string(),
+            );
             trace::end_send(&mut outcome.trace, Some(id.clone()));
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::ACCEPTED;
             let headers = response.headers_mut();
             headers.insert(ELEMENT_ID, value(id));
             headers.extend(location.map(|path| (header::LOCATION, value(path))));
-            headers.extend(is_replayed.then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))));
+            headers.extend(
+                is_replayed.then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))),
+            );
             outcome.answer(response)
         }
         // Callers back off on 429, whereas a 503 may mean that the outcome is unknown.
         Err(ForwardFailure::Final(Rejection::BuffersFull)) => {
-            outcome.reject(Rejection::QueueFull { limit: "memory for bodies" })
+            outcome.reject(Rejection::QueueFull {
+                limit: "memory for bodies",
+            })
         }
         Err(failure) => outcome.fail(failure),
     }
@@ -258,12 +368,20 @@ pub(crate) async fn store(
     if body.is_end_stream() {
         return Ok(intake.store(request).await?);
     }
-    let mut buffer = gateway.body_memory.buffer(client, Purpose::Call(request.function.id.clone())).await?;
+    let mut buffer = gateway
+        .body_memory
+        .buffer(client, Purpose::Call(request.function.id.clone()))
+        .await?;
     let arrival = Arc::clone(buffer.arrival());
     let storing = async {
         // A body that is declared large is not read before the upload has been accepted.
         let is_large = declared.is_some_and(|length| length > LOGGED_BODY_BYTES_MAX as u64);
-        let read = if is_large { Err(body) } else { body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer).await? };
+        let read = if is_large {
+            Err(body)
+        } else {
+            body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer)
+                .await?
+        };
         match read {
             Ok(body) => {
                 buffer.arrival().hand_on();
@@ -284,7 +402,9 @@ async fn upload(
     mut body: RequestBody,
     buffer: Buffer,
 ) -> Result<Receipt, ForwardFailure> {
-    let mut upload = intake.upload(request.function.id.clone(), declared, buffer).await?;
+    let mut upload = intake
+        .upload(request.function.id.clone(), declared, buffer)
+        .await?;
     while let Some(data) = body.next_data().await? {
         upload.write(data).await?;
     }
@@ -298,7 +418,12 @@ pub(crate) async fn serve_callback(
     head: &request::Parts,
     outcome: RequestOutcome,
 ) -> Response<Body> {
-    let call = FunctionCall { name: callback.name, is_by_host: false, path: RequestPath::ROOT, path_offset: 0 };
+    let call = FunctionCall {
+        name: callback.name,
+        is_by_host: false,
+        path: RequestPath::ROOT,
+        path_offset: 0,
+    };
     let function = match admit(connection, &call, head).await {
         Ok(function) => function,
         Err(rejection) => return outcome.reject(rejection),
@@ -311,9 +436,14 @@ pub(crate) async fn serve_callback(
             return outcome.reject(Rejection::NotFound);
         }
     }
-    let Some(intake) = &connection.core.gateway.intake else { return outcome.reject(Rejection::QueueUnavailable) };
+    let Some(intake) = &connection.core.gateway.intake else {
+        return outcome.reject(Rejection::QueueUnavailable);
+    };
     let succeeded = callback.status.eq_ignore_ascii_case("success");
-    match intake.called_back(&function.id, callback.id, succeeded).await {
+    match intake
+        .called_back(&function.id, callback.id, succeeded)
+        .await
+    {
         Ok(()) => outcome.answer(Response::new(Body::empty())),
         Err(rejection) => outcome.reject(rejection),
     }

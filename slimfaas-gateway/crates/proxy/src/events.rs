@@ -1,4 +1,5 @@
-//! Event names, CloudEvents validation, and files for event bodies. [`crate::publish`] delivers events.
+//! Event names, CloudEvents validation, and files for event bodies. [`crate::publish`] delivers
+//! events.
 
 pub(crate) mod cloud_event;
 pub(crate) mod name;

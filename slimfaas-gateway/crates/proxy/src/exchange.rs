@@ -1,4 +1,5 @@
-//! Sends a queued request or an event to one endpoint: reads each response to its end, and follows redirects.
+//! Sends a queued request or an event to one endpoint: reads each response to its end, and follows
+//! redirects.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use crate::web::mount::Mount;
 /// Size in bytes beyond which a response header is ignored.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 
-/// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of the endpoint.
-/// `sink` gets the last response, unless that is a redirect, with its URLs below the mount.
+/// Makes one attempt, which may take `timeout` including its redirects. The caller holds a slot of
+/// the endpoint. `sink` gets the last response, unless that is a redirect, with its URLs below the
+/// mount.
 pub(crate) async fn send(
     pool: &Rc<Pool>,
     function: Option<&FunctionId>,
@@ -42,14 +44,25 @@ pub(crate) async fn send(
             break None;
         }
         let location = response.headers().get(header::LOCATION);
-        let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default();
+        let location = location
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+            .unwrap_or_default();
         let target = if !delivery::is_repeatable_redirect(status.as_u16(), &head.method) {
             Err(RedirectError::NotRepeatable)
         } else if followed.len() == REDIRECTS_MAX {
             Err(RedirectError::TooMany)
         } else {
-            let hosts = [Some(&endpoint.authority), head.headers.get(X_FORWARDED_HOST)].map(|host| host?.to_str().ok());
-            let scope = RedirectScope { function, hosts, base_path, may_call };
+            let hosts = [
+                Some(&endpoint.authority),
+                head.headers.get(X_FORWARDED_HOST),
+            ]
+            .map(|host| host?.to_str().ok());
+            let scope = RedirectScope {
+                function,
+                hosts,
+                base_path,
+                may_call,
+            };
             let first = format!("{base_path}{}", head.uri.path());
             scope.resolve(followed.last().map_or(first.as_str(), Uri::path), &location)
         };
@@ -57,7 +70,15 @@ pub(crate) async fn send(
             Ok(target) => target,
             Err(error) => break Some(format!("{error}; Location: {location:.256}")),
         };
-        response = match round_trip(pool, endpoint, request.redirected(target.clone()), deadline, sink).await {
+        response = match round_trip(
+            pool,
+            endpoint,
+            request.redirected(target.clone()),
+            deadline,
+            sink,
+        )
+        .await
+        {
             // The replica has received the request before, so the attempt counts.
             Err(ForwardFailure::Unsent(_)) => return Err(Rejection::ConnectFailed.into()),
             result => result?,
@@ -65,7 +86,11 @@ pub(crate) async fn send(
         followed.push(target);
     };
     let retry_after = delivery::retry_after(response.headers(), clock::utc().into());
-    Ok(CompleteResponse { status: response.status().as_u16(), retry_after, redirect_error })
+    Ok(CompleteResponse {
+        status: response.status().as_u16(),
+        retry_after,
+        redirect_error,
+    })
 }
 
 fn is_redirect(status: StatusCode) -> bool {
@@ -77,7 +102,10 @@ fn trim(head: &mut Response<()>) {
     let received = std::mem::take(head);
     *head.status_mut() = received.status();
     for name in [header::LOCATION, header::RETRY_AFTER, header::DATE] {
-        let value = received.headers().get(&name).filter(|value| value.len() <= HEADER_BYTES_MAX);
+        let value = received
+            .headers()
+            .get(&name)
+            .filter(|value| value.len() <= HEADER_BYTES_MAX);
         // A clone would share the memory of all headers.
         if let Some(copy) = value.and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok()) {
             head.headers_mut().insert(name, copy);
@@ -99,10 +127,13 @@ async fn round_trip(
     let sink = sink.filter(|_| !is_redirect(response.response.status()));
     if let Some((sink, mount)) = sink {
         mount.relocate(response.response.headers_mut(), &endpoint.url);
-        let _unwanted = sink.try_send(ResponsePart::head(response.response.headers())).is_err();
+        let _unwanted = sink
+            .try_send(ResponsePart::head(response.response.headers()))
+            .is_err();
     }
     trim(&mut response.response);
-    match tokio::time::timeout_at(deadline, response.consume_body(sink.map(|(sink, _)| sink))).await {
+    match tokio::time::timeout_at(deadline, response.consume_body(sink.map(|(sink, _)| sink))).await
+    {
         Ok(Ok(head)) => Ok(head),
         Ok(Err(error)) => {
             tracing::debug!(pod = %endpoint.pod, %error, "received a truncated response; the attempt failed");

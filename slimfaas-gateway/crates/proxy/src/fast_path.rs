@@ -1,9 +1,9 @@
 //! The fast path: HTTP/1.1 forwarding without hyper, in less than half of the instructions.
 //!
-//! A request takes the fast path if its head arrives in one read, it calls a function (synchronously or not), and no
-//! header changes how it is served. hyper serves the others: a single request of known length (`single`), or else the
-//! rest of the connection, including the bytes already read. Both paths share `visibility`, `forward`, `enqueue` and
-//! `RequestOutcome`.
+//! A request takes the fast path if its head arrives in one read, it calls a function
+//! (synchronously or not), and no header changes how it is served. hyper serves the others: a
+//! single request of known length (`single`), or else the rest of the connection, including the
+//! bytes already read. Both paths share `visibility`, `forward`, `enqueue` and `RequestOutcome`.
 
 pub mod codec;
 mod single;
@@ -39,7 +39,10 @@ use super::upstream::h1::{self, H1Body, H1Failure, H1Request, H1Upload, Response
 use super::upstream::message::{BodyFraming, BodyPart, Malformed, ResponseHead, write_header};
 use super::upstream::response::FunctionBody;
 use super::upstream::{ForwardFailure, Offer, Pool};
-use super::{Forwarded, body_limits, cors, early_response, enqueue, find, forward, server_timing, trace, visibility};
+use super::{
+    Forwarded, body_limits, cors, early_response, enqueue, find, forward, server_timing, trace,
+    visibility,
+};
 use crate::admission::SMALL_HEAD_BYTES;
 use crate::body::Body;
 use crate::rejection::Rejection;
@@ -82,17 +85,26 @@ struct FastPathCall {
     function: Arc<Function>,
 }
 
-/// Serves requests until one needs hyper to own the connection. Then returns the stream with that request unread, or
-/// `None` if the connection is closed.
-pub(crate) async fn serve(connection: &Rc<Connection>, client: ClientStream) -> Option<ClientStream> {
+/// Serves requests until one needs hyper to own the connection. Then returns the stream with that
+/// request unread, or `None` if the connection is closed.
+pub(crate) async fn serve(
+    connection: &Rc<Connection>,
+    client: ClientStream,
+) -> Option<ClientStream> {
     let client = Rc::new(RefCell::new(client));
     let mut output = BytesMut::new();
     loop {
-        let input = poll_fn(|cx| client.borrow_mut().poll_available(&connection.core.buffers, cx)).await;
+        let input = poll_fn(|cx| {
+            client
+                .borrow_mut()
+                .poll_available(&connection.core.buffers, cx)
+        })
+        .await;
         let input = input.ok().filter(|input| !input.is_empty())?;
         let keeps_open = match plan(connection, &client, input, &mut output) {
             Ok(call) => serve_call(connection, &client, call, &mut output).await,
-            Err(input) => match single::length(&input, connection.core.gateway.limits.header_bytes) {
+            Err(input) => match single::length(&input, connection.core.gateway.limits.header_bytes)
+            {
                 // Boxed to keep the future of the fast path small.
                 Some(length) => Box::pin(single::serve(connection, &client, input, length)).await,
                 None => {
@@ -114,7 +126,8 @@ pub(crate) async fn serve(connection: &Rc<Connection>, client: ClientStream) -> 
     }
 }
 
-/// Parses and authorizes a call. Returns the input unchanged if it does not qualify for the fast path.
+/// Parses and authorizes a call. Returns the input unchanged if it does not qualify for the fast
+/// path.
 fn plan(
     connection: &Connection,
     client: &Client,
@@ -127,7 +140,14 @@ fn plan(
         let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
         let is_token = |value: &[u8]| gateway.own.is_own_token(value);
         let (view, peer) = (gateway.table.view(), connection.peer_header());
-        let (mut request, head) = FastPathRequest::read(&input, peer, head_bytes, view.host_rules(), is_token, output)?;
+        let (mut request, head) = FastPathRequest::read(
+            &input,
+            peer,
+            head_bytes,
+            view.host_rules(),
+            is_token,
+            output,
+        )?;
         let function = admit(connection, &view, &request)?;
         request.preserves_host |= function.spec.web.preserves_host;
         let is_served = if request.is_async {
@@ -140,24 +160,42 @@ fn plan(
         };
         is_served.then_some((request, head, function))
     };
-    let Some((request, head, function)) = read() else { return Err(input) };
+    let Some((request, head, function)) = read() else {
+        return Err(input);
+    };
     input.advance(head);
     let body = take(connection, client, input, request.length);
-    Ok(FastPathCall { offer: Box::new(FastPathOffer { request, body, rest: None }), function })
+    Ok(FastPathCall {
+        offer: Box::new(FastPathOffer {
+            request,
+            body,
+            rest: None,
+        }),
+        function,
+    })
 }
 
-/// Returns whether a synchronous call has a session, or the gateway may answer it in place of the function.
+/// Returns whether a synchronous call has a session, or the gateway may answer it in place of the
+/// function.
 fn needs_web_stages(request: &FastPathRequest, function: &Function) -> bool {
     let spec = &function.spec.web;
     !spec.affinity.is_empty()
         || spec.has_waiting_page && !function.is_serving
-        || no_wake::applies(spec, &request.method, || request.call().path, || request.header("user-agent"))
+        || no_wake::applies(
+            spec,
+            &request.method,
+            || request.call().path,
+            || request.header("user-agent"),
+        )
         || request.lacks_slash() && request.header("accept").is_some_and(web::accepts_html)
 }
 
-/// Takes the next `length` bytes that the client sends, as far as they have arrived. The rest is left for its readers.
+/// Takes the next `length` bytes that the client sends, as far as they have arrived. The rest is
+/// left for its readers.
 fn take(connection: &Connection, client: &Client, mut input: BytesMut, length: u64) -> Bytes {
-    let arrived = usize::try_from(length).unwrap_or(usize::MAX).min(input.len());
+    let arrived = usize::try_from(length)
+        .unwrap_or(usize::MAX)
+        .min(input.len());
     let bytes = ReadBuffers::detach(&mut input, arrived);
     let mut client = client.borrow_mut();
     client.expect_body(length - arrived as u64);
@@ -169,31 +207,50 @@ fn take(connection: &Connection, client: &Client, mut input: BytesMut, length: u
     bytes
 }
 
-/// Returns the function if the call is authorized. All rejections go through hyper, so that response times do not
-/// distinguish private functions from unknown ones.
+/// Returns the function if the call is authorized. All rejections go through hyper, so that
+/// response times do not distinguish private functions from unknown ones.
 fn admit(connection: &Connection, view: &View, request: &FastPathRequest) -> Option<Arc<Function>> {
     let function = find(view, request.name(), request.is_by_host);
     if function.is_some_and(|function| !function.spec.has_private_paths()) {
         return function.cloned();
     }
     let path = request.call().path;
-    if !function.is_some_and(|function| visibility::of_path(&function.spec, &path) == Visibility::Public) {
+    if !function
+        .is_some_and(|function| visibility::of_path(&function.spec, &path) == Visibility::Public)
+    {
         let caller = connection.workload_now()?;
         let function = function?;
-        // Pages of other sites and clients of proxies have fewer permissions than the workload that connects.
-        let is_indirect = request.origin.is_some() || request.is_forwarded || connection.is_proxied(false);
-        let _authorized = visibility::decide(Visibility::Private, &caller, &function.id, &function.spec).ok()?;
+        // Pages of other sites and clients of proxies have fewer permissions than the workload that
+        // connects.
+        let is_indirect =
+            request.origin.is_some() || request.is_forwarded || connection.is_proxied(false);
+        let _authorized =
+            visibility::decide(Visibility::Private, &caller, &function.id, &function.spec).ok()?;
         return (!is_indirect).then(|| Arc::clone(function));
     }
     function.cloned()
 }
 
 /// Returns whether the connection can be used again.
-async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPathCall, output: &mut BytesMut) -> bool {
-    let FastPathCall { mut offer, function } = call;
+async fn serve_call(
+    connection: &Rc<Connection>,
+    client: &Client,
+    call: FastPathCall,
+    output: &mut BytesMut,
+) -> bool {
+    let FastPathCall {
+        mut offer,
+        function,
+    } = call;
     let request = &offer.request;
     let parent = request.traceparent.as_ref();
-    let mut outcome = RequestOutcome::begin(connection, &request.method, false, || request.path(), parent);
+    let mut outcome = RequestOutcome::begin(
+        connection,
+        &request.method,
+        false,
+        || request.path(),
+        parent,
+    );
     let (is_head, closes) = (request.method == Method::HEAD, request.closes);
     let has_gateway_cors = request.is_async || !request.is_by_host && !function.spec.web.owns_cors;
     let origin = request.origin.clone().filter(|_| has_gateway_cors);
@@ -204,11 +261,18 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
             response = Box::pin(store(connection, client, *offer, function, outcome)) => response,
             () = poll_fn(|cx| client.borrow_mut().poll_closed(cx)) => return false,
         };
-        return answer(connection, client, response, origin, is_head, closes, output).await;
+        return answer(
+            connection, client, response, origin, is_head, closes, output,
+        )
+        .await;
     }
     outcome.set_function(&function);
     let now = Tick::of(outcome.started);
-    offer.rest = unread_body(connection, client, body_limits(&connection.core.gateway.limits));
+    offer.rest = unread_body(
+        connection,
+        client,
+        body_limits(&connection.core.gateway.limits),
+    );
     let forwarded = tokio::select! {
         biased; // a response counts
         forwarded = forward(&connection.core, function, offer, Placement::ANY, now, &mut outcome.trace) => forwarded,
@@ -217,17 +281,27 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
     };
     let rejection = match forwarded {
         Ok(Forwarded {
-            response: FastPathResponse { status, mut head, found, body },
+            response:
+                FastPathResponse {
+                    status,
+                    mut head,
+                    found,
+                    body,
+                },
             slot,
             cold_start,
             was_frozen,
         }) => {
             let closes = closes || connection.is_last();
-            if let Some(timing) = server_timing(cold_start.as_deref(), was_frozen, outcome.started) {
+            if let Some(timing) = server_timing(cold_start.as_deref(), was_frozen, outcome.started)
+            {
                 write_header(&mut head, "server-timing", timing.as_bytes());
             }
             if let Some(origin) = origin.filter(|_| !found.allows_origin) {
-                write_map(&cors::headers(&connection.core.gateway.pages.cors, &origin), &mut head);
+                write_map(
+                    &cors::headers(&connection.core.gateway.pages.cors, &origin),
+                    &mut head,
+                );
             }
             if !found.has_date {
                 connection.core.date.write(&mut head);
@@ -243,16 +317,35 @@ async fn serve_call(connection: &Rc<Connection>, client: &Client, call: FastPath
         Err(ForwardFailure::Unsent(_)) => Rejection::ConnectFailed,
         Err(ForwardFailure::ClientGone) => return false,
     };
-    answer(connection, client, outcome.reject(rejection), origin, is_head, closes, output).await
+    answer(
+        connection,
+        client,
+        outcome.reject(rejection),
+        origin,
+        is_head,
+        closes,
+        output,
+    )
+    .await
 }
 
 /// Returns the part of the request body that has not arrived yet.
-fn unread_body(connection: &Connection, client: &Client, limits: BodyLimits) -> Option<RequestBody> {
+fn unread_body(
+    connection: &Connection,
+    client: &Client,
+    limits: BodyLimits,
+) -> Option<RequestBody> {
     if client.borrow().body_left() == 0 {
         return None;
     }
-    let unread = UnreadBody { client: Rc::clone(client), buffers: Rc::clone(&connection.core.buffers) };
-    Some(RequestBody::new(ClientBody::unread(unread, &connection.activity), limits))
+    let unread = UnreadBody {
+        client: Rc::clone(client),
+        buffers: Rc::clone(&connection.core.buffers),
+    };
+    Some(RequestBody::new(
+        ClientBody::unread(unread, &connection.activity),
+        limits,
+    ))
 }
 
 /// Stores an asynchronous call.
@@ -263,7 +356,11 @@ async fn store(
     function: Arc<Function>,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
-    let FastPathOffer { mut request, body: ahead, .. } = offer;
+    let FastPathOffer {
+        mut request,
+        body: ahead,
+        ..
+    } = offer;
     let gateway = &connection.core.gateway;
     let (_context, header) = trace::begin_send(&mut outcome.trace, &function.id.name);
     request.traceparent = header.or(request.traceparent.take());
@@ -273,8 +370,22 @@ async fn store(
         && visibility::is_internal(&connection.workload().await, &function.id, &function.spec);
     let (target, headers) = request.target_and_headers();
     let (method, host) = (request.method.as_str(), request.host());
-    let call = CallHead { method, target: &target, headers: &headers, host, is_indirect };
-    let prepared = enqueue::prepare(connection, function, &call, is_internal, Some(request.length), &mut outcome).await;
+    let call = CallHead {
+        method,
+        target: &target,
+        headers: &headers,
+        host,
+        is_indirect,
+    };
+    let prepared = enqueue::prepare(
+        connection,
+        function,
+        &call,
+        is_internal,
+        Some(request.length),
+        &mut outcome,
+    )
+    .await;
     let (intake, accepted, limits) = match prepared {
         Ok(prepared) => prepared,
         Err(rejection) => return outcome.reject(rejection),
@@ -287,7 +398,15 @@ async fn store(
         }
     };
     let sender = connection.client_behind(|| request.forwarded_for());
-    let stored = enqueue::store(gateway, intake, sender, accepted, Some(request.length), body).await;
+    let stored = enqueue::store(
+        gateway,
+        intake,
+        sender,
+        accepted,
+        Some(request.length),
+        body,
+    )
+    .await;
     enqueue::answer(stored, outcome)
 }
 
@@ -302,20 +421,36 @@ async fn answer(
     output: &mut BytesMut,
 ) -> bool {
     if let Some(origin) = origin {
-        response.headers_mut().extend(cors::headers(&connection.core.gateway.pages.cors, &origin));
+        response
+            .headers_mut()
+            .extend(cors::headers(&connection.core.gateway.pages.cors, &origin));
     }
     let (mut head, body) = response.into_parts();
-    let Ok(body) = body.collect().await else { return false };
+    let Ok(body) = body.collect().await else {
+        return false;
+    };
     let body = body.to_bytes();
     let is_sending = client.borrow().body_left() > 0;
-    let closes = closes || is_sending || connection.is_last() || head.headers.contains_key(http::header::CONNECTION);
+    let closes = closes
+        || is_sending
+        || connection.is_last()
+        || head.headers.contains_key(http::header::CONNECTION);
     if closes {
-        head.headers.insert(http::header::CONNECTION, HeaderValue::from_static("close"));
+        head.headers
+            .insert(http::header::CONNECTION, HeaderValue::from_static("close"));
     }
     output.clear();
-    write_status(output, head.status, head.status.canonical_reason().unwrap_or_default());
+    write_status(
+        output,
+        head.status,
+        head.status.canonical_reason().unwrap_or_default(),
+    );
     write_map(&head.headers, output);
-    write_header(output, "content-length", itoa::Buffer::new().format(body.len()).as_bytes());
+    write_header(
+        output,
+        "content-length",
+        itoa::Buffer::new().format(body.len()).as_bytes(),
+    );
     connection.core.date.write(output);
     output.extend_from_slice(b"\r\n");
     if !is_head {
@@ -328,8 +463,13 @@ async fn write(client: &Client, mut pieces: impl Buf) -> io::Result<()> {
     poll_fn(|cx| poll_write_all(TokioIo::new(&mut *client.borrow_mut()), &mut pieces, cx)).await
 }
 
-/// Writes to the client while the upload continues, since a client may send its whole request before it reads.
-async fn write_beside_upload(client: &Client, output: &mut BytesMut, body: &mut H1Body) -> io::Result<()> {
+/// Writes to the client while the upload continues, since a client may send its whole request
+/// before it reads.
+async fn write_beside_upload(
+    client: &Client,
+    output: &mut BytesMut,
+    body: &mut H1Body,
+) -> io::Result<()> {
     poll_fn(|cx| {
         let written = poll_write_all(TokioIo::new(&mut *client.borrow_mut()), output, cx);
         if written.is_pending() {
@@ -341,8 +481,8 @@ async fn write_beside_upload(client: &Client, output: &mut BytesMut, body: &mut 
     .await
 }
 
-/// Sends the client what the function sends. `output` starts with the response's head. If the connection `closes`, the
-/// caller must shut it down.
+/// Sends the client what the function sends. `output` starts with the response's head. If the
+/// connection `closes`, the caller must shut it down.
 async fn relay(
     client: &Client,
     mut output: BytesMut,
@@ -356,7 +496,10 @@ async fn relay(
         let step = poll_fn(|cx| match body.poll_part(cx) {
             Poll::Ready(part) => Poll::Ready(RelayStep::Part(part)),
             Poll::Pending if !output.is_empty() => Poll::Ready(RelayStep::Flush),
-            Poll::Pending => client.borrow_mut().poll_closed(cx).map(|()| RelayStep::ClientGone),
+            Poll::Pending => client
+                .borrow_mut()
+                .poll_closed(cx)
+                .map(|()| RelayStep::ClientGone),
         });
         let bytes = match step.await {
             RelayStep::Part(Ok(BodyPart::Data(bytes))) => bytes,
@@ -364,7 +507,9 @@ async fn relay(
             // Only for clients that ask for them, which hyper serves.
             RelayStep::Part(Ok(BodyPart::Trailers(_))) => continue,
             // Its request is incomplete.
-            RelayStep::Part(Err(ResponseFault::Request(_))) | RelayStep::ClientGone => return false,
+            RelayStep::Part(Err(ResponseFault::Request(_))) | RelayStep::ClientGone => {
+                return false;
+            }
             RelayStep::Part(Err(fault)) => {
                 outcome.response_cut(&fault);
                 return false;
@@ -372,7 +517,8 @@ async fn relay(
             RelayStep::Flush => 0,
         };
         if in_chunks && bytes > 0 {
-            // One read can yield thousands of tiny chunks, which must not starve the core's other tasks.
+            // One read can yield thousands of tiny chunks, which must not starve the core's other
+            // tasks.
             tokio::task::coop::consume_budget().await;
             output.extend_from_slice(format!("{bytes:x}\r\n").as_bytes());
         }
@@ -383,10 +529,16 @@ async fn relay(
         } else if body.is_uploading() {
             output.extend_from_slice(body.data(bytes));
             output.extend_from_slice(end);
-            if write_beside_upload(client, &mut output, &mut body).await.is_err() {
+            if write_beside_upload(client, &mut output, &mut body)
+                .await
+                .is_err()
+            {
                 return false;
             }
-        } else if write(client, (&mut output).chain(body.data(bytes)).chain(end)).await.is_err() {
+        } else if write(client, (&mut output).chain(body.data(bytes)).chain(end))
+            .await
+            .is_err()
+        {
             return false;
         }
         body.skip(bytes);
@@ -395,11 +547,19 @@ async fn relay(
         output.extend_from_slice(b"0\r\n\r\n");
     }
     if body.expects_upload(outcome.status) {
-        if write_beside_upload(client, &mut output, &mut body).await.is_err() {
+        if write_beside_upload(client, &mut output, &mut body)
+            .await
+            .is_err()
+        {
             return false;
         }
         // Boxed to keep the future of other calls small.
-        Box::pin(early_response::finish_upload(FunctionBody::Http1(body), slot, outcome)).await;
+        Box::pin(early_response::finish_upload(
+            FunctionBody::Http1(body),
+            slot,
+            outcome,
+        ))
+        .await;
         return true;
     }
     // Others need not wait for a slow client.
@@ -456,7 +616,12 @@ impl Offer for Box<FastPathOffer> {
             Ok(((StatusCode::SWITCHING_PROTOCOLS, ..), _)) | Err(H1Failure::NoResponse) => {
                 Err(ForwardFailure::Final(Rejection::ResponseFailed))
             }
-            Ok(((status, head, found), body)) => Ok(FastPathResponse { status, head, found, body }),
+            Ok(((status, head, found), body)) => Ok(FastPathResponse {
+                status,
+                head,
+                found,
+                body,
+            }),
             Err(H1Failure::Unsent) => Err(ForwardFailure::Unsent(self)),
             Err(H1Failure::Body(fault)) => Err(fault.into()),
         }
@@ -480,7 +645,11 @@ impl H1Request for FastPathOffer {
 
     fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
         let mut head = BytesMut::with_capacity(512);
-        self.request.write_head(&endpoint.authority, endpoint.url.path.as_deref().unwrap_or_default(), &mut head);
+        self.request.write_head(
+            &endpoint.authority,
+            endpoint.url.path.as_deref().unwrap_or_default(),
+            &mut head,
+        );
         match self.rest.take() {
             None => H1Upload::whole(head, self.body.clone()),
             Some(mut rest) => {
@@ -494,11 +663,16 @@ impl H1Request for FastPathOffer {
         self.rest = unsent.into_body();
     }
 
-    fn read(&self, head: &ResponseHead<'_, '_>, endpoint: &Endpoint) -> Result<Self::Head, Malformed> {
+    fn read(
+        &self,
+        head: &ResponseHead<'_, '_>,
+        endpoint: &Endpoint,
+    ) -> Result<Self::Head, Malformed> {
         let request = &self.request;
         let relocate = |headers: &mut HeaderMap| {
             let host = HeaderValue::from_bytes(request.host()).ok();
-            Mount::new(request.prefix(), host, request.preserves_host).relocate(headers, &endpoint.url);
+            Mount::new(request.prefix(), host, request.preserves_host)
+                .relocate(headers, &endpoint.url);
         };
         let mut output = BytesMut::with_capacity(1024);
         let found = write_response(head, &request.method, relocate, &mut output)?;

@@ -1,10 +1,10 @@
 //! Limits the memory that an HTTP/2 peer can take outside of flow control.
 //!
-//! - The h2 crate decodes all available frames at once, and queues any number of interim responses. With header
-//!   compression, they take about 70 times their size.
-//! - An unread DATA frame pins the whole buffer that it was read into. *Fragments*, small DATA frames between unrelated
-//!   frames, thus take up to 128 times their size. Multiplexing causes them too, so they end a connection only under
-//!   memory pressure.
+//! - The h2 crate decodes all available frames at once, and queues any number of interim responses.
+//!   With header compression, they take about 70 times their size.
+//! - An unread DATA frame pins the whole buffer that it was read into. *Fragments*, small DATA
+//!   frames between unrelated frames, thus take up to 128 times their size. Multiplexing causes
+//!   them too, so they end a connection only under memory pressure.
 
 use std::io;
 use std::pin::Pin;
@@ -24,7 +24,8 @@ const FRAGMENT_BYTES: usize = 4096;
 /// Fragments that a connection may receive in one period of memory pressure.
 const FRAGMENTS_MAX: u8 = 4;
 
-/// A client's preface, the size of a frame header in bytes, frame types and a flag (RFC 9113 §3.4, §4.1, §6).
+/// A client's preface, the size of a frame header in bytes, frame types and a flag (RFC 9113 §3.4,
+/// §4.1, §6).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
@@ -49,17 +50,32 @@ pub struct LimitedHttp2<S> {
 impl<S> LimitedHttp2<S> {
     /// Wraps a new HTTP/2 connection to a function.
     pub fn to_function(stream: S) -> Self {
-        Self { stream, bytes_since_yield: 0, frames: FrameScanner::default() }
+        Self {
+            stream,
+            bytes_since_yield: 0,
+            frames: FrameScanner::default(),
+        }
     }
 
     /// Wraps a client's connection. HTTP/1 passes unchanged.
     pub(crate) fn from_client(stream: S) -> Self {
-        Self { stream, bytes_since_yield: 0, frames: FrameScanner { preface: PREFACE, ..FrameScanner::default() } }
+        Self {
+            stream,
+            bytes_since_yield: 0,
+            frames: FrameScanner {
+                preface: PREFACE,
+                ..FrameScanner::default()
+            },
+        }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LimitedHttp2<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.frames.is_http1 {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
@@ -72,12 +88,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedHttp2<S> {
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let received = &buf.filled()[start..];
         self.bytes_since_yield += received.len();
-        Poll::Ready(self.frames.scan(received, is_under_memory_pressure).map_err(io::Error::other))
+        Poll::Ready(
+            self.frames
+                .scan(received, is_under_memory_pressure)
+                .map_err(io::Error::other),
+        )
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedHttp2<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -112,7 +136,8 @@ struct FrameScanner {
     header_filled: usize,
     payload_left: usize,
     heads: u64,
-    /// Number of requests according to the highest stream id. h2 rejects an id that it has not used.
+    /// Number of requests according to the highest stream id. h2 rejects an id that it has not
+    /// used.
     requests: u32,
     /// Stream of the previous frame, if that was part of a message.
     previous_stream: Option<u32>,
@@ -130,7 +155,9 @@ impl FrameScanner {
         loop {
             let skipped = self.payload_left.min(input.len());
             self.payload_left -= skipped;
-            let Some((&byte, rest)) = input[skipped..].split_first() else { return Ok(()) };
+            let Some((&byte, rest)) = input[skipped..].split_first() else {
+                return Ok(());
+            };
             input = rest;
             self.header[self.header_filled] = byte;
             self.header_filled = (self.header_filled + 1) % FRAME_HEADER_BYTES;
@@ -154,8 +181,16 @@ impl FrameScanner {
             if self.heads > u64::from(self.requests) * u64::from(HEADS_MAX) {
                 return Err(LimitExceeded::Heads);
             }
-        } else if kind == DATA && flags & END_STREAM == 0 && self.payload_left <= FRAGMENT_BYTES && !is_contiguous {
-            self.fragments = if has_pressure() { self.fragments.saturating_add(1) } else { 0 };
+        } else if kind == DATA
+            && flags & END_STREAM == 0
+            && self.payload_left <= FRAGMENT_BYTES
+            && !is_contiguous
+        {
+            self.fragments = if has_pressure() {
+                self.fragments.saturating_add(1)
+            } else {
+                0
+            };
             if self.fragments > FRAGMENTS_MAX {
                 return Err(LimitExceeded::Fragments);
             }
@@ -169,23 +204,41 @@ mod tests {
     use super::*;
 
     fn frame(kind: u8, stream: u32) -> Vec<u8> {
-        [&[0, 0, 20, kind, 4][..], &stream.to_be_bytes(), &[HEADERS; 20]].concat()
+        [
+            &[0, 0, 20, kind, 4][..],
+            &stream.to_be_bytes(),
+            &[HEADERS; 20],
+        ]
+        .concat()
     }
 
     fn check(frames: &[u8], has_pressure: fn() -> bool, expected: Result<(), LimitExceeded>) {
         for (preface, piece) in [(&[][..], 1), (PREFACE, 7), (PREFACE, usize::MAX)] {
-            let (mut scanner, input) =
-                (FrameScanner { preface, ..FrameScanner::default() }, [preface, frames].concat());
-            assert_eq!(input.chunks(piece).try_for_each(|piece| scanner.scan(piece, has_pressure)), expected);
+            let (mut scanner, input) = (
+                FrameScanner {
+                    preface,
+                    ..FrameScanner::default()
+                },
+                [preface, frames].concat(),
+            );
+            assert_eq!(
+                input
+                    .chunks(piece)
+                    .try_for_each(|piece| scanner.scan(piece, has_pressure)),
+                expected
+            );
         }
     }
 
     #[test]
     fn limits_heads_per_request_however_they_arrive() {
         let exceeded = Err(LimitExceeded::Heads);
-        for (stream, frames, expected) in
-            [(1, 100, Ok(())), (1, 101, exceeded), (0x8000_0001, 101, exceeded), (3, 200, Ok(()))]
-        {
+        for (stream, frames, expected) in [
+            (1, 100, Ok(())),
+            (1, 101, exceeded),
+            (0x8000_0001, 101, exceeded),
+            (3, 200, Ok(())),
+        ] {
             check(&frame(HEADERS, stream).repeat(frames), || false, expected);
         }
     }

@@ -18,7 +18,8 @@ pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-
 /// Header of a response that the gateway gives in place of a function that is not awake.
 pub(crate) const STATE: HeaderName = HeaderName::from_static("slimfaas-state");
 
-/// Headers of a single connection (RFC 9110 §7.6.1), besides those that `Connection` lists. The name is in lower case.
+/// Headers of a single connection (RFC 9110 §7.6.1), besides those that `Connection` lists. The
+/// name is in lower case.
 pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
         name,
@@ -37,14 +38,20 @@ pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwar
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
-/// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count, since the sidecars of a
-/// service mesh add it to every request.
+/// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count,
+/// since the sidecars of a service mesh add it to every request.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     let mut names = headers.keys().map(HeaderName::as_str);
-    names.any(|name| matches!(name, "forwarded" | "via" | "x-forwarded-for" | "x-forwarded-host" | "x-real-ip"))
+    names.any(|name| {
+        matches!(
+            name,
+            "forwarded" | "via" | "x-forwarded-for" | "x-forwarded-host" | "x-real-ip"
+        )
+    })
 }
 
-/// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need no lookup.
+/// The kinds of headers that need rewriting. One pass finds all of them, so that most messages need
+/// no lookup.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HeaderScan {
     pub(crate) has_hop_by_hop: bool,
@@ -86,15 +93,19 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .filter_map(|name| name.trim().parse().ok())
         .collect();
     // gRPC needs `TE: trailers`, which is safe to forward.
-    let trailers = headers.get(header::TE).is_some_and(|te| te.as_bytes().eq_ignore_ascii_case(b"trailers"));
-    remove_all(headers, |name| is_hop_by_hop(name.as_str().as_bytes()) || listed.contains(name));
+    let trailers = headers
+        .get(header::TE)
+        .is_some_and(|te| te.as_bytes().eq_ignore_ascii_case(b"trailers"));
+    remove_all(headers, |name| {
+        is_hop_by_hop(name.as_str().as_bytes()) || listed.contains(name)
+    });
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
 }
 
-/// Headers that clients cannot send to functions: functions trust them to come from this gateway or from SlimFaas
-/// (.NET), or they are addressed to the gateway.
+/// Headers that clients cannot send to functions: functions trust them to come from this gateway or
+/// from SlimFaas (.NET), or they are addressed to the gateway.
 const RESERVED: [&str; 11] = [
     "slimfaas-callback",
     "slimfaas-call-state",
@@ -109,38 +120,64 @@ const RESERVED: [&str; 11] = [
     "x-slimfaas-job-signature",
 ];
 
-/// Returns whether a lower-case name is in [`RESERVED`]. Any punctuation counts as a hyphen, since CGI, WSGI and PHP
-/// servers do not distinguish them.
+/// Returns whether a lower-case name is in [`RESERVED`]. Any punctuation counts as a hyphen, since
+/// CGI, WSGI and PHP servers do not distinguish them.
 pub(crate) fn is_reserved(name: &[u8]) -> bool {
     // The cheap test excludes nearly all headers.
     if !matches!(name, [b's', b'l', ..] | [b'x', _, b's', b'l', ..]) {
         return false;
     }
-    let hyphenated = name.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' });
-    RESERVED.iter().any(|reserved| reserved.bytes().eq(hyphenated.clone()))
+    let hyphenated = name.iter().map(|byte| {
+        if byte.is_ascii_alphanumeric() {
+            *byte
+        } else {
+            b'-'
+        }
+    });
+    RESERVED
+        .iter()
+        .any(|reserved| reserved.bytes().eq(hyphenated.clone()))
 }
 
 fn remove_all(headers: &mut HeaderMap, is_forbidden: impl Fn(&HeaderName) -> bool) {
-    let forbidden: Vec<HeaderName> = headers.keys().filter(|name| is_forbidden(name)).cloned().collect();
+    let forbidden: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| is_forbidden(name))
+        .cloned()
+        .collect();
     for name in &forbidden {
         headers.remove(name);
     }
 }
 
-/// Removes trailers that are forbidden as request headers, since many servers merge trailers into the headers.
+/// Removes trailers that are forbidden as request headers, since many servers merge trailers into
+/// the headers.
 pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
     prepare_response(trailers);
     remove_all(trailers, |name| {
         is_reserved(name.as_str().as_bytes())
             || name.as_str().starts_with("x-forwarded-")
-            || matches!(*name, header::FORWARDED | header::HOST | header::CONTENT_LENGTH | header::EXPECT | header::TE)
+            || matches!(
+                *name,
+                header::FORWARDED
+                    | header::HOST
+                    | header::CONTENT_LENGTH
+                    | header::EXPECT
+                    | header::TE
+            )
     });
 }
 
 /// Returns the names in `Trailer`. Servers do not expect other trailers.
 pub(crate) fn announced_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
-    let lists = headers.get_all(header::TRAILER).iter().filter_map(|value| value.to_str().ok());
-    lists.flat_map(|names| names.split(',')).filter_map(|name| name.trim().parse().ok()).collect()
+    let lists = headers
+        .get_all(header::TRAILER)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    lists
+        .flat_map(|names| names.split(','))
+        .filter_map(|name| name.trim().parse().ok())
+        .collect()
 }
 
 /// Joins cookies that HTTP/2 has split into several fields (RFC 9113 §8.2.3).
@@ -151,19 +188,20 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns whether this is a plain number. Other forms, such as `5, 5`, are removed, and the length of the body is sent
-/// instead.
+/// Returns whether this is a plain number. Other forms, such as `5, 5`, are removed, and the length
+/// of the body is sent instead.
 fn is_length(value: &HeaderValue) -> bool {
     !value.is_empty() && value.as_bytes().iter().all(u8::is_ascii_digit)
 }
 
 fn joined<'a>(values: impl Iterator<Item = &'a HeaderValue>, separator: &[u8]) -> HeaderValue {
     let values: Vec<&[u8]> = values.map(HeaderValue::as_bytes).collect();
-    HeaderValue::from_bytes(&values.join(separator)).expect("values joined by a separator are a value")
+    HeaderValue::from_bytes(&values.join(separator))
+        .expect("values joined by a separator are a value")
 }
 
-/// Rewrites a request's headers for the function, except for `Host`, which depends on the endpoint. `authority` is that
-/// of the request's target and takes precedence over `Host`.
+/// Rewrites a request's headers for the function, except for `Host`, which depends on the endpoint.
+/// `authority` is that of the request's target and takes precedence over `Host`.
 pub(crate) fn prepare_request(
     headers: &mut HeaderMap,
     scan: HeaderScan,
@@ -196,8 +234,11 @@ pub(crate) fn prepare_request(
             entry.insert(chain);
         }
     }
-    let scheme = headers.entry(X_FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
-    // Traefik names these schemes for a WebSocket handshake. Servers that compare them with `Origin` would reject it.
+    let scheme = headers
+        .entry(X_FORWARDED_PROTO)
+        .or_insert(HeaderValue::from_static("http"));
+    // Traefik names these schemes for a WebSocket handshake. Servers that compare them with
+    // `Origin` would reject it.
     match scheme.as_bytes() {
         b"ws" => *scheme = HeaderValue::from_static("http"),
         b"wss" => *scheme = HeaderValue::from_static("https"),
@@ -231,11 +272,13 @@ pub(crate) fn inner_target(target: &PathAndQuery, offset: usize) -> Uri {
     Uri::from(inner.expect("a suffix of a valid target that starts with a slash is one"))
 }
 
-/// Prepends an endpoint's base path, which starts with a slash and does not end with one. `None`: the result is too
-/// long.
+/// Prepends an endpoint's base path, which starts with a slash and does not end with one. `None`:
+/// the result is too long.
 pub(crate) fn below(base: &str, inner: &Uri) -> Option<Uri> {
     let inner = inner.path_and_query().map_or("/", PathAndQuery::as_str);
-    PathAndQuery::try_from(format!("{base}{inner}")).ok().map(Uri::from)
+    PathAndQuery::try_from(format!("{base}{inner}"))
+        .ok()
+        .map(Uri::from)
 }
 
 #[cfg(test)]
@@ -243,7 +286,12 @@ mod tests {
     use super::*;
 
     fn map(headers: &[(&'static str, &'static str)]) -> HeaderMap {
-        let pair = |&(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
+        let pair = |&(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        };
         headers.iter().map(pair).collect()
     }
 
@@ -254,7 +302,12 @@ mod tests {
             headers.append(*name, HeaderValue::from_static(value));
         }
         let scan = HeaderScan::of(&headers);
-        prepare_request(&mut headers, scan, None, &HeaderValue::from_static("1.2.3.4"));
+        prepare_request(
+            &mut headers,
+            scan,
+            None,
+            &HeaderValue::from_static("1.2.3.4"),
+        );
         assert_eq!(headers, map(forwarded));
     }
 
@@ -294,7 +347,13 @@ mod tests {
     #[test]
     fn forwards_websocket_schemes_as_those_of_http() {
         for (given, forwarded) in [("ws", "http"), ("wss", "https")] {
-            check(&[("x-forwarded-proto", given)], &[("x-forwarded-for", "1.2.3.4"), ("x-forwarded-proto", forwarded)]);
+            check(
+                &[("x-forwarded-proto", given)],
+                &[
+                    ("x-forwarded-for", "1.2.3.4"),
+                    ("x-forwarded-proto", forwarded),
+                ],
+            );
         }
     }
 
@@ -325,9 +384,17 @@ mod tests {
     #[test]
     fn prepends_the_base_path() {
         let inner: Uri = "/a/?b=c".parse().expect("a valid target");
-        assert_eq!(below("/api/v1", &inner).expect("short").to_string(), "/api/v1/a/?b=c");
-        let long: Uri = format!("/{}", "a".repeat(65_500)).parse().expect("a valid target");
-        assert_eq!(below("/a-base-path-of-more-than-34-characters", &long), None);
+        assert_eq!(
+            below("/api/v1", &inner).expect("short").to_string(),
+            "/api/v1/a/?b=c"
+        );
+        let long: Uri = format!("/{}", "a".repeat(65_500))
+            .parse()
+            .expect("a valid target");
+        assert_eq!(
+            below("/a-base-path-of-more-than-34-characters", &long),
+            None
+        );
     }
 
     #[test]
@@ -374,15 +441,23 @@ mod tests {
 
     #[test]
     fn keeps_only_plain_lengths() {
-        for (lengths, kept) in
-            [(&["5"][..], true), (&["5, 5"], false), (&["5", "5"], false), (&["+5"], false), (&[""], false)]
-        {
+        for (lengths, kept) in [
+            (&["5"][..], true),
+            (&["5, 5"], false),
+            (&["5", "5"], false),
+            (&["+5"], false),
+            (&[""], false),
+        ] {
             let mut headers = HeaderMap::new();
             for length in lengths {
                 headers.append(header::CONTENT_LENGTH, HeaderValue::from_static(length));
             }
             prepare_response(&mut headers);
-            assert_eq!(headers.contains_key(header::CONTENT_LENGTH), kept, "{lengths:?}");
+            assert_eq!(
+                headers.contains_key(header::CONTENT_LENGTH),
+                kept,
+                "{lengths:?}"
+            );
         }
     }
 
@@ -392,7 +467,11 @@ mod tests {
             ("/function/f", 11, "/"),
             ("/function/f/", 11, "/"),
             ("/function/f?a=b", 11, "/?a=b"),
-            ("/function/f/a%2Fb//c/?x=/function/g", 11, "/a%2Fb//c/?x=/function/g"),
+            (
+                "/function/f/a%2Fb//c/?x=/function/g",
+                11,
+                "/a%2Fb//c/?x=/function/g",
+            ),
         ] {
             let target: PathAndQuery = target.parse().expect("a valid target");
             assert_eq!(inner_target(&target, offset).to_string(), expected);

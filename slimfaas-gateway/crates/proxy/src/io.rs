@@ -1,5 +1,5 @@
-//! Reads and writes of streams, with memory that the connections of a core share: a connection has some only while it
-//! holds data that was not passed on.
+//! Reads and writes of streams, with memory that the connections of a core share: a connection has
+//! some only while it holds data that was not passed on.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -29,19 +29,27 @@ pub(crate) struct ReadBuffers {
 
 impl Default for ReadBuffers {
     fn default() -> Self {
-        Self { kept: RefCell::default(), size: Cell::new(READ_BYTES) }
+        Self {
+            kept: RefCell::default(),
+            size: Cell::new(READ_BYTES),
+        }
     }
 }
 
 impl ReadBuffers {
     /// Selects the size of new buffers.
     pub(crate) fn set_small(&self, is_small: bool) {
-        self.size.set(if is_small { SMALL_READ_BYTES } else { READ_BYTES });
+        self.size.set(if is_small {
+            SMALL_READ_BYTES
+        } else {
+            READ_BYTES
+        });
     }
 
     fn take(&self) -> BytesMut {
         let mut buffer = self.kept.borrow_mut().pop().unwrap_or_default();
-        // Fails if parts of it are still in use. `reserve` would then allocate its original size again.
+        // Fails if parts of it are still in use. `reserve` would then allocate its original size
+        // again.
         if !buffer.try_reclaim(self.size.get()) {
             buffer = BytesMut::with_capacity(self.size.get());
         }
@@ -65,7 +73,8 @@ impl ReadBuffers {
         }
     }
 
-    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of stream.
+    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of
+    /// stream.
     pub(crate) fn poll_read(
         &self,
         stream: &mut TcpStream,
@@ -97,8 +106,8 @@ impl ReadBuffers {
         read
     }
 
-    /// Removes the first `length` bytes of a buffer. Small amounts are copied, since a slice would pin the whole
-    /// buffer.
+    /// Removes the first `length` bytes of a buffer. Small amounts are copied, since a slice would
+    /// pin the whole buffer.
     pub(crate) fn detach(input: &mut BytesMut, length: usize) -> Bytes {
         if length >= READ_BYTES / 2 {
             return input.split_to(length).freeze();

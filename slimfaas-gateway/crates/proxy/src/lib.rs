@@ -2,18 +2,23 @@
 //!
 //! Read it in this order:
 //!
-//! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and [`budget`].
-//! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`], [`upstream`].
-//!    Each stage can end the request with a [`rejection`]; `outcome` logs it, and counts it in [`stats`].
-//!    `early_response` finishes an upload that outlives its response. [`web`] has the stages for web applications.
+//! 1. [`listener`] runs one core, and accepts connections within the limits of [`admission`] and
+//!    [`budget`].
+//! 2. `serve_request` in this file calls the stages: [`router`], [`visibility`], `wake`, [`slot`],
+//!    [`upstream`]. Each stage can end the request with a [`rejection`]; `outcome` logs it, and
+//!    counts it in [`stats`]. `early_response` finishes an upload that outlives its response.
+//!    [`web`] has the stages for web applications.
 //! 3. [`fast_path`] runs the same stages for common HTTP/1.1 calls without hyper.
-//! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out events.
-//!    Both send through `exchange`, which reads whole responses and follows a `redirect` within the function.
-//!    [`callback`] authorizes and sends result callbacks.
-//! 5. [`service`] accepts the connections that the Services of sleeping functions send to the gateway.
-//! 6. [`own`] hands every other request to the gateway crate, which can also install a [`port_guard`].
+//! 4. [`enqueue`] and [`deliver`] are the two ends of an asynchronous call; [`publish`] fans out
+//!    events. Both send through `exchange`, which reads whole responses and follows a `redirect`
+//!    within the function. [`callback`] authorizes and sends result callbacks.
+//! 5. [`service`] accepts the connections that the Services of sleeping functions send to the
+//!    gateway.
+//! 6. [`own`] hands every other request to the gateway crate, which can also install a
+//!    [`port_guard`].
 //!
-//! Invariants: a request never waits for the cluster's API, and cores share nothing but the table and its counters.
+//! Invariants: a request never waits for the cluster's API, and cores share nothing but the table
+//! and its counters.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod admission;
@@ -61,7 +66,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header, request,
+};
 use hyper::body::{Body as _, Incoming};
 use slimfaas_config::Limits;
 use slimfaas_model::callback::CallbackNetworks;
@@ -105,7 +112,8 @@ pub struct Gateway {
     pub table: Arc<Table>,
     /// Identifies callers by their address.
     pub callers: Arc<dyn CallerIndex>,
-    /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over `callers`.
+    /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over
+    /// `callers`.
     pub identities: Option<Arc<dyn IdentityIndex>>,
     /// Reports calls to the scaler, which wakes functions.
     pub wake: Arc<dyn slimfaas_table::wake::Wake>,
@@ -133,7 +141,8 @@ pub struct Gateway {
     pub limits: Limits,
     /// Permits for HTTP/2 connections with wide windows.
     pub h2_windows: Arc<Semaphore>,
-    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to. Their requests are external.
+    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to. Their
+    /// requests are external.
     pub trusted_proxies: Vec<IpNetwork>,
     /// Reports internal callers that appear to be proxies.
     pub proxy_warnings: ProxyWarnings,
@@ -166,8 +175,8 @@ const UNTIMED: Duration = Duration::from_hours(24);
 /// Pause between further connection attempts while a Service does not route to its ready pods yet.
 const SERVICE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Serves a request up to the head of its response. The body and the outcome outlive this call. `stream` is set for
-/// HTTP/2.
+/// Serves a request up to the head of its response. The body and the outcome outlive this call.
+/// `stream` is set for HTTP/2.
 pub(crate) async fn serve_request(
     connection: Rc<Connection>,
     request: Request<Incoming>,
@@ -175,15 +184,29 @@ pub(crate) async fn serve_request(
 ) -> Response<Body> {
     let gateway = &connection.core.gateway;
     let (mut head, body) = request.into_parts();
-    let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let target = head
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"));
     let guard = connection.guard();
     // No page of another origin may use a guarded port.
-    let origin = head.headers.get(header::ORIGIN).filter(|_| guard.is_none()).cloned();
+    let origin = head
+        .headers
+        .get(header::ORIGIN)
+        .filter(|_| guard.is_none())
+        .cloned();
     let is_http1 = head.version < Version::HTTP_2;
     let body = ClientBody::new(body, is_http1.then_some(&connection.activity));
     let outcome = {
         let parent = head.headers.get(TRACEPARENT);
-        RequestOutcome::begin(&connection, &head.method, !is_http1, || target.path(), parent)
+        RequestOutcome::begin(
+            &connection,
+            &head.method,
+            !is_http1,
+            || target.path(),
+            parent,
+        )
     };
     let host = match (&connection.service, check_host(gateway, &head)) {
         (_, Err(rejection)) => return outcome.reject(rejection),
@@ -192,31 +215,53 @@ pub(crate) async fn serve_request(
         // A guarded port has the same routes for all hosts.
         (None, Ok(host)) => host.filter(|_| guard.is_none()),
     };
-    let mut route = router::route(&head.method, host.as_deref(), &target).and_then(|to| callback::confine(&head, to));
+    let mut route = router::route(&head.method, host.as_deref(), &target)
+        .and_then(|to| callback::confine(&head, to));
     if let Some(guard) = guard {
         route = guard.authorize(&gateway.pages, &mut head, route);
     }
     let is_own_token = |value: &HeaderValue| gateway.own.is_own_token(value.as_bytes());
-    if !matches!(route, Ok(Route::Own)) && head.headers.get_all(header::AUTHORIZATION).iter().any(is_own_token) {
+    if !matches!(route, Ok(Route::Own))
+        && head
+            .headers
+            .get_all(header::AUTHORIZATION)
+            .iter()
+            .any(is_own_token)
+    {
         head.headers.remove(header::AUTHORIZATION);
     }
     let is_async = matches!(route, Ok(Route::Async(_)));
-    let too_many = || if is_async { Rejection::TooManyAsyncConnections } else { Rejection::TooManyConnections };
+    let too_many = || {
+        if is_async {
+            Rejection::TooManyAsyncConnections
+        } else {
+            Rejection::TooManyConnections
+        }
+    };
     // Own routes admit themselves, because health probes are exempt.
-    let is_admitted = matches!(route, Ok(Route::Own) | Err(_)) || connection.admit(stream.as_deref()).is_ok();
+    let is_admitted =
+        matches!(route, Ok(Route::Own) | Err(_)) || connection.admit(stream.as_deref()).is_ok();
     let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
         return outcome.reject(too_many());
     };
     let function = match &route {
-        Ok(Route::Function(call) | Route::Async(call)) if is_admitted => admit(&connection, call, &head).await,
+        Ok(Route::Function(call) | Route::Async(call)) if is_admitted => {
+            admit(&connection, call, &head).await
+        }
         _ => Err(Rejection::NotFound),
     };
-    // Only callers that may see the function get its CORS policy; for others it must look like an unknown one.
-    let owns_cors = host.is_some() || function.as_ref().is_ok_and(|function| function.spec.web.owns_cors);
+    // Only callers that may see the function get its CORS policy; for others it must look like an
+    // unknown one.
+    let owns_cors = host.is_some()
+        || function
+            .as_ref()
+            .is_ok_and(|function| function.spec.web.owns_cors);
     let is_preflight = origin.is_some() && cors::is_preflight(&head);
-    // The function answers the preflight request of an asynchronous call too, but the 202 is the gateway's.
+    // The function answers the preflight request of an asynchronous call too, but the 202 is the
+    // gateway's.
     let is_stored = is_async && !is_preflight;
-    let origin = origin.filter(|_| (!owns_cors || is_stored) && !gateway.own.is_same_origin_only(target.path()));
+    let origin = origin
+        .filter(|_| (!owns_cors || is_stored) && !gateway.own.is_same_origin_only(target.path()));
     let cors = gateway.pages.cors_for(&head);
     if is_preflight && is_admitted && !owns_cors {
         return outcome.answer(cors::preflight(cors, &head, origin.as_ref()));
@@ -226,14 +271,42 @@ pub(crate) async fn serve_request(
         Ok(Route::Function(call) | Route::Async(call)) => match function {
             // Boxed to keep the future of synchronous calls small.
             Ok(function) if is_stored => {
-                Box::pin(enqueue::serve(&connection, function, call.path_offset, head, body, outcome)).await
+                Box::pin(enqueue::serve(
+                    &connection,
+                    function,
+                    call.path_offset,
+                    head,
+                    body,
+                    outcome,
+                ))
+                .await
             }
             Ok(function) => serve_call(&connection, function, call, head, body, outcome).await,
             Err(rejection) => outcome.reject(rejection),
         },
-        Ok(Route::Callback(callback)) => Box::pin(enqueue::serve_callback(&connection, callback, &head, outcome)).await,
-        Ok(Route::Event(call)) => Box::pin(publish::serve(&connection, call, head, body, outcome)).await,
-        Ok(Route::Own) => Box::pin(own::serve(&connection, stream.as_deref(), &head, &target, body, outcome)).await,
+        Ok(Route::Callback(callback)) => {
+            Box::pin(enqueue::serve_callback(
+                &connection,
+                callback,
+                &head,
+                outcome,
+            ))
+            .await
+        }
+        Ok(Route::Event(call)) => {
+            Box::pin(publish::serve(&connection, call, head, body, outcome)).await
+        }
+        Ok(Route::Own) => {
+            Box::pin(own::serve(
+                &connection,
+                stream.as_deref(),
+                &head,
+                &target,
+                body,
+                outcome,
+            ))
+            .await
+        }
         Err(rejection) => outcome.reject(rejection),
     };
     if let Some(origin) = &origin {
@@ -252,14 +325,26 @@ pub(crate) async fn serve_request(
 /// Tells the client if its connection ends with this response.
 fn announce_close(connection: &Connection, response: &mut Response<Body>, is_http1: bool) {
     // The client's next connection to the Service goes straight to a pod.
-    let is_detour =
-        connection.service.is_some() && connection.service_function().is_some_and(|it| it.services.is_direct());
-    // hyper may close a connection with an unread body unannounced, and the client's retry would fail on it.
-    let is_spent = connection.activity.is_body_unread() && response.headers().contains_key(header::RETRY_AFTER);
+    let is_detour = connection.service.is_some()
+        && connection
+            .service_function()
+            .is_some_and(|it| it.services.is_direct());
+    // hyper may close a connection with an unread body unannounced, and the client's retry would
+    // fail on it.
+    let is_spent = connection.activity.is_body_unread()
+        && response.headers().contains_key(header::RETRY_AFTER);
     if !is_http1 {
-        connection.service.iter().filter(|_| is_detour).for_each(|service| service.goaway.notify_one());
-    } else if (is_detour || is_spent || connection.is_last()) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        connection
+            .service
+            .iter()
+            .filter(|_| is_detour)
+            .for_each(|service| service.goaway.notify_one());
+    } else if (is_detour || is_spent || connection.is_last())
+        && response.status() != StatusCode::SWITCHING_PROTOCOLS
+    {
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 }
 
@@ -267,17 +352,21 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, is_htt
 fn check_host(gateway: &Gateway, head: &request::Parts) -> Result<Option<String>, Rejection> {
     let host = router::function_host(head, gateway.table.view().host_rules())?;
     gateway.pages.check_local(head).inspect_err(|untrusted| {
-        // Browsers hide the response from the page's developer. Logged once: a page can send thousands of requests.
+        // Browsers hide the response from the page's developer. Logged once: a page can send
+        // thousands of requests.
         if !gateway.pages.has_reported.swap(true, Ordering::Relaxed) {
-            let (origin, host) = (head.headers.get(header::ORIGIN), head.headers.get(header::HOST));
+            let (origin, host) = (
+                head.headers.get(header::ORIGIN),
+                head.headers.get(header::HOST),
+            );
             tracing::warn!(?origin, ?host, "rejected a request: {untrusted}");
         }
     })?;
     Ok(host)
 }
 
-/// Serves an authorized synchronous call: answers in place of the function where its annotations say so, and forwards
-/// the call otherwise.
+/// Serves an authorized synchronous call: answers in place of the function where its annotations
+/// say so, and forwards the call otherwise.
 async fn serve_call(
     connection: &Connection,
     mut function: Arc<Function>,
@@ -287,10 +376,22 @@ async fn serve_call(
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     let gateway = &*connection.core.gateway;
-    let user_agent = || head.headers.get(header::USER_AGENT).map(HeaderValue::as_bytes);
-    let is_excluded = connection.service.as_ref().is_some_and(|service| service.is_passive(&head));
-    let is_passive =
-        is_excluded || no_wake::applies(&function.spec.web, &head.method, || call.path.clone(), user_agent);
+    let user_agent = || {
+        head.headers
+            .get(header::USER_AGENT)
+            .map(HeaderValue::as_bytes)
+    };
+    let is_excluded = connection
+        .service
+        .as_ref()
+        .is_some_and(|service| service.is_passive(&head));
+    let is_passive = is_excluded
+        || no_wake::applies(
+            &function.spec.web,
+            &head.method,
+            || call.path.clone(),
+            user_agent,
+        );
     if is_passive {
         outcome.set_passive(&function);
         if let Some(answer) = no_wake::answer(&function, is_excluded) {
@@ -318,40 +419,78 @@ async fn serve_call(
             Err(answer) => return outcome.answer_or_reject(answer),
         }
     }
-    // Only bodies that are buffered for retries are accounted. Waiting for a retry would count as activity.
+    // Only bodies that are buffered for retries are accounted. Waiting for a retry would count as
+    // activity.
     let has_retries = !function.spec.sync_calls.retry_delays.is_empty() && !is_passive;
     let client = has_retries.then(|| connection.client(&head.headers));
-    upstream::prepare(&mut head, call.path_offset, connection.peer_header(), &function.spec.upgrade_protocols);
+    upstream::prepare(
+        &mut head,
+        call.path_offset,
+        connection.peer_header(),
+        &function.spec.upgrade_protocols,
+    );
     mount.announce(&mut head.headers);
     let session = Session::extract(&function, &mut head.headers);
-    let kind = if is_passive { SlotUse::Passive } else { SlotUse::Synchronous };
-    let placement = Placement { kind, affinity: session.as_ref().map(|session| session.affinity) };
+    let kind = if is_passive {
+        SlotUse::Passive
+    } else {
+        SlotUse::Synchronous
+    };
+    let placement = Placement {
+        kind,
+        affinity: session.as_ref().map(|session| session.affinity),
+    };
     let mut outbound = Outbound::new(head, RequestBody::new(body, limits));
-    (outbound.host, outbound.is_untimed) = (mount.preserved_host().cloned(), connection.service.is_some());
-    let (core, now, trace, called) =
-        (&connection.core, Tick::of(outcome.started), &mut outcome.trace, Arc::clone(&function));
+    (outbound.host, outbound.is_untimed) = (
+        mount.preserved_host().cloned(),
+        connection.service.is_some(),
+    );
+    let (core, now, trace, called) = (
+        &connection.core,
+        Tick::of(outcome.started),
+        &mut outcome.trace,
+        Arc::clone(&function),
+    );
     let forwarded = match client {
         None => forward(core, called, outbound, placement, now, trace).await,
         // Boxed to keep the future of calls without retries small.
         Some(client) => {
-            Box::pin(retry::forward_with_retries(core, client, called, outbound, placement, now, trace)).await
+            Box::pin(retry::forward_with_retries(
+                core, client, called, outbound, placement, now, trace,
+            ))
+            .await
         }
     };
     match forwarded {
-        Ok(Forwarded { mut response, slot, cold_start, was_frozen }) => {
+        Ok(Forwarded {
+            mut response,
+            slot,
+            cold_start,
+            was_frozen,
+        }) => {
             let headers = response.response.headers_mut();
             headers::prepare_response(headers);
             mount.relocate(headers, &placement.endpoint(&slot).url);
             if let Some(session) = session {
                 session.bind(&function, slot.endpoint.tag, headers);
             }
-            append_server_timing(headers, cold_start.or(first_start).as_deref(), was_frozen, outcome.started);
+            append_server_timing(
+                headers,
+                cold_start.or(first_start).as_deref(),
+                was_frozen,
+                outcome.started,
+            );
             respond::relay(response, slot, outcome)
         }
         Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
         Err(ForwardFailure::Unsent(_)) => {
             // The function may have gone to sleep meanwhile.
-            let now = gateway.table.view().function(&function.id).filter(|_| is_passive).cloned();
+            let now = gateway
+                .table
+                .view()
+                .function(&function.id)
+                .filter(|_| is_passive)
+                .cloned();
             let answer = now.and_then(|now| no_wake::answer(&now, is_excluded));
             outcome.answer_or_reject(answer.unwrap_or(Err(Rejection::ConnectFailed)))
         }
@@ -359,45 +498,88 @@ async fn serve_call(
     }
 }
 
-/// Checks the limits of a synchronous call that are known from its head, and returns those of its body.
+/// Checks the limits of a synchronous call that are known from its head, and returns those of its
+/// body.
 fn check_call(
     connection: &Connection,
     function: &Function,
     head: &request::Parts,
     body: &ClientBody,
 ) -> Result<BodyLimits, Rejection> {
-    let Gateway { admission, events, limits, stats, .. } = &*connection.core.gateway;
+    let Gateway {
+        admission,
+        events,
+        limits,
+        stats,
+        ..
+    } = &*connection.core.gateway;
     let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
-    if !admission.admits_call(connection.peer.ip(), &function.live, requests, || events.backlog(&function.id)) {
+    if !admission.admits_call(connection.peer.ip(), &function.live, requests, || {
+        events.backlog(&function.id)
+    }) {
         return Err(Rejection::TooManyConnections);
     }
-    if body.size_hint().exact().is_some_and(|length| length > limits.body_bytes) {
-        return Err(Rejection::BodyTooLarge { limit: limits.body_bytes });
+    if body
+        .size_hint()
+        .exact()
+        .is_some_and(|length| length > limits.body_bytes)
+    {
+        return Err(Rejection::BodyTooLarge {
+            limit: limits.body_bytes,
+        });
     }
     // A gRPC stream may pause between messages for any time, like a WebSocket.
     let is_grpc = function.spec.protocol == UpstreamProtocol::H2c
-        && head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    let bytes_per_second = if is_grpc { 0 } else { limits.body_bytes_per_second };
-    Ok(BodyLimits { bytes_per_second, ..body_limits(limits) })
+        && head
+            .headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let bytes_per_second = if is_grpc {
+        0
+    } else {
+        limits.body_bytes_per_second
+    };
+    Ok(BodyLimits {
+        bytes_per_second,
+        ..body_limits(limits)
+    })
 }
 
 /// Adds `Server-Timing` to that of the function, if it has any.
-fn append_server_timing(headers: &mut HeaderMap, cold_start: Option<&ColdStart>, was_frozen: bool, started: Instant) {
-    if let Some(timing) = server_timing(cold_start, was_frozen, started).and_then(|it| HeaderValue::try_from(it).ok()) {
+fn append_server_timing(
+    headers: &mut HeaderMap,
+    cold_start: Option<&ColdStart>,
+    was_frozen: bool,
+    started: Instant,
+) {
+    if let Some(timing) =
+        server_timing(cold_start, was_frozen, started).and_then(|it| HeaderValue::try_from(it).ok())
+    {
         headers.append(HeaderName::from_static("server-timing"), timing);
     }
 }
 
 /// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.
-fn server_timing(cold_start: Option<&ColdStart>, was_frozen: bool, started: Instant) -> Option<String> {
+fn server_timing(
+    cold_start: Option<&ColdStart>,
+    was_frozen: bool,
+    started: Instant,
+) -> Option<String> {
     let frozen = || format!("frozen;dur={:.3}", started.elapsed().as_secs_f64() * 1000.0);
-    cold_start.map(ColdStart::server_timing).or_else(|| was_frozen.then(frozen))
+    cold_start
+        .map(ColdStart::server_timing)
+        .or_else(|| was_frozen.then(frozen))
 }
 
-/// Finds the function that [`FunctionCall::name`] names. A database must not get HTTP requests, parts of which it may
-/// take for commands.
+/// Finds the function that [`FunctionCall::name`] names. A database must not get HTTP requests,
+/// parts of which it may take for commands.
 fn find<'v>(view: &'v View, name: &str, is_by_host: bool) -> Option<&'v Arc<Function>> {
-    (if is_by_host { view.route_host(name) } else { view.route(name) }).filter(|function| !function.spec.is_tcp)
+    (if is_by_host {
+        view.route_host(name)
+    } else {
+        view.route(name)
+    })
+    .filter(|function| !function.spec.is_tcp)
 }
 
 /// Finds the function and checks that the caller may call this path.
@@ -407,11 +589,26 @@ async fn admit(
     head: &request::Parts,
 ) -> Result<Arc<Function>, Rejection> {
     let function = match &connection.service {
-        Some(_) => connection.service_function().filter(|it| !it.spec.is_tcp).inspect(|it| service::count(it)),
-        None => find(&connection.core.gateway.table.view(), call.name, call.is_by_host).cloned(),
+        Some(_) => connection
+            .service_function()
+            .filter(|it| !it.spec.is_tcp)
+            .inspect(|it| service::count(it)),
+        None => find(
+            &connection.core.gateway.table.view(),
+            call.name,
+            call.is_by_host,
+        )
+        .cloned(),
     };
     let visibility = match &function {
-        Some(_) if connection.service.as_ref().is_some_and(|service| service.is_admitted) => Visibility::Public,
+        Some(_)
+            if connection
+                .service
+                .as_ref()
+                .is_some_and(|service| service.is_admitted) =>
+        {
+            Visibility::Public
+        }
         Some(function) => visibility::of_path(&function.spec, &call.path),
         None => Visibility::Private,
     };
@@ -420,11 +617,18 @@ async fn admit(
     }
     // Also for unknown functions, so that response times do not distinguish them from private ones.
     let caller = connection.caller(head).await;
-    if let Some(denied) = function.as_ref().filter(|to| !visibility::is_internal(&caller, &to.id, &to.spec)) {
+    if let Some(denied) = function
+        .as_ref()
+        .filter(|to| !visibility::is_internal(&caller, &to.id, &to.spec))
+    {
         connection.record_denial(&caller, denied);
     }
     let function = visibility::authorize_private(&caller, function)?;
-    connection.core.gateway.proxy_warnings.check(&head.headers, &caller, &function.id);
+    connection
+        .core
+        .gateway
+        .proxy_warnings
+        .check(&head.headers, &caller, &function.id);
     Ok(function)
 }
 
@@ -437,7 +641,8 @@ struct Forwarded<R = UpstreamResponse> {
     was_frozen: bool,
 }
 
-/// Waits for an endpoint and a slot, then sends the request. Retries with another endpoint while nothing was sent.
+/// Waits for an endpoint and a slot, then sends the request. Retries with another endpoint while
+/// nothing was sent.
 async fn forward<R: Offer>(
     core: &Core,
     mut function: Arc<Function>,
@@ -455,41 +660,69 @@ async fn forward<R: Offer>(
             return Err(ForwardFailure::Unsent(request));
         }
         let waiting_max = limits.waiting_per_function;
-        let timeout = limits.wake_timeout.unwrap_or(function.spec.sync_calls.http_timeout);
-        let ready = wake::ready::<true>(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await?;
+        let timeout = limits
+            .wake_timeout
+            .unwrap_or(function.spec.sync_calls.http_timeout);
+        let ready = wake::ready::<true>(
+            &gateway.table,
+            &*gateway.wake,
+            function,
+            waiting_max,
+            timeout,
+        )
+        .await?;
         ready.record(gateway, trace);
         function = ready.function;
         cold_start = ready.cold_start.or(cold_start);
-        let slot = placement.acquire(gateway, &function, now, attempts > 0, limits.slot_timeout).await?;
+        let slot = placement
+            .acquire(gateway, &function, now, attempts > 0, limits.slot_timeout)
+            .await?;
         if let Some(slot) = slot {
-            let timeout = if request.is_untimed() { UNTIMED } else { function.spec.sync_calls.http_timeout };
-            let was_frozen =
-                function.spec.freeze_for.is_some() && function.live.freezing.is_frozen(&slot.endpoint.pod, now);
+            let timeout = if request.is_untimed() {
+                UNTIMED
+            } else {
+                function.spec.sync_calls.http_timeout
+            };
+            let was_frozen = function.spec.freeze_for.is_some()
+                && function.live.freezing.is_frozen(&slot.endpoint.pod, now);
             trace::begin_attempt(trace, &slot, &mut request);
-            let sent = upstream::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
+            let sent =
+                upstream::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
             trace::end_attempt(trace, &sent);
             match sent {
                 Ok(response) => {
                     if was_frozen {
                         function.live.freezing.thawed(&slot.endpoint.pod);
                     }
-                    return Ok(Forwarded { response, slot, cold_start, was_frozen });
+                    return Ok(Forwarded {
+                        response,
+                        slot,
+                        cold_start,
+                        was_frozen,
+                    });
                 }
                 Err(ForwardFailure::Unsent(back)) => request = back,
                 Err(failure) => return Err(failure),
             }
             attempts += 1;
             let is_lagging = slot.endpoint.is_lagging();
-            let _waiting = is_lagging.then(|| wake::WaitingRequest::enter(&function, waiting_max)).transpose()?;
+            let _waiting = is_lagging
+                .then(|| wake::WaitingRequest::enter(&function, waiting_max))
+                .transpose()?;
             drop(slot);
             if attempts >= CONNECT_ATTEMPTS_MAX {
-                if !is_lagging || Tick::of(clock::now()) >= now + limits.wake_timeout.unwrap_or(timeout) {
+                if !is_lagging
+                    || Tick::of(clock::now()) >= now + limits.wake_timeout.unwrap_or(timeout)
+                {
                     return Err(ForwardFailure::Unsent(request));
                 }
                 tokio::time::sleep(SERVICE_PAUSE).await;
             } else if attempts as usize >= function.endpoints.len() {
-                // All endpoints refused: the view is about to change, or the function is overloaded.
-                let _changed = tokio::time::timeout(CONNECT_PAUSE, function.live.changed()).await.is_ok();
+                // All endpoints refused: the view is about to change, or the function is
+                // overloaded.
+                let _changed = tokio::time::timeout(CONNECT_PAUSE, function.live.changed())
+                    .await
+                    .is_ok();
             }
         }
         let current = gateway.table.view().function(&function.id).cloned();

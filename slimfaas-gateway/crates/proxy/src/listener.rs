@@ -37,26 +37,29 @@ use crate::timeouts::{ClientStream, ClientTimeouts, ConnectionActivity, Response
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
 const H2_CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// Divisor of the windows of connections without a permit of [`Gateway::h2_windows`]. The result matches what an
-/// HTTP/1.1 connection may buffer.
+/// Divisor of the windows of connections without a permit of [`Gateway::h2_windows`]. The result
+/// matches what an HTTP/1.1 connection may buffer.
 const H2_NARROWER: u32 = 16;
 
-/// Bytes of an HTTP/2 response that are buffered for a slow client, besides the last piece. This fills one frame.
+/// Bytes of an HTTP/2 response that are buffered for a slow client, besides the last piece. This
+/// fills one frame.
 const H2_SEND_BYTES: usize = 16 * 1024;
 
-/// HTTP/2 keep-alive settings. A client that disappears silently is detected after interval plus timeout.
+/// HTTP/2 keep-alive settings. A client that disappears silently is detected after interval plus
+/// timeout.
 const H2_PING_INTERVAL: Duration = Duration::from_secs(60);
 const H2_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// hyper's servers for connections with wide and with narrow HTTP/2 windows.
 pub(crate) type Servers = [Rc<auto::Builder<StreamExecutor>>; 2];
 
-/// Runs one core until drained; call it on a thread of its own. It keeps at most `idle_upstream_max` unused connections
-/// to functions.
+/// Runs one core until drained; call it on a thread of its own. It keeps at most
+/// `idle_upstream_max` unused connections to functions.
 ///
 /// # Errors
 ///
-/// Fails if the runtime cannot be created, a listener cannot be registered, or an accept loop panics.
+/// Fails if the runtime cannot be created, a listener cannot be registered, or an accept loop
+/// panics.
 pub fn run(
     listeners: Vec<std::net::TcpListener>,
     service_ports: ServicePorts,
@@ -65,21 +68,46 @@ pub fn run(
     deliveries: Deliveries,
     drain: drain::Watch,
 ) -> io::Result<()> {
-    let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build_local(LocalOptions::default())?;
     runtime.block_on(async move {
         let buffers = Rc::<ReadBuffers>::default();
         let connector = Arc::clone(&gateway.connector);
         let limits = pool_limits(&gateway.limits, idle_upstream_max);
-        let pool = Pool::new(limits, Rc::clone(&buffers), connector, gateway.admission.clone());
+        let pool = Pool::new(
+            limits,
+            Rc::clone(&buffers),
+            connector,
+            gateway.admission.clone(),
+        );
         let streams = StreamExecutor::default();
-        let servers = [1, H2_NARROWER].map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
-        let core = Rc::new(Core { gateway, pool, streams, buffers, date: HttpDate::default() });
+        let servers = [1, H2_NARROWER]
+            .map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
+        let core = Rc::new(Core {
+            gateway,
+            pool,
+            streams,
+            buffers,
+            date: HttpDate::default(),
+        });
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let listener = TcpListener::from_std(listener)?;
-            accepting.spawn_local(accept(listener, None, Rc::clone(&core), servers.clone(), drain.clone()));
+            accepting.spawn_local(accept(
+                listener,
+                None,
+                Rc::clone(&core),
+                servers.clone(),
+                drain.clone(),
+            ));
         }
-        accepting.spawn_local(service::listen(service_ports, Rc::clone(&core), servers, drain.clone()));
+        accepting.spawn_local(service::listen(
+            service_ports,
+            Rc::clone(&core),
+            servers,
+            drain.clone(),
+        ));
         accepting.spawn_local(deliver::run(Rc::clone(&core), deliveries, drain.clone()));
         let mut end = drain.clone();
         drop(drain);
@@ -93,7 +121,8 @@ pub fn run(
     })
 }
 
-/// Waits until all connections, which each hold a reference to the core, have closed or the drain times out.
+/// Waits until all connections, which each hold a reference to the core, have closed or the drain
+/// times out.
 async fn core_idle(core: &Rc<Core>, mut end: drain::Watch) {
     let idle = async {
         while Rc::strong_count(core) > 1 {
@@ -128,7 +157,11 @@ fn client_timeouts(limits: &Limits) -> ClientTimeouts {
     }
 }
 
-fn server(limits: &Limits, narrower: u32, streams: StreamExecutor) -> auto::Builder<StreamExecutor> {
+fn server(
+    limits: &Limits,
+    narrower: u32,
+    streams: StreamExecutor,
+) -> auto::Builder<StreamExecutor> {
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()
@@ -155,8 +188,12 @@ pub(crate) async fn accept(
     [wide, narrow]: Servers,
     mut drain: drain::Watch,
 ) {
-    // Only the local mode identifies callers by the exact address that they connect to, which takes a system call.
-    let listening = listener.local_addr().ok().filter(|_| !core.gateway.pages.checks_all());
+    // Only the local mode identifies callers by the exact address that they connect to, which takes
+    // a system call.
+    let listening = listener
+        .local_addr()
+        .ok()
+        .filter(|_| !core.gateway.pages.checks_all());
     loop {
         let accepted = tokio::select! {
             biased; // a drained core must not take another connection
@@ -165,14 +202,33 @@ pub(crate) async fn accept(
         };
         match accepted {
             Ok((stream, peer)) => {
-                let Some(local) = listening.or_else(|| stream.local_addr().ok()) else { continue };
+                let Some(local) = listening.or_else(|| stream.local_addr().ok()) else {
+                    continue;
+                };
                 let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
-                let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else { continue };
-                let mut connection = Connection::new(&core, &stream, peer, local, drain.clone(), activity, admitted);
-                if service.as_ref().is_some_and(|function| !connection.bind_to_service(&stream, function)) {
+                let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else {
+                    continue;
+                };
+                let mut connection = Connection::new(
+                    &core,
+                    &stream,
+                    peer,
+                    local,
+                    drain.clone(),
+                    activity,
+                    admitted,
+                );
+                if service
+                    .as_ref()
+                    .is_some_and(|function| !connection.bind_to_service(&stream, function))
+                {
                     continue;
                 }
-                let server = Rc::clone(if connection.has_wide_windows() { &wide } else { &narrow });
+                let server = Rc::clone(if connection.has_wide_windows() {
+                    &wide
+                } else {
+                    &narrow
+                });
                 spawn_connection(stream, Rc::new(connection), server, drain.clone());
             }
             Err(error) => {
@@ -184,7 +240,10 @@ pub(crate) async fn accept(
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a connection's task is held by its drain watch")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a connection's task is held by its drain watch"
+)]
 fn spawn_connection(
     stream: TcpStream,
     connection: Rc<Connection>,
@@ -215,13 +274,22 @@ async fn serve_connection(
     let io = if connection.allows_fast_path() {
         let serving = pin!(fast_path::serve(&connection, io));
         let is_in_use = |_: Pin<&mut _>| connection.activity.unused_since().is_none();
-        supervise(&connection, limits, &mut drain, serving, is_in_use).await.flatten()
+        supervise(&connection, limits, &mut drain, serving, is_in_use)
+            .await
+            .flatten()
     } else {
         Some(io)
     };
     if let Some(io) = io {
         // Boxed to keep the future of other connections small.
-        Box::pin(serve_with_hyper(io, &connection, &server, limits, &mut drain)).await;
+        Box::pin(serve_with_hyper(
+            io,
+            &connection,
+            &server,
+            limits,
+            &mut drain,
+        ))
+        .await;
     }
     if connection.activity.is_stalled() {
         gateway.stats.slow_readers.add(1, &[]);
@@ -244,8 +312,8 @@ async fn serve_with_hyper(
             served.core.streams.expect(&stream);
             stream
         });
-        // Boxed, so that a rejected HTTP/2 request whose response is never read stays small. An `async` block around
-        // the future would double its size.
+        // Boxed, so that a rejected HTTP/2 request whose response is never read stays small. An
+        // `async` block around the future would double its size.
         Box::pin(serve_request(Rc::clone(&served), request, stream)).map(Ok::<_, Infallible>)
     });
     let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
@@ -259,8 +327,8 @@ async fn serve_with_hyper(
     }
 }
 
-/// Serves the connection until it ends, the client times out, or the drain starts. On drain, `finish` is called and
-/// returns whether requests are still in flight.
+/// Serves the connection until it ends, the client times out, or the drain starts. On drain,
+/// `finish` is called and returns whether requests are still in flight.
 async fn supervise<F: Future>(
     connection: &Connection,
     limits: ClientTimeouts,
@@ -308,7 +376,8 @@ async fn goaway(connection: &Connection) {
     }
 }
 
-/// Resolves when the connection times out. Until then, aborts HTTP/2 requests whose responses are read too slowly.
+/// Resolves when the connection times out. Until then, aborts HTTP/2 requests whose responses are
+/// read too slowly.
 async fn watch(connection: &Connection, limits: ClientTimeouts) -> TooSlow {
     loop {
         let now = Tick::of(clock::now());

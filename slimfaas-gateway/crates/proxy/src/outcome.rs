@@ -21,14 +21,15 @@ use crate::upstream::ResponseFault;
 /// Status that is logged and counted when the client closed the connection, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the connection: hyper
-/// drops a request's future for no other reason.
+/// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the
+/// connection: hyper drops a request's future for no other reason.
 pub(crate) struct RequestOutcome {
     pub(crate) connection: Rc<Connection>,
     pub(crate) function: Option<Arc<Function>>,
     method: Method,
     is_http2: bool,
-    /// The path, kept only for the access log or a trace. It excludes the query, which may contain a token.
+    /// The path, kept only for the access log or a trace. It excludes the query, which may contain
+    /// a token.
     path: Option<Box<str>>,
     pub(crate) started: Instant,
     pub(crate) trace: Trace,
@@ -38,7 +39,8 @@ pub(crate) struct RequestOutcome {
     is_passive: bool,
 }
 
-/// The outcome of a response that the gateway streams itself. A client that disconnects from it is not a failure.
+/// The outcome of a response that the gateway streams itself. A client that disconnects from it is
+/// not a failure.
 pub(crate) struct OpenOutcome(Option<RequestOutcome>);
 
 impl OpenOutcome {
@@ -73,14 +75,20 @@ impl RequestOutcome {
         path: impl Fn() -> &'p str,
         parent: Option<&HeaderValue>,
     ) -> Self {
-        connection.core.gateway.stats.in_progress.fetch_add(1, Ordering::Relaxed);
+        connection
+            .core
+            .gateway
+            .stats
+            .in_progress
+            .fetch_add(1, Ordering::Relaxed);
         connection.activity.request_began();
         if !is_http2 {
             connection.release_windows();
         }
         let started = clock::now();
         let trace = trace::begin(connection, parent, &path, started);
-        let is_shown = trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
+        let is_shown =
+            trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
         Self {
             connection: Rc::clone(connection),
             function: None,
@@ -97,7 +105,11 @@ impl RequestOutcome {
 
     /// Marks the request as an authorized call of `function`.
     pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
-        self.connection.core.gateway.wake.called(function, Tick::of(self.started));
+        self.connection
+            .core
+            .gateway
+            .wake
+            .called(function, Tick::of(self.started));
         (self.function, self.is_passive) = (Some(Arc::clone(function)), false);
     }
 
@@ -145,7 +157,9 @@ impl RequestOutcome {
         self.settled = true;
         let now = clock::now();
         let took = now.duration_since(self.started);
-        self.connection.activity.request_ended(Tick::of(now), self.is_http2);
+        self.connection
+            .activity
+            .request_ended(Tick::of(now), self.is_http2);
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
         stats.ended(self.function.as_deref(), &self.method, self.status, took);
@@ -153,7 +167,8 @@ impl RequestOutcome {
             if !self.is_passive {
                 function.live.note_call(Tick::of(now));
             }
-            self.connection.count_call(function, self.status, Tick::of(now));
+            self.connection
+                .count_call(function, self.status, Tick::of(now));
         }
         match end {
             RequestEnd::Complete => {}
@@ -171,7 +186,9 @@ impl RequestOutcome {
     fn summary(&self, end: RequestEnd<'_>) -> RequestSummary<'_> {
         let (error, is_failure) = match end {
             RequestEnd::Complete => (None, self.status >= 500),
-            RequestEnd::Rejected(rejection) => (Some(rejection.name()), rejection.side() != Side::Client),
+            RequestEnd::Rejected(rejection) => {
+                (Some(rejection.name()), rejection.side() != Side::Client)
+            }
             RequestEnd::ClientGone => (Some("client-gone"), false),
             RequestEnd::Cut(_) => (Some("response-cut"), true),
         };

@@ -1,5 +1,5 @@
-//! The interface to the routes that the gateway answers itself. The proxy knows none of them: it passes on every
-//! request that is not for a function.
+//! The interface to the routes that the gateway answers itself. The proxy knows none of them: it
+//! passes on every request that is not for a function.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,12 +29,17 @@ use crate::trace::{self, Trace};
 /// The handler of all requests that are not for a function.
 pub trait OwnRoutes: Send + Sync + 'static {
     /// Routes, authorizes and answers a request. It runs on a traffic thread, so it must not block.
-    fn serve<'a>(&'a self, request: OwnRequest<'a>) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>>;
+    fn serve<'a>(
+        &'a self,
+        request: OwnRequest<'a>,
+    ) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>>;
 
-    /// Returns whether responses for `path` must never get CORS headers, even for an allowed origin.
+    /// Returns whether responses for `path` must never get CORS headers, even for an allowed
+    /// origin.
     fn is_same_origin_only(&self, path: &str) -> bool;
 
-    /// Returns whether a value of `Authorization` has a token for these routes, which no function may receive.
+    /// Returns whether a value of `Authorization` has a token for these routes, which no function
+    /// may receive.
     fn is_own_token(&self, authorization: &[u8]) -> bool;
 }
 
@@ -66,7 +71,8 @@ pub struct OwnRequest<'a> {
 }
 
 impl OwnRequest<'_> {
-    /// Counts the request against the connection budget. Every route except health probes must call this first.
+    /// Counts the request against the connection budget. Every route except health probes must call
+    /// this first.
     ///
     /// # Errors
     ///
@@ -85,9 +91,14 @@ impl OwnRequest<'_> {
         self.connection.caller(self.head).await
     }
 
-    /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to `target`.
+    /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to
+    /// `target`.
     pub fn warn_if_forwarded(&self, caller: &Caller, target: &FunctionId) {
-        self.connection.core.gateway.proxy_warnings.check(&self.head.headers, caller, target);
+        self.connection
+            .core
+            .gateway
+            .proxy_warnings
+            .check(&self.head.headers, caller, target);
     }
 
     /// Returns whether the names of private functions and jobs are hidden from external callers.
@@ -100,8 +111,8 @@ impl OwnRequest<'_> {
         self.connection.is_agent
     }
 
-    /// Returns whether the gateway runs in local mode and the request comes from the same machine. Cross-origin
-    /// requests and requests with forwarding headers do not count.
+    /// Returns whether the gateway runs in local mode and the request comes from the same machine.
+    /// Cross-origin requests and requests with forwarding headers do not count.
     pub fn is_from_local_user(&self) -> bool {
         self.pages().checks_all()
             && self.connection.peer.ip().to_canonical().is_loopback()
@@ -125,29 +136,53 @@ impl OwnRequest<'_> {
         &self.connection.core.gateway.identity_headers
     }
 
-    /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return an empty body.
+    /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return
+    /// an empty body.
     ///
     /// # Errors
     ///
-    /// Fails if the body exceeds `limit` bytes or the memory budget, arrives too slowly, or is incomplete.
-    pub async fn read_body(&mut self, workload: FunctionId, limit: u64) -> Result<Bytes, OwnFailure> {
-        let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
-        if body.size_hint().exact().is_some_and(|length| length > limit) {
+    /// Fails if the body exceeds `limit` bytes or the memory budget, arrives too slowly, or is
+    /// incomplete.
+    pub async fn read_body(
+        &mut self,
+        workload: FunctionId,
+        limit: u64,
+    ) -> Result<Bytes, OwnFailure> {
+        let Some(body) = self.body.take() else {
+            return Ok(Bytes::new());
+        };
+        if body
+            .size_hint()
+            .exact()
+            .is_some_and(|length| length > limit)
+        {
             return Err(Rejection::BodyTooLarge { limit }.into());
         }
         let gateway = &self.connection.core.gateway;
-        let body = RequestBody::new(body, BodyLimits { bytes: limit, ..body_limits(&gateway.limits) });
-        let mut buffer = gateway.body_memory.buffer(self.client(), Purpose::Own(workload)).await?;
+        let body = RequestBody::new(
+            body,
+            BodyLimits {
+                bytes: limit,
+                ..body_limits(&gateway.limits)
+            },
+        );
+        let mut buffer = gateway
+            .body_memory
+            .buffer(self.client(), Purpose::Own(workload))
+            .await?;
         let arrival = Arc::clone(buffer.arrival());
         let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
         match arrival.unless_revoked(reading).await? {
             Ok(Ok(whole)) => Ok(whole),
             Ok(Err(_larger)) => Err(Rejection::BodyTooLarge { limit }.into()),
-            Err(fault) => Err(fault.rejection().map_or(OwnFailure::ClientGone, OwnFailure::Rejected)),
+            Err(fault) => Err(fault
+                .rejection()
+                .map_or(OwnFailure::ClientGone, OwnFailure::Rejected)),
         }
     }
 
-    /// Starts the producer span of a message for `destination`, and returns its context if the request is traced.
+    /// Starts the producer span of a message for `destination`, and returns its context if the
+    /// request is traced.
     pub fn begin_send(&mut self, destination: &str) -> Option<TraceContext> {
         trace::begin_send(self.trace, &destination.into()).0
     }
@@ -167,7 +202,14 @@ pub(crate) async fn serve(
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
-    let request = OwnRequest { head, target, connection, stream, body: Some(body), trace: &mut outcome.trace };
+    let request = OwnRequest {
+        head,
+        target,
+        connection,
+        stream,
+        body: Some(body),
+        trace: &mut outcome.trace,
+    };
     let served = connection.core.gateway.own.serve(request).await;
     match served {
         Ok(response) => outcome.answer(response),

@@ -1,8 +1,9 @@
 //! Protects against cross-site requests from browsers, by a request's headers.
 //!
-//! A connection identifies where a browser runs (a pod, a laptop), not the author of the page that sends the request.
-//! `Origin` identifies pages of other sites. `Host` identifies pages whose domain was made to resolve to the gateway's
-//! address (DNS rebinding), which the browser treats as the same site.
+//! A connection identifies where a browser runs (a pod, a laptop), not the author of the page that
+//! sends the request. `Origin` identifies pages of other sites. `Host` identifies pages whose
+//! domain was made to resolve to the gateway's address (DNS rebinding), which the browser treats as
+//! the same site.
 
 use std::sync::atomic::AtomicBool;
 
@@ -25,10 +26,15 @@ pub enum Untrusted {
     )]
     Origin,
     /// `Host` has an unknown name, as in DNS rebinding.
-    #[error("the header Host has an unknown name: if it is the gateway's, add it to SlimFaas__AllowedHosts")]
+    #[error(
+        "the header Host has an unknown name: if it is the gateway's, add it to SlimFaas__AllowedHosts"
+    )]
     Host,
-    /// The dashboard's header is missing. The request may come from a link or form, with the user's login cookies.
-    #[error("this port only serves the dashboard: send its header SlimFaas-Dashboard: 1, or use the gateway's port")]
+    /// The dashboard's header is missing. The request may come from a link or form, with the user's
+    /// login cookies.
+    #[error(
+        "this port only serves the dashboard: send its header SlimFaas-Dashboard: 1, or use the gateway's port"
+    )]
     NotDashboard,
 }
 
@@ -43,7 +49,11 @@ pub struct Pages {
 impl Pages {
     /// Reads the allowed origins and hosts from the configuration.
     pub fn new(config: &Config) -> Self {
-        Self { cors: config.cors.clone(), hosts: config.host_rules(), has_reported: AtomicBool::new(false) }
+        Self {
+            cors: config.cors.clone(),
+            hosts: config.host_rules(),
+            has_reported: AtomicBool::new(false),
+        }
     }
 
     /// Returns whether requests are checked even if they are for public functions.
@@ -51,13 +61,17 @@ impl Pages {
         self.hosts.namespace.is_none()
     }
 
-    /// Returns whether the request comes from a page that is neither the gateway's own nor of a listed origin.
+    /// Returns whether the request comes from a page that is neither the gateway's own nor of a
+    /// listed origin.
     pub(crate) fn is_foreign(&self, head: &request::Parts) -> bool {
-        let Some(origin) = head.headers.get(header::ORIGIN) else { return false };
+        let Some(origin) = head.headers.get(header::ORIGIN) else {
+            return false;
+        };
         !self.is_own(origin, head) && !self.is_listed(origin)
     }
 
-    /// Checks that an administrative request does not come from a web page other than the gateway's own.
+    /// Checks that an administrative request does not come from a web page other than the gateway's
+    /// own.
     ///
     /// # Errors
     ///
@@ -70,7 +84,8 @@ impl Pages {
         }
     }
 
-    /// Rejects cross-site requests in local mode: they must not reach the processes on a developer's machine.
+    /// Rejects cross-site requests in local mode: they must not reach the processes on a
+    /// developer's machine.
     pub(crate) fn check_local(&self, head: &request::Parts) -> Result<(), Untrusted> {
         if !self.checks_all() {
             return Ok(());
@@ -81,21 +96,40 @@ impl Pages {
         let is_trusted = self.cors == CorsOrigins::Any
             || !self.is_foreign(head) && !is_embedded(&head.headers)
             || self.is_from_local_function(head);
-        if is_trusted { Ok(()) } else { Err(Untrusted::Origin) }
+        if is_trusted {
+            Ok(())
+        } else {
+            Err(Untrusted::Origin)
+        }
     }
 
-    /// Returns the CORS policy for a request. In local mode, the pages of functions may use the gateway's own host.
+    /// Returns the CORS policy for a request. In local mode, the pages of functions may use the
+    /// gateway's own host.
     pub(crate) fn cors_for(&self, head: &request::Parts) -> &CorsOrigins {
-        if self.checks_all() && self.is_from_local_function(head) { &CorsOrigins::Any } else { &self.cors }
+        if self.checks_all() && self.is_from_local_function(head) {
+            &CorsOrigins::Any
+        } else {
+            &self.cors
+        }
     }
 
-    /// Returns whether a page of a function sent the request. Each has a site of its own, on the gateway's port.
+    /// Returns whether a page of a function sent the request. Each has a site of its own, on the
+    /// gateway's port.
     fn is_from_local_function(&self, head: &request::Parts) -> bool {
-        let page = head.headers.get(header::ORIGIN).or_else(|| head.headers.get(header::REFERER));
-        let authority = page.and_then(|url| url.to_str().ok()?.split_once("://")?.1.split('/').next());
-        authority.and_then(Host::parse).zip(host(head).and_then(Host::parse)).is_some_and(|(page, own)| {
-            page.port == own.port && (page.name == "localhost" || self.hosts.function_labels(&page.name).is_some())
-        })
+        let page = head
+            .headers
+            .get(header::ORIGIN)
+            .or_else(|| head.headers.get(header::REFERER));
+        let authority =
+            page.and_then(|url| url.to_str().ok()?.split_once("://")?.1.split('/').next());
+        authority
+            .and_then(Host::parse)
+            .zip(host(head).and_then(Host::parse))
+            .is_some_and(|(page, own)| {
+                page.port == own.port
+                    && (page.name == "localhost"
+                        || self.hosts.function_labels(&page.name).is_some())
+            })
     }
 
     /// Checks `Host`, which every browser sends, against DNS rebinding.
@@ -111,24 +145,39 @@ impl Pages {
     }
 
     fn is_own(&self, origin: &HeaderValue, head: &request::Parts) -> bool {
-        let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_scheme, rest)| rest);
+        let authority = origin
+            .to_str()
+            .ok()
+            .and_then(|origin| origin.split_once("://"))
+            .map(|(_scheme, rest)| rest);
         // Forms send the origin `null` if their page has `Referrer-Policy: no-referrer`.
-        let is_hidden = origin == "null" && head.headers.get(FETCH_SITE).is_some_and(|site| site == "same-origin");
-        let is_same = |host: &str| is_hidden || authority.is_some_and(|own| own.eq_ignore_ascii_case(host));
+        let is_hidden = origin == "null"
+            && head
+                .headers
+                .get(FETCH_SITE)
+                .is_some_and(|site| site == "same-origin");
+        let is_same =
+            |host: &str| is_hidden || authority.is_some_and(|own| own.eq_ignore_ascii_case(host));
         host(head).is_some_and(|host| is_same(host) && self.is_served(host))
     }
 
     fn is_listed(&self, origin: &HeaderValue) -> bool {
         match &self.cors {
-            // `*` allows reading public responses, not acting as the workload that runs the browser.
+            // `*` allows reading public responses, not acting as the workload that runs the
+            // browser.
             CorsOrigins::Any => false,
-            CorsOrigins::Listed(listed) => listed.iter().any(|one| one.as_bytes() == origin.as_bytes()),
+            CorsOrigins::Listed(listed) => {
+                listed.iter().any(|one| one.as_bytes() == origin.as_bytes())
+            }
         }
     }
 
-    /// Returns whether only the operator or the cluster's DNS can decide what this name resolves to.
+    /// Returns whether only the operator or the cluster's DNS can decide what this name resolves
+    /// to.
     fn is_known(&self, host: &str) -> bool {
-        let Some(host) = Host::parse(host) else { return false };
+        let Some(host) = Host::parse(host) else {
+            return false;
+        };
         match host.address() {
             // Browsers treat 0.0.0.0 as this machine, without marking the request as cross-site.
             Some(address) => !address.to_canonical().is_unspecified(),
@@ -138,21 +187,28 @@ impl Pages {
 
     /// Returns whether the name is known, or belongs to functions.
     fn is_served(&self, host: &str) -> bool {
-        self.is_known(host) || Host::parse(host).is_some_and(|host| self.hosts.function_labels(&host.name).is_some())
+        self.is_known(host)
+            || Host::parse(host)
+                .is_some_and(|host| self.hosts.function_labels(&host.name).is_some())
     }
 }
 
 /// The requested host; HTTP/2 has it in the target.
 fn host(head: &request::Parts) -> Option<&str> {
-    let named = head.headers.get(header::HOST).map(|host| host.to_str().unwrap_or("?"));
+    let named = head
+        .headers
+        .get(header::HOST)
+        .map(|host| host.to_str().unwrap_or("?"));
     named.or_else(|| head.uri.authority().map(|authority| authority.as_str()))
 }
 
-/// Returns whether a page of another site loads this as an image, script or frame, for which browsers send no `Origin`.
-/// Following a link is allowed.
+/// Returns whether a page of another site loads this as an image, script or frame, for which
+/// browsers send no `Origin`. Following a link is allowed.
 fn is_embedded(headers: &HeaderMap) -> bool {
     let is = |name: &HeaderName, value: &str| headers.get(name).is_some_and(|found| found == value);
-    is(&FETCH_SITE, "cross-site") && !is(&FETCH_DEST, "document") && !headers.contains_key(header::ORIGIN)
+    is(&FETCH_SITE, "cross-site")
+        && !is(&FETCH_DEST, "document")
+        && !headers.contains_key(header::ORIGIN)
 }
 
 #[cfg(test)]
@@ -161,15 +217,34 @@ mod tests {
 
     /// Returns the settings of a gateway in a cluster, in the namespace `functions`.
     fn cluster(cors: CorsOrigins) -> Pages {
-        let (gateway_names, namespace) = (vec!["gateway.corp".to_owned()], Some("functions".to_owned()));
-        let hosts = HostRules { function_domains: vec!["apps.corp".to_owned()], gateway_names, namespace };
-        Pages { cors, hosts, has_reported: AtomicBool::new(false) }
+        let (gateway_names, namespace) = (
+            vec!["gateway.corp".to_owned()],
+            Some("functions".to_owned()),
+        );
+        let hosts = HostRules {
+            function_domains: vec!["apps.corp".to_owned()],
+            gateway_names,
+            namespace,
+        };
+        Pages {
+            cors,
+            hosts,
+            has_reported: AtomicBool::new(false),
+        }
     }
 
     fn local(cors: CorsOrigins) -> Pages {
         let gateway_names = vec!["laptop".to_owned(), ".dev.example".to_owned()];
-        let hosts = HostRules { function_domains: vec!["localhost".to_owned()], gateway_names, namespace: None };
-        Pages { cors, hosts, has_reported: AtomicBool::new(false) }
+        let hosts = HostRules {
+            function_domains: vec!["localhost".to_owned()],
+            gateway_names,
+            namespace: None,
+        };
+        Pages {
+            cors,
+            hosts,
+            has_reported: AtomicBool::new(false),
+        }
     }
 
     fn listed(origins: &[&str]) -> CorsOrigins {
@@ -200,7 +275,11 @@ mod tests {
             ("slimfaas:5000", true, false),
             ("slimfaas.functions", true, false),
             ("slimfaas.functions.svc", true, false),
-            ("slimfaas-0.slimfaas.functions.svc.cluster.local:5000", true, false),
+            (
+                "slimfaas-0.slimfaas.functions.svc.cluster.local:5000",
+                true,
+                false,
+            ),
             ("slimfaas.other", false, false),
             ("a.b.functions", false, false),
             ("gateway.corp", true, false),
@@ -214,7 +293,11 @@ mod tests {
             ("shop.apps.corp", false, false),
             ("", false, false),
         ] {
-            assert_eq!((cluster.is_known(host), local.is_known(host)), (in_cluster, on_laptop), "{host:?}");
+            assert_eq!(
+                (cluster.is_known(host), local.is_known(host)),
+                (in_cluster, on_laptop),
+                "{host:?}"
+            );
         }
     }
 
@@ -223,20 +306,66 @@ mod tests {
         let own = ("host", "slimfaas.functions:5000");
         for (headers, cors, expected) in [
             (&[own][..], CorsOrigins::Any, false),
-            (&[own, ("origin", "http://slimfaas.functions:5000")], CorsOrigins::Any, false),
-            (&[own, ("origin", "http://slimfaas.functions")], CorsOrigins::Any, true),
-            (&[own, ("origin", "https://evil.example")], CorsOrigins::Any, true),
+            (
+                &[own, ("origin", "http://slimfaas.functions:5000")],
+                CorsOrigins::Any,
+                false,
+            ),
+            (
+                &[own, ("origin", "http://slimfaas.functions")],
+                CorsOrigins::Any,
+                true,
+            ),
+            (
+                &[own, ("origin", "https://evil.example")],
+                CorsOrigins::Any,
+                true,
+            ),
             (&[own, ("origin", "null")], CorsOrigins::Any, true),
-            (&[own, ("origin", "null"), ("sec-fetch-site", "same-origin")], CorsOrigins::Any, false),
+            (
+                &[own, ("origin", "null"), ("sec-fetch-site", "same-origin")],
+                CorsOrigins::Any,
+                false,
+            ),
             (&[own, ("origin", "")], CorsOrigins::Any, true),
-            (&[("host", "shop.apps.corp"), ("origin", "https://shop.apps.corp")], CorsOrigins::Any, false),
-            (&[("host", "shop.apps.corp"), ("origin", "https://blog.apps.corp")], CorsOrigins::Any, true),
+            (
+                &[
+                    ("host", "shop.apps.corp"),
+                    ("origin", "https://shop.apps.corp"),
+                ],
+                CorsOrigins::Any,
+                false,
+            ),
+            (
+                &[
+                    ("host", "shop.apps.corp"),
+                    ("origin", "https://blog.apps.corp"),
+                ],
+                CorsOrigins::Any,
+                true,
+            ),
             // The page's domain resolves to the gateway by now.
-            (&[("host", "evil.example"), ("origin", "http://evil.example")], CorsOrigins::Any, true),
-            (&[own, ("origin", "https://shop.example")], listed(&["https://shop.example"]), false),
-            (&[own, ("origin", "https://evil.example")], listed(&["https://shop.example"]), true),
+            (
+                &[("host", "evil.example"), ("origin", "http://evil.example")],
+                CorsOrigins::Any,
+                true,
+            ),
+            (
+                &[own, ("origin", "https://shop.example")],
+                listed(&["https://shop.example"]),
+                false,
+            ),
+            (
+                &[own, ("origin", "https://evil.example")],
+                listed(&["https://shop.example"]),
+                true,
+            ),
         ] {
-            assert_eq!(cluster(cors).is_foreign(&head(headers)), expected, "{headers:?}");
+            assert_eq!(
+                cluster(cors).is_foreign(&head(headers)),
+                expected,
+                "{headers:?}"
+            );
         }
     }
 
@@ -252,7 +381,11 @@ mod tests {
             (&[("host", "evil.example")], unknown),
         ] {
             let pages = cluster(listed(&["https://shop.example"]));
-            assert_eq!(pages.check_administration(&head(headers)), expected, "{headers:?}");
+            assert_eq!(
+                pages.check_administration(&head(headers)),
+                expected,
+                "{headers:?}"
+            );
         }
     }
 
@@ -263,25 +396,97 @@ mod tests {
         let embedded = ("sec-fetch-site", "cross-site");
         for (headers, cors, expected) in [
             (&[own][..], listed(&[]), Ok(())),
-            (&[own, ("origin", "http://localhost:30021")], listed(&[]), Ok(())),
-            (&[own, ("origin", "http://localhost:5173")], listed(&[]), foreign),
-            (&[own, ("origin", "http://localhost:5173")], listed(&["http://localhost:5173"]), Ok(())),
-            (&[own, ("origin", "https://evil.example")], listed(&[]), foreign),
-            (&[own, ("origin", "https://evil.example")], CorsOrigins::Any, Ok(())),
-            (&[own, embedded, ("origin", "http://127.0.0.1:5173")], listed(&["http://127.0.0.1:5173"]), Ok(())),
-            (&[own, embedded, ("origin", "https://evil.example")], listed(&[]), foreign),
-            (&[own, embedded, ("sec-fetch-dest", "image")], listed(&[]), foreign),
-            (&[own, embedded, ("sec-fetch-dest", "empty")], listed(&[]), foreign),
-            (&[own, embedded, ("sec-fetch-dest", "document")], listed(&[]), Ok(())),
-            (&[own, ("sec-fetch-site", "same-origin"), ("sec-fetch-dest", "image")], listed(&[]), Ok(())),
-            (&[own, embedded, ("origin", "http://shop.localhost:30021")], listed(&[]), Ok(())),
-            (&[own, embedded, ("referer", "http://shop.localhost:30021/a")], listed(&[]), Ok(())),
-            (&[own, embedded, ("origin", "http://shop.localhost:5173")], listed(&[]), foreign),
-            (&[own, embedded, ("origin", "http://192.0.2.1:30021")], listed(&[]), foreign),
+            (
+                &[own, ("origin", "http://localhost:30021")],
+                listed(&[]),
+                Ok(()),
+            ),
+            (
+                &[own, ("origin", "http://localhost:5173")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, ("origin", "http://localhost:5173")],
+                listed(&["http://localhost:5173"]),
+                Ok(()),
+            ),
+            (
+                &[own, ("origin", "https://evil.example")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, ("origin", "https://evil.example")],
+                CorsOrigins::Any,
+                Ok(()),
+            ),
+            (
+                &[own, embedded, ("origin", "http://127.0.0.1:5173")],
+                listed(&["http://127.0.0.1:5173"]),
+                Ok(()),
+            ),
+            (
+                &[own, embedded, ("origin", "https://evil.example")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, embedded, ("sec-fetch-dest", "image")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, embedded, ("sec-fetch-dest", "empty")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, embedded, ("sec-fetch-dest", "document")],
+                listed(&[]),
+                Ok(()),
+            ),
+            (
+                &[
+                    own,
+                    ("sec-fetch-site", "same-origin"),
+                    ("sec-fetch-dest", "image"),
+                ],
+                listed(&[]),
+                Ok(()),
+            ),
+            (
+                &[own, embedded, ("origin", "http://shop.localhost:30021")],
+                listed(&[]),
+                Ok(()),
+            ),
+            (
+                &[own, embedded, ("referer", "http://shop.localhost:30021/a")],
+                listed(&[]),
+                Ok(()),
+            ),
+            (
+                &[own, embedded, ("origin", "http://shop.localhost:5173")],
+                listed(&[]),
+                foreign,
+            ),
+            (
+                &[own, embedded, ("origin", "http://192.0.2.1:30021")],
+                listed(&[]),
+                foreign,
+            ),
             (&[("host", "evil.example")], listed(&[]), unknown),
-            (&[("host", "evil.example"), ("origin", "http://evil.example")], CorsOrigins::Any, unknown),
+            (
+                &[("host", "evil.example"), ("origin", "http://evil.example")],
+                CorsOrigins::Any,
+                unknown,
+            ),
         ] {
-            assert_eq!(local(cors).check_local(&head(headers)), expected, "{headers:?}");
+            assert_eq!(
+                local(cors).check_local(&head(headers)),
+                expected,
+                "{headers:?}"
+            );
         }
         let anywhere = head(&[("host", "evil.example"), ("origin", "https://evil.example")]);
         assert_eq!(cluster(CorsOrigins::Any).check_local(&anywhere), Ok(()));

@@ -6,10 +6,12 @@ use crate::pages::Pages;
 use crate::rejection::Rejection;
 use crate::router::Route;
 
-/// Access control for a whole port, function calls included. Such a port has neither CORS nor the fast path.
+/// Access control for a whole port, function calls included. Such a port has neither CORS nor the
+/// fast path.
 pub trait PortGuard: Send + Sync + 'static {
-    /// Authorizes a request, given the result of routing, and returns the route to serve. If it adds an
-    /// [`Access`](slimfaas_model::caller::Access) to the extensions of `head`, the caller is `Caller::Gateway`.
+    /// Authorizes a request, given the result of routing, and returns the route to serve. If it
+    /// adds an [`Access`](slimfaas_model::caller::Access) to the extensions of `head`, the caller
+    /// is `Caller::Gateway`.
     ///
     /// # Errors
     ///

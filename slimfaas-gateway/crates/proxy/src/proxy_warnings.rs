@@ -1,6 +1,8 @@
-//! Warns of internal callers that appear to be proxies, whose clients can therefore reach private functions.
+//! Warns of internal callers that appear to be proxies, whose clients can therefore reach private
+//! functions.
 //!
-//! Such calls are not rejected: a backend that passes on the headers of its own request looks the same.
+//! Such calls are not rejected: a backend that passes on the headers of its own request looks the
+//! same.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,12 +38,18 @@ struct ReportedCallers {
 impl ProxyWarnings {
     /// Creates the warnings for the functions of `cluster`.
     pub fn new(cluster: Arc<dyn Cluster>) -> Self {
-        Self { cluster, reported: Mutex::default() }
+        Self {
+            cluster,
+            reported: Mutex::default(),
+        }
     }
 
-    /// Warns if a request has the headers of a proxy. Its `caller` was authorized as internal to `target`.
+    /// Warns if a request has the headers of a proxy. Its `caller` was authorized as internal to
+    /// `target`.
     pub(crate) fn check(&self, headers: &HeaderMap, caller: &Caller, target: &FunctionId) {
-        let (Caller::Pod { workload, .. } | Caller::Job { job: workload }) = caller else { return };
+        let (Caller::Pod { workload, .. } | Caller::Job { job: workload }) = caller else {
+            return;
+        };
         if is_forwarded(headers) && self.is_new(workload, target) {
             let text = format!(
                 "accepted a private request that {workload} forwarded for another client; if that workload is a proxy, \
@@ -54,10 +62,16 @@ impl ProxyWarnings {
 
     fn is_new(&self, caller: &FunctionId, target: &FunctionId) -> bool {
         let (now, mut reported) = (clock::now(), self.reported.lock());
-        if reported.get(target).is_none_or(|interval| interval.until <= now) {
+        if reported
+            .get(target)
+            .is_none_or(|interval| interval.until <= now)
+        {
             reported.retain(|_, interval| now < interval.until);
         }
-        let start = || ReportedCallers { until: now + INTERVAL, callers: Vec::new() };
+        let start = || ReportedCallers {
+            until: now + INTERVAL,
+            callers: Vec::new(),
+        };
         let callers = &mut reported.entry(target.clone()).or_insert_with(start).callers;
         let is_new = callers.len() < CALLERS_MAX && !callers.contains(caller);
         if is_new {

@@ -1,6 +1,8 @@
-//! Events: `/publish-event/{event}/…` and `/events`. A request is sent to every ready replica of every subscriber.
+//! Events: `/publish-event/{event}/…` and `/events`. A request is sent to every ready replica of
+//! every subscriber.
 //!
-//! The body is buffered first. Each delivery is a task of its own, so that a slow replica does not delay others.
+//! The body is buffered first. Each delivery is a task of its own, so that a slow replica does not
+//! delay others.
 
 mod backlog;
 mod delivery;
@@ -52,17 +54,22 @@ use crate::visibility;
 /// Subdirectory of the store's directory for event bodies.
 const DIR: &str = "events";
 
-/// Directory for event bodies if there is no store: this prefix and the process id, in the temporary directory.
+/// Directory for event bodies if there is no store: this prefix and the process id, in the
+/// temporary directory.
 const TEMPORARY_DIR: &str = "slimfaas-events-";
 
 /// Errors of a full or hanging disk, which must not prevent the start.
-const DISK_FAULTS: [io::ErrorKind; 3] =
-    [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded, io::ErrorKind::TimedOut];
+const DISK_FAULTS: [io::ErrorKind; 3] = [
+    io::ErrorKind::StorageFull,
+    io::ErrorKind::QuotaExceeded,
+    io::ErrorKind::TimedOut,
+];
 
 /// Structured bodies in files that are parsed at once: each takes memory for its attributes.
 const CHECKS_AT_ONCE: usize = 4;
 
-/// Memory of one delivery in bytes, without the event's head and body, and of one that streams a file.
+/// Memory of one delivery in bytes, without the event's head and body, and of one that streams a
+/// file.
 const DELIVERY_BYTES: usize = 4 << 10;
 const FILE_DELIVERY_BYTES: usize = 128 << 10;
 
@@ -91,14 +98,17 @@ struct ExternalTarget {
 
 /// The directory for event bodies could not be prepared.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)")]
+#[error(
+    "failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)"
+)]
 pub struct EventsError {
     dir: std::path::PathBuf,
     source: io::Error,
 }
 
 impl Events {
-    /// Prepares an empty directory for large event bodies, which leave `disk_reserve` bytes of its disk free.
+    /// Prepares an empty directory for large event bodies, which leave `disk_reserve` bytes of its
+    /// disk free.
     ///
     /// # Errors
     ///
@@ -112,7 +122,8 @@ impl Events {
         let dir = match &config.store_directory {
             Some(store) => store.join(DIR),
             None => {
-                let dir = std::env::temp_dir().join(format!("{TEMPORARY_DIR}{}", std::process::id()));
+                let dir =
+                    std::env::temp_dir().join(format!("{TEMPORARY_DIR}{}", std::process::id()));
                 if let Err(error) = spool::remove_abandoned(&dir, TEMPORARY_DIR) {
                     tracing::warn!(%error, "failed to remove event bodies of earlier processes");
                 }
@@ -123,11 +134,20 @@ impl Events {
         limits.body_bytes = limits.body_bytes.min(config.limits.body_bytes);
         if limits.file_bytes.is_none() && config.store_directory.is_some() {
             limits.file_bytes = Some(budget.event_files);
-            // A client may use half of the files' budget, so no retry of a larger body could succeed.
-            limits.body_bytes = limits.body_bytes.min((budget.event_files / 2).max(limits.memory_bytes as u64));
+            // A client may use half of the files' budget, so no retry of a larger body could
+            // succeed.
+            limits.body_bytes = limits
+                .body_bytes
+                .min((budget.event_files / 2).max(limits.memory_bytes as u64));
         }
         let memory_kib = u32::try_from(budget.event_memory >> 10).unwrap_or(u32::MAX);
-        let (spool, made) = Spool::open(dir.clone(), SpoolLimits { file_bytes: limits.file_bytes, disk_reserve });
+        let (spool, made) = Spool::open(
+            dir.clone(),
+            SpoolLimits {
+                file_bytes: limits.file_bytes,
+                disk_reserve,
+            },
+        );
         match (made, &config.store_directory) {
             (Ok(()), _) => {}
             (Err(error), _) if DISK_FAULTS.contains(&error.kind()) => {
@@ -143,9 +163,15 @@ impl Events {
         Ok(Self {
             stats: EventStats::register(instruments),
             spool,
-            external: config.event_targets.iter().map(ExternalTarget::new).collect(),
+            external: config
+                .event_targets
+                .iter()
+                .map(ExternalTarget::new)
+                .collect(),
             own_namespace: config.namespace.as_str().into(),
-            at_once: Arc::new(Semaphore::new(config.events.at_once.min(Semaphore::MAX_PERMITS))),
+            at_once: Arc::new(Semaphore::new(
+                config.events.at_once.min(Semaphore::MAX_PERMITS),
+            )),
             sending: Semaphore::new(config.events.deliveries.min(Semaphore::MAX_PERMITS)),
             checking: Semaphore::new(CHECKS_AT_ONCE),
             memory: Arc::new(Semaphore::new(memory_kib as usize)),
@@ -168,72 +194,126 @@ impl Events {
     /// Counts an event against the limit until the guard is dropped.
     fn begin(&self) -> Result<Publishing, Rejection> {
         let permit = Arc::clone(&self.at_once).try_acquire_owned();
-        let Ok(permit) = permit else { return Err(Rejection::EventsFull { limit: "events at once" }) };
+        let Ok(permit) = permit else {
+            return Err(Rejection::EventsFull {
+                limit: "events at once",
+            });
+        };
         let stats = Arc::clone(&self.stats);
         stats.publishing.fetch_add(1, Ordering::Relaxed);
-        Ok(Publishing { stats, _permit: permit, memory: None })
+        Ok(Publishing {
+            stats,
+            _permit: permit,
+            memory: None,
+        })
     }
 
-    /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is delivered alone.
+    /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is
+    /// delivered alone.
     fn reserve(
         &self,
         head: &request::Parts,
         payload: &Payload,
         to: &Subscribers,
     ) -> Result<OwnedSemaphorePermit, Rejection> {
-        let replicas: usize = to.functions.iter().map(|function| function.endpoints.len().max(1)).sum();
+        let replicas: usize = to
+            .functions
+            .iter()
+            .map(|function| function.endpoints.len().max(1))
+            .sum();
         let (body, delivery) = match payload {
             Payload::Memory(body) => (body.len(), DELIVERY_BYTES),
             Payload::File(_) => (0, FILE_DELIVERY_BYTES),
         };
         let head = admission::head_bytes(head);
         let bytes = head + body + (replicas + to.external.len()) * (head + delivery);
-        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).min(self.memory_kib);
+        let kib = u32::try_from(bytes >> 10)
+            .unwrap_or(u32::MAX)
+            .min(self.memory_kib);
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(kib);
-        permit.map_err(|_exhausted| Rejection::EventsFull { limit: "memory for events" })
+        permit.map_err(|_exhausted| Rejection::EventsFull {
+            limit: "memory for events",
+        })
     }
 
-    /// Removes and returns the functions whose backlog exceeds what is free. They miss the event only for the sake of a
-    /// subscriber that keeps up; without one, the publisher is asked to retry.
-    fn shed(&self, connection: &Connection, to: &mut Subscribers) -> Result<Vec<Arc<Function>>, Rejection> {
-        let free = EventUsage { events: self.at_once.available_permits(), kib: self.memory.available_permits() };
+    /// Removes and returns the functions whose backlog exceeds what is free. They miss the event
+    /// only for the sake of a subscriber that keeps up; without one, the publisher is asked to
+    /// retry.
+    fn shed(
+        &self,
+        connection: &Connection,
+        to: &mut Subscribers,
+    ) -> Result<Vec<Arc<Function>>, Rejection> {
+        let free = EventUsage {
+            events: self.at_once.available_permits(),
+            kib: self.memory.available_permits(),
+        };
         let (gateway, client) = (&connection.core.gateway, connection.peer.ip());
-        let requests = gateway.stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+        let requests = gateway
+            .stats
+            .in_progress
+            .load(Ordering::Relaxed)
+            .unsigned_abs();
         let is_overloaded = |function: &mut Arc<Function>| {
             let backlog = self.backlogs.of(&function.id);
-            let has_connections = || gateway.admission.admits_call(client, &function.live, requests, || backlog.events);
+            let has_connections = || {
+                gateway
+                    .admission
+                    .admits_call(client, &function.live, requests, || backlog.events)
+            };
             !backlog.keeps_up() && (backlog.exceeds(free) || !has_connections())
         };
         let shed: Vec<_> = to.functions.extract_if(.., is_overloaded).collect();
-        let keeps_up = |function: &Arc<Function>| function.is_serving && self.backlogs.of(&function.id).keeps_up();
+        let keeps_up = |function: &Arc<Function>| {
+            function.is_serving && self.backlogs.of(&function.id).keeps_up()
+        };
         if shed.is_empty() || !to.external.is_empty() || to.functions.iter().any(keeps_up) {
             return Ok(shed);
         }
-        Err(Rejection::EventsFull { limit: "backlog of a subscriber" })
+        Err(Rejection::EventsFull {
+            limit: "backlog of a subscriber",
+        })
     }
 
     /// The subscribers that this caller may publish the event to.
-    fn subscribers(&self, view: &View, caller: &Caller, event: &str, path: &RequestPath<'_>) -> Subscribers {
+    fn subscribers(
+        &self,
+        view: &View,
+        caller: &Caller,
+        event: &str,
+        path: &RequestPath<'_>,
+    ) -> Subscribers {
         let subscribes = |function: &&Arc<Function>| receives(function, caller, event, path);
         let reaches = |external: &&ExternalTarget| {
-            external.event == event && (external.visibility == Visibility::Public || self.is_of_own_namespace(caller))
+            external.event == event
+                && (external.visibility == Visibility::Public || self.is_of_own_namespace(caller))
         };
         let mut functions: Vec<_> = view.iter().filter(subscribes).cloned().collect();
         functions.sort_unstable_by(|one, other| one.id.cmp(&other.id));
         Subscribers {
             functions,
-            external: self.external.iter().filter(reaches).map(|external| Arc::clone(&external.endpoint)).collect(),
+            external: self
+                .external
+                .iter()
+                .filter(reaches)
+                .map(|external| Arc::clone(&external.endpoint))
+                .collect(),
         }
     }
 
-    /// Private external targets accept the callers of a function in the gateway's own namespace without exclusions.
+    /// Private external targets accept the callers of a function in the gateway's own namespace
+    /// without exclusions.
     fn is_of_own_namespace(&self, caller: &Caller) -> bool {
-        let id = FunctionId { namespace: Arc::clone(&self.own_namespace), name: Arc::from("") };
+        let id = FunctionId {
+            namespace: Arc::clone(&self.own_namespace),
+            name: Arc::from(""),
+        };
         visibility::is_internal(caller, &id, &FunctionSpec::default())
     }
 }
 
-/// Finds the subscribers that `caller` may publish to. If there is none, records a denial for each private one.
+/// Finds the subscribers that `caller` may publish to. If there is none, records a denial for each
+/// private one.
 fn find_subscribers(
     connection: &Connection,
     caller: &Caller,
@@ -241,15 +321,27 @@ fn find_subscribers(
     path: &RequestPath<'_>,
 ) -> Result<Subscribers, Rejection> {
     let view = connection.core.gateway.table.view();
-    connection.core.gateway.events.subscribers(&view, caller, event, path).or_not_found().inspect_err(|_| {
-        let private = view.iter().filter(|function| receives(function, &Caller::Gateway, event, path));
-        private.for_each(|function| connection.record_denial(caller, function));
-    })
+    connection
+        .core
+        .gateway
+        .events
+        .subscribers(&view, caller, event, path)
+        .or_not_found()
+        .inspect_err(|_| {
+            let private = view
+                .iter()
+                .filter(|function| receives(function, &Caller::Gateway, event, path));
+            private.for_each(|function| connection.record_denial(caller, function));
+        })
 }
 
 /// Returns whether `function` receives an event that `caller` publishes.
 fn receives(function: &Function, caller: &Caller, event: &str, path: &RequestPath<'_>) -> bool {
-    let mut matching = function.spec.subscribe_events.iter().filter(|subscription| subscription.event == event);
+    let mut matching = function
+        .spec
+        .subscribe_events
+        .iter()
+        .filter(|subscription| subscription.event == event);
     matching.any(|subscription| {
         let visibility = visibility::of_event(&function.spec, subscription.visibility, path);
         visibility::decide(visibility, caller, &function.id, &function.spec).is_ok()
@@ -258,9 +350,17 @@ fn receives(function: &Function, caller: &Caller, event: &str, path: &RequestPat
 
 impl ExternalTarget {
     fn new(target: &EventTarget) -> Self {
-        let EventTarget { event, visibility, url } = target;
+        let EventTarget {
+            event,
+            visibility,
+            url,
+        } = target;
         let endpoint = Endpoint::new(&url.origin().into(), url.clone(), UpstreamProtocol::Http1);
-        Self { event: event.clone(), visibility: *visibility, endpoint: Arc::new(endpoint) }
+        Self {
+            event: event.clone(),
+            visibility: *visibility,
+            endpoint: Arc::new(endpoint),
+        }
     }
 }
 
@@ -295,7 +395,11 @@ struct Subscribers {
 
 impl Subscribers {
     fn or_not_found(self) -> Result<Self, Rejection> {
-        if self.functions.is_empty() && self.external.is_empty() { Err(Rejection::NotFound) } else { Ok(self) }
+        if self.functions.is_empty() && self.external.is_empty() {
+            Err(Rejection::NotFound)
+        } else {
+            Ok(self)
+        }
     }
 }
 
@@ -329,19 +433,43 @@ async fn publish(
         let _some = find_subscribers(connection, &caller, name, &path)?;
     }
     let is_structured = matches!(mode, Mode::Structured | Mode::Batch);
-    let EventLimits { body_bytes, structured_bytes, .. } = events.limits;
-    let limit = if is_structured { body_bytes.min(structured_bytes) } else { body_bytes };
-    if body.size_hint().exact().is_some_and(|length| length > limit) {
+    let EventLimits {
+        body_bytes,
+        structured_bytes,
+        ..
+    } = events.limits;
+    let limit = if is_structured {
+        body_bytes.min(structured_bytes)
+    } else {
+        body_bytes
+    };
+    if body
+        .size_hint()
+        .exact()
+        .is_some_and(|length| length > limit)
+    {
         return Err(Rejection::BodyTooLarge { limit }.into());
     }
-    let limits = BodyLimits { bytes: limit, ..body_limits(&gateway.limits) };
+    let limits = BodyLimits {
+        bytes: limit,
+        ..body_limits(&gateway.limits)
+    };
     let purpose = Purpose::Event(named.as_deref().unwrap_or_default().into());
-    let buffer = gateway.body_memory.buffer(connection.client(&head.headers), purpose).await?;
+    let buffer = gateway
+        .body_memory
+        .buffer(connection.client(&head.headers), purpose)
+        .await?;
     let arrival = Arc::clone(buffer.arrival());
-    let payload = arrival.unless_revoked(buffer_body(events, RequestBody::new(body, limits), buffer)).await??;
+    let payload = arrival
+        .unless_revoked(buffer_body(events, RequestBody::new(body, limits), buffer))
+        .await??;
     // After the body is complete, so that slow publishers do not use up the limit.
     let mut publishing = events.begin()?;
-    let found = if is_structured { check_structured(events, mode, &payload).await? } else { EventTypes::default() };
+    let found = if is_structured {
+        check_structured(events, mode, &payload).await?
+    } else {
+        EventTypes::default()
+    };
     let name = match named {
         Some(name) => name,
         None => only_type(found)?,
@@ -349,9 +477,18 @@ async fn publish(
     // Looked up again, since the body may have taken long.
     let mut subscribers = find_subscribers(connection, &caller, &name, &path)?;
     let overloaded = events.shed(connection, &mut subscribers)?;
-    let kib = publishing.memory.insert(events.reserve(&head, &payload, &subscribers)?).num_permits();
-    for private in subscribers.functions.iter().filter(|function| !receives(function, &Caller::Outside, &name, &path)) {
-        gateway.proxy_warnings.check(&head.headers, &caller, &private.id);
+    let kib = publishing
+        .memory
+        .insert(events.reserve(&head, &payload, &subscribers)?)
+        .num_permits();
+    for private in subscribers
+        .functions
+        .iter()
+        .filter(|function| !receives(function, &Caller::Outside, &name, &path))
+    {
+        gateway
+            .proxy_warnings
+            .check(&head.headers, &caller, &private.id);
     }
 
     let preferences = Preferences::of(&head.headers);
@@ -364,15 +501,32 @@ async fn publish(
         head.headers.insert(TRACEPARENT, value);
     }
     let publisher = caller.clone();
-    let event = PublishedEvent { name: shown, publisher, sender, head, payload, began, label, _publishing: publishing };
+    let event = PublishedEvent {
+        name: shown,
+        publisher,
+        sender,
+        head,
+        payload,
+        began,
+        label,
+        _publishing: publishing,
+    };
     let event = Rc::new(event);
     let mut reports = fan_out(connection, &event, kib, subscribers, overloaded);
     trace::end_send(trace, None);
     drop(event);
-    Ok(report::answer(&name, &caller, gateway.hides_private, preferences, &mut reports).await)
+    Ok(report::answer(
+        &name,
+        &caller,
+        gateway.hides_private,
+        preferences,
+        &mut reports,
+    )
+    .await)
 }
 
-/// Starts all deliveries of an event that takes `kib` of memory. The channel closes after the last one.
+/// Starts all deliveries of an event that takes `kib` of memory. The channel closes after the last
+/// one.
 fn fan_out(
     connection: &Rc<Connection>,
     event: &Rc<PublishedEvent>,
@@ -382,30 +536,59 @@ fn fan_out(
 ) -> mpsc::UnboundedReceiver<DeliveryReport> {
     let (sender, reports) = mpsc::unbounded_channel();
     let launch = |target, pending| {
-        delivery::start(&connection.core, Rc::clone(event), target, pending, sender.clone(), connection.drain.clone());
+        delivery::start(
+            &connection.core,
+            Rc::clone(event),
+            target,
+            pending,
+            sender.clone(),
+            connection.drain.clone(),
+        );
     };
     for function in subscribers.functions {
-        let pending = Some(Rc::new(connection.core.gateway.events.backlogs.add(&function.id, kib)));
-        delivery::targets(function).into_iter().for_each(|target| launch(target, pending.clone()));
+        let pending = Some(Rc::new(
+            connection
+                .core
+                .gateway
+                .events
+                .backlogs
+                .add(&function.id, kib),
+        ));
+        delivery::targets(function)
+            .into_iter()
+            .for_each(|target| launch(target, pending.clone()));
     }
-    overloaded.into_iter().for_each(|function| launch(DeliveryTarget::Overloaded(function), None));
-    subscribers.external.into_iter().for_each(|endpoint| launch(DeliveryTarget::External(endpoint), None));
+    overloaded
+        .into_iter()
+        .for_each(|function| launch(DeliveryTarget::Overloaded(function), None));
+    subscribers
+        .external
+        .into_iter()
+        .for_each(|endpoint| launch(DeliveryTarget::External(endpoint), None));
     reports
 }
 
 /// The event's name, if the head has it. Validates binary CloudEvents in any case.
-fn name_in_head(segment: Option<&str>, mode: Mode, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
+fn name_in_head(
+    segment: Option<&str>,
+    mode: Mode,
+    headers: &HeaderMap,
+) -> Result<Option<String>, Rejection> {
     let event_type = match mode {
         Mode::Binary => Some(cloud_event::read_binary(headers)?),
         Mode::Plain | Mode::Structured | Mode::Batch => None,
     };
     match (segment, event_type) {
-        (Some(segment), _) => name::from_segment(segment).map(Some).map_err(|error| invalid(&error)),
-        (None, Some(event_type)) => {
-            name::check(&event_type).map(|()| Some(event_type)).map_err(|error| invalid(&error))
-        }
+        (Some(segment), _) => name::from_segment(segment)
+            .map(Some)
+            .map_err(|error| invalid(&error)),
+        (None, Some(event_type)) => name::check(&event_type)
+            .map(|()| Some(event_type))
+            .map_err(|error| invalid(&error)),
         (None, None) if mode == Mode::Plain => {
-            let content_type = headers.get(header::CONTENT_TYPE).map_or("none", |value| value.to_str().unwrap_or("?"));
+            let content_type = headers
+                .get(header::CONTENT_TYPE)
+                .map_or("none", |value| value.to_str().unwrap_or("?"));
             Err(Rejection::InvalidEvent(
                 format!(
                     "this route takes CloudEvents: with ce-… headers, or as application/cloudevents+json or \
@@ -421,14 +604,24 @@ fn name_in_head(segment: Option<&str>, mode: Mode, headers: &HeaderMap) -> Resul
 /// A batch is only routed by type if all its events have the same one.
 fn only_type(found: EventTypes) -> Result<String, Rejection> {
     match found {
-        EventTypes { event_type: Some(one), other_type: Some(other) } => {
-            let reason = format!("the batch has events of the types {one:?} and {other:?}: send a batch for each type");
+        EventTypes {
+            event_type: Some(one),
+            other_type: Some(other),
+        } => {
+            let reason = format!(
+                "the batch has events of the types {one:?} and {other:?}: send a batch for each type"
+            );
             Err(Rejection::InvalidEvent(reason.into()))
         }
-        EventTypes { event_type: Some(event_type), .. } => {
-            name::check(&event_type).map(|()| event_type).map_err(|error| invalid(&error))
-        }
-        EventTypes { event_type: None, .. } => Err(Rejection::InvalidEvent("the batch is empty".into())),
+        EventTypes {
+            event_type: Some(event_type),
+            ..
+        } => name::check(&event_type)
+            .map(|()| event_type)
+            .map_err(|error| invalid(&error)),
+        EventTypes {
+            event_type: None, ..
+        } => Err(Rejection::InvalidEvent("the batch is empty".into())),
     }
 }
 
@@ -436,8 +629,15 @@ fn invalid(error: &dyn std::error::Error) -> Rejection {
     Rejection::InvalidEvent(error.to_string().into())
 }
 
-async fn buffer_body(events: &Events, body: RequestBody, mut buffer: Buffer) -> Result<Payload, ForwardFailure> {
-    let mut body = match body.whole_within(events.limits.memory_bytes, &mut buffer).await? {
+async fn buffer_body(
+    events: &Events,
+    body: RequestBody,
+    mut buffer: Buffer,
+) -> Result<Payload, ForwardFailure> {
+    let mut body = match body
+        .whole_within(events.limits.memory_bytes, &mut buffer)
+        .await?
+    {
         Ok(whole) => return Ok(Payload::Memory(whole)),
         Err(larger) => larger,
     };
@@ -450,13 +650,19 @@ async fn buffer_body(events: &Events, body: RequestBody, mut buffer: Buffer) -> 
 }
 
 /// Parses a structured body; a file on a blocking thread.
-async fn check_structured(events: &Events, mode: Mode, payload: &Payload) -> Result<EventTypes, Rejection> {
+async fn check_structured(
+    events: &Events,
+    mode: Mode,
+    payload: &Payload,
+) -> Result<EventTypes, Rejection> {
     let file = match payload {
         Payload::Memory(bytes) => return Ok(cloud_event::read_structured(mode, &**bytes)?),
         Payload::File(file) => file.open().map_err(SpoolError::Disk)?,
     };
     let _permit = events.checking.acquire().await;
-    let check = tokio::task::spawn_blocking(move || cloud_event::read_structured(mode, io::BufReader::new(file)));
+    let check = tokio::task::spawn_blocking(move || {
+        cloud_event::read_structured(mode, io::BufReader::new(file))
+    });
     Ok(check.await.expect("parsing an event does not panic")?)
 }
 
@@ -478,7 +684,9 @@ impl From<NotAnEvent> for ForwardFailure {
 impl From<SpoolError> for Rejection {
     fn from(error: SpoolError) -> Self {
         match error {
-            SpoolError::Full(_) => Self::EventsFull { limit: "bytes of bodies in files" },
+            SpoolError::Full(_) => Self::EventsFull {
+                limit: "bytes of bodies in files",
+            },
             SpoolError::DiskFull => Self::StorageFull,
             SpoolError::Disk(error) => {
                 tracing::error!(%error, "failed to write an event body: check the disk");

@@ -1,6 +1,7 @@
 //! Decides where a delivery is repeated after a redirect. Pure.
 //!
-//! The result is a path on the replica that sent the redirect, so no `Location` can steer the gateway to another host.
+//! The result is a path on the replica that sent the redirect, so no `Location` can steer the
+//! gateway to another host.
 
 use http::Uri;
 use slimfaas_model::function::FunctionId;
@@ -14,7 +15,9 @@ pub(crate) const REDIRECTS_MAX: usize = 5;
 /// The reason why a redirect is not followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RedirectError {
-    #[error("the handler may not have run (call the final path, or respond with 2xx or 303 when done)")]
+    #[error(
+        "the handler may not have run (call the final path, or respond with 2xx or 303 when done)"
+    )]
     NotRepeatable,
     #[error("more than {REDIRECTS_MAX} redirects (check the function for a redirect loop)")]
     TooMany,
@@ -41,45 +44,72 @@ pub(crate) struct RedirectScope<'a> {
 }
 
 impl RedirectScope<'_> {
-    /// Resolves `location` against the path that was requested (RFC 3986 §5.2), and returns the next request target.
-    /// Both include the base path.
+    /// Resolves `location` against the path that was requested (RFC 3986 §5.2), and returns the
+    /// next request target. Both include the base path.
     pub(crate) fn resolve(&self, requested: &str, location: &str) -> Result<Uri, RedirectError> {
-        let location = location.split('#').next().filter(|rest| !rest.is_empty()).ok_or(RedirectError::Invalid)?;
+        let location = location
+            .split('#')
+            .next()
+            .filter(|rest| !rest.is_empty())
+            .ok_or(RedirectError::Invalid)?;
         let (reference, query) = split_before(location, '?');
         let path = remove_dot_segments(&self.absolute_path(requested, reference)?);
-        let inner = self.inner_path(&path).filter(|inner| !path::climbs_above(0, inner));
+        let inner = self
+            .inner_path(&path)
+            .filter(|inner| !path::climbs_above(0, inner));
         let inner = inner.ok_or(RedirectError::LeavesFunction)?;
         if !(self.may_call)(&RequestPath::new(or_root(inner))) {
             return Err(RedirectError::Private);
         }
         let path = format!("{}{inner}", self.base_path);
-        Uri::try_from(format!("{}{query}", or_root(&path))).map_err(|_invalid| RedirectError::Invalid)
+        Uri::try_from(format!("{}{query}", or_root(&path)))
+            .map_err(|_invalid| RedirectError::Invalid)
     }
 
     /// Returns the path of a URI reference without a query, unless it names another host.
     fn absolute_path(&self, requested: &str, reference: &str) -> Result<String, RedirectError> {
         // Behind an ingress, frameworks take `https` from `X-Forwarded-Proto`.
-        if let Some(rest) = ["http://", "https://", "//"].iter().find_map(|start| reference.strip_prefix(*start)) {
+        if let Some(rest) = ["http://", "https://", "//"]
+            .iter()
+            .find_map(|start| reference.strip_prefix(*start))
+        {
             let (host, path) = split_before(rest, '/');
-            let is_same = |own: &str| without_default_port(own).eq_ignore_ascii_case(without_default_port(host));
+            let is_same = |own: &str| {
+                without_default_port(own).eq_ignore_ascii_case(without_default_port(host))
+            };
             let is_own = self.hosts.into_iter().flatten().any(is_same);
-            return if is_own { Ok(or_root(path).to_owned()) } else { Err(RedirectError::LeavesFunction) };
+            return if is_own {
+                Ok(or_root(path).to_owned())
+            } else {
+                Err(RedirectError::LeavesFunction)
+            };
         }
         match split_before(reference, '/') {
             ("", "") => Ok(requested.to_owned()),
             ("", path) => Ok(path.to_owned()),
             (scheme, _) if scheme.contains(':') => Err(RedirectError::LeavesFunction),
-            _ => Ok(format!("{}/{reference}", requested.rsplit_once('/').unwrap_or_default().0)),
+            _ => Ok(format!(
+                "{}/{reference}",
+                requested.rsplit_once('/').unwrap_or_default().0
+            )),
         }
     }
 
-    /// Removes the base path, or the function's prefix on the gateway. `None`: the path is outside the function.
+    /// Removes the base path, or the function's prefix on the gateway. `None`: the path is outside
+    /// the function.
     fn inner_path<'p>(&self, path: &'p str) -> Option<&'p str> {
-        let below_base = path.strip_prefix(self.base_path).filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let routed = path.strip_prefix(FUNCTION_PREFIX).or_else(|| path.strip_prefix(ASYNC_PREFIX));
-        let (Some(routed), Some(function)) = (routed, self.function) else { return below_base };
+        let below_base = path
+            .strip_prefix(self.base_path)
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let routed = path
+            .strip_prefix(FUNCTION_PREFIX)
+            .or_else(|| path.strip_prefix(ASYNC_PREFIX));
+        let (Some(routed), Some(function)) = (routed, self.function) else {
+            return below_base;
+        };
         let (name, inner) = split_before(routed, '/');
-        let is_own = name == &*function.name || name.rsplit_once('.') == Some((&*function.name, &*function.namespace));
+        let is_own = name == &*function.name
+            || name.rsplit_once('.') == Some((&*function.name, &*function.namespace));
         is_own.then_some(inner)
     }
 }
@@ -93,7 +123,9 @@ fn or_root(path: &str) -> &str {
 }
 
 fn without_default_port(host: &str) -> &str {
-    host.strip_suffix(":80").or_else(|| host.strip_suffix(":443")).unwrap_or(host)
+    host.strip_suffix(":80")
+        .or_else(|| host.strip_suffix(":443"))
+        .unwrap_or(host)
 }
 
 /// Resolves `.` and `..` in a path that starts with a slash (RFC 3986 §5.2.4).
@@ -116,15 +148,25 @@ mod tests {
     use super::RedirectError::{Invalid, LeavesFunction, Private};
     use super::*;
 
-    /// Redirects a request for `/v1/items` of the function `app`, whose caller may not call `/admin`.
+    /// Redirects a request for `/v1/items` of the function `app`, whose caller may not call
+    /// `/admin`.
     #[track_caller]
     fn check(base_path: &str, location: &str, expected: Result<&str, RedirectError>) {
         let function = FunctionId::new("shop", "app");
         let may_call = |path: &RequestPath<'_>| !path.may_be_below(&PathPrefix::new("/admin"));
         let hosts = [Some("10.0.0.7:80"), Some("api.example.com")];
-        let scope = RedirectScope { function: Some(&function), hosts, base_path, may_call: &may_call };
+        let scope = RedirectScope {
+            function: Some(&function),
+            hosts,
+            base_path,
+            may_call: &may_call,
+        };
         let target = scope.resolve(&format!("{base_path}/v1/items"), location);
-        assert_eq!(target.map(|target| target.to_string()), expected.map(str::to_owned), "{location}");
+        assert_eq!(
+            target.map(|target| target.to_string()),
+            expected.map(str::to_owned),
+            "{location}"
+        );
     }
 
     #[test]
@@ -161,7 +203,13 @@ mod tests {
 
     #[test]
     fn rejects_private_paths_in_any_spelling() {
-        for location in ["/admin", "../admin/x", "/%61dmin", "/x/%2e%2e/admin", "/function/app/ADMIN"] {
+        for location in [
+            "/admin",
+            "../admin/x",
+            "/%61dmin",
+            "/x/%2e%2e/admin",
+            "/function/app/ADMIN",
+        ] {
             check("", location, Err(Private));
         }
         check("/base", "/base/admin", Err(Private));

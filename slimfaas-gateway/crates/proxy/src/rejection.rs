@@ -9,10 +9,12 @@ use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
 use crate::pages::Untrusted;
 
-/// The reason why the gateway did not serve a request. Responses of functions are never one of these.
+/// The reason why the gateway did not serve a request. Responses of functions are never one of
+/// these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The function or route does not exist, or is hidden from this caller. Both responses are the same.
+    /// The function or route does not exist, or is hidden from this caller. Both responses are the
+    /// same.
     NotFound,
     /// The route only supports the methods in `allow`.
     MethodNotAllowed {
@@ -49,7 +51,8 @@ pub enum Rejection {
     BodyTooSlow,
     /// The limit of connections and requests is reached, and no other client holds more.
     TooManyConnections,
-    /// An asynchronous call exceeds that limit. Unlike a 503, its 429 tells the caller that nothing was stored.
+    /// An asynchronous call exceeds that limit. Unlike a 503, its 429 tells the caller that nothing
+    /// was stored.
     TooManyAsyncConnections,
     /// Too many requests are waiting for the function.
     TooManyWaiting {
@@ -61,7 +64,8 @@ pub enum Rejection {
         /// The timeout that expired.
         after: Duration,
     },
-    /// The function has no replica and is known to be unable to start. The cause is not disclosed to callers.
+    /// The function has no replica and is known to be unable to start. The cause is not disclosed
+    /// to callers.
     StartFailed,
     /// No slot of the function became free in time.
     SlotTimeout {
@@ -125,49 +129,109 @@ pub(crate) enum Side {
 }
 
 impl Rejection {
-    /// The stable name (the problem's type and the metric's label), the status, the side, and the seconds after which a
-    /// retry can help.
+    /// The stable name (the problem's type and the metric's label), the status, the side, and the
+    /// seconds after which a retry can help.
     fn properties(&self) -> (&'static str, StatusCode, Side, Option<u64>) {
         use Side::{Client, Function, Gateway};
-        // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients rely on it.
+        // SlimFaas (.NET) answers 503 whenever a request cannot reach its function, and clients
+        // rely on it.
         const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         match self {
             Self::NotFound => ("not-found", StatusCode::NOT_FOUND, Client, None),
-            Self::MethodNotAllowed { .. } => ("method-not-allowed", StatusCode::METHOD_NOT_ALLOWED, Client, None),
+            Self::MethodNotAllowed { .. } => (
+                "method-not-allowed",
+                StatusCode::METHOD_NOT_ALLOWED,
+                Client,
+                None,
+            ),
             Self::BadRequest(_) => ("bad-request", StatusCode::BAD_REQUEST, Client, None),
-            Self::Untrusted(Untrusted::Origin) => ("untrusted-origin", StatusCode::FORBIDDEN, Client, None),
-            Self::Untrusted(Untrusted::Host) => ("unknown-host", StatusCode::FORBIDDEN, Client, None),
-            Self::Untrusted(Untrusted::NotDashboard) => ("not-the-dashboard", StatusCode::FORBIDDEN, Client, None),
-            Self::TokenRequired { exists: true } => ("token-required", StatusCode::UNAUTHORIZED, Client, None),
-            Self::TokenRequired { exists: false } => ("no-token-exists", StatusCode::UNAUTHORIZED, Client, None),
-            Self::AdministratorRequired => ("administrator-required", StatusCode::FORBIDDEN, Client, None),
+            Self::Untrusted(Untrusted::Origin) => {
+                ("untrusted-origin", StatusCode::FORBIDDEN, Client, None)
+            }
+            Self::Untrusted(Untrusted::Host) => {
+                ("unknown-host", StatusCode::FORBIDDEN, Client, None)
+            }
+            Self::Untrusted(Untrusted::NotDashboard) => {
+                ("not-the-dashboard", StatusCode::FORBIDDEN, Client, None)
+            }
+            Self::TokenRequired { exists: true } => {
+                ("token-required", StatusCode::UNAUTHORIZED, Client, None)
+            }
+            Self::TokenRequired { exists: false } => {
+                ("no-token-exists", StatusCode::UNAUTHORIZED, Client, None)
+            }
+            Self::AdministratorRequired => (
+                "administrator-required",
+                StatusCode::FORBIDDEN,
+                Client,
+                None,
+            ),
             Self::Invalid(_) => ("invalid-request", StatusCode::BAD_REQUEST, Client, None),
-            Self::KeyReused => ("idempotency-key-reused", StatusCode::UNPROCESSABLE_ENTITY, Client, None),
+            Self::KeyReused => (
+                "idempotency-key-reused",
+                StatusCode::UNPROCESSABLE_ENTITY,
+                Client,
+                None,
+            ),
             Self::NoResult(_) => ("no-result", StatusCode::GONE, Client, None),
             Self::UpgradePending => ("upgrade-pending", UNAVAILABLE, Gateway, Some(5)),
             Self::TargetTooLong => ("target-too-long", StatusCode::URI_TOO_LONG, Client, None),
-            Self::BodyTooLarge { .. } => ("body-too-large", StatusCode::PAYLOAD_TOO_LARGE, Client, None),
+            Self::BodyTooLarge { .. } => (
+                "body-too-large",
+                StatusCode::PAYLOAD_TOO_LARGE,
+                Client,
+                None,
+            ),
             Self::BodyTooSlow => ("body-too-slow", StatusCode::REQUEST_TIMEOUT, Client, None),
-            // On the client's side, so that it is not logged as a warning: attackers could fill the log.
+            // On the client's side, so that it is not logged as a warning: attackers could fill the
+            // log.
             Self::TooManyConnections => ("too-many-connections", UNAVAILABLE, Client, Some(1)),
-            Self::TooManyAsyncConnections => ("too-many-connections", StatusCode::TOO_MANY_REQUESTS, Client, Some(1)),
+            Self::TooManyAsyncConnections => (
+                "too-many-connections",
+                StatusCode::TOO_MANY_REQUESTS,
+                Client,
+                Some(1),
+            ),
             Self::TooManyWaiting { .. } => ("too-many-waiting", UNAVAILABLE, Gateway, Some(5)),
             Self::WakeTimeout { .. } => ("wake-timeout", UNAVAILABLE, Gateway, Some(5)),
             Self::StartFailed => ("start-failed", UNAVAILABLE, Function, Some(10)),
             Self::SlotTimeout { .. } => ("slot-timeout", UNAVAILABLE, Gateway, Some(5)),
-            Self::QueueFull { .. } => ("queue-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(5)),
+            Self::QueueFull { .. } => (
+                "queue-full",
+                StatusCode::TOO_MANY_REQUESTS,
+                Gateway,
+                Some(5),
+            ),
             Self::InvalidEvent(_) => ("invalid-event", StatusCode::BAD_REQUEST, Client, None),
-            Self::UnsupportedEventFormat(_) => {
-                ("unsupported-event-format", StatusCode::UNSUPPORTED_MEDIA_TYPE, Client, None)
-            }
+            Self::UnsupportedEventFormat(_) => (
+                "unsupported-event-format",
+                StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                Client,
+                None,
+            ),
             Self::BuffersFull => ("buffers-full", UNAVAILABLE, Gateway, Some(1)),
-            Self::EventsFull { .. } => ("events-full", StatusCode::TOO_MANY_REQUESTS, Gateway, Some(1)),
-            Self::StorageFull => ("storage-full", StatusCode::INSUFFICIENT_STORAGE, Gateway, Some(30)),
+            Self::EventsFull { .. } => (
+                "events-full",
+                StatusCode::TOO_MANY_REQUESTS,
+                Gateway,
+                Some(1),
+            ),
+            Self::StorageFull => (
+                "storage-full",
+                StatusCode::INSUFFICIENT_STORAGE,
+                Gateway,
+                Some(30),
+            ),
             Self::QueueUnavailable => ("queue-unavailable", UNAVAILABLE, Gateway, Some(1)),
             Self::LogUnavailable => ("log-unavailable", UNAVAILABLE, Gateway, Some(1)),
             Self::GatewayUnreached => ("gateway-unreached", UNAVAILABLE, Gateway, Some(1)),
             Self::FunctionRemoved => ("function-removed", UNAVAILABLE, Gateway, Some(1)),
-            Self::TooManyViewers { .. } => ("too-many-viewers", StatusCode::TOO_MANY_REQUESTS, Client, Some(5)),
+            Self::TooManyViewers { .. } => (
+                "too-many-viewers",
+                StatusCode::TOO_MANY_REQUESTS,
+                Client,
+                Some(5),
+            ),
             Self::ConnectFailed => ("connect-failed", UNAVAILABLE, Function, Some(1)),
             Self::ResponseTimeout { .. } => ("response-timeout", UNAVAILABLE, Function, Some(1)),
             Self::ResponseFailed => ("response-failed", UNAVAILABLE, Function, Some(1)),
@@ -242,7 +306,10 @@ impl Rejection {
 
     /// Returns whether the unread rest of the request body makes the connection unusable.
     fn closes_connection(&self) -> bool {
-        matches!(self, Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull)
+        matches!(
+            self,
+            Self::BadRequest(_) | Self::BodyTooLarge { .. } | Self::BodyTooSlow | Self::BuffersFull
+        )
     }
 
     /// Builds the response: problem details (RFC 9457), or an empty 404.
@@ -254,7 +321,10 @@ impl Rejection {
             return response;
         }
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         if let Some(seconds) = retry_after {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }

@@ -55,11 +55,17 @@ pub(crate) struct ClientBody {
 impl ClientBody {
     pub(crate) fn new(incoming: Incoming, activity: Option<&Arc<ConnectionActivity>>) -> Self {
         let activity = activity.filter(|_| !incoming.is_end_stream()).cloned();
-        Self { incoming: ClientFrames::Hyper(incoming), activity }
+        Self {
+            incoming: ClientFrames::Hyper(incoming),
+            activity,
+        }
     }
 
     pub(crate) fn unread(body: UnreadBody, activity: &Arc<ConnectionActivity>) -> Self {
-        Self { incoming: ClientFrames::Unread(body), activity: Some(Arc::clone(activity)) }
+        Self {
+            incoming: ClientFrames::Unread(body),
+            activity: Some(Arc::clone(activity)),
+        }
     }
 }
 
@@ -67,15 +73,27 @@ impl HttpBody for ClientBody {
     type Data = Bytes;
     type Error = ClientFault;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
         let frame = match &mut self.incoming {
-            ClientFrames::Hyper(incoming) => ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?)),
+            ClientFrames::Hyper(incoming) => {
+                ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?))
+            }
             ClientFrames::Unread(body) => match &mut *body.client.borrow_mut() {
                 client if client.body_left() == 0 => None,
-                client => Some(ready!(client.poll_body(&body.buffers, cx)).map(Frame::data).map_err(Into::into)),
+                client => Some(
+                    ready!(client.poll_body(&body.buffers, cx))
+                        .map(Frame::data)
+                        .map_err(Into::into),
+                ),
             },
         };
-        if frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers)) {
+        if frame
+            .as_ref()
+            .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers))
+        {
             self.activity = None;
         }
         Poll::Ready(frame)
@@ -148,10 +166,11 @@ impl BodyFault {
     }
 }
 
-/// Follows an upload that hyper's HTTP/2 client runs in a task of its own, and whose end it does not report.
+/// Follows an upload that hyper's HTTP/2 client runs in a task of its own, and whose end it does
+/// not report.
 ///
-/// Receives the [`BodyFault::rejection`] of a failed body, and closes without a value once the body was sent or the
-/// server has reset the stream. Dropping it cancels the upload at its next frame.
+/// Receives the [`BodyFault::rejection`] of a failed body, and closes without a value once the body
+/// was sent or the server has reset the stream. Dropping it cancels the upload at its next frame.
 pub(crate) type UploadNote = oneshot::Receiver<Option<Rejection>>;
 
 /// Limits of one request's body.
@@ -179,7 +198,8 @@ pub(crate) struct RequestBody {
     note: Option<oneshot::Sender<Option<Rejection>>>,
 }
 
-/// Time that the gateway has waited for the client. Time spent waiting for the function does not count.
+/// Time that the gateway has waited for the client. Time spent waiting for the function does not
+/// count.
 struct BodyWait {
     waited: Duration,
     waiting_since: Option<Instant>,
@@ -189,22 +209,53 @@ struct BodyWait {
 impl RequestBody {
     pub(crate) fn new(incoming: ClientBody, limits: BodyLimits) -> Self {
         let incoming = Some(incoming);
-        Self { incoming, stored: None, ahead: Bytes::new(), trailers: None, limits, read: 0, wait: None, note: None }
+        Self {
+            incoming,
+            stored: None,
+            ahead: Bytes::new(),
+            trailers: None,
+            limits,
+            read: 0,
+            wait: None,
+            note: None,
+        }
     }
 
     /// A body that is in memory.
     pub(crate) fn of(bytes: Bytes) -> Self {
-        let limits = BodyLimits { bytes: u64::MAX, bytes_per_second: 0, grace: Duration::MAX };
-        Self { incoming: None, stored: None, ahead: bytes, trailers: None, limits, read: 0, wait: None, note: None }
+        let limits = BodyLimits {
+            bytes: u64::MAX,
+            bytes_per_second: 0,
+            grace: Duration::MAX,
+        };
+        Self {
+            incoming: None,
+            stored: None,
+            ahead: bytes,
+            trailers: None,
+            limits,
+            read: 0,
+            wait: None,
+            note: None,
+        }
     }
 
     /// A body that consists of the first `bytes` of a file.
     pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
-        let stored = StoredFile { file: Arc::new(file), offset: 0, left: bytes, reading: None };
-        Self { stored: Some(Box::new(stored)), ..Self::of(Bytes::new()) }
+        let stored = StoredFile {
+            file: Arc::new(file),
+            offset: 0,
+            left: bytes,
+            reading: None,
+        };
+        Self {
+            stored: Some(Box::new(stored)),
+            ..Self::of(Bytes::new())
+        }
     }
 
-    /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was buffered.
+    /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was
+    /// buffered.
     pub(crate) async fn whole_within(
         mut self,
         limit: usize,
@@ -244,7 +295,11 @@ impl RequestBody {
     }
 
     /// Buffers up to `limit` bytes. True: this is the whole body, and `again` can copy it.
-    pub(crate) async fn read_ahead(&mut self, limit: usize, buffer: &mut Buffer) -> Result<bool, BodyFault> {
+    pub(crate) async fn read_ahead(
+        &mut self,
+        limit: usize,
+        buffer: &mut Buffer,
+    ) -> Result<bool, BodyFault> {
         // Joined at once: a client may send single bytes, and each piece has an overhead.
         let (mut kept, mut joined) = (self.ahead.len(), BytesMut::new());
         buffer.arrival().received(kept);
@@ -283,8 +338,15 @@ impl RequestBody {
     pub(crate) fn again(&self) -> Self {
         let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
         debug_assert!(is_whole, "only a whole body can be copied");
-        let copy = |stored: &StoredFile| StoredFile { file: Arc::clone(&stored.file), reading: None, ..*stored };
-        Self { stored: self.stored.as_deref().map(copy).map(Box::new), ..Self::of(self.ahead.clone()) }
+        let copy = |stored: &StoredFile| StoredFile {
+            file: Arc::clone(&stored.file),
+            reading: None,
+            ..*stored
+        };
+        Self {
+            stored: self.stored.as_deref().map(copy).map(Box::new),
+            ..Self::of(self.ahead.clone())
+        }
     }
 
     /// Resolves when the body has been slower than the limit for longer than the grace period.
@@ -298,7 +360,12 @@ impl RequestBody {
         });
         let since = *wait.waiting_since.get_or_insert(now);
         let waited = wait.waited + now.duration_since(since);
-        if waited >= grace && self.read < waited.as_secs().saturating_mul(self.limits.bytes_per_second) {
+        if waited >= grace
+            && self.read
+                < waited
+                    .as_secs()
+                    .saturating_mul(self.limits.bytes_per_second)
+        {
             return Poll::Ready(BodyFault::TooSlow);
         }
         if wait.next_check.deadline() <= now {
@@ -309,10 +376,17 @@ impl RequestBody {
         Poll::Pending
     }
 
-    fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+    fn poll_incoming(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
         let Some(incoming) = &mut self.incoming else {
-            let Some(stored) = &mut self.stored else { return Poll::Ready(None) };
-            return stored.poll(cx).map(|data| data.map(|data| data.map(Frame::data).map_err(BodyFault::Stored)));
+            let Some(stored) = &mut self.stored else {
+                return Poll::Ready(None);
+            };
+            return stored
+                .poll(cx)
+                .map(|data| data.map(|data| data.map(Frame::data).map_err(BodyFault::Stored)));
         };
         match Pin::new(incoming).poll_frame(cx) {
             Poll::Pending => self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
@@ -333,14 +407,18 @@ impl RequestBody {
     }
 
     fn stop_waiting(&mut self) {
-        let since = self.wait.as_mut().and_then(|wait| wait.waiting_since.take());
+        let since = self
+            .wait
+            .as_mut()
+            .and_then(|wait| wait.waiting_since.take());
         if let (Some(wait), Some(since)) = (&mut self.wait, since) {
             wait.waited += since.elapsed();
         }
     }
 }
 
-/// The unread rest of a body in a file. Reads are positional, so that copies can share the descriptor.
+/// The unread rest of a body in a file. Reads are positional, so that copies can share the
+/// descriptor.
 struct StoredFile {
     file: Arc<std::fs::File>,
     offset: u64,
@@ -353,13 +431,18 @@ const READ_BYTES: usize = 64 << 10;
 
 impl StoredFile {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        let wanted = usize::try_from(self.left).unwrap_or(READ_BYTES).min(READ_BYTES);
+        let wanted = usize::try_from(self.left)
+            .unwrap_or(READ_BYTES)
+            .min(READ_BYTES);
         if wanted == 0 {
             return Poll::Ready(None);
         }
         let reading = self.reading.get_or_insert_with(|| {
             let (file, offset, mut data) = (Arc::clone(&self.file), self.offset, vec![0; wanted]);
-            tokio::task::spawn_blocking(move || file.read_exact_at(&mut data, offset).map(|()| Bytes::from(data)))
+            tokio::task::spawn_blocking(move || {
+                file.read_exact_at(&mut data, offset)
+                    .map(|()| Bytes::from(data))
+            })
         });
         let read = ready!(Pin::new(reading).poll(cx));
         self.reading = None;
@@ -374,7 +457,10 @@ impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = BodyFault;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
         let this = self.get_mut();
         if !this.ahead.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.ahead)))));
@@ -406,9 +492,9 @@ impl HttpBody for RequestBody {
             Some(incoming) if self.ahead.is_empty() => incoming.size_hint(),
             // `Content-Length` has the length of the whole body, if it is known.
             Some(_) => SizeHint::default(),
-            None => {
-                SizeHint::with_exact(self.ahead.len() as u64 + self.stored.as_ref().map_or(0, |stored| stored.left))
-            }
+            None => SizeHint::with_exact(
+                self.ahead.len() as u64 + self.stored.as_ref().map_or(0, |stored| stored.left),
+            ),
         }
     }
 }
@@ -431,7 +517,10 @@ mod tests {
     async fn a_file_is_a_body_of_known_length() {
         let bytes = vec![7; 3 * READ_BYTES + 1];
         let body = RequestBody::stored(file(&bytes), bytes.len() as u64);
-        assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(bytes.len() as u64), false));
+        assert_eq!(
+            (body.size_hint().exact(), body.is_end_stream()),
+            (Some(bytes.len() as u64), false)
+        );
         assert_eq!(body.again().collect().await.unwrap().to_bytes(), bytes);
         assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
         assert!(RequestBody::stored(file(b""), 0).is_end_stream());

@@ -26,7 +26,10 @@ impl RequestOutcome {
     }
 
     /// Ends the request with a response of the gateway itself, or with a rejection.
-    pub(crate) fn answer_or_reject(self, answer: Result<Response<Body>, Rejection>) -> Response<Body> {
+    pub(crate) fn answer_or_reject(
+        self,
+        answer: Result<Response<Body>, Rejection>,
+    ) -> Response<Body> {
         match answer {
             Ok(response) => self.answer(response),
             Err(rejection) => self.reject(rejection),
@@ -46,8 +49,13 @@ impl RequestOutcome {
     }
 }
 
-/// Builds the client's response from one with rewritten headers. The slot and the outcome live until the body has been relayed.
-pub(crate) fn relay(response: UpstreamResponse, slot: Slot, mut outcome: RequestOutcome) -> Response<Body> {
+/// Builds the client's response from one with rewritten headers. The slot and the outcome live
+/// until the body has been relayed.
+pub(crate) fn relay(
+    response: UpstreamResponse,
+    slot: Slot,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
     let (head, ()) = response.response.into_parts();
     outcome.set_status(head.status);
     match response.body {
@@ -59,9 +67,18 @@ pub(crate) fn relay(response: UpstreamResponse, slot: Slot, mut outcome: Request
 }
 
 /// Returns the 101 for the client. The tunnel starts once it is sent.
-#[expect(clippy::disallowed_methods, reason = "ends with either of its two connections, or with the core")]
-fn open_tunnel(tunnel: Tunnel, mut head: response::Parts, slot: Slot, outcome: RequestOutcome) -> Response<Body> {
-    head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+#[expect(
+    clippy::disallowed_methods,
+    reason = "ends with either of its two connections, or with the core"
+)]
+fn open_tunnel(
+    tunnel: Tunnel,
+    mut head: response::Parts,
+    slot: Slot,
+    outcome: RequestOutcome,
+) -> Response<Body> {
+    head.headers
+        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     head.headers.insert(header::UPGRADE, tunnel.protocol);
     let (client, function, ahead) = (tunnel.client, tunnel.function, tunnel.ahead);
     let holder = outcome.holder();

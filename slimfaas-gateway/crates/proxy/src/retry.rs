@@ -1,6 +1,7 @@
 //! Retries of synchronous calls, for functions that configure them (`DefaultSync`).
 //!
-//! Only requests whose body fits into a small buffer are retried: a streamed body cannot be sent again.
+//! Only requests whose body fits into a small buffer are retried: a streamed body cannot be sent
+//! again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::{Core, Forwarded, forward};
 /// Largest body that is buffered for retries.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest `Retry-After` for which a client is kept waiting. With a longer one the client gets the response.
+/// Longest `Retry-After` for which a client is kept waiting. With a longer one the client gets the
+/// response.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Forwards the request, and retries after each delay of the policy while attempts fail.
@@ -45,7 +47,9 @@ pub(crate) async fn forward_with_retries(
     let arrival = Arc::clone(buffer.arrival());
     // Boxed to keep the future of requests without a body small.
     let forwarding = Box::pin(async {
-        let is_whole = outbound.buffer_body(BUFFERED_BYTES_MAX, &mut buffer).await?;
+        let is_whole = outbound
+            .buffer_body(BUFFERED_BYTES_MAX, &mut buffer)
+            .await?;
         arrival.keep();
         if is_whole {
             attempts(core, function, outbound, placement, now, trace).await
@@ -68,10 +72,14 @@ async fn attempts(
     for delay in &policy.retry_delays {
         let attempt = outbound.again();
         let result = forward(core, Arc::clone(&function), attempt, placement, now, trace).await;
-        let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else { return result };
+        let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else {
+            return result;
+        };
         // The function chooses the delay, during which the call holds a client's connection.
         let waiting_max = core.gateway.limits.waiting_per_function;
-        let Ok(_waiting) = WaitingRequest::enter(&function, waiting_max) else { return result };
+        let Ok(_waiting) = WaitingRequest::enter(&function, waiting_max) else {
+            return result;
+        };
         // Releases the slot and the connection before the wait.
         drop(result);
         core.gateway.stats.retries.add(1, &[]);
@@ -80,19 +88,28 @@ async fn attempts(
     forward(core, function, outbound, placement, now, trace).await
 }
 
-/// Returns the delay before the next attempt, which is at least the policy's `delay`; `None` if `result` is final.
-fn retry_delay(result: &Result<Forwarded, ForwardFailure>, statuses: &[u16], delay: Duration) -> Option<Duration> {
+/// Returns the delay before the next attempt, which is at least the policy's `delay`; `None` if
+/// `result` is final.
+fn retry_delay(
+    result: &Result<Forwarded, ForwardFailure>,
+    statuses: &[u16],
+    delay: Duration,
+) -> Option<Duration> {
     match result {
         Ok(forwarded) => {
             let head = &forwarded.response.response;
-            if delivery::classify(head.status().as_u16(), statuses) != ResponseClass::TransientFailure {
+            if delivery::classify(head.status().as_u16(), statuses)
+                != ResponseClass::TransientFailure
+            {
                 return None;
             }
             let retry_after = delivery::retry_after(head.headers(), clock::utc().into());
             (retry_after <= delay.max(CLIENT_WAIT_MAX)).then_some(delay.max(retry_after))
         }
         Err(ForwardFailure::Unsent(_)) => Some(delay),
-        Err(ForwardFailure::Final(rejection)) => (rejection.side() == Side::Function).then_some(delay),
+        Err(ForwardFailure::Final(rejection)) => {
+            (rejection.side() == Side::Function).then_some(delay)
+        }
         Err(ForwardFailure::ClientGone) => None,
     }
 }

@@ -1,5 +1,6 @@
-//! Connections that a Kubernetes Service sends to the gateway. Each function has a port of its own, so neither the host
-//! name nor the protocol matters. HTTP requests pass the stages of any other call; other protocols are relayed.
+//! Connections that a Kubernetes Service sends to the gateway. Each function has a port of its own,
+//! so neither the host name nor the protocol matters. HTTP requests pass the stages of any other
+//! call; other protocols are relayed.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -57,31 +58,42 @@ pub(crate) struct ServiceClient {
     pub(crate) is_admitted: bool,
     /// The function's annotations exempt the client from waking it.
     is_passive: bool,
-    /// The client's bytes would reach a pod unchanged if the function were awake, so any protocol may.
+    /// The client's bytes would reach a pod unchanged if the function were awake, so any protocol
+    /// may.
     may_relay: bool,
     /// Asks an HTTP/2 client to reconnect, which takes it to a pod.
     pub(crate) goaway: Notify,
 }
 
 impl ServiceClient {
-    /// Classifies a client, whose `entry` is known if the kernel has authenticated it. Returns `None` if it must be
-    /// disconnected, as the guard of the pods would drop it.
-    pub(crate) fn of(connection: &Connection, entry: Option<&IdentityEntry>, id: &FunctionId) -> Option<Self> {
+    /// Classifies a client, whose `entry` is known if the kernel has authenticated it. Returns
+    /// `None` if it must be disconnected, as the guard of the pods would drop it.
+    pub(crate) fn of(
+        connection: &Connection,
+        entry: Option<&IdentityEntry>,
+        id: &FunctionId,
+    ) -> Option<Self> {
         let function = Arc::clone(connection.core.gateway.table.view().function(id)?);
-        let (spec, caller) = (&function.spec, connection.known_caller().unwrap_or(Caller::Outside));
-        let selects = |selector: &CallerSelector| is_selected(&selector.relative_to(&id.namespace), &caller, entry);
+        let (spec, caller) = (
+            &function.spec,
+            connection.known_caller().unwrap_or(Caller::Outside),
+        );
+        let selects = |selector: &CallerSelector| {
+            is_selected(&selector.relative_to(&id.namespace), &caller, entry)
+        };
         let is_trusted = entry.is_some_and(|entry| !entry.flags.has(IdentityFlags::UNTRUSTED));
         let is_excluded = matches!(&caller, Caller::Pod { workload, .. }
             if workload.namespace == id.namespace && spec.excluded_callers.contains(&*workload.name));
         let is_allowed = is_trusted && !is_excluded && spec.allowed_callers.iter().any(selects);
         // Callbacks come from a gateway's address, and have none of its permissions.
         let is_callback = caller == Caller::Gateway;
-        // The port does not tell which Service was used, and one without a selector has the rules of the gateway's routes.
+        // The port does not tell which Service was used, and one without a selector has the rules
+        // of the gateway's routes.
         let is_proxied = function.services.is_proxied();
         let is_outside = is_callback || is_proxied && connection.is_proxied(false);
         let is_internal = !is_outside && visibility::is_internal(&caller, id, spec);
-        let is_checked_here =
-            spec.has_private_paths() && (spec.is_tcp || function.services.is_switched() && !is_proxied);
+        let is_checked_here = spec.has_private_paths()
+            && (spec.is_tcp || function.services.is_switched() && !is_proxied);
         let is_replica = matches!(&caller, Caller::Pod { workload, .. } if workload == id);
         let client = Self {
             function: id.clone(),
@@ -97,7 +109,8 @@ impl ServiceClient {
         Some(client)
     }
 
-    /// Returns whether the connection is relayed as bytes: by the function's annotation, or because it is not HTTP.
+    /// Returns whether the connection is relayed as bytes: by the function's annotation, or because
+    /// it is not HTTP.
     pub(crate) async fn is_relayed(&self, function: &Function, stream: &TcpStream) -> bool {
         if function.spec.is_tcp || !self.may_relay {
             return function.spec.is_tcp;
@@ -118,7 +131,10 @@ impl ServiceClient {
 
 /// Returns whether a connection's first bytes may begin a request line or the HTTP/2 preface.
 fn may_be_http(start: &[u8]) -> bool {
-    let method = start.iter().take_while(|byte| byte.is_ascii_uppercase() || **byte == b'-').count();
+    let method = start
+        .iter()
+        .take_while(|byte| byte.is_ascii_uppercase() || **byte == b'-')
+        .count();
     match &start[method..] {
         [] | [b' '] => true,
         [b' ', target @ ..] => {
@@ -132,7 +148,10 @@ fn may_be_http(start: &[u8]) -> bool {
 }
 
 fn is_selected(selector: &CallerSelector, caller: &Caller, entry: Option<&IdentityEntry>) -> bool {
-    let CallerSelector { namespace, workload } = selector;
+    let CallerSelector {
+        namespace,
+        workload,
+    } = selector;
     match (entry, workload, caller) {
         (Some(entry), Some(name), _) => entry.name == name_digest(namespace, name),
         (Some(entry), None, _) => entry.namespace == namespace_digest(namespace),
@@ -146,23 +165,41 @@ fn is_selected(selector: &CallerSelector, caller: &Caller, entry: Option<&Identi
 /// Counts a request or a TCP connection that came by a Service.
 pub(crate) fn count(function: &Function) {
     let direct = &function.live.direct;
-    (if function.is_serving { &direct.passed } else { &direct.held }).fetch_add(1, Ordering::Relaxed);
+    (if function.is_serving {
+        &direct.passed
+    } else {
+        &direct.held
+    })
+    .fetch_add(1, Ordering::Relaxed);
 }
 
 /// Listens on this core's share of the table's ports until the drain.
-pub(crate) async fn listen(share: ServicePorts, core: Rc<Core>, servers: Servers, mut drain: drain::Watch) {
+pub(crate) async fn listen(
+    share: ServicePorts,
+    core: Rc<Core>,
+    servers: Servers,
+    mut drain: drain::Watch,
+) {
     let mut ports = core.gateway.table.service_ports.subscribe();
-    let (mut tasks, mut open) = (JoinSet::new(), BTreeMap::<u16, (FunctionId, AbortHandle)>::new());
+    let (mut tasks, mut open) = (
+        JoinSet::new(),
+        BTreeMap::<u16, (FunctionId, AbortHandle)>::new(),
+    );
     loop {
         let mut wanted = ports.borrow_and_update().clone();
         wanted.retain(|port, _| usize::from(*port) % share.cores == share.core);
-        open.extract_if(.., |port, (id, _)| wanted.get(port) != Some(id)).for_each(|(_, (_, task))| task.abort());
+        open.extract_if(.., |port, (id, _)| wanted.get(port) != Some(id))
+            .for_each(|(_, (_, task))| task.abort());
         for (port, id) in wanted {
             open.entry(port).or_insert_with(|| {
-                let (core, servers, drain, function) = (Rc::clone(&core), servers.clone(), drain.clone(), id.clone());
+                let (core, servers, drain, function) =
+                    (Rc::clone(&core), servers.clone(), drain.clone(), id.clone());
                 let task = tasks.spawn_local(async move {
-                    let listener =
-                        bind(SocketAddr::new(share.address, port), core.gateway.limits.response_rate_grace).await;
+                    let listener = bind(
+                        SocketAddr::new(share.address, port),
+                        core.gateway.limits.response_rate_grace,
+                    )
+                    .await;
                     listener::accept(listener, Some(function), core, servers, drain).await;
                 });
                 (id, task)
@@ -193,7 +230,8 @@ async fn bind(address: SocketAddr, idle: Duration) -> TcpListener {
     }
 }
 
-/// Wakes the function, and copies bytes both ways until both sides have closed. A failure closes the connection.
+/// Wakes the function, and copies bytes both ways until both sides have closed. A failure closes
+/// the connection.
 pub(crate) async fn relay(
     mut client: TcpStream,
     connection: &Rc<Connection>,
@@ -202,9 +240,15 @@ pub(crate) async fn relay(
 ) {
     let (core, gateway) = (&connection.core, &*connection.core.gateway);
     let mut outcome = RequestOutcome::begin(connection, &Method::CONNECT, false, || "/", None);
-    let requests = gateway.stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+    let requests = gateway
+        .stats
+        .in_progress
+        .load(Ordering::Relaxed)
+        .unsigned_abs();
     if connection.admit(None).is_err()
-        || !gateway.admission.admits_call(connection.peer.ip(), &function.live, requests, || 0)
+        || !gateway
+            .admission
+            .admits_call(connection.peer.ip(), &function.live, requests, || 0)
     {
         return outcome.rejected(&Rejection::TooManyConnections);
     }
@@ -216,12 +260,23 @@ pub(crate) async fn relay(
         outcome.set_function(&function);
         SlotUse::Synchronous
     };
-    let (offer, placement) = (TcpOffer(gateway.limits.connect_timeout), Placement { kind, affinity: None });
+    let (offer, placement) = (
+        TcpOffer(gateway.limits.connect_timeout),
+        Placement {
+            kind,
+            affinity: None,
+        },
+    );
     let relayed = async {
         let now = Tick::of(outcome.started);
-        let Forwarded { response: mut pod, slot: _slot, .. } =
-            forward(core, function, offer, placement, now, &mut outcome.trace).await?;
-        Ok(tokio::io::copy_bidirectional(&mut client, &mut pod).await.map(drop))
+        let Forwarded {
+            response: mut pod,
+            slot: _slot,
+            ..
+        } = forward(core, function, offer, placement, now, &mut outcome.trace).await?;
+        Ok(tokio::io::copy_bidirectional(&mut client, &mut pod)
+            .await
+            .map(drop))
     };
     let mut drain = connection.drain.clone();
     let ended = tokio::select! {
@@ -249,8 +304,14 @@ impl Offer for TcpOffer {
 
     fn set_header(&mut self, _: HeaderName, _: HeaderValue) {}
 
-    async fn send(self, _: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<TcpStream, ForwardFailure<Self>> {
-        net::connect(&endpoint.direct().url.address, self.0).await.map_err(|_refused| ForwardFailure::Unsent(self))
+    async fn send(
+        self,
+        _: &Rc<Pool>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<TcpStream, ForwardFailure<Self>> {
+        net::connect(&endpoint.direct().url.address, self.0)
+            .await
+            .map_err(|_refused| ForwardFailure::Unsent(self))
     }
 
     fn status(_: &TcpStream) -> StatusCode {
@@ -264,11 +325,28 @@ mod tests {
 
     #[test]
     fn other_protocols_are_told_from_http() {
-        for start in ["", "GE", "GET ", "GET /a HTTP/1.1", "PRI * HTTP/2.0", "M-SEARCH *", "GET ht", "GET http://a/"] {
+        for start in [
+            "",
+            "GE",
+            "GET ",
+            "GET /a HTTP/1.1",
+            "PRI * HTTP/2.0",
+            "M-SEARCH *",
+            "GET ht",
+            "GET http://a/",
+        ] {
             assert!(may_be_http(start.as_bytes()), "{start:?}");
         }
         // PostgreSQL, TLS, Redis in both forms, AMQP, memcached and SSH.
-        for start in ["\0\0\0\x08", "\x16\x03\x01", "*1\r\n", "GET key\r\n", "AMQP\0", "get /a", "SSH-2.0"] {
+        for start in [
+            "\0\0\0\x08",
+            "\x16\x03\x01",
+            "*1\r\n",
+            "GET key\r\n",
+            "AMQP\0",
+            "get /a",
+            "SSH-2.0",
+        ] {
             assert!(!may_be_http(start.as_bytes()), "{start:?}");
         }
     }

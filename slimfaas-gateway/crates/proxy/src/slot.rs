@@ -17,7 +17,8 @@ use crate::wake::WaitingRequest;
 /// The kind of request that takes a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotUse {
-    /// A synchronous call or an event. Concurrency limits apply only with `SlimFaas/LimitSynchronousCalls`.
+    /// A synchronous call or an event. Concurrency limits apply only with
+    /// `SlimFaas/LimitSynchronousCalls`.
     Synchronous,
     /// The delivery of a queued request.
     Asynchronous,
@@ -27,16 +28,22 @@ pub enum SlotUse {
 
 impl SlotUse {
     pub(crate) fn needs_permit(self, function: &Function) -> bool {
-        function.spec.concurrency.includes_synchronous || self == Self::Asynchronous && function.is_limited()
+        function.spec.concurrency.includes_synchronous
+            || self == Self::Asynchronous && function.is_limited()
     }
 
     /// Returns the function's counter of such requests.
     fn counter(self, live: &Live) -> &AtomicU32 {
-        if self == Self::Passive { &live.passive } else { &live.in_flight }
+        if self == Self::Passive {
+            &live.passive
+        } else {
+            &live.in_flight
+        }
     }
 }
 
-/// The guard of a request in flight: an endpoint, and permits if concurrency limits apply to the request.
+/// The guard of a request in flight: an endpoint, and permits if concurrency limits apply to the
+/// request.
 pub struct Slot {
     /// The endpoint to send the request to.
     pub endpoint: Arc<Endpoint>,
@@ -75,8 +82,8 @@ enum NoSlot {
     Gone,
 }
 
-/// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests. It leaves the queue
-/// while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
+/// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests.
+/// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
 pub(crate) async fn acquire_at(
     table: &Table,
     id: &FunctionId,
@@ -85,11 +92,19 @@ pub(crate) async fn acquire_at(
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
     let take_now = || match table.view().function(id) {
-        Some(function) => Ok(take(table, function, kind, kind.needs_permit(function), Some(endpoint))),
+        Some(function) => Ok(take(
+            table,
+            function,
+            kind,
+            kind.needs_permit(function),
+            Some(endpoint),
+        )),
         None => Err(Rejection::FunctionRemoved),
     };
     let queued = async {
-        let Some(function) = table.view().function(id).cloned() else { return Err(Rejection::FunctionRemoved) };
+        let Some(function) = table.view().function(id).cloned() else {
+            return Err(Rejection::FunctionRemoved);
+        };
         if !kind.needs_permit(&function) || function.live.slot_queue.is_empty() {
             match take_now()? {
                 Ok(slot) => return Ok(Some(slot)),
@@ -116,15 +131,18 @@ pub(crate) async fn acquire_at(
             freed.await;
         }
     };
-    tokio::time::timeout(timeout, queued).await.map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+    tokio::time::timeout(timeout, queued)
+        .await
+        .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
-/// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`. `Ok(None)`: the function
-/// has no endpoint any more and must be woken again.
+/// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`.
+/// `Ok(None)`: the function has no endpoint any more and must be woken again.
 ///
 /// # Errors
 ///
-/// Fails if `waiting_max` requests are already waiting, the timeout expires, or the function is removed.
+/// Fails if `waiting_max` requests are already waiting, the timeout expires, or the function is
+/// removed.
 pub async fn acquire(
     table: &Table,
     function: &Function,
@@ -135,7 +153,13 @@ pub async fn acquire(
 ) -> Result<Option<Slot>, Rejection> {
     let is_limited = kind.needs_permit(function);
     if !is_limited || function.live.slot_queue.is_empty() {
-        match take(table, function, kind, is_limited, least_loaded(function, is_limited, now)) {
+        match take(
+            table,
+            function,
+            kind,
+            is_limited,
+            least_loaded(function, is_limited, now),
+        ) {
             Ok(slot) => return Ok(Some(slot)),
             // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
@@ -149,9 +173,17 @@ pub async fn acquire(
         loop {
             waiter.notified().await;
             let view = table.view();
-            let Some(current) = view.function(&function.id) else { return Err(Rejection::FunctionRemoved) };
+            let Some(current) = view.function(&function.id) else {
+                return Err(Rejection::FunctionRemoved);
+            };
             let is_limited = kind.needs_permit(current);
-            match take(table, current, kind, is_limited, least_loaded(current, is_limited, now)) {
+            match take(
+                table,
+                current,
+                kind,
+                is_limited,
+                least_loaded(current, is_limited, now),
+            ) {
                 Ok(mut slot) => {
                     slot.was_queued = true;
                     return Ok(Some(slot));
@@ -161,7 +193,9 @@ pub async fn acquire(
             }
         }
     };
-    tokio::time::timeout(timeout, queued).await.map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+    tokio::time::timeout(timeout, queued)
+        .await
+        .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
 /// Takes a slot of the function and of the endpoint, with permits if the request `is_limited`.
@@ -183,9 +217,20 @@ fn take(
     if is_measured {
         live.work.begin();
     }
-    let slot = Slot { endpoint, was_queued: false, live, is_measured, has_permits: is_limited, kind };
+    let slot = Slot {
+        endpoint,
+        was_queued: false,
+        live,
+        is_measured,
+        has_permits: is_limited,
+        kind,
+    };
     // After raising the counter: clusters retire an endpoint first and read its counter then.
-    if slot.endpoint.is_retired() { Err(NoSlot::Gone) } else { Ok(slot) }
+    if slot.endpoint.is_retired() {
+        Err(NoSlot::Gone)
+    } else {
+        Ok(slot)
+    }
 }
 
 /// Counts a request against the limits of the function and of the endpoint, or against neither.
@@ -212,7 +257,8 @@ fn raise(permits: &Permits, is_set: bool, live: &Live) -> bool {
     let below = |count| (count < permits.usable()).then_some(count + 1);
     match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
         Ok(former) if former < permits.usable() => true,
-        // The permit was transferred after it was read. Concurrent requests saw a count that was one too high.
+        // The permit was transferred after it was read. Concurrent requests saw a count that was
+        // one too high.
         Ok(_) => {
             counter.fetch_sub(1, Ordering::SeqCst);
             live.slot_queue.notify_head();
@@ -222,8 +268,8 @@ fn raise(permits: &Permits, is_set: bool, live: &Live) -> bool {
     }
 }
 
-/// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently refused a connection
-/// come last.
+/// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently
+/// refused a connection come last.
 fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc<Endpoint>> {
     let endpoints = &function.endpoints;
     if let [only] = &**endpoints {
@@ -234,7 +280,12 @@ fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc
     let load = |endpoint: &Endpoint| {
         let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
         let is_full = is_limited && endpoint.permits.is_exhausted();
-        (endpoint.is_retired(), is_full, endpoint.avoided_until() > now, in_flight)
+        (
+            endpoint.is_retired(),
+            is_full,
+            endpoint.avoided_until() > now,
+            in_flight,
+        )
     };
     (0..endpoints.len())
         .map(|i| &endpoints[(start + i) % endpoints.len()])

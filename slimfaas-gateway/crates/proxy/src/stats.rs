@@ -52,10 +52,12 @@ const REASONS: [&str; 35] = [
     "response-failed",
 ];
 
-/// Verdicts of the kernel on accepted connections, in the order of `Verdict`; the last one for nodes without an agent.
+/// Verdicts of the kernel on accepted connections, in the order of `Verdict`; the last one for
+/// nodes without an agent.
 const VERDICTS: [&str; 5] = ["untagged", "known", "foreign", "forged", "no-agent"];
 
-/// The instruments of the data path. Every request updates atomics and bound histograms, which need no lookup.
+/// The instruments of the data path. Every request updates atomics and bound histograms, which need
+/// no lookup.
 pub struct TrafficStats {
     /// Requests between their head and the end of their response.
     pub(crate) in_progress: AtomicI64,
@@ -82,15 +84,21 @@ impl TrafficStats {
         let stats = Arc::new(Self::new(instruments));
         instruments
             .observe(Arc::clone(&stats))
-            .counter("http_requests_received_total", "Requests that have ended.", |it, series| {
-                it.report_requests(series)
-            })
-            .value("http_requests_in_progress", "Requests that have begun and not ended.", |it| {
-                it.in_progress.load(Ordering::Relaxed)
-            })
-            .value("slimfaas_client_connections", "Open connections of clients.", |it| {
-                it.connections.load(Ordering::Relaxed)
-            });
+            .counter(
+                "http_requests_received_total",
+                "Requests that have ended.",
+                |it, series| it.report_requests(series),
+            )
+            .value(
+                "http_requests_in_progress",
+                "Requests that have begun and not ended.",
+                |it| it.in_progress.load(Ordering::Relaxed),
+            )
+            .value(
+                "slimfaas_client_connections",
+                "Open connections of clients.",
+                |it| it.connections.load(Ordering::Relaxed),
+            );
         stats
     }
 
@@ -149,21 +157,30 @@ impl TrafficStats {
     fn report_requests(&self, series: &Series<'_>) {
         for (method, counts) in METHODS.into_iter().chain(["OTHER"]).zip(&self.statuses) {
             for (code, count) in counts.occurred() {
-                series.observe(&[KeyValue::new("code", code), KeyValue::new("method", method)], count);
+                series.observe(
+                    &[KeyValue::new("code", code), KeyValue::new("method", method)],
+                    count,
+                );
             }
         }
     }
 
-    /// Records the status and duration of a completed request, and of the call of `function` that it was.
+    /// Records the status and duration of a completed request, and of the call of `function` that
+    /// it was.
     pub fn ended(&self, function: Option<&Function>, method: &Method, status: u16, took: Duration) {
-        let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(METHODS.len());
+        let method = METHODS
+            .iter()
+            .position(|name| *name == method.as_str())
+            .unwrap_or(METHODS.len());
         self.statuses[method].count(status);
         let seconds = took.as_secs_f64();
         self.durations.record(seconds);
         if let Some(Function { id, live, .. }) = function {
             live.statuses.count(status);
             live.durations.record(took);
-            live.duration_series.get_or_init(|| self.function_durations.bind(&function_labels(id))).record(seconds);
+            live.duration_series
+                .get_or_init(|| self.function_durations.bind(&function_labels(id)))
+                .record(seconds);
         }
     }
 
@@ -171,9 +188,13 @@ impl TrafficStats {
     pub fn started_cold(&self, function: &Function, receipt: &ColdStart) {
         function.live.cold_starts.fetch_add(1, Ordering::Relaxed);
         let waited: Duration = receipt.parts().map(|(_, time)| time).sum();
-        self.function_cold_starts.record(waited.as_secs_f64(), &function_labels(&function.id));
+        self.function_cold_starts
+            .record(waited.as_secs_f64(), &function_labels(&function.id));
         let times = receipt.parts().map(|(_, time)| time).chain([receipt.own()]);
-        self.phases.iter().zip(times).for_each(|(phase, time)| phase.record(time.as_secs_f64()));
+        self.phases
+            .iter()
+            .zip(times)
+            .for_each(|(phase, time)| phase.record(time.as_secs_f64()));
     }
 
     pub(crate) fn rejected(&self, reason: &'static str) {
@@ -194,7 +215,8 @@ impl TrafficStats {
 
     /// Counts an accepted connection on a node without an agent.
     pub(crate) fn record_no_agent(&self) {
-        self.verdicts.add(1, &[KeyValue::new("verdict", VERDICTS[VERDICTS.len() - 1])]);
+        self.verdicts
+            .add(1, &[KeyValue::new("verdict", VERDICTS[VERDICTS.len() - 1])]);
     }
 
     /// Counts an open client connection until dropped.

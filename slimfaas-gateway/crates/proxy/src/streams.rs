@@ -1,5 +1,6 @@
-//! Requests on HTTP/2 connections. Each has a task of its own, so that a request can be aborted without its connection
-//! if the client does not read the response. The body cannot detect that, since hyper does not poll it then.
+//! Requests on HTTP/2 connections. Each has a task of its own, so that a request can be aborted
+//! without its connection if the client does not read the response. The body cannot detect that,
+//! since hyper does not poll it then.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
@@ -68,12 +69,19 @@ impl Streams {
     /// Aborts requests whose responses are read too slowly, and returns their number.
     pub(crate) fn end_too_slow(&self, now: Tick, rate: ResponseRate) -> u64 {
         let all = self.0.borrow();
-        let too_slow = all.iter().filter_map(Weak::upgrade).filter(|stream| stream.is_too_slow(now, rate));
-        too_slow.filter_map(|stream| stream.task()).map(|task| task.abort()).count() as u64
+        let too_slow = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|stream| stream.is_too_slow(now, rate));
+        too_slow
+            .filter_map(|stream| stream.task())
+            .map(|task| task.abort())
+            .count() as u64
     }
 }
 
-/// Spawns a core's HTTP/2 requests. hyper passes a request's future right after it has got it from the service.
+/// Spawns a core's HTTP/2 requests. hyper passes a request's future right after it has got it from
+/// the service.
 #[derive(Clone, Default)]
 pub(crate) struct StreamExecutor {
     next: Rc<Cell<Option<Rc<Stream>>>>,
@@ -87,7 +95,10 @@ impl StreamExecutor {
 }
 
 impl<F: Future + 'static> hyper::rt::Executor<F> for StreamExecutor {
-    #[expect(clippy::disallowed_methods, reason = "these tasks end with the connection that they serve")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "these tasks end with the connection that they serve"
+    )]
     fn execute(&self, future: F) {
         let task = tokio::task::spawn_local(future);
         if let Some(stream) = self.next.take() {

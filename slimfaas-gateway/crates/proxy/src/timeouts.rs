@@ -1,7 +1,8 @@
-//! Timeouts of client connections: between requests, for a request's head, for reading a response, and for closing.
+//! Timeouts of client connections: between requests, for a request's head, for reading a response,
+//! and for closing.
 //!
-//! A request only stores its start and its end. Each connection has one timer, which checks them when it fires and is
-//! then set to the next deadline.
+//! A request only stores its start and its end. Each connection has one timer, which checks them
+//! when it fires and is then set to the next deadline.
 
 use std::cell::RefCell;
 use std::io;
@@ -38,7 +39,8 @@ impl ClientTimeouts {
     }
 }
 
-/// Minimum rate at which a client must read a response. Time spent waiting for the function does not count.
+/// Minimum rate at which a client must read a response. Time spent waiting for the function does
+/// not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ResponseRate {
     /// The minimum rate; zero disables the limit.
@@ -71,8 +73,8 @@ pub(crate) enum TooSlow {
     Head,
 }
 
-/// The current activity of a connection. All users are on one core; it is atomic because hyper requires upgradeable
-/// streams to be `Send`.
+/// The current activity of a connection. All users are on one core; it is atomic because hyper
+/// requires upgradeable streams to be `Send`.
 #[derive(Debug)]
 pub(crate) struct ConnectionActivity {
     /// The tick at which the phase began, and the phase in the two lowest bits.
@@ -138,8 +140,8 @@ impl ConnectionActivity {
         self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns when the connection became unused, or `None` while a request runs. An incomplete head does not count as
-    /// a request: it may never end.
+    /// Returns when the connection became unused, or `None` while a request runs. An incomplete
+    /// head does not count as a request: it may never end.
     pub(crate) fn unused_since(&self) -> Option<Tick> {
         match self.phase() {
             ConnectionPhase::Idle(since) | ConnectionPhase::Head(since) => Some(since),
@@ -179,8 +181,8 @@ impl ConnectionActivity {
 /// A client's connection. Its reader may be the body of a request that is on its way to a function.
 pub(crate) type Client = Rc<RefCell<ClientStream>>;
 
-/// A client's stream. It notices the start of a head, ends if the first bytes are not HTTP, and fails if the client
-/// does not read its response.
+/// A client's stream. It notices the start of a head, ends if the first bytes are not HTTP, and
+/// fails if the client does not read its response.
 pub(crate) struct ClientStream {
     stream: TokioIo<TcpStream>,
     activity: Arc<ConnectionActivity>,
@@ -191,7 +193,8 @@ pub(crate) struct ClientStream {
     ahead: Bytes,
     /// Unread bytes of the current request's body, unless hyper reads it.
     body_left: u64,
-    /// The lingering close, once the gateway's side is shut down and the client may still be sending.
+    /// The lingering close, once the gateway's side is shut down and the client may still be
+    /// sending.
     linger: Option<Linger>,
     rate: ResponseRate,
     /// The current write stall, while the socket's send buffer is full.
@@ -209,7 +212,11 @@ struct Full {
 }
 
 impl ClientStream {
-    pub(crate) fn new(stream: TcpStream, activity: &Arc<ConnectionActivity>, rate: ResponseRate) -> Self {
+    pub(crate) fn new(
+        stream: TcpStream,
+        activity: &Arc<ConnectionActivity>,
+        rate: ResponseRate,
+    ) -> Self {
         Self {
             stream: TokioIo::new(stream),
             activity: Arc::clone(activity),
@@ -223,8 +230,13 @@ impl ClientStream {
         }
     }
 
-    /// Returns the received bytes, starting with any that were put back. An empty result means end of stream.
-    pub(crate) fn poll_available(&mut self, buffers: &ReadBuffers, cx: &mut Context<'_>) -> Poll<io::Result<BytesMut>> {
+    /// Returns the received bytes, starting with any that were put back. An empty result means end
+    /// of stream.
+    pub(crate) fn poll_available(
+        &mut self,
+        buffers: &ReadBuffers,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<BytesMut>> {
         let mut input = BytesMut::new();
         if self.ahead.is_empty() {
             ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, usize::MAX, cx))?;
@@ -257,7 +269,11 @@ impl ClientStream {
     }
 
     /// Reads the next data of the body, which must not have ended.
-    pub(crate) fn poll_body(&mut self, buffers: &ReadBuffers, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+    pub(crate) fn poll_body(
+        &mut self,
+        buffers: &ReadBuffers,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<Bytes>> {
         let limit = usize::try_from(self.body_left).unwrap_or(usize::MAX);
         let mut input = BytesMut::new();
         let read = ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, limit, cx))?;
@@ -270,8 +286,8 @@ impl ClientStream {
         Poll::Ready(Ok(data))
     }
 
-    /// Resolves when the client closes the connection after its request body. Pipelined bytes are kept for the next
-    /// reader; beyond [`AHEAD_BYTES_MAX`], a close is no longer detected.
+    /// Resolves when the client closes the connection after its request body. Pipelined bytes are
+    /// kept for the next reader; beyond [`AHEAD_BYTES_MAX`], a close is no longer detected.
     pub(crate) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.ahead.len() < AHEAD_BYTES_MAX && self.body_left == 0 {
             let stream = self.stream.inner_mut();
@@ -288,12 +304,14 @@ impl ClientStream {
         Poll::Pending
     }
 
-    /// Queues the last bytes before a shutdown, as far as the socket takes them at once, and removes those.
+    /// Queues the last bytes before a shutdown, as far as the socket takes them at once, and
+    /// removes those.
     pub(crate) fn queue_last(&self, output: &mut BytesMut) {
         output.advance(net::queue_last(self.stream.inner(), output));
     }
 
-    /// Checks after each write whether the client is too slow. The connection's timer wakes the task for it.
+    /// Checks after each write whether the client is too slow. The connection's timer wakes the
+    /// task for it.
     fn watch_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             self.full = None;
@@ -304,7 +322,9 @@ impl ClientStream {
         if waited.is_none_or(|waited| waited >= self.rate.grace) {
             let acknowledged = socket_options::acknowledged(self.stream.inner())?;
             if let (Some(full), Some(waited)) = (&self.full, waited)
-                && self.rate.is_too_slow(acknowledged.saturating_sub(full.acknowledged), waited)
+                && self
+                    .rate
+                    .is_too_slow(acknowledged.saturating_sub(full.acknowledged), waited)
             {
                 self.activity.is_stalled.store(true, Ordering::Relaxed);
                 return Poll::Ready(Err(io::Error::new(
@@ -312,12 +332,16 @@ impl ClientStream {
                     "the client reads its response too slowly",
                 )));
             }
-            self.full = Some(Full { at: now, acknowledged });
+            self.full = Some(Full {
+                at: now,
+                acknowledged,
+            });
         }
         Poll::Pending
     }
 
-    /// Reads the first bytes into a separate buffer, since hyper asks for fewer than the check needs.
+    /// Reads the first bytes into a separate buffer, since hyper asks for fewer than the check
+    /// needs.
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut bytes = [0; PREFACE_BYTES];
         let mut first = ReadBuf::new(&mut bytes);
@@ -338,7 +362,11 @@ impl ClientStream {
 }
 
 impl Read for ClientStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         if !self.is_begun {
             ready!(self.poll_begin(cx))?;
             self.give_ahead(buf);
@@ -356,7 +384,11 @@ impl Read for ClientStream {
 }
 
 impl Write for ClientStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.watch_write(written)
     }
@@ -394,10 +426,13 @@ impl Write for ClientStream {
 /// Bytes in which the first line is searched; an invalid preface of HTTP/2 is shorter.
 const PREFACE_BYTES: usize = 256;
 
-/// Returns whether the first line is complete and its third word is not an HTTP version: an invalid HTTP/2 preface (RFC
-/// 9113 §3.4) or another protocol. Such clients get no response, since they would not understand HTTP/1.1.
+/// Returns whether the first line is complete and its third word is not an HTTP version: an invalid
+/// HTTP/2 preface (RFC 9113 §3.4) or another protocol. Such clients get no response, since they
+/// would not understand HTTP/1.1.
 fn is_not_http(first: &[u8]) -> bool {
-    let Some(end) = first.iter().position(|byte| *byte == b'\n') else { return false };
+    let Some(end) = first.iter().position(|byte| *byte == b'\n') else {
+        return false;
+    };
     let line = first[..end].strip_suffix(b"\r").unwrap_or(&first[..end]);
     let mut words = line.split(|byte| *byte == b' ').skip(2);
     matches!((words.next(), words.next()), (Some(version), None) if !version.get(..4).is_some_and(|name| name.eq_ignore_ascii_case(b"HTTP")))
@@ -409,8 +444,9 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum bytes discarded after the response. Most clients stop within a round trip.
 const LINGER_BYTES_MAX: usize = 256 << 20;
 
-/// Closing a socket with unread bytes resets the connection, and the client could lose a response that it has not read
-/// yet (RFC 9112 §9.6). So the rest of the request is read and discarded, within limits.
+/// Closing a socket with unread bytes resets the connection, and the client could lose a response
+/// that it has not read yet (RFC 9112 §9.6). So the rest of the request is read and discarded,
+/// within limits.
 struct Linger {
     end: Pin<Box<Sleep>>,
     left: usize,
@@ -418,7 +454,10 @@ struct Linger {
 
 impl Linger {
     fn begin() -> Self {
-        Self { end: Box::pin(tokio::time::sleep(LINGER_TIMEOUT)), left: LINGER_BYTES_MAX }
+        Self {
+            end: Box::pin(tokio::time::sleep(LINGER_TIMEOUT)),
+            left: LINGER_BYTES_MAX,
+        }
     }
 
     /// Resolves when the client has closed its side or a limit is reached.
@@ -459,9 +498,15 @@ mod tests {
         }
     }
 
-    const RATE: ResponseRate = ResponseRate { bytes_per_second: 240, grace: Duration::from_secs(30) };
-    const LIMITS: ClientTimeouts =
-        ClientTimeouts { head: Duration::from_secs(30), idle: Duration::from_secs(300), response: RATE };
+    const RATE: ResponseRate = ResponseRate {
+        bytes_per_second: 240,
+        grace: Duration::from_secs(30),
+    };
+    const LIMITS: ClientTimeouts = ClientTimeouts {
+        head: Duration::from_secs(30),
+        idle: Duration::from_secs(300),
+        response: RATE,
+    };
 
     fn after(since: Tick, seconds: u64) -> Tick {
         since + Duration::from_secs(seconds)
@@ -471,10 +516,19 @@ mod tests {
     fn the_head_timeout_starts_at_accept_or_at_the_first_byte() {
         let accepted = Tick(1000);
         let activity = ConnectionActivity::accepted(accepted);
-        assert_eq!(activity.check(after(accepted, 29), LIMITS), Ok(Duration::from_secs(1)));
-        assert_eq!(activity.check(after(accepted, 30), LIMITS), Err(TooSlow::Head));
+        assert_eq!(
+            activity.check(after(accepted, 29), LIMITS),
+            Ok(Duration::from_secs(1))
+        );
+        assert_eq!(
+            activity.check(after(accepted, 30), LIMITS),
+            Err(TooSlow::Head)
+        );
         activity.request_began();
-        assert_eq!(activity.check(after(accepted, 3000), LIMITS), Ok(Duration::from_secs(30)));
+        assert_eq!(
+            activity.check(after(accepted, 3000), LIMITS),
+            Ok(Duration::from_secs(30))
+        );
         activity.request_ended(after(accepted, 4000), false);
         activity.received();
         assert!(matches!(activity.phase(), ConnectionPhase::Head(_)));
@@ -486,16 +540,31 @@ mod tests {
         activity.request_began();
         let ended = Tick(5000);
         activity.request_ended(ended, false);
-        assert_eq!(activity.check(after(ended, 1), LIMITS), Ok(Duration::from_secs(30)));
-        assert_eq!(activity.check(after(ended, 299), LIMITS), Ok(Duration::from_secs(1)));
-        assert_eq!(activity.check(after(ended, 300), LIMITS), Err(TooSlow::Idle));
+        assert_eq!(
+            activity.check(after(ended, 1), LIMITS),
+            Ok(Duration::from_secs(30))
+        );
+        assert_eq!(
+            activity.check(after(ended, 299), LIMITS),
+            Ok(Duration::from_secs(1))
+        );
+        assert_eq!(
+            activity.check(after(ended, 300), LIMITS),
+            Err(TooSlow::Idle)
+        );
     }
 
     #[test]
     fn a_short_idle_timeout_is_checked_after_a_head() {
         let accepted = Tick(1000);
-        let limits = ClientTimeouts { idle: Duration::from_secs(1), ..LIMITS };
-        assert_eq!(ConnectionActivity::accepted(accepted).check(accepted, limits), Ok(Duration::from_secs(1)));
+        let limits = ClientTimeouts {
+            idle: Duration::from_secs(1),
+            ..LIMITS
+        };
+        assert_eq!(
+            ConnectionActivity::accepted(accepted).check(accepted, limits),
+            Ok(Duration::from_secs(1))
+        );
     }
 
     #[test]
@@ -508,9 +577,16 @@ mod tests {
             (65_536, 273, false),
             (65_536, 274, true),
         ] {
-            assert_eq!(RATE.is_too_slow(bytes, Duration::from_secs(seconds)), is_too_slow, "{bytes} in {seconds} s");
+            assert_eq!(
+                RATE.is_too_slow(bytes, Duration::from_secs(seconds)),
+                is_too_slow,
+                "{bytes} in {seconds} s"
+            );
         }
-        let unlimited = ResponseRate { bytes_per_second: 0, ..RATE };
+        let unlimited = ResponseRate {
+            bytes_per_second: 0,
+            ..RATE
+        };
         assert!(!unlimited.is_too_slow(0, Duration::MAX));
     }
 

@@ -10,7 +10,8 @@ use slimfaas_table::start::ColdStart;
 use slimfaas_table::view::Endpoint;
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
-    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT, sender,
+    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT,
+    sender,
 };
 
 use super::Gateway;
@@ -20,14 +21,18 @@ use super::rejection::Rejection;
 use super::slot::Slot;
 use super::upstream::{ForwardFailure, Offer};
 
-/// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request futures small.
+/// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request
+/// futures small.
 pub(crate) type Trace = Option<Box<RequestTrace>>;
 
 /// The trace of one delivery attempt, if it is traced.
 pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
 
 pub(crate) fn replica(endpoint: &Endpoint) -> Replica {
-    Replica { pod: Arc::clone(&endpoint.pod), address: endpoint.url.address.clone() }
+    Replica {
+        pod: Arc::clone(&endpoint.pod),
+        address: endpoint.url.address.clone(),
+    }
 }
 
 /// Starts the trace of a request. `parent` is the value of `traceparent`.
@@ -38,13 +43,20 @@ pub(crate) fn begin<'p>(
     started: Instant,
 ) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
-    let is_inside = || !connection.is_proxied(false) && connection.known_caller().is_some_and(|it| !it.is_external());
+    let is_inside = || {
+        !connection.is_proxied(false)
+            && connection
+                .known_caller()
+                .is_some_and(|it| !it.is_external())
+    };
     tracer.begin(parent, path(), started, is_inside)
 }
 
 /// Records that a replica is ready, and the cold start if the request waited for one.
 pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
-    let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else { return };
+    let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else {
+        return;
+    };
     if let Some(receipt) = cold_start {
         tracer.started_cold(trace, receipt.parts());
     }
@@ -59,7 +71,10 @@ pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl O
     }
 }
 
-pub(crate) fn end_attempt<R: Offer>(trace: &mut Trace, sent: &Result<R::Response, ForwardFailure<R>>) {
+pub(crate) fn end_attempt<R: Offer>(
+    trace: &mut Trace,
+    sent: &Result<R::Response, ForwardFailure<R>>,
+) {
     let Some(trace) = trace else { return };
     trace.end_attempt(match sent {
         Ok(response) => AttemptResult::Status(R::status(response).as_u16()),
@@ -67,9 +82,15 @@ pub(crate) fn end_attempt<R: Offer>(trace: &mut Trace, sent: &Result<R::Response
     });
 }
 
-/// Starts the producer span of a message for `destination`. Returns its context and `traceparent` value.
-pub(crate) fn begin_send(trace: &mut Trace, destination: &Arc<str>) -> (Option<TraceContext>, Option<HeaderValue>) {
-    let Some(trace) = trace else { return (None, None) };
+/// Starts the producer span of a message for `destination`. Returns its context and `traceparent`
+/// value.
+pub(crate) fn begin_send(
+    trace: &mut Trace,
+    destination: &Arc<str>,
+) -> (Option<TraceContext>, Option<HeaderValue>) {
+    let Some(trace) = trace else {
+        return (None, None);
+    };
     let header = trace.begin_send(destination);
     (trace.sent(), header)
 }
@@ -81,13 +102,23 @@ pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
 }
 
 /// Starts the span of an attempt to deliver a queued request, and sets `traceparent` to it.
-pub(crate) fn begin_delivery(gateway: &Gateway, function: &FunctionId, headers: &mut HeaderMap) -> AttemptTrace {
+pub(crate) fn begin_delivery(
+    gateway: &Gateway,
+    function: &FunctionId,
+    headers: &mut HeaderMap,
+) -> AttemptTrace {
     let tracer = gateway.tracer.as_ref()?;
-    let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    let text = |name| {
+        headers
+            .get(name)
+            .and_then(|value: &HeaderValue| value.to_str().ok())
+    };
     let message = Message {
         destination: Arc::clone(&function.name),
         id: text(ELEMENT_ID).map(str::to_owned),
-        attempt: text(TRY_NUMBER).and_then(|number| number.parse().ok()).unwrap_or(1),
+        attempt: text(TRY_NUMBER)
+            .and_then(|number| number.parse().ok())
+            .unwrap_or(1),
         function: None,
     };
     let trace = tracer.begin_delivery(sender(headers), message);
@@ -132,9 +163,14 @@ pub(crate) fn error_of<R>(failure: &ForwardFailure<R>) -> &'static str {
 }
 
 pub(crate) fn end(connection: &Connection, trace: &RequestTrace, summary: &RequestSummary<'_>) {
-    let Some(tracer) = &connection.core.gateway.tracer else { return };
+    let Some(tracer) = &connection.core.gateway.tracer else {
+        return;
+    };
     let caller = || match connection.known_caller()? {
-        Caller::Pod { workload: caller, .. } | Caller::Job { job: caller } => Some(caller.to_string()),
+        Caller::Pod {
+            workload: caller, ..
+        }
+        | Caller::Job { job: caller } => Some(caller.to_string()),
         Caller::Gateway => Some("gateway".to_owned()),
         Caller::Outside | Caller::Page => Some("outside".to_owned()),
     };

@@ -1,6 +1,8 @@
-//! Sends a request to an endpoint and streams the response back, over this core's pooled connections.
+//! Sends a request to an endpoint and streams the response back, over this core's pooled
+//! connections.
 //!
-//! The task of a request drives its HTTP/1.1 connection. HTTP/2 connections are shared by requests, so each has a task.
+//! The task of a request drives its HTTP/1.1 connection. HTTP/2 connections are shared by requests,
+//! so each has a task.
 
 pub(crate) mod h1;
 mod h2;
@@ -16,7 +18,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 pub use h1::ResponseFault;
 use h1::{H1Failure, H1Request, H1Upload};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
+    header, request,
+};
 use hyper::body::Body as HttpBody;
 use hyper::ext::ReasonPhrase;
 use message::{Malformed, ResponseHead, write_header};
@@ -46,7 +51,11 @@ pub(crate) trait Offer: Sized {
     }
 
     /// Sends the request and waits for the head of the response.
-    async fn send(self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<Self::Response, ForwardFailure<Self>>;
+    async fn send(
+        self,
+        pool: &Rc<Pool>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<Self::Response, ForwardFailure<Self>>;
 
     fn status(response: &Self::Response) -> StatusCode;
 }
@@ -69,7 +78,8 @@ pub(crate) struct Outbound {
 pub(crate) enum ForwardFailure<R = Box<Outbound>> {
     /// Nothing of the request was sent: it may be offered to another endpoint.
     Unsent(R),
-    /// The request must not be offered again: the function may have received it, or a limit was reached.
+    /// The request must not be offered again: the function may have received it, or a limit was
+    /// reached.
     Final(Rejection),
     /// The client closed the connection.
     ClientGone,
@@ -91,9 +101,12 @@ impl UpstreamResponse {
         self.response.status()
     }
 
-    /// Reads the whole body into `sink`, finishes the upload, and returns the head. Closing the connection instead would
-    /// cancel the handler.
-    pub(crate) async fn consume_body(self, sink: Option<&ResponseSink>) -> Result<Response<()>, ResponseFault> {
+    /// Reads the whole body into `sink`, finishes the upload, and returns the head. Closing the
+    /// connection instead would cancel the handler.
+    pub(crate) async fn consume_body(
+        self,
+        sink: Option<&ResponseSink>,
+    ) -> Result<Response<()>, ResponseFault> {
         if let UpstreamBody::Function(body) = self.body {
             response::consume(body, self.response.status().as_u16(), sink).await?;
         }
@@ -101,9 +114,15 @@ impl UpstreamResponse {
     }
 }
 
-/// Rewrites the head for the function. `path_offset` is where the function's own path starts; `peer` is the client's
-/// address. Clients may upgrade the connection to WebSocket and to `upgrade_protocols`.
-pub fn prepare(head: &mut request::Parts, path_offset: usize, peer: &HeaderValue, upgrade_protocols: &[String]) {
+/// Rewrites the head for the function. `path_offset` is where the function's own path starts;
+/// `peer` is the client's address. Clients may upgrade the connection to WebSocket and to
+/// `upgrade_protocols`.
+pub fn prepare(
+    head: &mut request::Parts,
+    path_offset: usize,
+    peer: &HeaderValue,
+    upgrade_protocols: &[String],
+) {
     let scan = HeaderScan::of(&head.headers);
     if scan.has_hop_by_hop {
         upgrade::remember(head, upgrade_protocols);
@@ -111,13 +130,17 @@ pub fn prepare(head: &mut request::Parts, path_offset: usize, peer: &HeaderValue
     if head.version == Version::HTTP_2 {
         headers::join_cookies(&mut head.headers);
     }
-    let target = head.uri.path_and_query().expect("a routed request has a path");
+    let target = head
+        .uri
+        .path_and_query()
+        .expect("a routed request has a path");
     let inner = headers::inner_target(target, path_offset);
     headers::prepare_request(&mut head.headers, scan, head.uri.authority(), peer);
     head.uri = inner;
 }
 
-/// Sends the request and waits up to `timeout` for the head of the response. The caller holds a slot of the endpoint.
+/// Sends the request and waits up to `timeout` for the head of the response. The caller holds a
+/// slot of the endpoint.
 pub(crate) async fn send<R: Offer>(
     pool: &Rc<Pool>,
     endpoint: &Arc<Endpoint>,
@@ -127,7 +150,9 @@ pub(crate) async fn send<R: Offer>(
     let sent = tokio::time::timeout(timeout, request.send(pool, endpoint)).await;
     sent.unwrap_or_else(|_elapsed| {
         pool.stop_sharing(endpoint.id);
-        Err(ForwardFailure::Final(Rejection::ResponseTimeout { after: timeout }))
+        Err(ForwardFailure::Final(Rejection::ResponseTimeout {
+            after: timeout,
+        }))
     })
 }
 
@@ -142,7 +167,11 @@ impl Offer for Box<Outbound> {
         self.is_untimed
     }
 
-    async fn send(mut self, pool: &Rc<Pool>, endpoint: &Arc<Endpoint>) -> Result<UpstreamResponse, ForwardFailure> {
+    async fn send(
+        mut self,
+        pool: &Rc<Pool>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<UpstreamResponse, ForwardFailure> {
         if let Some(base) = endpoint.url.path.as_ref().filter(|_| !self.is_redirected) {
             // The target without a base path is kept for the next endpoint.
             let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
@@ -158,19 +187,29 @@ impl Offer for Box<Outbound> {
                 let (response, body) = match h1::send(pool, endpoint, &mut *self).await {
                     Ok(answer) => answer,
                     Err(H1Failure::Unsent) => return Err(ForwardFailure::Unsent(self)),
-                    Err(H1Failure::NoResponse) => return Err(ForwardFailure::Final(Rejection::ResponseFailed)),
+                    Err(H1Failure::NoResponse) => {
+                        return Err(ForwardFailure::Final(Rejection::ResponseFailed));
+                    }
                     Err(H1Failure::Body(fault)) => return Err(fault.into()),
                 };
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    let tunnel = protocol.and_then(|name| Tunnel::new(&mut self.head, &response, name, body));
-                    // Without one, the client would take the bytes of the other protocol for a response.
+                    let tunnel = protocol
+                        .and_then(|name| Tunnel::new(&mut self.head, &response, name, body));
+                    // Without one, the client would take the bytes of the other protocol for a
+                    // response.
                     let tunnel = tunnel.ok_or(ForwardFailure::Final(Rejection::ResponseFailed))?;
-                    return Ok(UpstreamResponse { response, body: UpstreamBody::Tunnel(tunnel) });
+                    return Ok(UpstreamResponse {
+                        response,
+                        body: UpstreamBody::Tunnel(tunnel),
+                    });
                 }
                 (response, FunctionBody::Http1(body))
             }
         };
-        Ok(UpstreamResponse { response, body: UpstreamBody::Function(body) })
+        Ok(UpstreamResponse {
+            response,
+            body: UpstreamBody::Function(body),
+        })
     }
 
     fn status(response: &UpstreamResponse) -> StatusCode {
@@ -191,13 +230,27 @@ impl H1Request for Outbound {
 
     fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
         let headers = &self.head.headers;
-        let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| message::parse_length(value.as_bytes()));
-        let length = if self.body.is_end_stream() { Some(0) } else { declared.or(self.body.size_hint().exact()) };
-        let head = write_request(&self.head, self.host.as_ref().unwrap_or(&endpoint.authority), length);
+        let declared = headers
+            .get(header::CONTENT_LENGTH)
+            .and_then(|value| message::parse_length(value.as_bytes()));
+        let length = if self.body.is_end_stream() {
+            Some(0)
+        } else {
+            declared.or(self.body.size_hint().exact())
+        };
+        let head = write_request(
+            &self.head,
+            self.host.as_ref().unwrap_or(&endpoint.authority),
+            length,
+        );
         if length == Some(0) {
             return H1Upload::whole(head, Bytes::new());
         }
-        let trailers = if length.is_none() { headers::announced_trailers(headers) } else { Vec::new() };
+        let trailers = if length.is_none() {
+            headers::announced_trailers(headers)
+        } else {
+            Vec::new()
+        };
         let body = std::mem::replace(&mut self.body, RequestBody::of(Bytes::new()));
         H1Upload::streamed(head, body, length, trailers)
     }
@@ -208,7 +261,11 @@ impl H1Request for Outbound {
         }
     }
 
-    fn read(&self, head: &ResponseHead<'_, '_>, _endpoint: &Endpoint) -> Result<Response<()>, Malformed> {
+    fn read(
+        &self,
+        head: &ResponseHead<'_, '_>,
+        _endpoint: &Endpoint,
+    ) -> Result<Response<()>, Malformed> {
         let mut response = Response::new(());
         *response.status_mut() = head.status;
         *response.headers_mut() = message::header_map(head)?;
@@ -221,11 +278,16 @@ impl H1Request for Outbound {
     }
 }
 
-/// Serializes an HTTP/1.1 request head. `length` is the body's size in bytes; `None` selects chunked encoding.
+/// Serializes an HTTP/1.1 request head. `length` is the body's size in bytes; `None` selects
+/// chunked encoding.
 pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u64>) -> BytesMut {
     const HEADER_BYTES: usize = 64;
-    let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
-    let mut output = BytesMut::with_capacity(target.len() + (head.headers.len() + 2) * HEADER_BYTES);
+    let target = head
+        .uri
+        .path_and_query()
+        .map_or("/", |target| target.as_str());
+    let mut output =
+        BytesMut::with_capacity(target.len() + (head.headers.len() + 2) * HEADER_BYTES);
     for part in [head.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
         output.extend_from_slice(part.as_bytes());
     }
@@ -234,7 +296,9 @@ pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u
     for (name, value) in &head.headers {
         match (name, &length_text) {
             (&header::HOST | &header::TRANSFER_ENCODING, _) | (&header::CONTENT_LENGTH, None) => {}
-            (&header::CONTENT_LENGTH, Some(length)) => write_header(&mut output, name.as_str(), length.as_bytes()),
+            (&header::CONTENT_LENGTH, Some(length)) => {
+                write_header(&mut output, name.as_str(), length.as_bytes())
+            }
             _ => write_header(&mut output, name.as_str(), value.as_bytes()),
         }
     }
@@ -252,8 +316,9 @@ pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u
 
 /// The failure of a request whose connection returned `error`.
 fn failure_of(error: &hyper::Error) -> ForwardFailure {
-    BodyFault::behind(error)
-        .map_or(ForwardFailure::Final(Rejection::ResponseFailed), |fault| body_failure(fault.rejection()))
+    BodyFault::behind(error).map_or(ForwardFailure::Final(Rejection::ResponseFailed), |fault| {
+        body_failure(fault.rejection())
+    })
 }
 
 impl<R> From<BodyFault> for ForwardFailure<R> {
@@ -268,15 +333,30 @@ fn body_failure<R>(rejection: Option<Rejection>) -> ForwardFailure<R> {
 }
 
 impl Outbound {
-    /// Creates a request, boxed because it is moved through several futures that would each reserve space for it.
+    /// Creates a request, boxed because it is moved through several futures that would each reserve
+    /// space for it.
     pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
-        Box::new(Self { head, body, inner: None, is_redirected: false, host: None, is_untimed: false })
+        Box::new(Self {
+            head,
+            body,
+            inner: None,
+            is_redirected: false,
+            host: None,
+            is_untimed: false,
+        })
     }
 
     /// Asks for the host that the caller of a queued request or an event has named.
     pub(crate) fn restore_host(&mut self) {
-        let is_valid = |host: &&HeaderValue| host.to_str().ok().and_then(Host::parse).is_some() && !host.is_empty();
-        self.host = self.head.headers.get(headers::X_FORWARDED_HOST).filter(is_valid).cloned();
+        let is_valid = |host: &&HeaderValue| {
+            host.to_str().ok().and_then(Host::parse).is_some() && !host.is_empty()
+        };
+        self.host = self
+            .head
+            .headers
+            .get(headers::X_FORWARDED_HOST)
+            .filter(is_valid)
+            .cloned();
     }
 
     pub(crate) fn headers_mut(&mut self) -> &mut HeaderMap {
@@ -291,8 +371,13 @@ impl Outbound {
         upgrade::is_requested(&self.head)
     }
 
-    /// Buffers up to `limit` bytes of the body. True: it is complete, and `again` can copy the request.
-    pub(crate) async fn buffer_body(&mut self, limit: usize, buffer: &mut Buffer) -> Result<bool, ForwardFailure> {
+    /// Buffers up to `limit` bytes of the body. True: it is complete, and `again` can copy the
+    /// request.
+    pub(crate) async fn buffer_body(
+        &mut self,
+        limit: usize,
+        buffer: &mut Buffer,
+    ) -> Result<bool, ForwardFailure> {
         Ok(self.body.read_ahead(limit, buffer).await?)
     }
 
@@ -303,7 +388,13 @@ impl Outbound {
     /// Copies a request that is buffered or repeatable.
     pub(crate) fn again(&self) -> Box<Self> {
         let (inner, host) = (self.inner.clone(), self.host.clone());
-        Box::new(Self { head: self.head.clone(), body: self.body.again(), inner, host, ..*self })
+        Box::new(Self {
+            head: self.head.clone(),
+            body: self.body.again(),
+            inner,
+            host,
+            ..*self
+        })
     }
 
     /// Copies the request like `again`, for a `target` that includes the endpoint's base path.
@@ -317,7 +408,10 @@ impl Outbound {
     /// Moves the head and the body into a request for hyper.
     fn take_request(&mut self) -> Request<RequestBody> {
         let head = std::mem::replace(&mut self.head, Request::new(()).into_parts().0);
-        Request::from_parts(head, std::mem::replace(&mut self.body, RequestBody::of(Bytes::new())))
+        Request::from_parts(
+            head,
+            std::mem::replace(&mut self.body, RequestBody::of(Bytes::new())),
+        )
     }
 
     /// Takes back a request that hyper returned unsent.

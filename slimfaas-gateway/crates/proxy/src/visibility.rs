@@ -1,4 +1,5 @@
-//! Decides whether a caller may call a function's path: for calls, callbacks, events and jobs. Pure.
+//! Decides whether a caller may call a function's path: for calls, callbacks, events and jobs.
+//! Pure.
 
 use std::sync::Arc;
 
@@ -25,23 +26,30 @@ pub fn of_path(spec: &FunctionSpec, path: &RequestPath<'_>) -> Visibility {
     of_path_or(spec, path, spec.default_visibility)
 }
 
-/// The visibility of an event for `path`. A subscription's visibility overrides the function's default, but not its
-/// path rules, since the publisher chooses the path.
-pub(crate) fn of_event(spec: &FunctionSpec, subscription: Visibility, path: &RequestPath<'_>) -> Visibility {
+/// The visibility of an event for `path`. A subscription's visibility overrides the function's
+/// default, but not its path rules, since the publisher chooses the path.
+pub(crate) fn of_event(
+    spec: &FunctionSpec,
+    subscription: Visibility,
+    path: &RequestPath<'_>,
+) -> Visibility {
     match subscription {
         Visibility::Private => Visibility::Private,
         Visibility::Public => of_path_or(spec, path, Visibility::Public),
     }
 }
 
-/// The first matching rule decides. Private rules match if they may cover the path, public ones only if they certainly
-/// do.
+/// The first matching rule decides. Private rules match if they may cover the path, public ones
+/// only if they certainly do.
 fn of_path_or(spec: &FunctionSpec, path: &RequestPath<'_>, default: Visibility) -> Visibility {
     let covers = |rule: &&PathRule| match rule.visibility {
         Visibility::Private => path.may_be_below(&rule.prefix),
         Visibility::Public => path.is_below(&rule.prefix),
     };
-    spec.path_rules.iter().find(covers).map_or(default, |rule| rule.visibility)
+    spec.path_rules
+        .iter()
+        .find(covers)
+        .map_or(default, |rule| rule.visibility)
 }
 
 /// Returns whether `caller` counts as internal to `function`.
@@ -59,13 +67,16 @@ pub fn is_internal(caller: &Caller, function: &FunctionId, spec: &FunctionSpec) 
     }
 }
 
-/// Returns whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude callers.
+/// Returns whether `caller` counts as internal to a job in `namespace`. Jobs cannot exclude
+/// callers.
 pub fn is_inside(caller: &Caller, namespace: &str) -> bool {
     match caller {
         Caller::Outside | Caller::Page => false,
         Caller::Gateway => true,
         Caller::Job { job } => &*job.namespace == namespace,
-        Caller::Pod { workload, trust } => &*workload.namespace == namespace && *trust == Trust::Trusted,
+        Caller::Pod { workload, trust } => {
+            &*workload.namespace == namespace && *trust == Trust::Trusted
+        }
     }
 }
 
@@ -87,8 +98,12 @@ pub(crate) fn decide(
 ///
 /// # Errors
 ///
-/// Rejects cross-site pages as untrusted. Other denied callers get the same rejection as for an unknown function.
-pub fn authorize_private(caller: &Caller, function: Option<Arc<Function>>) -> Result<Arc<Function>, Rejection> {
+/// Rejects cross-site pages as untrusted. Other denied callers get the same rejection as for an
+/// unknown function.
+pub fn authorize_private(
+    caller: &Caller,
+    function: Option<Arc<Function>>,
+) -> Result<Arc<Function>, Rejection> {
     if *caller == Caller::Page {
         return Err(Untrusted::Origin.into());
     }
@@ -112,7 +127,11 @@ mod tests {
             visibility: *visibility,
         };
         let path_rules = rules.iter().map(rule).collect();
-        FunctionSpec { default_visibility: default, path_rules, ..FunctionSpec::default() }
+        FunctionSpec {
+            default_visibility: default,
+            path_rules,
+            ..FunctionSpec::default()
+        }
     }
 
     #[track_caller]
@@ -139,9 +158,12 @@ mod tests {
             check(&admin, path, expected);
         }
         let closed = spec(Private, &[(Public, "/health")]);
-        for (path, expected) in
-            [("/health", Public), ("/health/live", Public), ("/", Private), ("/health/../x", Private)]
-        {
+        for (path, expected) in [
+            ("/health", Public),
+            ("/health/live", Public),
+            ("/", Private),
+            ("/health/../x", Private),
+        ] {
             check(&closed, path, expected);
         }
         // On a server that distinguishes case, this is another path than the public one.
@@ -169,9 +191,16 @@ mod tests {
             (Private, "/", Private),
             (Private, "/open", Private),
         ] {
-            assert_eq!(of_event(&closed, subscription, &RequestPath::new(path)), expected, "{subscription:?} {path}");
+            assert_eq!(
+                of_event(&closed, subscription, &RequestPath::new(path)),
+                expected,
+                "{subscription:?} {path}"
+            );
         }
-        assert_eq!(of_event(&spec(Private, &[]), Public, &RequestPath::new("/x/../y")), Public);
+        assert_eq!(
+            of_event(&spec(Private, &[]), Public, &RequestPath::new("/x/../y")),
+            Public
+        );
     }
 
     #[test]
@@ -179,8 +208,10 @@ mod tests {
         let function = FunctionId::new("shop", "orders");
         let mut spec = FunctionSpec::default();
         spec.excluded_callers.insert("tracker".to_owned());
-        let pod =
-            |namespace: &str, name: &str, trust| Caller::Pod { workload: FunctionId::new(namespace, name), trust };
+        let pod = |namespace: &str, name: &str, trust| Caller::Pod {
+            workload: FunctionId::new(namespace, name),
+            trust,
+        };
         for (caller, expected) in [
             (Caller::Outside, false),
             (Caller::Page, false),
@@ -189,16 +220,34 @@ mod tests {
             (pod("shop", "web", Trust::Untrusted), false),
             (pod("shop", "tracker", Trust::Trusted), false),
             (pod("bank", "web", Trust::Trusted), false),
-            (Caller::Job { job: FunctionId::new("shop", "nightly") }, true),
-            (Caller::Job { job: FunctionId::new("bank", "nightly") }, false),
+            (
+                Caller::Job {
+                    job: FunctionId::new("shop", "nightly"),
+                },
+                true,
+            ),
+            (
+                Caller::Job {
+                    job: FunctionId::new("bank", "nightly"),
+                },
+                false,
+            ),
         ] {
-            assert_eq!(is_internal(&caller, &function, &spec), expected, "{caller:?}");
-            assert_eq!(decide(Visibility::Private, &caller, &function, &spec).is_ok(), expected);
+            assert_eq!(
+                is_internal(&caller, &function, &spec),
+                expected,
+                "{caller:?}"
+            );
+            assert_eq!(
+                decide(Visibility::Private, &caller, &function, &spec).is_ok(),
+                expected
+            );
             assert!(decide(Visibility::Public, &caller, &function, &spec).is_ok());
         }
     }
 
-    /// A model of how a server resolves a request's path to a file. Each step is the behavior of some real server.
+    /// A model of how a server resolves a request's path to a file. Each step is the behavior of
+    /// some real server.
     struct ServerModel {
         decodes_before: usize,
         reads_host: bool,
@@ -227,7 +276,11 @@ mod tests {
             }
             let mut names = Vec::new();
             for segment in path.split(|c| c == '/' || self.splits_at_backslash && c == '\\') {
-                match if self.cuts_parameters { segment.split(';').next().unwrap_or_default() } else { segment } {
+                match if self.cuts_parameters {
+                    segment.split(';').next().unwrap_or_default()
+                } else {
+                    segment
+                } {
                     "" if !self.keeps_empty => {}
                     "." => {}
                     ".." => drop(names.pop()),
@@ -254,7 +307,10 @@ mod tests {
             Visibility::Private => file.starts_with(&rule.prefix.to_string()),
             Visibility::Public => format!("{file}/").starts_with(&format!("{}/", rule.prefix)),
         };
-        spec.path_rules.iter().find(covers).map_or(spec.default_visibility, |rule| rule.visibility)
+        spec.path_rules
+            .iter()
+            .find(covers)
+            .map_or(spec.default_visibility, |rule| rule.visibility)
     }
 
     /// Decodes once; keeps invalid encodings.
@@ -262,7 +318,9 @@ mod tests {
         let mut parts = text.split('%');
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |before, part| {
-            let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+            let byte = part
+                .get(..2)
+                .and_then(|digits| u8::from_str_radix(digits, 16).ok());
             byte.map_or_else(
                 || format!("{before}%{part}"),
                 |byte| format!("{before}{}{}", char::from(byte), &part[2..]),
@@ -273,7 +331,10 @@ mod tests {
     fn odd_path() -> impl Strategy<Value = String> {
         let pieces = "/ / / / // \\ %2f %5C %252F .. .. %2e%2E .%2e %252e. . %2e ; ;v=1 %3b \
             admin admin %61dmin adm%2569n open open o%70en x";
-        let pieces = prop::collection::vec(prop::sample::select(pieces.split(' ').collect::<Vec<_>>()), 0..12);
+        let pieces = prop::collection::vec(
+            prop::sample::select(pieces.split(' ').collect::<Vec<_>>()),
+            0..12,
+        );
         pieces.prop_map(|pieces| format!("/{}", pieces.concat()))
     }
 

@@ -50,8 +50,9 @@ impl Ready {
     }
 }
 
-/// Returns the function once it is serving; wakes it and waits up to `after` if necessary.
-/// With `FAIL_FAST`, the wait also ends once the function is known to be broken; the call still counts as demand.
+/// Returns the function once it is serving; wakes it and waits up to `after` if necessary. With
+/// `FAIL_FAST`, the wait also ends once the function is known to be broken; the call still counts
+/// as demand.
 pub(crate) async fn ready<const FAIL_FAST: bool>(
     table: &Table,
     wake: &dyn Wake,
@@ -60,7 +61,10 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
     after: Duration,
 ) -> Result<Ready, Rejection> {
     if function.is_serving {
-        return Ok(Ready { function, cold_start: None });
+        return Ok(Ready {
+            function,
+            cold_start: None,
+        });
     }
     let started = clock::now();
     let waiting = WaitingRequest::enter(&function, waiting_max)?;
@@ -71,15 +75,28 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
     drop(waiting);
     if !function.endpoints.is_empty() {
         // The request waited for a dependency only.
-        return Ok(Ready { function: ready, cold_start: None });
+        return Ok(Ready {
+            function: ready,
+            cold_start: None,
+        });
     }
     let now = clock::now();
     let waited = function.live.start.receipt(started, now);
-    function.live.last_start.record(StartReceipt { at: clock::unix_millis(), waited });
-    Ok(Ready { function: ready, cold_start: Some(Box::new(waited)) })
+    function.live.last_start.record(StartReceipt {
+        at: clock::unix_millis(),
+        waited,
+    });
+    Ok(Ready {
+        function: ready,
+        cold_start: Some(Box::new(waited)),
+    })
 }
 
-async fn endpoint(table: &Table, function: &Function, fail_fast: bool) -> Result<Arc<Function>, Rejection> {
+async fn endpoint(
+    table: &Table,
+    function: &Function,
+    fail_fast: bool,
+) -> Result<Arc<Function>, Rejection> {
     loop {
         let changed = function.live.changed();
         tokio::pin!(changed);

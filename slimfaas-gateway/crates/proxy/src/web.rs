@@ -1,6 +1,8 @@
-//! Stages of a synchronous call that unmodified web applications need; `docs/web-applications.md` describes them.
+//! Stages of a synchronous call that unmodified web applications need; `docs/web-applications.md`
+//! describes them.
 //!
-//! - [`mount`]: where the function appears to its clients, and the headers that say so in both directions;
+//! - [`mount`]: where the function appears to its clients, and the headers that say so in both
+//!   directions;
 //! - `affinity`: sessions that stay with one replica;
 //! - `no_wake`: requests of monitors, which let the function sleep;
 //! - `waiting_page`: the page that a browser gets during a start.
@@ -12,7 +14,8 @@ pub(crate) mod waiting_page;
 
 use http::{Method, header, request};
 
-/// Returns whether a browser loads a page with this request. Without TLS, browsers send no fetch metadata.
+/// Returns whether a browser loads a page with this request. Without TLS, browsers send no fetch
+/// metadata.
 pub(crate) fn is_navigation(head: &request::Parts) -> bool {
     let value = |name: &str| head.headers.get(name).map(|value| value.as_bytes());
     head.method == Method::GET
@@ -24,9 +27,19 @@ pub(crate) fn is_navigation(head: &request::Parts) -> bool {
 
 /// Returns whether a value of `Accept` names HTML. The wildcards of API clients do not count.
 pub(crate) fn accepts_html(accept: &[u8]) -> bool {
-    let is_refusal = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|weight| weight.parse() == Ok(0.0));
-    std::str::from_utf8(accept).unwrap_or_default().split(',').any(|range| {
-        let mut parts = range.split(';').map(str::trim);
-        parts.next().is_some_and(|kind| kind.eq_ignore_ascii_case("text/html")) && !parts.any(is_refusal)
-    })
+    let is_refusal = |parameter: &str| {
+        parameter
+            .strip_prefix("q=")
+            .is_some_and(|weight| weight.parse() == Ok(0.0))
+    };
+    std::str::from_utf8(accept)
+        .unwrap_or_default()
+        .split(',')
+        .any(|range| {
+            let mut parts = range.split(';').map(str::trim);
+            parts
+                .next()
+                .is_some_and(|kind| kind.eq_ignore_ascii_case("text/html"))
+                && !parts.any(is_refusal)
+        })
 }

@@ -1,4 +1,5 @@
-//! The only module that reads a clock, so that a simulation can replace it and pure code never needs one.
+//! The only module that reads a clock, so that a simulation can replace it and pure code never
+//! needs one.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -34,8 +35,8 @@ thread_local! {
     static SIMULATED: Cell<Option<(Instant, DateTime<Utc>)>> = const { Cell::new(None) };
 }
 
-/// Overrides this thread's wall clock for a simulation: it reads `shown` at the instant `at`, and advances with the
-/// monotonic clock.
+/// Overrides this thread's wall clock for a simulation: it reads `shown` at the instant `at`, and
+/// advances with the monotonic clock.
 pub fn simulate_utc(at: Instant, shown: DateTime<Utc>) {
     SIMULATED.set(Some((at, shown)));
 }
@@ -45,8 +46,8 @@ pub fn unix_millis() -> u64 {
     u64::try_from(utc().timestamp_millis()).unwrap_or(0)
 }
 
-/// A monotonic timestamp in milliseconds that fits an atomic. It can represent peer activity from before this process
-/// started.
+/// A monotonic timestamp in milliseconds that fits an atomic. It can represent peer activity from
+/// before this process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(pub u64);
 
@@ -76,7 +77,10 @@ impl std::ops::Add<Duration> for Tick {
     type Output = Self;
 
     fn add(self, rhs: Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(rhs.as_millis()).unwrap_or(u64::MAX)))
+        Self(
+            self.0
+                .saturating_add(u64::try_from(rhs.as_millis()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
@@ -87,8 +91,13 @@ mod tests {
     #[test]
     fn ticks_keep_distances_across_the_first_instant() {
         Tick::of(now());
-        let (earlier, distance) =
-            (*ORIGIN.get().unwrap() + FIRST - Duration::from_micros(1500), Duration::from_secs(2));
-        assert_eq!(Tick::of(earlier).until(Tick::of(earlier + distance)), distance);
+        let (earlier, distance) = (
+            *ORIGIN.get().unwrap() + FIRST - Duration::from_micros(1500),
+            Duration::from_secs(2),
+        );
+        assert_eq!(
+            Tick::of(earlier).until(Tick::of(earlier + distance)),
+            distance
+        );
     }
 }

@@ -43,12 +43,24 @@ pub fn channel() -> (Trigger, Watch) {
     let (sender, receiver) = watch::channel(DrainPhase::Running);
     let holders = Arc::<Holders>::default();
     let holder = Holder::new("unnamed", &Arc::downgrade(&holders));
-    (Trigger { phase: sender, holders }, Watch { phase: receiver, holder })
+    (
+        Trigger {
+            phase: sender,
+            holders,
+        },
+        Watch {
+            phase: receiver,
+            holder,
+        },
+    )
 }
 
 impl Holder {
     fn new(name: &str, all: &Weak<Holders>) -> Arc<Self> {
-        let holder = Arc::new(Self { name: name.to_owned(), all: Weak::clone(all) });
+        let holder = Arc::new(Self {
+            name: name.to_owned(),
+            all: Weak::clone(all),
+        });
         if let Some(all) = all.upgrade() {
             all.lock().push(Arc::downgrade(&holder));
         }
@@ -57,15 +69,22 @@ impl Holder {
 }
 
 impl Trigger {
-    /// Signals all tasks to end and waits for them. After `deadline` they are signaled to drop their work; returns
-    /// whether that was necessary. Tasks that ignore this too are logged, and not waited for.
+    /// Signals all tasks to end and waits for them. After `deadline` they are signaled to drop
+    /// their work; returns whether that was necessary. Tasks that ignore this too are logged, and
+    /// not waited for.
     pub async fn drain(self, deadline: Duration) -> bool {
         self.phase.send_replace(DrainPhase::Draining);
-        if tokio::time::timeout(deadline, self.phase.closed()).await.is_ok() {
+        if tokio::time::timeout(deadline, self.phase.closed())
+            .await
+            .is_ok()
+        {
             return false;
         }
         self.phase.send_replace(DrainPhase::Forced);
-        if tokio::time::timeout(FORCED_TIMEOUT, self.phase.closed()).await.is_err() {
+        if tokio::time::timeout(FORCED_TIMEOUT, self.phase.closed())
+            .await
+            .is_err()
+        {
             tracing::error!(tasks = ?self.holders(), "tasks still run after the drain deadline; not waiting for them");
         }
         true
@@ -76,25 +95,37 @@ impl Trigger {
         let holders = self.holders.lock();
         let held = holders.iter().filter_map(Weak::upgrade);
         // One reference is that of this iterator.
-        held.map(|holder| (holder.name.clone(), Arc::strong_count(&holder) - 1)).collect()
+        held.map(|holder| (holder.name.clone(), Arc::strong_count(&holder) - 1))
+            .collect()
     }
 }
 
 impl Watch {
     /// Clones the watch under a name, which is logged if the watch outlives the drain.
     pub fn named(&self, name: &str) -> Self {
-        Self { phase: self.phase.clone(), holder: Holder::new(name, &self.holder.all) }
+        Self {
+            phase: self.phase.clone(),
+            holder: Holder::new(name, &self.holder.all),
+        }
     }
 
     /// Resolves when draining starts: accept no more work.
     pub async fn signaled(&mut self) {
         // Without a trigger the process ends too.
-        let _ended = self.phase.wait_for(|phase| *phase >= DrainPhase::Draining).await.is_ok();
+        let _ended = self
+            .phase
+            .wait_for(|phase| *phase >= DrainPhase::Draining)
+            .await
+            .is_ok();
     }
 
     /// Resolves at the deadline: drop all work.
     pub async fn forced(&mut self) {
-        let _ended = self.phase.wait_for(|phase| *phase >= DrainPhase::Forced).await.is_ok();
+        let _ended = self
+            .phase
+            .wait_for(|phase| *phase >= DrainPhase::Forced)
+            .await
+            .is_ok();
     }
 
     /// Returns whether the drain has started.

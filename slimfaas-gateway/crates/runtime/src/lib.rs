@@ -1,8 +1,10 @@
-//! Process infrastructure for all binaries: clocks, sockets, signals, task supervision and graceful shutdown.
+//! Process infrastructure for all binaries: clocks, sockets, signals, task supervision and graceful
+//! shutdown.
 //!
-//! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`] supervises its tasks,
-//! [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down. [`clock`] and [`net`] provide time and
-//! sockets throughout, and every crate declares its metrics with [`metrics`].
+//! Read the modules in the order of a process's life: [`resources`] reads its limits, [`workers`]
+//! supervises its tasks, [`readiness`] admits traffic, and [`signal`] and [`drain`] shut it down.
+//! [`clock`] and [`net`] provide time and sockets throughout, and every crate declares its metrics
+//! with [`metrics`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;

@@ -1,8 +1,9 @@
-//! Shorthands for the OpenTelemetry metrics API. Each crate declares its own metrics; only `slimfaas_telemetry` knows
-//! the SDK and the exporters.
+//! Shorthands for the OpenTelemetry metrics API. Each crate declares its own metrics; only
+//! `slimfaas_telemetry` knows the SDK and the exporters.
 //!
-//! Instruments have the names of `/metrics`, with their suffixes. State that exists anyway, and the counters of the hot
-//! path, are read by observable instruments: their series end when the callback no longer reports them.
+//! Instruments have the names of `/metrics`, with their suffixes. State that exists anyway, and the
+//! counters of the hot path, are read by observable instruments: their series end when the callback
+//! no longer reports them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -37,13 +38,17 @@ impl Default for Instruments {
 impl Instruments {
     /// Creates instruments that report to `provider`.
     pub fn new(provider: &dyn MeterProvider) -> Self {
-        let [meter, workloads] = [SCOPE, WORKLOAD_SCOPE].map(|name| provider.meter_with_scope(scope(name)));
+        let [meter, workloads] =
+            [SCOPE, WORKLOAD_SCOPE].map(|name| provider.meter_with_scope(scope(name)));
         Self { meter, workloads }
     }
 
     /// Returns instruments with the higher cardinality limit of [`WORKLOAD_SCOPE`].
     pub fn per_workload(&self) -> Self {
-        Self { meter: self.workloads.clone(), workloads: self.workloads.clone() }
+        Self {
+            meter: self.workloads.clone(),
+            workloads: self.workloads.clone(),
+        }
     }
 
     /// Creates a counter without labels, which starts at zero.
@@ -53,7 +58,8 @@ impl Instruments {
         counter
     }
 
-    /// Creates a counter whose series for each of `labels` starts at zero, so that `increase()` sees its first event.
+    /// Creates a counter whose series for each of `labels` starts at zero, so that `increase()`
+    /// sees its first event.
     pub fn labelled_counter(
         &self,
         name: &'static str,
@@ -61,23 +67,37 @@ impl Instruments {
         labels: impl IntoIterator<Item = KeyValue>,
     ) -> Counter<u64> {
         let counter = self.meter.u64_counter(name).with_description(help).build();
-        labels.into_iter().for_each(|label| counter.add(0, &[label]));
+        labels
+            .into_iter()
+            .for_each(|label| counter.add(0, &[label]));
         counter
     }
 
     /// Creates a histogram of seconds, with the buckets of [`BUCKETS_MICROS`].
     pub fn histogram(&self, name: &'static str, help: &'static str) -> Histogram<f64> {
         let bounds = BUCKETS_MICROS.map(|micros| Duration::from_micros(micros).as_secs_f64());
-        self.meter.f64_histogram(name).with_description(help).with_boundaries(bounds.into()).build()
+        self.meter
+            .f64_histogram(name)
+            .with_description(help)
+            .with_boundaries(bounds.into())
+            .build()
     }
 
-    /// Starts declaring instruments that read `source` at each collection, on a thread that may block.
+    /// Starts declaring instruments that read `source` at each collection, on a thread that may
+    /// block.
     pub fn observe<S: Send + Sync + 'static>(&self, source: S) -> Observed<'_, S> {
-        Observed { meter: &self.meter, source: Arc::new(source) }
+        Observed {
+            meter: &self.meter,
+            source: Arc::new(source),
+        }
     }
 
     /// Declares the series of a budget that clients share.
-    pub fn budget(&self, budget: &'static str, state: impl Fn() -> BudgetState + Send + Sync + 'static) {
+    pub fn budget(
+        &self,
+        budget: &'static str,
+        state: impl Fn() -> BudgetState + Send + Sync + 'static,
+    ) {
         let label = move || [KeyValue::new("budget", budget)];
         self.observe(state)
             .gauge("slimfaas_budget_used", "Amount of the budget that clients hold.", move |state, series| {
@@ -101,12 +121,17 @@ impl Instruments {
 
 /// Returns the instrumentation scope `name`, with the version of the gateway.
 pub fn scope(name: &'static str) -> InstrumentationScope {
-    InstrumentationScope::builder(name).with_version(env!("CARGO_PKG_VERSION")).build()
+    InstrumentationScope::builder(name)
+        .with_version(env!("CARGO_PKG_VERSION"))
+        .build()
 }
 
 /// Returns the labels that identify a function.
 pub fn function_labels(id: &FunctionId) -> [KeyValue; 2] {
-    [KeyValue::new("function", Arc::clone(&id.name)), KeyValue::new("namespace", Arc::clone(&id.namespace))]
+    [
+        KeyValue::new("function", Arc::clone(&id.name)),
+        KeyValue::new("namespace", Arc::clone(&id.namespace)),
+    ]
 }
 
 /// A guard that counts towards a gauge until it is dropped.
@@ -137,31 +162,57 @@ type Callback = Box<dyn Fn(&dyn AsyncInstrument<f64>) + Send + Sync>;
 impl<S: Send + Sync + 'static> Observed<'_, S> {
     /// Declares a monotonic total.
     pub fn counter(&self, name: &'static str, help: &'static str, read: impl Reader<S>) -> &Self {
-        self.meter.f64_observable_counter(name).with_description(help).with_callback(self.callback(read)).build();
+        self.meter
+            .f64_observable_counter(name)
+            .with_description(help)
+            .with_callback(self.callback(read))
+            .build();
         self
     }
 
-    /// Declares an amount that rises and falls, and whose series can be added up. Prometheus shows it as a gauge.
+    /// Declares an amount that rises and falls, and whose series can be added up. Prometheus shows
+    /// it as a gauge.
     pub fn amount(&self, name: &'static str, help: &'static str, read: impl Reader<S>) -> &Self {
         let builder = self.meter.f64_observable_up_down_counter(name);
-        builder.with_description(help).with_callback(self.callback(read)).build();
+        builder
+            .with_description(help)
+            .with_callback(self.callback(read))
+            .build();
         self
     }
 
     /// Declares any other current value.
     pub fn gauge(&self, name: &'static str, help: &'static str, read: impl Reader<S>) -> &Self {
-        self.meter.f64_observable_gauge(name).with_description(help).with_callback(self.callback(read)).build();
+        self.meter
+            .f64_observable_gauge(name)
+            .with_description(help)
+            .with_callback(self.callback(read))
+            .build();
         self
     }
 
     /// Declares a [`Self::counter`] without labels.
-    pub fn total<V: Measurement + 'static>(&self, name: &'static str, help: &'static str, read: fn(&S) -> V) -> &Self {
-        self.counter(name, help, move |source, series| series.observe(&[], read(source)))
+    pub fn total<V: Measurement + 'static>(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        read: fn(&S) -> V,
+    ) -> &Self {
+        self.counter(name, help, move |source, series| {
+            series.observe(&[], read(source))
+        })
     }
 
     /// Declares a [`Self::gauge`] without labels.
-    pub fn value<V: Measurement + 'static>(&self, name: &'static str, help: &'static str, read: fn(&S) -> V) -> &Self {
-        self.gauge(name, help, move |source, series| series.observe(&[], read(source)))
+    pub fn value<V: Measurement + 'static>(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        read: fn(&S) -> V,
+    ) -> &Self {
+        self.gauge(name, help, move |source, series| {
+            series.observe(&[], read(source))
+        })
     }
 
     fn callback(&self, read: impl Reader<S>) -> Callback {

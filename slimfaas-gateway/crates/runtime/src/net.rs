@@ -14,14 +14,16 @@ use std::time::Duration;
 use slimfaas_model::address::Address;
 pub use tokio::net::{TcpListener, TcpStream};
 
-/// Connections that wait to be accepted, per listening socket. Linux caps it at `net.core.somaxconn` (4096).
+/// Connections that wait to be accepted, per listening socket. Linux caps it at
+/// `net.core.somaxconn` (4096).
 const BACKLOG: u32 = 4096;
 
 /// Idle time of an outbound connection before TCP keepalive probes start.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
-/// Unsent bytes at which a socket accepts no more (`TCP_NOTSENT_LOWAT`). By default, the kernel buffers up to 4 MiB for
-/// a peer that does not read, and cgroup v2 charges them to the container. Bytes in flight are not limited.
+/// Unsent bytes at which a socket accepts no more (`TCP_NOTSENT_LOWAT`). By default, the kernel
+/// buffers up to 4 MiB for a peer that does not read, and cgroup v2 charges them to the container.
+/// Bytes in flight are not limited.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Opens a listener that shares its port with those of the other cores (`SO_REUSEPORT`).
@@ -33,14 +35,18 @@ pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     listen_with(address, |_| Ok(()))
 }
 
-/// Opens a listener like [`listen`] for clients. Their connections inherit `TCP_NODELAY`, a limit on unsent data, and a
-/// timeout of twice `idle` for peers that have disappeared or do not acknowledge data. With `keeps_syns`, the kernel
-/// can [identify](socket_options::keep_syns) them.
+/// Opens a listener like [`listen`] for clients. Their connections inherit `TCP_NODELAY`, a limit
+/// on unsent data, and a timeout of twice `idle` for peers that have disappeared or do not
+/// acknowledge data. With `keeps_syns`, the kernel can [identify](socket_options::keep_syns) them.
 ///
 /// # Errors
 ///
 /// Fails if the socket cannot be created or bound, or the kernel rejects an option.
-pub fn listen_for_clients(address: SocketAddr, idle: Duration, keeps_syns: bool) -> io::Result<std::net::TcpListener> {
+pub fn listen_for_clients(
+    address: SocketAddr,
+    idle: Duration,
+    keeps_syns: bool,
+) -> io::Result<std::net::TcpListener> {
     listen_with(address, |socket| {
         // Sandboxes such as gVisor lack the option, and cannot use node agents anyway.
         if keeps_syns && let Err(error) = socket_options::keep_syns(socket) {
@@ -53,13 +59,18 @@ pub fn listen_for_clients(address: SocketAddr, idle: Duration, keeps_syns: bool)
     })
 }
 
-/// Calls `configure` before the socket listens: a connection inherits the options at its handshake, not at `accept`.
+/// Calls `configure` before the socket listens: a connection inherits the options at its handshake,
+/// not at `accept`.
 fn listen_with(
     address: SocketAddr,
     configure: impl FnOnce(&socket2::Socket) -> io::Result<()>,
 ) -> io::Result<std::net::TcpListener> {
     use socket2::{Domain, Protocol, Socket, Type};
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
@@ -80,7 +91,8 @@ fn keepalive(idle: Duration) -> socket2::TcpKeepalive {
     keepalive.with_interval(interval).with_retries(PROBES)
 }
 
-/// Checks that no other process listens on `address`, since [`listen`] would share the port with it.
+/// Checks that no other process listens on `address`, since [`listen`] would share the port with
+/// it.
 ///
 /// # Errors
 ///
@@ -96,8 +108,8 @@ pub fn check_unused(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-/// Returns whether the node agent's eBPF programs identify callers on this node. They answer on any socket, even an
-/// unconnected one.
+/// Returns whether the node agent's eBPF programs identify callers on this node. They answer on any
+/// socket, even an unconnected one.
 pub fn kernel_identifies_callers() -> bool {
     use socket2::{Domain, Socket, Type};
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None);
@@ -113,7 +125,8 @@ pub async fn resolve(host_and_port: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(host_and_port).await?.collect())
 }
 
-/// Connects with `TCP_NODELAY` and keepalive, so that reads fail within a minute if the peer has disappeared.
+/// Connects with `TCP_NODELAY` and keepalive, so that reads fail within a minute if the peer has
+/// disappeared.
 ///
 /// # Errors
 ///
@@ -135,14 +148,19 @@ pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStre
     Ok(stream)
 }
 
-/// Connects without the identity that node agents give this process, so that guards treat it as an external caller.
+/// Connects without the identity that node agents give this process, so that guards treat it as an
+/// external caller.
 ///
 /// # Errors
 ///
 /// Fails if the connection fails.
 pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
     use tokio::net::TcpSocket;
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     socket2::SockRef::from(&socket).set_priority(slimfaas_ebpf::contract::ANONYMOUS_PRIORITY)?;
     socket.connect(address).await
 }
@@ -153,16 +171,22 @@ pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
 ///
 /// Fails if the port cannot be bound.
 pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
-    TcpListener::from_std(listen(([0_u16; 8], port).into()).or_else(|_| listen(([0_u8; 4], port).into()))?)
+    TcpListener::from_std(
+        listen(([0_u16; 8], port).into()).or_else(|_| listen(([0_u8; 4], port).into()))?,
+    )
 }
 
-/// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a packet with the FIN of
-/// the shutdown that must follow. Returns how many were queued; a write of the rest reports any error.
+/// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a
+/// packet with the FIN of the shutdown that must follow. Returns how many were queued; a write of
+/// the rest reports any error.
 pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {
-    socket2::SockRef::from(stream).send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL).unwrap_or(0)
+    socket2::SockRef::from(stream)
+        .send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)
+        .unwrap_or(0)
 }
 
-/// Limits the kernel's queues of a stream, in bytes, so that urgent data does not wait behind more than that.
+/// Limits the kernel's queues of a stream, in bytes, so that urgent data does not wait behind more
+/// than that.
 ///
 /// # Errors
 ///
@@ -179,21 +203,32 @@ mod tests {
 
     #[test]
     fn accepted_connections_inherit_the_listeners_options() {
-        let listener = listen_for_clients(([127, 0, 0, 1], 0).into(), Duration::from_secs(30), true).unwrap();
+        let listener =
+            listen_for_clients(([127, 0, 0, 1], 0).into(), Duration::from_secs(30), true).unwrap();
         listener.set_nonblocking(false).unwrap();
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
         let socket = socket2::SockRef::from(&accepted);
         assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(30));
-        assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(10));
-        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(60)));
+        assert_eq!(
+            socket.tcp_keepalive_time().unwrap(),
+            Duration::from_secs(30)
+        );
+        assert_eq!(
+            socket.tcp_keepalive_interval().unwrap(),
+            Duration::from_secs(10)
+        );
+        assert_eq!(
+            socket.tcp_user_timeout().unwrap(),
+            Some(Duration::from_secs(60))
+        );
     }
 
     #[test]
     fn no_client_connects_before_the_options_are_set() {
         let connect = |socket: &socket2::Socket| {
-            let refused = std::net::TcpStream::connect(socket.local_addr()?.as_socket().unwrap()).unwrap_err();
+            let refused = std::net::TcpStream::connect(socket.local_addr()?.as_socket().unwrap())
+                .unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
             Ok(())
         };

@@ -1,4 +1,5 @@
-//! Tracks whether this process should receive traffic. A component holds a blocker while it is not ready.
+//! Tracks whether this process should receive traffic. A component holds a blocker while it is not
+//! ready.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +23,10 @@ impl Readiness {
     /// Blocks readiness until the guard is dropped. `/ready` reports `name` as pending.
     pub fn block(&self, name: &'static str) -> ReadinessBlocker {
         self.pending.lock().insert(name);
-        ReadinessBlocker { name, readiness: self.clone() }
+        ReadinessBlocker {
+            name,
+            readiness: self.clone(),
+        }
     }
 
     /// Marks the process as degraded but still serving, with a reason. `None` clears the mark.

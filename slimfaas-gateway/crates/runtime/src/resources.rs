@@ -11,7 +11,8 @@ pub use self::budget::{CONNECTION_BYTES, MEMORY_BYTES_MIN, ProcessBudget};
 /// File descriptors per client connection: its socket, plus an upstream connection or a body file.
 const FILES_PER_CONNECTION: u64 = 2;
 
-/// Limits from this value up mean unlimited: cgroup v1 reports a little below `i64::MAX` in that case.
+/// Limits from this value up mean unlimited: cgroup v1 reports a little below `i64::MAX` in that
+/// case.
 const UNLIMITED_MEMORY: u64 = 1 << 60;
 
 /// The resource limits of a process.
@@ -28,22 +29,27 @@ impl ProcessResources {
     pub fn of_process() -> Self {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        Self { files: files.unwrap_or(u64::MAX), memory: memory_limit(&groups, Path::new("/sys/fs/cgroup")) }
+        Self {
+            files: files.unwrap_or(u64::MAX),
+            memory: memory_limit(&groups, Path::new("/sys/fs/cgroup")),
+        }
     }
 
-    /// Returns how many client connections fit three quarters of the file descriptors, each with a request in flight.
+    /// Returns how many client connections fit three quarters of the file descriptors, each with a
+    /// request in flight.
     pub fn connections(&self) -> u64 {
         (self.files / 4 * 3 / FILES_PER_CONNECTION).max(1)
     }
 
-    /// Returns the limit on idle upstream connections: an eighth of the file descriptors. The remaining eighth is for
-    /// listeners, the store, peers, probes and deliveries.
+    /// Returns the limit on idle upstream connections: an eighth of the file descriptors. The
+    /// remaining eighth is for listeners, the store, peers, probes and deliveries.
     pub fn idle_upstream_max(&self) -> u64 {
         self.files / 8
     }
 }
 
-/// Returns the lowest limit of the process's cgroup and those above it. `groups` is the text of `/proc/self/cgroup`.
+/// Returns the lowest limit of the process's cgroup and those above it. `groups` is the text of
+/// `/proc/self/cgroup`.
 fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (_, line) = line.split_once(':')?;
@@ -57,7 +63,9 @@ fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
         };
         // In a container the path may be the host's, of which only the root is visible here.
         let group = Path::new(group.trim_start_matches('/'));
-        let all = group.ancestors().filter_map(|group| std::fs::read_to_string(dir.join(group).join(file)).ok());
+        let all = group
+            .ancestors()
+            .filter_map(|group| std::fs::read_to_string(dir.join(group).join(file)).ok());
         all.filter_map(|text| text.trim().parse().ok()).min()
     });
     limits.min().filter(|limit| *limit < UNLIMITED_MEMORY)
@@ -70,9 +78,15 @@ mod tests {
     #[test]
     fn connections_fit_the_file_descriptors() {
         for (files, connections) in [(1024, 384), (65_536, 24_576), (0, 1)] {
-            let resources = ProcessResources { files, memory: None };
+            let resources = ProcessResources {
+                files,
+                memory: None,
+            };
             assert_eq!(resources.connections(), connections, "{resources:?}");
-            assert!(resources.connections() * 2 + resources.idle_upstream_max() <= files.max(2), "{resources:?}");
+            assert!(
+                resources.connections() * 2 + resources.idle_upstream_max() <= files.max(2),
+                "{resources:?}"
+            );
         }
     }
 

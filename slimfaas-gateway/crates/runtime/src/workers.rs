@@ -1,5 +1,5 @@
-//! Supervises the long-running tasks of the process. A worker that exits early or panics fails the whole process, which
-//! would otherwise look healthy while doing only part of its work.
+//! Supervises the long-running tasks of the process. A worker that exits early or panics fails the
+//! whole process, which would otherwise look healthy while doing only part of its work.
 
 use std::io;
 use std::time::Duration;
@@ -29,7 +29,11 @@ pub struct WorkerFailure {
 
 impl Workers {
     /// Spawns a worker on the current runtime.
-    pub fn spawn(&mut self, name: impl Into<String>, work: impl Future<Output = io::Result<()>> + Send + 'static) {
+    pub fn spawn(
+        &mut self,
+        name: impl Into<String>,
+        work: impl Future<Output = io::Result<()>> + Send + 'static,
+    ) {
         let task = self.tasks.spawn(work);
         self.names.push((task.id(), name.into()));
     }
@@ -48,14 +52,18 @@ impl Workers {
     /// Resolves when a worker ends before the process does. Without workers it never resolves.
     pub async fn failed(&mut self) -> WorkerFailure {
         match self.tasks.join_next_with_id().await {
-            Some(Ok((id, Ok(())))) => self.failure(id, "ended without being asked to".to_owned(), false),
-            Some(ended) => self.problem(ended).unwrap_or_else(|| unreachable!("running workers are not aborted")),
+            Some(Ok((id, Ok(())))) => {
+                self.failure(id, "ended without being asked to".to_owned(), false)
+            }
+            Some(ended) => self
+                .problem(ended)
+                .unwrap_or_else(|| unreachable!("running workers are not aborted")),
             None => std::future::pending().await,
         }
     }
 
-    /// Waits until all workers have ended. Those that still run after `limit` are logged and aborted. Returns the first
-    /// failure.
+    /// Waits until all workers have ended. Those that still run after `limit` are logged and
+    /// aborted. Returns the first failure.
     pub async fn join(mut self, limit: Duration) -> Option<WorkerFailure> {
         let mut first = None;
         let joined = async {
@@ -65,8 +73,16 @@ impl Workers {
             }
         };
         if tokio::time::timeout(limit, joined).await.is_err() {
-            let running = self.names.iter().map(|(_, name)| &**name).collect::<Vec<_>>().join(", ");
-            tracing::error!(workers = running, "shutdown timeout exceeded; aborting workers");
+            let running = self
+                .names
+                .iter()
+                .map(|(_, name)| &**name)
+                .collect::<Vec<_>>()
+                .join(", ");
+            tracing::error!(
+                workers = running,
+                "shutdown timeout exceeded; aborting workers"
+            );
         }
         self.shutdown().await;
         first
@@ -87,21 +103,34 @@ impl Workers {
                 None
             }
             Ok((id, Err(error))) => Some(self.failure(id, format!("failed: {error}"), false)),
-            Err(error) if error.is_panic() => Some(self.failure(error.id(), format!("panicked: {error}"), true)),
+            Err(error) if error.is_panic() => {
+                Some(self.failure(error.id(), format!("panicked: {error}"), true))
+            }
             Err(_aborted) => None,
         }
     }
 
     fn failure(&mut self, id: Id, problem: String, is_panic: bool) -> WorkerFailure {
         let at = self.names.iter().position(|(known, _)| *known == id);
-        let worker = at.map(|at| self.names.swap_remove(at).1).unwrap_or_default();
-        let failure = WorkerFailure { worker, problem, is_panic };
-        tracing::error!(worker = failure.worker, problem = failure.problem, "a worker failed");
+        let worker = at
+            .map(|at| self.names.swap_remove(at).1)
+            .unwrap_or_default();
+        let failure = WorkerFailure {
+            worker,
+            problem,
+            is_panic,
+        };
+        tracing::error!(
+            worker = failure.worker,
+            problem = failure.problem,
+            "a worker failed"
+        );
         failure
     }
 }
 
-/// A thread with its own runtime, which isolates its workers from the CPU time of others. Dropping it ends the thread.
+/// A thread with its own runtime, which isolates its workers from the CPU time of others. Dropping
+/// it ends the thread.
 pub struct RuntimeThread {
     handle: Handle,
     stop: oneshot::Sender<()>,
@@ -116,25 +145,34 @@ impl RuntimeThread {
     /// Fails if the process is out of threads or file descriptors.
     pub async fn start(name: &str) -> io::Result<Self> {
         let (report, started) = oneshot::channel();
-        let ((stop, stopping), (running, stopped)) = (oneshot::channel::<()>(), oneshot::channel::<()>());
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            let _running = running;
-            match runtime::Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => {
-                    report.send(Ok(runtime.handle().clone())).ok();
-                    runtime.block_on(stopping).ok();
-                    runtime.shutdown_timeout(ABORT_TIMEOUT);
+        let ((stop, stopping), (running, stopped)) =
+            (oneshot::channel::<()>(), oneshot::channel::<()>());
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || {
+                let _running = running;
+                match runtime::Builder::new_current_thread().enable_all().build() {
+                    Ok(runtime) => {
+                        report.send(Ok(runtime.handle().clone())).ok();
+                        runtime.block_on(stopping).ok();
+                        runtime.shutdown_timeout(ABORT_TIMEOUT);
+                    }
+                    Err(error) => drop(report.send(Err(error))),
                 }
-                Err(error) => drop(report.send(Err(error))),
-            }
-        })?;
-        Ok(Self { handle: started.await.map_err(io::Error::other)??, stop, stopped })
+            })?;
+        Ok(Self {
+            handle: started.await.map_err(io::Error::other)??,
+            stop,
+            stopped,
+        })
     }
 
     /// Drops the remaining tasks, and waits briefly for them and for blocking work.
     pub async fn stop(self) {
         drop(self.stop);
-        let _stuck = tokio::time::timeout(ABORT_TIMEOUT, self.stopped).await.is_err();
+        let _stuck = tokio::time::timeout(ABORT_TIMEOUT, self.stopped)
+            .await
+            .is_err();
     }
 }
 
@@ -158,7 +196,10 @@ pub async fn changed_or_pending<T>(watched: &mut watch::Receiver<T>) {
 }
 
 /// Waits until a watched value meets a condition; forever if its sender is gone before.
-pub async fn wait_or_pending<T>(watched: &mut watch::Receiver<T>, condition: impl FnMut(&T) -> bool) {
+pub async fn wait_or_pending<T>(
+    watched: &mut watch::Receiver<T>,
+    condition: impl FnMut(&T) -> bool,
+) {
     if watched.wait_for(condition).await.is_err() {
         std::future::pending().await
     }
@@ -178,10 +219,19 @@ mod tests {
             workers.spawn("busy", async move { work() });
             workers.failed().await.to_string()
         };
-        assert_eq!(failure(|| Ok(())).await, "worker \"busy\" ended without being asked to");
-        assert_eq!(failure(|| Err(io::Error::other("no disk"))).await, "worker \"busy\" failed: no disk");
+        assert_eq!(
+            failure(|| Ok(())).await,
+            "worker \"busy\" ended without being asked to"
+        );
+        assert_eq!(
+            failure(|| Err(io::Error::other("no disk"))).await,
+            "worker \"busy\" failed: no disk"
+        );
         let panicked = failure(|| panic!("out of luck")).await;
-        assert!(panicked.starts_with("worker \"busy\" panicked: ") && panicked.contains("out of luck"), "{panicked}");
+        assert!(
+            panicked.starts_with("worker \"busy\" panicked: ") && panicked.contains("out of luck"),
+            "{panicked}"
+        );
     }
 
     #[tokio::test]
@@ -201,9 +251,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_worker_on_its_own_thread_runs_while_the_supervisor_blocks() {
-        let (thread, mut workers) = (RuntimeThread::start("other").await.unwrap(), Workers::default());
+        let (thread, mut workers) = (
+            RuntimeThread::start("other").await.unwrap(),
+            Workers::default(),
+        );
         let (sender, receiver) = std::sync::mpsc::channel();
-        workers.spawn_on(&thread, "sender", async move { sender.send(()).map_err(io::Error::other) });
+        workers.spawn_on(&thread, "sender", async move {
+            sender.send(()).map_err(io::Error::other)
+        });
         receiver.recv_timeout(Duration::from_secs(60)).unwrap();
         assert_eq!(workers.failed().await.worker, "sender");
         thread.stop().await;
@@ -217,6 +272,13 @@ mod tests {
         assert_eq!(workers.join(Duration::from_secs(5)).await, None);
         let mut workers = Workers::default();
         workers.spawn("late", async { Err(io::Error::other("no disk")) });
-        assert_eq!(workers.join(Duration::from_secs(5)).await.map(|failure| failure.worker).as_deref(), Some("late"));
+        assert_eq!(
+            workers
+                .join(Duration::from_secs(5))
+                .await
+                .map(|failure| failure.worker)
+                .as_deref(),
+            Some("late")
+        );
     }
 }

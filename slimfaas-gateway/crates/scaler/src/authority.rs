@@ -12,28 +12,35 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Follows two signals: `leads` is true on one gateway at a time, and `knows_all` while every peer has reported its
-    /// calls to this gateway.
+    /// Follows two signals: `leads` is true on one gateway at a time, and `knows_all` while every
+    /// peer has reported its calls to this gateway.
     pub fn new(leads: watch::Receiver<bool>, knows_all: watch::Receiver<bool>) -> Self {
         Self { leads, knows_all }
     }
 
     /// Returns the authority of a gateway without peers, which always leads.
     pub fn sole() -> Self {
-        Self { leads: watch::Sender::new(true).subscribe(), knows_all: watch::Sender::new(true).subscribe() }
+        Self {
+            leads: watch::Sender::new(true).subscribe(),
+            knows_all: watch::Sender::new(true).subscribe(),
+        }
     }
 
     pub(crate) fn leads(&self) -> bool {
         *self.leads.borrow()
     }
 
-    /// Returns whether this gateway acts on a decision. The leader does, but scales nothing down while a peer is
-    /// silent, since that peer may be calling the function. Any gateway wakes functions that requests wait for.
+    /// Returns whether this gateway acts on a decision. The leader does, but scales nothing down
+    /// while a peer is silent, since that peer may be calling the function. Any gateway wakes
+    /// functions that requests wait for.
     pub(crate) fn allows(&self, from: u32, decision: &Decision) -> bool {
         if self.leads() {
             return decision.replicas > from || *self.knows_all.borrow();
         }
-        let is_awaited = matches!(decision.reason, Reason::WaitingRequests | Reason::DependentWaiting(_));
+        let is_awaited = matches!(
+            decision.reason,
+            Reason::WaitingRequests | Reason::DependentWaiting(_)
+        );
         from == 0 && is_awaited
     }
 
@@ -63,9 +70,16 @@ mod tests {
 
     #[test]
     fn leader_scales_and_every_gateway_wakes() {
-        let decision = |replicas, reason: &Reason| Decision { replicas, reason: reason.clone(), ..Decision::default() };
+        let decision = |replicas, reason: &Reason| Decision {
+            replicas,
+            reason: reason.clone(),
+            ..Decision::default()
+        };
         let of = |leads, knows_all| {
-            Authority::new(watch::Sender::new(leads).subscribe(), watch::Sender::new(knows_all).subscribe())
+            Authority::new(
+                watch::Sender::new(leads).subscribe(),
+                watch::Sender::new(knows_all).subscribe(),
+            )
         };
         let dependent = Reason::DependentWaiting(FunctionId::new("demo", "a"));
         for (from, to, reason, leader, blind_leader, follower) in [
@@ -76,10 +90,26 @@ mod tests {
             (2, 0, &Reason::Idle, true, false, false),
         ] {
             let decision = decision(to, reason);
-            assert_eq!(of(true, true).allows(from, &decision), leader, "{decision:?}");
-            assert_eq!(of(true, false).allows(from, &decision), blind_leader, "{decision:?}");
-            assert_eq!(of(false, true).allows(from, &decision), follower, "{decision:?}");
-            assert_eq!(Authority::sole().allows(from, &decision), leader, "{decision:?}");
+            assert_eq!(
+                of(true, true).allows(from, &decision),
+                leader,
+                "{decision:?}"
+            );
+            assert_eq!(
+                of(true, false).allows(from, &decision),
+                blind_leader,
+                "{decision:?}"
+            );
+            assert_eq!(
+                of(false, true).allows(from, &decision),
+                follower,
+                "{decision:?}"
+            );
+            assert_eq!(
+                Authority::sole().allows(from, &decision),
+                leader,
+                "{decision:?}"
+            );
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Computes how many replicas a function needs for its load. Pure.
 //!
-//! The result follows from the arrival rate and from a replica's capacity (concurrency and call duration). Calls in
-//! flight and waiting grow with every bottleneck, such as a saturated database, so they never decide alone. [`needed`]
-//! has the steps in order; `docs/scaling.md` explains them, `tests/sim/src/scaling.rs` measures them.
+//! The result follows from the arrival rate and from a replica's capacity (concurrency and call
+//! duration). Calls in flight and waiting grow with every bottleneck, such as a saturated database,
+//! so they never decide alone. [`needed`] has the steps in order; `docs/scaling.md` explains them,
+//! `tests/sim/src/scaling.rs` measures them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,8 +19,8 @@ const RISE_MIN: Duration = Duration::from_secs(2);
 const RISE_MAX: Duration = Duration::from_secs(15);
 /// Standard deviations by which a rise must exceed random variation.
 const RISE_SIGMAS: f64 = 2.0;
-/// Latency objective: at most this fraction of calls waits longer than [`WAIT_TARGET_SECS`], or than half a
-/// call's duration.
+/// Latency objective: at most this fraction of calls waits longer than [`WAIT_TARGET_SECS`], or
+/// than half a call's duration.
 const LATE_MAX: f64 = 0.05;
 /// Acceptable wait for a slot, in seconds.
 const WAIT_TARGET_SECS: f64 = 1.0;
@@ -43,7 +44,8 @@ const DURATION_UNKNOWN: f64 = 0.3;
 const START_UP_UNKNOWN: Duration = Duration::from_secs(5);
 /// Half-life of the estimates, in seconds.
 const HALF_LIFE: f64 = 1800.0;
-/// Window of the throughput measurement with several gateways, whose digests may arrive late or together.
+/// Window of the throughput measurement with several gateways, whose digests may arrive late or
+/// together.
 const PEER_WINDOW: Duration = Duration::from_secs(3);
 /// Interval of the decisions while there are calls.
 const DECISION_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,7 +73,8 @@ pub struct Demand {
     pub replicas_ready: u32,
     /// Usual time from a new replica's creation until it is ready; `None`: not known yet.
     pub start_up: Option<Duration>,
-    /// Concurrency target of each replica. Synchronous calls may exceed it, and then count as backlog.
+    /// Concurrency target of each replica. Synchronous calls may exceed it, and then count as
+    /// backlog.
     pub slots_per_replica: Option<u32>,
     /// Concurrency limit of the whole function, if it applies to all calls.
     pub slots_per_function: Option<u32>,
@@ -122,7 +125,8 @@ pub enum DemandReason {
     Bounds,
 }
 
-/// Decides for one function, once a second while it has calls, and at once when calls begin to wait.
+/// Decides for one function, once a second while it has calls, and at once when calls begin to
+/// wait.
 pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let now = memory.record(load);
     let start_up = load.start_up.unwrap_or(START_UP_UNKNOWN).max(RISE_MIN);
@@ -134,33 +138,68 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let slots = memory.throughput.slots(duration, load.slots_per_replica);
     let for_load = replicas_for(offered, duration, slots);
 
-    // The backlog, at the gateways and in overloaded replicas, should clear within one start-up time.
+    // The backlog, at the gateways and in overloaded replicas, should clear within one start-up
+    // time.
     let ready_slots = slots.saturating_mul(load.replicas_ready.max(1));
     let waiting = f64::from(load.waiting) + f64::from(load.in_flight.saturating_sub(ready_slots));
     let to_clear = waiting * (duration / start_up.as_secs_f64()).min(1.0);
     let clearing = ceil((offered + to_clear) / f64::from(slots) - 1e-9);
 
     let wanted = for_load.max(clearing.min(for_load.saturating_mul(BACKLOG_FACTOR_MAX)));
-    let reason = if wanted > for_load { DemandReason::Waiting } else { DemandReason::Load };
-    let may_start = load.replicas_ready.saturating_add(load.replicas_ready.max(STARTING_MAX));
+    let reason = if wanted > for_load {
+        DemandReason::Waiting
+    } else {
+        DemandReason::Load
+    };
+    let may_start = load
+        .replicas_ready
+        .saturating_add(load.replicas_ready.max(STARTING_MAX));
     let allowed = may_start.max(load.replicas_requested);
-    let (wanted, reason) = if wanted > allowed { (allowed, DemandReason::Starting) } else { (wanted, reason) };
+    let (wanted, reason) = if wanted > allowed {
+        (allowed, DemandReason::Starting)
+    } else {
+        (wanted, reason)
+    };
 
     // Scale up immediately, and down after stabilization.
-    let held = memory.for_load.update(now, for_load).max(memory.for_clearing.update(now, wanted));
+    let held = memory
+        .for_load
+        .update(now, for_load)
+        .max(memory.for_clearing.update(now, wanted));
     let (wanted, reason) = if wanted >= load.replicas_requested {
         (wanted, reason)
-    } else if held >= load.replicas_requested || memory.lowered.is_some_and(|at| now - at < SCALE_DOWN_INTERVAL) {
+    } else if held >= load.replicas_requested
+        || memory
+            .lowered
+            .is_some_and(|at| now - at < SCALE_DOWN_INTERVAL)
+    {
         (load.replicas_requested, DemandReason::Hold)
     } else {
-        (held, if held > wanted { DemandReason::Hold } else { reason })
+        (
+            held,
+            if held > wanted {
+                DemandReason::Hold
+            } else {
+                reason
+            },
+        )
     };
 
     // More replicas than the function has slots could not work.
-    let useful = load.slots_per_function.map_or(u32::MAX, |all| all.max(1).div_ceil(slots));
-    let replicas = wanted.min(load.replicas_max).min(useful).max(load.replicas_min);
-    let reason = if replicas == wanted { reason } else { DemandReason::Bounds };
-    let is_quiet = load.in_flight == 0 && load.waiting == 0 && memory.since(LONG_WINDOW).arrived == 0.0;
+    let useful = load
+        .slots_per_function
+        .map_or(u32::MAX, |all| all.max(1).div_ceil(slots));
+    let replicas = wanted
+        .min(load.replicas_max)
+        .min(useful)
+        .max(load.replicas_min);
+    let reason = if replicas == wanted {
+        reason
+    } else {
+        DemandReason::Bounds
+    };
+    let is_quiet =
+        load.in_flight == 0 && load.waiting == 0 && memory.since(LONG_WINDOW).arrived == 0.0;
     let next = (!is_quiet || replicas > load.replicas_min).then_some(DECISION_INTERVAL);
     let because = DemandSummary {
         reason,
@@ -168,13 +207,19 @@ pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
         call_millis: round(duration * 1000.0),
         slots_per_replica: slots,
     };
-    Needed { replicas, because, next }
+    Needed {
+        replicas,
+        because,
+        next,
+    }
 }
 
-/// The rule's state for one function. Every gateway keeps its own, so that a new leader knows as much as the last.
+/// The rule's state for one function. Every gateway keeps its own, so that a new leader knows as
+/// much as the last.
 #[derive(Clone, Debug, Default)]
 pub struct DemandMemory {
-    /// Samples of the last [`LONG_WINDOW`], about one per second and at least two; the last is the current one.
+    /// Samples of the last [`LONG_WINDOW`], about one per second and at least two; the last is the
+    /// current one.
     samples: VecDeque<DemandSample>,
     throughput: Throughput,
     /// Current duration of a call, in seconds.
@@ -213,7 +258,10 @@ struct WindowCounts {
 impl DemandMemory {
     /// Records a sample; returns its time, which is monotonic.
     fn record(&mut self, load: &Demand) -> Duration {
-        let first = DemandSample { at: load.at, ..DemandSample::default() };
+        let first = DemandSample {
+            at: load.at,
+            ..DemandSample::default()
+        };
         let last = self.samples.back().copied().unwrap_or(first);
         let now = load.at.max(last.at);
         if self.samples.is_empty() {
@@ -228,29 +276,49 @@ impl DemandMemory {
 
         let passed = (now - last.at).as_secs_f64();
         // While the rule did not run, there were no calls to learn from.
-        let ready_seconds = last.ready_seconds + f64::from(load.replicas_ready) * passed.min(PEER_WINDOW.as_secs_f64());
+        let ready_seconds = last.ready_seconds
+            + f64::from(load.replicas_ready) * passed.min(PEER_WINDOW.as_secs_f64());
 
         // Asked more often than once a second, the rule replaces the last sample.
         let len = self.samples.len();
         if len > 1 && last.at - self.samples[len - 2].at < DECISION_INTERVAL / 2 {
             self.samples.pop_back();
         }
-        let Demand { arrived, ended, busy, in_flight, .. } = *load;
-        self.samples.push_back(DemandSample { at: now, arrived, ended, busy, in_flight, ready_seconds });
+        let Demand {
+            arrived,
+            ended,
+            busy,
+            in_flight,
+            ..
+        } = *load;
+        self.samples.push_back(DemandSample {
+            at: now,
+            arrived,
+            ended,
+            busy,
+            in_flight,
+            ready_seconds,
+        });
         while self.samples.len() > 2 && now - self.samples[0].at > LONG_WINDOW {
             self.samples.pop_front();
         }
-        let window = if load.has_peers { PEER_WINDOW } else { DECISION_INTERVAL };
+        let window = if load.has_peers {
+            PEER_WINDOW
+        } else {
+            DECISION_INTERVAL
+        };
         self.throughput.learn(&self.since(window), passed);
         self.learn_duration(passed);
         now
     }
 
-    /// Returns the counts within `window`, or since the function is known. After a pause without calls, everything that
-    /// was counted since is new.
+    /// Returns the counts within `window`, or since the function is known. After a pause without
+    /// calls, everything that was counted since is new.
     fn since(&self, window: Duration) -> WindowCounts {
         let now = self.samples[self.samples.len() - 1];
-        let first = self.samples.partition_point(|sample| now.at - sample.at > window);
+        let first = self
+            .samples
+            .partition_point(|sample| now.at - sample.at > window);
         let then = self.samples[first.min(self.samples.len() - 2)];
         WindowCounts {
             seconds: (now.at - then.at).min(window).as_secs_f64().max(1.0),
@@ -262,30 +330,42 @@ impl DemandMemory {
         }
     }
 
-    /// Estimates the mean call duration, with one call of the usual duration as a prior. Calls in flight count with
-    /// their time so far.
+    /// Estimates the mean call duration, with one call of the usual duration as a prior. Calls in
+    /// flight count with their time so far.
     fn learn_duration(&mut self, passed: f64) {
         let minute = self.since(STABLE_WINDOW);
-        let counted = if minute.ended >= CALLS_MIN { minute } else { self.since(LONG_WINDOW) };
-        let measured = (counted.busy + self.usual.unwrap_or(DURATION_UNKNOWN)) / (counted.ended + 1.0);
+        let counted = if minute.ended >= CALLS_MIN {
+            minute
+        } else {
+            self.since(LONG_WINDOW)
+        };
+        let measured =
+            (counted.busy + self.usual.unwrap_or(DURATION_UNKNOWN)) / (counted.ended + 1.0);
         let measured = measured.max(0.001);
-        let is_steady = counted.ended >= CALLS_MIN && counted.in_flight_change.abs() <= 0.1 * counted.ended;
+        let is_steady =
+            counted.ended >= CALLS_MIN && counted.in_flight_change.abs() <= 0.1 * counted.ended;
         // A speed-up is adopted immediately, a slowdown gradually: its cause may be a database.
         self.usual = match self.usual {
             Some(usual) => {
                 let grown = usual * (passed / HALF_LIFE).exp2();
-                Some(grown.min(if is_steady { measured } else { measured.max(usual) }))
+                Some(grown.min(if is_steady {
+                    measured
+                } else {
+                    measured.max(usual)
+                }))
             }
             None => is_steady.then_some(measured),
         };
         self.duration = measured.min(SLOWDOWN_MAX * self.usual.unwrap_or(measured));
     }
 
-    /// Returns calls per second over the last minute, or over one start-up time if that is significantly higher.
+    /// Returns calls per second over the last minute, or over one start-up time if that is
+    /// significantly higher.
     fn arrival_rate(&self, start_up: Duration) -> f64 {
         let minute = self.since(STABLE_WINDOW);
         let rise = self.since(start_up);
-        (minute.arrived / minute.seconds).max((rise.arrived - RISE_SIGMAS * rise.arrived.sqrt()) / rise.seconds)
+        (minute.arrived / minute.seconds)
+            .max((rise.arrived - RISE_SIGMAS * rise.arrived.sqrt()) / rise.seconds)
     }
 }
 
@@ -321,7 +401,8 @@ impl Throughput {
         }
     }
 
-    /// Returns a replica's effective concurrency: its highest throughput times the duration of a call.
+    /// Returns a replica's effective concurrency: its highest throughput times the duration of a
+    /// call.
     fn slots(&self, duration: f64, limit: Option<u32>) -> u32 {
         let limit = limit.map(|limit| limit.max(1));
         let seen = self.0.iter().filter(|class| class.ended >= CALLS_MIN);
@@ -349,7 +430,10 @@ struct SlidingMax {
 
 impl SlidingMax {
     fn new(lasts: Duration, now: Duration, value: u32) -> Self {
-        Self { lasts, values: VecDeque::from([(now, value)]) }
+        Self {
+            lasts,
+            values: VecDeque::from([(now, value)]),
+        }
     }
 
     fn update(&mut self, now: Duration, value: u32) -> u32 {
@@ -364,7 +448,8 @@ impl SlidingMax {
     }
 }
 
-/// Returns the fewest replicas that meet the latency objective for an offered load (arrival rate times duration).
+/// Returns the fewest replicas that meet the latency objective for an offered load (arrival rate
+/// times duration).
 fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
     if offered <= 0.0 {
         return 0;
@@ -373,7 +458,8 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
         return ceil((offered + offered.sqrt()) / f64::from(slots_per_replica));
     }
     let wait = WAIT_TARGET_SECS.max(duration / 2.0);
-    // Erlang B is the fraction of calls that find all slots busy if such calls are dropped; Erlang C, if they wait.
+    // Erlang B is the fraction of calls that find all slots busy if such calls are dropped; Erlang
+    // C, if they wait.
     let mut blocked = 1.0;
     let mut slots = 0_u32;
     loop {

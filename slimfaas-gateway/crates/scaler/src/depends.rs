@@ -1,7 +1,8 @@
 //! Dependencies among functions (`DependsOn`). Pure.
 //!
-//! A function keeps everything awake that it depends on, directly or not. Functions that depend on each other in a
-//! cycle do not wait for each other, since none could ever start; the cycle is reported.
+//! A function keeps everything awake that it depends on, directly or not. Functions that depend on
+//! each other in a cycle do not wait for each other, since none could ever start; the cycle is
+//! reported.
 
 use std::cell::LazyCell;
 use std::collections::btree_map::{self, BTreeMap};
@@ -14,26 +15,30 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
 
-/// Poll interval for a dependency that is not a function, while a needed function waits for it: nothing reports that it
-/// became ready.
+/// Poll interval for a dependency that is not a function, while a needed function waits for it:
+/// nothing reports that it became ready.
 const RECHECK_OTHER: Duration = Duration::from_millis(200);
 
-/// Poll interval for a dependency that does not exist: most likely a typing error, or a workload yet to be created.
+/// Poll interval for a dependency that does not exist: most likely a typing error, or a workload
+/// yet to be created.
 const RECHECK_UNKNOWN: Duration = Duration::from_secs(5);
 
-/// The dependencies among functions. Changing a function costs time in proportion to its own dependencies.
+/// The dependencies among functions. Changing a function costs time in proportion to its own
+/// dependencies.
 #[derive(Debug, Default)]
 pub(crate) struct DependencyGraph {
     /// Dependencies of each function, in the order of its `depends_on`.
     functions: BTreeMap<FunctionId, Vec<Edge>>,
-    /// The functions that name a workload in `depends_on`, whether that workload is a function or not.
+    /// The functions that name a workload in `depends_on`, whether that workload is a function or
+    /// not.
     dependents: BTreeMap<FunctionId, BTreeSet<FunctionId>>,
 }
 
 #[derive(Debug)]
 struct Edge {
     dependency: Dependency,
-    /// The function that is meant, if there is one of this name. A name means a workload of the same namespace.
+    /// The function that is meant, if there is one of this name. A name means a workload of the
+    /// same namespace.
     workload: Option<FunctionId>,
 }
 
@@ -78,7 +83,8 @@ fn name(dependency: &Dependency) -> &str {
     }
 }
 
-/// A function's own activity, without that of its dependents. It keeps the function's dependencies awake.
+/// A function's own activity, without that of its dependents. It keeps the function's dependencies
+/// awake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnActivity {
     /// Requests wait or are in flight.
@@ -107,22 +113,32 @@ impl DependencyGraph {
         let edge = |dependency: &Dependency| Edge {
             dependency: dependency.clone(),
             workload: match dependency {
-                Dependency::Workload(name) => {
-                    Some(FunctionId { namespace: Arc::clone(&id.namespace), name: name.as_str().into() })
-                }
+                Dependency::Workload(name) => Some(FunctionId {
+                    namespace: Arc::clone(&id.namespace),
+                    name: name.as_str().into(),
+                }),
                 Dependency::Process(_) => None,
             },
         };
         let edges: Vec<Edge> = depends_on.iter().map(edge).collect();
         for workload in edges.iter().filter_map(|edge| edge.workload.as_ref()) {
-            self.dependents.entry(workload.clone()).or_default().insert(id.clone());
+            self.dependents
+                .entry(workload.clone())
+                .or_default()
+                .insert(id.clone());
         }
         self.functions.insert(id.clone(), edges);
         true
     }
 
     pub(crate) fn remove(&mut self, id: &FunctionId) {
-        for workload in self.functions.remove(id).into_iter().flatten().filter_map(|edge| edge.workload) {
+        for workload in self
+            .functions
+            .remove(id)
+            .into_iter()
+            .flatten()
+            .filter_map(|edge| edge.workload)
+        {
             if let btree_map::Entry::Occupied(mut dependents) = self.dependents.entry(workload) {
                 dependents.get_mut().remove(id);
                 if dependents.get().is_empty() {
@@ -132,19 +148,31 @@ impl DependencyGraph {
         }
     }
 
-    fn direct_dependents<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+    fn direct_dependents<'a>(
+        &'a self,
+        id: &FunctionId,
+    ) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
         self.dependents.get(id).into_iter().flatten()
     }
 
-    fn direct_dependencies<'a>(&'a self, id: &FunctionId) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
+    fn direct_dependencies<'a>(
+        &'a self,
+        id: &FunctionId,
+    ) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
         let edges = self.functions.get(id).into_iter().flatten();
-        edges.filter_map(|edge| edge.workload.as_ref()).filter(|workload| self.functions.contains_key(*workload))
+        edges
+            .filter_map(|edge| edge.workload.as_ref())
+            .filter(|workload| self.functions.contains_key(*workload))
     }
 
     /// All functions that depend on `id`, directly or not, without itself.
     pub(crate) fn dependents(&self, id: &FunctionId) -> BTreeSet<&FunctionId> {
         // A workload that is not a function passes nothing on.
-        if self.functions.contains_key(id) { reachable(id, |id| self.direct_dependents(id)) } else { BTreeSet::new() }
+        if self.functions.contains_key(id) {
+            reachable(id, |id| self.direct_dependents(id))
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// All functions that `id` depends on, directly or not, without itself.
@@ -153,12 +181,22 @@ impl DependencyGraph {
     }
 
     /// Combines the activity of the dependents of `id`; `own` returns that of each.
-    pub(crate) fn asked(&self, id: &FunctionId, mut own: impl FnMut(&FunctionId) -> OwnActivity) -> DependentActivity {
+    pub(crate) fn asked(
+        &self,
+        id: &FunctionId,
+        mut own: impl FnMut(&FunctionId) -> OwnActivity,
+    ) -> DependentActivity {
         let mut asked = DependentActivity::default();
         for dependent in self.dependents(id) {
-            let OwnActivity { busy, starting, since_used } = own(dependent);
+            let OwnActivity {
+                busy,
+                starting,
+                since_used,
+            } = own(dependent);
             asked.busy = asked.busy.or_else(|| busy.then(|| dependent.clone()));
-            asked.starting = asked.starting.or_else(|| starting.then(|| dependent.clone()));
+            asked.starting = asked
+                .starting
+                .or_else(|| starting.then(|| dependent.clone()));
             if let Some(age) = since_used
                 && asked.used.as_ref().is_none_or(|(least, _)| age < *least)
             {
@@ -170,7 +208,8 @@ impl DependencyGraph {
 
     /// The first dependency of `id` that is not ready.
     ///
-    /// `is_ready` answers for functions; `other` for anything else, with `None` for what does not exist.
+    /// `is_ready` answers for functions; `other` for anything else, with `None` for what does not
+    /// exist.
     pub(crate) fn blocker(
         &self,
         id: &FunctionId,
@@ -188,7 +227,10 @@ impl DependencyGraph {
                     None => BlockerKind::Unknown,
                 },
             };
-            Some(Blocker { dependency: edge.dependency.clone(), kind })
+            Some(Blocker {
+                dependency: edge.dependency.clone(),
+                kind,
+            })
         })
     }
 
@@ -203,16 +245,21 @@ impl DependencyGraph {
             problems.extend(cycle.into_iter().map(|id| (id.clone(), problem.clone())));
         }
         for (id, edges) in &self.functions {
-            let unknown =
-                edges.iter().filter(|edge| self.function(edge).is_none() && other(id, &edge.dependency).is_none());
-            problems.extend(unknown.map(|edge| (id.clone(), unknown_dependency(id, &edge.dependency))));
+            let unknown = edges.iter().filter(|edge| {
+                self.function(edge).is_none() && other(id, &edge.dependency).is_none()
+            });
+            problems
+                .extend(unknown.map(|edge| (id.clone(), unknown_dependency(id, &edge.dependency))));
         }
         problems
     }
 
-    /// Shortest cycles, such that each of `ids` that is on some cycle is on one of these. Each begins with one of
-    /// `ids` and does not repeat it.
-    pub(crate) fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<Vec<&'a FunctionId>> {
+    /// Shortest cycles, such that each of `ids` that is on some cycle is on one of these. Each
+    /// begins with one of `ids` and does not repeat it.
+    pub(crate) fn cycles<'a>(
+        &'a self,
+        ids: impl Iterator<Item = &'a FunctionId>,
+    ) -> Vec<Vec<&'a FunctionId>> {
         let mut named = BTreeSet::new();
         let mut cycles = Vec::new();
         for id in ids {
@@ -250,10 +297,13 @@ impl DependencyGraph {
 
     /// The function that is depended on, if it is one.
     fn function<'a>(&self, edge: &'a Edge) -> Option<&'a FunctionId> {
-        edge.workload.as_ref().filter(|workload| self.functions.contains_key(*workload))
+        edge.workload
+            .as_ref()
+            .filter(|workload| self.functions.contains_key(*workload))
     }
 
-    /// Returns a test of whether a dependency of `from` depends on `from`. It searches the graph at most once.
+    /// Returns a test of whether a dependency of `from` depends on `from`. It searches the graph at
+    /// most once.
     pub(crate) fn circular_with(&self, from: &FunctionId) -> impl Fn(&FunctionId) -> bool {
         let dependents = LazyCell::new(move || self.dependents(from));
         move |to| to == from || dependents.contains(to)
@@ -261,16 +311,28 @@ impl DependencyGraph {
 }
 
 pub(crate) fn describe(cycle: &[&FunctionId]) -> String {
-    let names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|id| &*id.name).collect();
-    format!("cycle {}; these functions do not wait for each other", names.join(" -> "))
+    let names: Vec<&str> = cycle
+        .iter()
+        .chain(cycle.first())
+        .map(|id| &*id.name)
+        .collect();
+    format!(
+        "cycle {}; these functions do not wait for each other",
+        names.join(" -> ")
+    )
 }
 
 fn unknown_dependency(function: &FunctionId, dependency: &Dependency) -> Problem {
     let what = match dependency {
-        Dependency::Workload(name) => format!("no workload {name} in namespace {}", function.namespace),
+        Dependency::Workload(name) => {
+            format!("no workload {name} in namespace {}", function.namespace)
+        }
         Dependency::Process(name) => format!("no process {name} in the manifest"),
     };
-    Problem::new("DependsOn", format!("{what}; the function does not start until there is one"))
+    Problem::new(
+        "DependsOn",
+        format!("{what}; the function does not start until there is one"),
+    )
 }
 
 fn reachable<'a, I: Iterator<Item = &'a FunctionId>>(
@@ -306,7 +368,10 @@ mod tests {
         let mut graph = DependencyGraph::default();
         for line in text.split(';') {
             let (function, on) = line.split_once(':').expect("a colon");
-            graph.put(&id(function.trim()), &on.split_whitespace().map(dependency).collect::<Vec<_>>());
+            graph.put(
+                &id(function.trim()),
+                &on.split_whitespace().map(dependency).collect::<Vec<_>>(),
+            );
         }
         graph
     }
@@ -315,7 +380,11 @@ mod tests {
     #[track_caller]
     fn check_dependents(text: &str, expected: &str) {
         let graph = graph(text);
-        let names: Vec<&str> = graph.dependents(&id("a")).into_iter().map(|id| &*id.name).collect();
+        let names: Vec<&str> = graph
+            .dependents(&id("a"))
+            .into_iter()
+            .map(|id| &*id.name)
+            .collect();
         assert_eq!(names.join(" "), expected, "{text}");
     }
 
@@ -343,7 +412,11 @@ mod tests {
         };
         let blocker = graph(text).blocker(&id("a"), |id| ready.contains(&&*id.name), other);
         let blocker = blocker.map(|blocker| (blocker.to_string(), blocker.kind));
-        assert_eq!(blocker, expected.map(|(name, kind)| (name.to_owned(), kind)), "{text}");
+        assert_eq!(
+            blocker,
+            expected.map(|(name, kind)| (name.to_owned(), kind)),
+            "{text}"
+        );
     }
 
     #[test]
@@ -354,7 +427,11 @@ mod tests {
         check_blocker("a: b c; b:; c:", &["b"], Some(("c", BlockerKind::Function)));
         check_blocker("a: mysql", &[], Some(("mysql", BlockerKind::Other)));
         check_blocker("a: mysql", &["mysql"], None);
-        check_blocker("a: processes:redis", &[], Some(("redis", BlockerKind::Other)));
+        check_blocker(
+            "a: processes:redis",
+            &[],
+            Some(("redis", BlockerKind::Other)),
+        );
         check_blocker("a: processes:redis", &["redis"], None);
         check_blocker("a: typo", &[], Some(("typo", BlockerKind::Unknown)));
     }
@@ -376,21 +453,35 @@ mod tests {
         graph.put(&FunctionId::new("one", "a"), &on);
         graph.put(&FunctionId::new("two", "b"), &[]);
         let blocker = graph.blocker(&FunctionId::new("one", "a"), |_| true, |_| None);
-        assert_eq!(blocker, Some(Blocker { dependency: on[0].clone(), kind: BlockerKind::Unknown }));
+        assert_eq!(
+            blocker,
+            Some(Blocker {
+                dependency: on[0].clone(),
+                kind: BlockerKind::Unknown
+            })
+        );
     }
 
     #[track_caller]
     fn check_problems(text: &str, expected: &[&str]) {
-        let known = |_: &FunctionId, dependency: &Dependency| (name(dependency) == "mysql").then_some(false);
+        let known = |_: &FunctionId, dependency: &Dependency| {
+            (name(dependency) == "mysql").then_some(false)
+        };
         let problems = graph(text).problems(known);
-        let problems: Vec<String> = problems.iter().map(|(id, problem)| format!("{} {problem}", id.name)).collect();
+        let problems: Vec<String> = problems
+            .iter()
+            .map(|(id, problem)| format!("{} {problem}", id.name))
+            .collect();
         assert_eq!(problems, expected, "{text}");
     }
 
     #[test]
     fn cycles_and_unknown_names_are_reported() {
         check_problems("a: b mysql; b:", &[]);
-        check_problems("a: a", &["a DependsOn: cycle a -> a; these functions do not wait for each other"]);
+        check_problems(
+            "a: a",
+            &["a DependsOn: cycle a -> a; these functions do not wait for each other"],
+        );
         check_problems(
             "a: b; b: c; c: b",
             &[
@@ -416,14 +507,26 @@ mod tests {
                 "c" => 5,
                 _ => 0,
             };
-            OwnActivity { since_used: Some(Duration::from_secs(secs)), ..OwnActivity::default() }
+            OwnActivity {
+                since_used: Some(Duration::from_secs(secs)),
+                ..OwnActivity::default()
+            }
         };
-        let expected =
-            DependentActivity { used: Some((Duration::from_secs(5), id("c"))), ..DependentActivity::default() };
+        let expected = DependentActivity {
+            used: Some((Duration::from_secs(5), id("c"))),
+            ..DependentActivity::default()
+        };
         assert_eq!(graph.asked(&id("a"), used), expected);
-        let own =
-            |id: &FunctionId| OwnActivity { busy: &*id.name == "c", starting: &*id.name == "b", since_used: None };
-        let expected = DependentActivity { busy: Some(id("c")), starting: Some(id("b")), used: None };
+        let own = |id: &FunctionId| OwnActivity {
+            busy: &*id.name == "c",
+            starting: &*id.name == "b",
+            since_used: None,
+        };
+        let expected = DependentActivity {
+            busy: Some(id("c")),
+            starting: Some(id("b")),
+            used: None,
+        };
         assert_eq!(graph.asked(&id("a"), own), expected);
         assert_eq!(graph.asked(&id("d"), own), DependentActivity::default());
     }

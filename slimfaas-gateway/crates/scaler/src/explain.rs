@@ -1,8 +1,8 @@
 //! Describes the state of a function and its reason in human-readable text. Pure.
 //!
-//! Reasons come from the scaler's own last decision, never from counts: a wrong reason is worse than none. Times are
-//! ages, since the reader may live in another time zone. They are rounded, so that a text changes at most every ten
-//! seconds.
+//! Reasons come from the scaler's own last decision, never from counts: a wrong reason is worse
+//! than none. Times are ages, since the reader may live in another time zone. They are rounded, so
+//! that a text changes at most every ten seconds.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::depends::{Blocker, BlockerKind};
 /// Duration from which a failure needs attention; shorter ones are part of many starts.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(5);
 
-/// Duration from which a start that is merely slow needs attention, unless its callers time out earlier.
+/// Duration from which a start that is merely slow needs attention, unless its callers time out
+/// earlier.
 const SLOW_ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// Annotations of a function start with this; other problems are hints that need no action.
@@ -96,7 +97,8 @@ pub struct ExplainInput<'a> {
     pub replicas_requested: u32,
     /// Replicas that can serve.
     pub replicas_ready: u32,
-    /// The scaler's last decision, and its age. `None`: this cluster does not scale, or the function is new.
+    /// The scaler's last decision, and its age. `None`: this cluster does not scale, or the
+    /// function is new.
     pub decision: Option<(&'a Decision, Duration)>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
@@ -157,56 +159,108 @@ pub struct QueueSummary {
 pub fn explain(function: &ExplainInput<'_>) -> Explanation {
     let (state, text) = function.usual();
     // With a less urgent problem, the normal state is still of interest.
-    let to_do = || function.to_do().map(|(concern, to_do)| (concern, format!("{to_do} {text}")));
+    let to_do = || {
+        function
+            .to_do()
+            .map(|(concern, to_do)| (concern, format!("{to_do} {text}")))
+    };
     let (state, concern, text) = match function.urgent().or_else(to_do) {
         Some((concern, text)) => (FunctionState::Attention, Some(concern), text),
         None => (state, None, text),
     };
-    let failure = function.failure.filter(|_| state == FunctionState::Attention);
-    let since = failure.map(|failure| failure.lasts).or(function.unchanged_for);
+    let failure = function
+        .failure
+        .filter(|_| state == FunctionState::Attention);
+    let since = failure
+        .map(|failure| failure.lasts)
+        .or(function.unchanged_for);
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Explanation {
         state,
         concern,
         text,
         since: since.map(|age| function.now.saturating_sub(millis(age))),
-        until: function.sleeps_in().map(|left| function.now.saturating_add(millis(left))),
+        until: function
+            .sleeps_in()
+            .map(|left| function.now.saturating_add(millis(left))),
     }
 }
 
 impl ExplainInput<'_> {
     /// Explains why the function cannot have the replicas that it needs.
     fn urgent(&self) -> Option<(Concern, String)> {
-        if let Some(Reason::BlockedByDependency(blocker @ Blocker { kind: BlockerKind::Unknown, .. })) = self.reason() {
-            let text =
-                format!("Cannot start: it depends on {blocker}, which does not exist. Check SlimFaas/DependsOn.");
+        if let Some(Reason::BlockedByDependency(
+            blocker @ Blocker {
+                kind: BlockerKind::Unknown,
+                ..
+            },
+        )) = self.reason()
+        {
+            let text = format!(
+                "Cannot start: it depends on {blocker}, which does not exist. Check SlimFaas/DependsOn."
+            );
             return Some((Concern::UnknownDependency, text + &self.and_waiting()));
         }
-        if let Some(failure) = self.failure.filter(|failure| failure.needs_attention(self.spec)) {
+        if let Some(failure) = self
+            .failure
+            .filter(|failure| failure.needs_attention(self.spec))
+        {
             let since = span(failure.lasts);
             let begin = match self.replicas_ready {
-                0 if failure.cause.severity == FailureSeverity::Slow => format!("Not ready for {since}"),
+                0 if failure.cause.severity == FailureSeverity::Slow => {
+                    format!("Not ready for {since}")
+                }
                 0 => format!("Cannot start for {since}"),
-                ready if ready >= self.replicas_requested => format!("A replica is not ready for {since}"),
-                ready => format!("Only {ready} of {} replicas ready for {since}", self.replicas_requested),
+                ready if ready >= self.replicas_requested => {
+                    format!("A replica is not ready for {since}")
+                }
+                ready => format!(
+                    "Only {ready} of {} replicas ready for {since}",
+                    self.replicas_requested
+                ),
             };
-            return Some((Concern::StartFailure, format!("{begin}: {}{}", failure.describe(), self.and_waiting())));
+            return Some((
+                Concern::StartFailure,
+                format!("{begin}: {}{}", failure.describe(), self.and_waiting()),
+            ));
         }
-        if let Some(conflict) = self.decision.and_then(|(decision, _)| decision.conflict.as_ref()) {
-            return Some((Concern::ReplicaConflict, conflict.describe() + &self.and_waiting()));
+        if let Some(conflict) = self
+            .decision
+            .and_then(|(decision, _)| decision.conflict.as_ref())
+        {
+            return Some((
+                Concern::ReplicaConflict,
+                conflict.describe() + &self.and_waiting(),
+            ));
         }
         let refused = self.refused?;
-        Some((Concern::ScaleRejected, format!("Cannot be scaled: {}{}", sentence(refused), self.and_waiting())))
+        Some((
+            Concern::ScaleRejected,
+            format!(
+                "Cannot be scaled: {}{}",
+                sentence(refused),
+                self.and_waiting()
+            ),
+        ))
     }
 
     /// Describes a less urgent action that an operator has to take.
     fn to_do(&self) -> Option<(Concern, String)> {
         if self.queue.dead > 0 {
             let (count, s) = (self.queue.dead, plural(self.queue.dead));
-            return Some((Concern::DeadLetters, format!("{count} dead letter{s}: replay or delete.")));
+            return Some((
+                Concern::DeadLetters,
+                format!("{count} dead letter{s}: replay or delete."),
+            ));
         }
-        let problem = self.problems.iter().find(|problem| problem.key.starts_with(ANNOTATION))?;
-        Some((Concern::Annotation, format!("Check {}: {}", problem.key, sentence(&problem.message))))
+        let problem = self
+            .problems
+            .iter()
+            .find(|problem| problem.key.starts_with(ANNOTATION))?;
+        Some((
+            Concern::Annotation,
+            format!("Check {}: {}", problem.key, sentence(&problem.message)),
+        ))
     }
 
     fn usual(&self) -> (FunctionState, String) {
@@ -229,13 +283,21 @@ impl ExplainInput<'_> {
 
     fn starting(&self) -> Option<String> {
         let (requested, ready) = (self.replicas_requested, self.replicas_ready);
-        let wanted = self.decision.map_or(requested, |(decision, _)| decision.replicas);
+        let wanted = self
+            .decision
+            .map_or(requested, |(decision, _)| decision.replicas);
         match self.reason() {
             Some(Reason::BlockedByDependency(blocker)) => {
-                return Some(format!("Waits for {blocker}, which is not ready.{}", self.and_waiting()));
+                return Some(format!(
+                    "Waits for {blocker}, which is not ready.{}",
+                    self.and_waiting()
+                ));
             }
             Some(Reason::Unschedulable) => {
-                return Some(format!("Waits for a node with room for a new pod.{}", self.and_waiting()));
+                return Some(format!(
+                    "Waits for a node with room for a new pod.{}",
+                    self.and_waiting()
+                ));
             }
             _ => {}
         }
@@ -246,23 +308,39 @@ impl ExplainInput<'_> {
         if wanted > requested {
             return Some(match requested {
                 0 => format!("About to start{}.", because()),
-                _ => format!("About to get {wanted} replicas instead of {requested}{}.", because()),
+                _ => format!(
+                    "About to get {wanted} replicas instead of {requested}{}.",
+                    because()
+                ),
             });
         }
         if ready >= requested {
             return None;
         }
         if self.reason() == Some(&Reason::Replacement) {
-            return Some(format!("{ready} of {requested} replicas are in use{}.", because()));
+            return Some(format!(
+                "{ready} of {requested} replicas are in use{}.",
+                because()
+            ));
         }
         if ready > 0 {
-            return Some(format!("{ready} of {requested} replicas are ready, the others start."));
+            return Some(format!(
+                "{ready} of {requested} replicas are ready, the others start."
+            ));
         }
-        let since = self.unchanged_for.map_or(String::new(), |since| format!(" for {}", span(since)));
+        let since = self
+            .unchanged_for
+            .map_or(String::new(), |since| format!(" for {}", span(since)));
         if let Some(failure) = self.failure {
-            return Some(format!("Starting{since}{}: {}", because(), failure.describe()));
+            return Some(format!(
+                "Starting{since}{}: {}",
+                because(),
+                failure.describe()
+            ));
         }
-        let step = self.start_step.map_or(String::new(), |step| format!(": {step}"));
+        let step = self
+            .start_step
+            .map_or(String::new(), |step| format!(": {step}"));
         Some(format!("Starting{since}{}{step}.", because()))
     }
 
@@ -272,21 +350,31 @@ impl ExplainInput<'_> {
                 0 => String::new(),
                 waiting => format!(", {waiting} more wait for a slot"),
             };
-            return format!("Busy: {} in flight{waiting}.", requests(self.in_flight.into()));
+            return format!(
+                "Busy: {} in flight{waiting}.",
+                requests(self.in_flight.into())
+            );
         }
-        let Some((decision, age)) = self.decision else { return "Up. This gateway does not scale it.".to_owned() };
+        let Some((decision, age)) = self.decision else {
+            return "Up. This gateway does not scale it.".to_owned();
+        };
         if self.direct.is_unknown {
             return "Up because it had direct connections, and the agent of its node has stopped reporting.".to_owned();
         }
         if let open @ 1.. = self.direct.open {
-            let from = if self.direct.callers.is_empty() { "" } else { ", from " };
+            let from = if self.direct.callers.is_empty() {
+                ""
+            } else {
+                ", from "
+            };
             return format!(
                 "In use: {open} direct connection{} open{from}{}.",
                 plural(open.into()),
                 self.direct.callers.join(", ")
             );
         }
-        if let (Reason::ServiceObstacle, Some(obstacle)) = (&decision.reason, self.service_obstacle) {
+        if let (Reason::ServiceObstacle, Some(obstacle)) = (&decision.reason, self.service_obstacle)
+        {
             return format!(
                 "Not in use, but stays up, since callers of its Services could be refused: {}",
                 sentence(obstacle)
@@ -305,20 +393,38 @@ impl ExplainInput<'_> {
             return "Up because of its triggers (SlimFaas/Scale).".to_owned();
         }
         let Some(sleeps_in) = self.sleeps_in() else {
-            let begin = if decision.scheduled_min.is_some() { "Up" } else { "Always up" };
-            return format!("{begin}: {}.{}", because(&Reason::ReplicasMin, self.spec), self.not_frozen());
+            let begin = if decision.scheduled_min.is_some() {
+                "Up"
+            } else {
+                "Always up"
+            };
+            return format!(
+                "{begin}: {}.{}",
+                because(&Reason::ReplicasMin, self.spec),
+                self.not_frozen()
+            );
         };
         let mut text = match &decision.reason {
             // A later call replaces the reason, since it would be the next one's.
             _ if self.last_call.is_some_and(|call| call.age <= age) => self.called(),
-            Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => self.called(),
+            Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => {
+                self.called()
+            }
             Reason::Schedule => "Up because its schedule woke it.".to_owned(),
-            Reason::DependentWaiting(function) => return format!("Up because {function} depends on it and is in use."),
-            Reason::DependentCalled(function) => format!("Up because {function} depends on it and was called."),
-            Reason::AnyCalled => "Up because some function was called, and it wakes with any.".to_owned(),
+            Reason::DependentWaiting(function) => {
+                return format!("Up because {function} depends on it and is in use.");
+            }
+            Reason::DependentCalled(function) => {
+                format!("Up because {function} depends on it and was called.")
+            }
+            Reason::AnyCalled => {
+                "Up because some function was called, and it wakes with any.".to_owned()
+            }
             Reason::NeverCalled => "Up because it has not been called yet.".to_owned(),
             Reason::ExpectedCall => "Up because a request usually comes at this time.".to_owned(),
-            Reason::FoundRunning => "Was up when this gateway discovered it; no request since then.".to_owned(),
+            Reason::FoundRunning => {
+                "Was up when this gateway discovered it; no request since then.".to_owned()
+            }
             reason => format!("Up: {}.", because(reason, self.spec)),
         };
         let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
@@ -326,13 +432,22 @@ impl ExplainInput<'_> {
             min => format!("Goes back to {min} replica{}", plural(min.into())),
         };
         // Writing to a string cannot fail.
-        write!(text, " {end} in {} unless called.{}", span(sleeps_in), self.not_frozen()).ok();
+        write!(
+            text,
+            " {end} in {} unless called.{}",
+            span(sleeps_in),
+            self.not_frozen()
+        )
+        .ok();
         text
     }
 
     fn frozen_text(&self) -> String {
         let begin = "Frozen with its memory. Answers the next request within milliseconds.";
-        match self.decision.and_then(|(decision, age)| Some(decision.frozen_for?.saturating_sub(age))) {
+        match self
+            .decision
+            .and_then(|(decision, age)| Some(decision.frozen_for?.saturating_sub(age)))
+        {
             Some(left) => format!("{begin} Stops in {} unless called.", span(left)),
             None => begin.to_owned(),
         }
@@ -348,7 +463,10 @@ impl ExplainInput<'_> {
 
     fn called(&self) -> String {
         match self.last_call {
-            Some(LastCall { age, by: Some(caller) }) => format!("Last request {} ago, by {caller}.", span(age)),
+            Some(LastCall {
+                age,
+                by: Some(caller),
+            }) => format!("Last request {} ago, by {caller}.", span(age)),
             Some(LastCall { age, by: None }) => format!("Last request {} ago.", span(age)),
             None => "Was called.".to_owned(),
         }
@@ -356,15 +474,23 @@ impl ExplainInput<'_> {
 
     fn asleep(&self) -> String {
         let begin = match (self.unchanged_for.map(span), self.decision) {
-            (Some(since), _) if self.scaled_by_others => format!("Stopped by another client {since} ago."),
+            (Some(since), _) if self.scaled_by_others => {
+                format!("Stopped by another client {since} ago.")
+            }
             (Some(since), Some((decision, _))) if self.last_call.is_some() => {
-                format!("Asleep for {since}, after {} without a request.", exactly(decision.idle_timeout))
+                format!(
+                    "Asleep for {since}, after {} without a request.",
+                    exactly(decision.idle_timeout)
+                )
             }
             (Some(since), _) => format!("Asleep for {since}."),
             (None, _) => "Asleep.".to_owned(),
         };
         if self.queue.paused && self.queue.pending > 0 {
-            return format!("{begin} {} wait: the queue is paused.", queued_requests(self.queue.pending));
+            return format!(
+                "{begin} {} wait: the queue is paused.",
+                queued_requests(self.queue.pending)
+            );
         }
         format!("{begin} Wakes on the next request.")
     }
@@ -376,8 +502,10 @@ impl ExplainInput<'_> {
             return None;
         }
         let mut needed_for = decision.needed_for?.saturating_sub(age);
-        // A decision made during a start includes the deadline for readiness, and is replaced only after readiness.
-        if self.replicas_ready >= self.replicas_requested && decision.reason != Reason::ExpectedCall {
+        // A decision made during a start includes the deadline for readiness, and is replaced only
+        // after readiness.
+        if self.replicas_ready >= self.replicas_requested && decision.reason != Reason::ExpectedCall
+        {
             needed_for = needed_for.min(decision.idle_timeout);
         }
         // Calls to a function that is up cause no decision, and prolong the last one.
@@ -392,7 +520,12 @@ impl ExplainInput<'_> {
 
     /// Returns a suffix such as ` 4 requests wait.`, or nothing.
     fn and_waiting(&self) -> String {
-        let waiting = u64::from(self.waiting) + if self.queue.paused { 0 } else { self.queue.pending };
+        let waiting = u64::from(self.waiting)
+            + if self.queue.paused {
+                0
+            } else {
+                self.queue.pending
+            };
         match waiting {
             0 => String::new(),
             1 => " 1 request waits.".to_owned(),
@@ -404,7 +537,9 @@ impl ExplainInput<'_> {
 impl Failure<'_> {
     fn needs_attention(&self, spec: &FunctionSpec) -> bool {
         match self.cause.severity {
-            FailureSeverity::Slow => self.lasts >= SLOW_ATTENTION_AFTER.min(spec.sync_calls.http_timeout),
+            FailureSeverity::Slow => {
+                self.lasts >= SLOW_ATTENTION_AFTER.min(spec.sync_calls.http_timeout)
+            }
             FailureSeverity::Delayed | FailureSeverity::Broken => self.lasts >= ATTENTION_AFTER,
         }
     }
@@ -422,7 +557,10 @@ impl Failure<'_> {
 impl ReplicaConflict {
     /// Describes the conflict and its remedy.
     fn describe(&self) -> String {
-        let manager = self.manager.as_ref().map_or(String::new(), |name| format!(" (field manager {name})"));
+        let manager = self
+            .manager
+            .as_ref()
+            .map_or(String::new(), |name| format!(" (field manager {name})"));
         format!(
             "Another client{manager} keeps resetting its replicas to {}, so the gateway backs off. With Flux or Helm, \
              remove spec.replicas from the manifest. With Argo CD, do the same, or add /spec/replicas to \
@@ -458,14 +596,21 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
         Reason::Demand(demand) => demanded(demand),
         Reason::Autoscaler(autoscaler) => format!("{autoscaler} sets its replicas"),
         Reason::Triggers => "its triggers ask for it".to_owned(),
-        Reason::Replacement => "a thawed pod that did not get its requests back is replaced".to_owned(),
+        Reason::Replacement => {
+            "a thawed pod that did not get its requests back is replaced".to_owned()
+        }
         Reason::ExpectedCall => "a request usually comes at this time".to_owned(),
     }
 }
 
 /// Describes the demand rule's recommendation as a clause that can stand alone or follow "because".
 pub fn demanded(demand: &DemandSummary) -> String {
-    let DemandSummary { reason, calls_per_minute, call_millis, slots_per_replica } = *demand;
+    let DemandSummary {
+        reason,
+        calls_per_minute,
+        call_millis,
+        slots_per_replica,
+    } = *demand;
     let rate = if calls_per_minute >= 60 {
         format!("{} requests/s", calls_per_minute / 60)
     } else {
@@ -476,7 +621,8 @@ pub fn demanded(demand: &DemandSummary) -> String {
         1000..10_000 => format!("{}.{} s", call_millis / 1000, call_millis / 100 % 10),
         _ => format!("{} s", call_millis / 1000),
     };
-    let load = format!("it gets {rate} of {duration}, and a replica serves {slots_per_replica} at once");
+    let load =
+        format!("it gets {rate} of {duration}, and a replica serves {slots_per_replica} at once");
     match reason {
         DemandReason::Load => load,
         DemandReason::Waiting => format!("{load}; more, because requests wait"),
@@ -523,7 +669,9 @@ fn plural(count: u64) -> &'static str {
 /// Capitalizes the first letter of `text`.
 pub fn capitalized(text: &str) -> String {
     let mut rest = text.chars();
-    rest.next().map_or(String::new(), |first| first.to_uppercase().chain(rest).collect())
+    rest.next().map_or(String::new(), |first| {
+        first.to_uppercase().chain(rest).collect()
+    })
 }
 
 /// Terminates `text` with exactly one full stop.

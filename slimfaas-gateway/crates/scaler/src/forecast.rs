@@ -35,12 +35,16 @@ pub(crate) enum ExpectedCall {
 
 impl Default for CallForecast {
     fn default() -> Self {
-        Self { last_call: Tick::NEVER, gaps: VecDeque::new() }
+        Self {
+            last_call: Tick::NEVER,
+            gaps: VecDeque::new(),
+        }
     }
 }
 
 impl CallForecast {
-    /// Records the last call and predicts the next. `None`: calls are not periodic, or the next one is overdue.
+    /// Records the last call and predicts the next. `None`: calls are not periodic, or the next one
+    /// is overdue.
     pub(crate) fn expected(&mut self, last_call: Tick, now: Tick) -> Option<ExpectedCall> {
         if self.last_call < last_call {
             let gap = self.last_call.until(last_call);
@@ -51,14 +55,20 @@ impl CallForecast {
             self.last_call = last_call;
         }
         let (shortest, longest) = self.usual_gap()?;
-        let (from, until) = (shortest.mul_f64(1.0 - MARGIN), longest.mul_f64(1.0 + MARGIN));
+        let (from, until) = (
+            shortest.mul_f64(1.0 - MARGIN),
+            longest.mul_f64(1.0 + MARGIN),
+        );
         if until - from > WAIT_MAX {
             return None;
         }
         let since = last_call.until(now);
         match from.checked_sub(since).filter(|left| !left.is_zero()) {
             Some(left) => Some(ExpectedCall::In(left)),
-            None => until.checked_sub(since).filter(|left| !left.is_zero()).map(ExpectedCall::Now),
+            None => until
+                .checked_sub(since)
+                .filter(|left| !left.is_zero())
+                .map(ExpectedCall::Now),
         }
     }
 
@@ -69,7 +79,9 @@ impl CallForecast {
         }
         let mut sorted: Vec<Duration> = self.gaps.iter().copied().collect();
         sorted.sort_unstable();
-        let but_one = sorted.windows(sorted.len() - 1).map(|gaps| (gaps[0], gaps[gaps.len() - 1]));
+        let but_one = sorted
+            .windows(sorted.len() - 1)
+            .map(|gaps| (gaps[0], gaps[gaps.len() - 1]));
         but_one.min_by_key(|(shortest, longest)| *longest - *shortest)
     }
 }
@@ -102,7 +114,10 @@ mod tests {
         assert_eq!(expected(&hourly, 358), Some(ExpectedCall::Now(minutes(6))));
         assert_eq!(expected(&hourly, 364), None, "it did not come");
         // The missed call is an outlier.
-        assert_eq!(expected(&[1, 61, 121, 181, 241, 301, 421], 431), Some(ExpectedCall::In(minutes(47))));
+        assert_eq!(
+            expected(&[1, 61, 121, 181, 241, 301, 421], 431),
+            Some(ExpectedCall::In(minutes(47)))
+        );
     }
 
     #[test]
@@ -113,12 +128,29 @@ mod tests {
         assert_eq!(expected(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 9), None);
         // Daily, but within two hours: waiting for it would cost more than its cold start.
         let day = 24 * 60;
-        assert_eq!(expected(&[1, day, 2 * day + 60, 3 * day, 4 * day + 60, 5 * day, 6 * day + 60], 6 * day + 61), None);
+        assert_eq!(
+            expected(
+                &[
+                    1,
+                    day,
+                    2 * day + 60,
+                    3 * day,
+                    4 * day + 60,
+                    5 * day,
+                    6 * day + 60
+                ],
+                6 * day + 61
+            ),
+            None
+        );
     }
 
     #[test]
     fn only_the_last_gaps_count() {
-        let calls: Vec<u64> = (0..20).map(|hour| 1 + hour * 60).chain((0..9).map(|third| 1201 + third * 20)).collect();
+        let calls: Vec<u64> = (0..20)
+            .map(|hour| 1 + hour * 60)
+            .chain((0..9).map(|third| 1201 + third * 20))
+            .collect();
         assert_eq!(expected(&calls, 1361), Some(ExpectedCall::In(minutes(19))));
     }
 }

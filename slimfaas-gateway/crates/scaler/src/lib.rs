@@ -1,11 +1,13 @@
 //! Decides how many replicas each function needs, and scales it.
 //!
-//! The worker sleeps until a decision may have changed: the table changes, a call needs a function that sleeps, or a
-//! deadline passes. There is no period, and a pass costs time in proportion to the functions concerned.
+//! The worker sleeps until a decision may have changed: the table changes, a call needs a function
+//! that sleeps, or a deadline passes. There is no period, and a pass costs time in proportion to
+//! the functions concerned.
 //!
-//! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`, `forecast`, `changes`,
-//! [`demand`] (fed by `tracker`) and [`triggers`] (fed by [`scraper`]). `plan` selects the functions to decide for,
-//! [`Scaler`] acts on the decisions within its [`Authority`], and [`explain`] describes them to operators.
+//! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`,
+//! `forecast`, `changes`, [`demand`] (fed by `tracker`) and [`triggers`] (fed by [`scraper`]).
+//! `plan` selects the functions to decide for, [`Scaler`] acts on the decisions within its
+//! [`Authority`], and [`explain`] describes them to operators.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod authority;
@@ -52,8 +54,8 @@ use crate::plan::{Moment, ScalePlan};
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Minimum interval between two passes when the first had nothing to do, so that a burst of calls costs one pass. The
-/// first call after a quiet millisecond never waits.
+/// Minimum interval between two passes when the first had nothing to do, so that a burst of calls
+/// costs one pass. The first call after a quiet millisecond never waits.
 const PASS_SPACING: Duration = Duration::from_millis(1);
 
 /// Time for the cluster to report a dependency before its absence is logged as a warning.
@@ -70,7 +72,8 @@ pub trait ScaleObserver: Send + Sync + 'static {
     /// Reports the number of functions that a pass decided for, and its duration.
     fn passed(&self, _functions: usize, _took: Duration) {}
 
-    /// Reports the decisions of each pass, even on gateways that do not scale. `leads` is true if this one does.
+    /// Reports the decisions of each pass, even on gateways that do not scale. `leads` is true if
+    /// this one does.
     fn explained(&self, _decisions: &[(Arc<Function>, Decision)], _leads: bool) {}
 }
 
@@ -89,7 +92,8 @@ struct WakeInbox {
 impl Wake for WakeHandle {
     fn called(&self, function: &Function, at: Tick) {
         function.live.note_call(at);
-        // The scaler awaits calls that wake something: this function, a dependency, or one that wakes with any.
+        // The scaler awaits calls that wake something: this function, a dependency, or one that
+        // wakes with any.
         if function.live.take_call_awaited() {
             self.notify(function);
         }
@@ -173,7 +177,8 @@ struct Scaled {
 }
 
 impl Scaler {
-    /// Creates the worker. With `awake_when_never_called`, a function counts as called when it is first seen.
+    /// Creates the worker. With `awake_when_never_called`, a function counts as called when it is
+    /// first seen.
     pub fn new(
         table: Arc<Table>,
         cluster: Arc<dyn Cluster>,
@@ -201,7 +206,8 @@ impl Scaler {
         self.wake.clone()
     }
 
-    /// Scales until `stop` resolves; requests that the cluster has not answered by then are dropped.
+    /// Scales until `stop` resolves; requests that the cluster has not answered by then are
+    /// dropped.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let mut changes = self.table.changes();
@@ -235,30 +241,56 @@ impl Scaler {
         }
     }
 
-    /// Decides for every function whose decision may have changed, and starts the scale requests that follow; returns
-    /// their number.
+    /// Decides for every function whose decision may have changed, and starts the scale requests
+    /// that follow; returns their number.
     fn pass(&mut self, scaling: &mut JoinSet<Scaled>) -> usize {
         let mut started = 0;
         loop {
             let now = clock::now();
             self.follow_table(Tick::of(now));
             self.take_calls();
-            let mut decisions = self.plan.decide(Moment { at: now, utc: (self.wall_clock)() }, &*self.cluster);
+            let mut decisions = self.plan.decide(
+                Moment {
+                    at: now,
+                    utc: (self.wall_clock)(),
+                },
+                &*self.cluster,
+            );
             for (function, decision) in &mut decisions {
-                self.plan.decided(function, decision, self.authority.leads(), Tick::of(now));
-                function.live.has_replica_conflict.store(decision.conflict.is_some(), Ordering::Relaxed);
+                self.plan
+                    .decided(function, decision, self.authority.leads(), Tick::of(now));
+                function
+                    .live
+                    .has_replica_conflict
+                    .store(decision.conflict.is_some(), Ordering::Relaxed);
                 let is_blocked = matches!(decision.reason, Reason::BlockedByDependency(_));
-                function.live.start.set_blocked(is_blocked || decision.holds_requests, now);
-                self.table.hold_requests(&function.id, decision.holds_requests);
+                function
+                    .live
+                    .start
+                    .set_blocked(is_blocked || decision.holds_requests, now);
+                self.table
+                    .hold_requests(&function.id, decision.holds_requests);
                 if let Some((wanted, _)) = decision.demand {
                     function.live.wanted.store(wanted, Ordering::Relaxed);
                 }
-                function.live.is_needed.store(decision.replicas > 0, Ordering::Relaxed);
+                function
+                    .live
+                    .is_needed
+                    .store(decision.replicas > 0, Ordering::Relaxed);
                 function.live.freezing.allow(decision.may_freeze);
-                function.live.freezing.has_surge.store(decision.has_surge, Ordering::Relaxed);
+                function
+                    .live
+                    .freezing
+                    .has_surge
+                    .store(decision.has_surge, Ordering::Relaxed);
                 let next = decision.next.and_then(|after| now.checked_add(after));
                 self.log_blocked(&function.id, decision, now);
-                let retry = match self.next_step(&function.id, function.replicas_requested, decision, now) {
+                let retry = match self.next_step(
+                    &function.id,
+                    function.replicas_requested,
+                    decision,
+                    now,
+                ) {
                     ScaleStep::Wait(until) => until,
                     ScaleStep::Start { failures } => {
                         self.start(function, decision, failures, scaling);
@@ -266,10 +298,12 @@ impl Scaler {
                         None
                     }
                 };
-                self.plan.set_deadline(&function.id, [next, retry].into_iter().flatten().min());
+                self.plan
+                    .set_deadline(&function.id, [next, retry].into_iter().flatten().min());
             }
             self.observer.explained(&decisions, self.authority.leads());
-            self.observer.passed(decisions.len(), clock::now().duration_since(now));
+            self.observer
+                .passed(decisions.len(), clock::now().duration_since(now));
             if !self.plan.await_calls(&decisions) {
                 return started;
             }
@@ -294,7 +328,11 @@ impl Scaler {
                 None => {
                     self.plan.remove(&id);
                     self.blocked.remove(&id);
-                    if self.attempts.get(&id).is_some_and(|attempt| !attempt.is_running()) {
+                    if self
+                        .attempts
+                        .get(&id)
+                        .is_some_and(|attempt| !attempt.is_running())
+                    {
                         self.attempts.remove(&id);
                     }
                 }
@@ -306,7 +344,12 @@ impl Scaler {
     }
 
     fn take_calls(&mut self) {
-        if self.wake.0.dependencies_changed.swap(false, Ordering::SeqCst) {
+        if self
+            .wake
+            .0
+            .dependencies_changed
+            .swap(false, Ordering::SeqCst)
+        {
             self.blocked.keys().for_each(|id| self.plan.recheck(id));
             self.plan.recheck_frozen();
         }
@@ -318,7 +361,13 @@ impl Scaler {
         }
     }
 
-    fn next_step(&mut self, function: &FunctionId, from: u32, decision: &Decision, now: Instant) -> ScaleStep {
+    fn next_step(
+        &mut self,
+        function: &FunctionId,
+        from: u32,
+        decision: &Decision,
+        now: Instant,
+    ) -> ScaleStep {
         let attempt = self.attempts.get(function);
         if decision.replicas == from {
             // A refused request is no longer wanted, so it must not delay the next one.
@@ -330,32 +379,69 @@ impl Scaler {
         if !self.authority.allows(from, decision) {
             return ScaleStep::Wait(None);
         }
-        if let Some(backoff) = decision.conflict.as_ref().and_then(|conflict| conflict.backoff) {
+        if let Some(backoff) = decision
+            .conflict
+            .as_ref()
+            .and_then(|conflict| conflict.backoff)
+        {
             return ScaleStep::Wait(Some(now + backoff));
         }
         match attempt.map(|attempt| (&attempt.state, attempt.to)) {
             Some((AttemptState::Running(..), _)) => ScaleStep::Wait(None),
-            Some((AttemptState::Refused(_, until), _)) if now < *until => ScaleStep::Wait(Some(*until)),
-            Some((AttemptState::Accepted(until), to)) if to == decision.replicas && now < *until => {
+            Some((AttemptState::Refused(_, until), _)) if now < *until => {
                 ScaleStep::Wait(Some(*until))
             }
-            Some((AttemptState::Refused(failures, _), _)) => ScaleStep::Start { failures: *failures },
+            Some((AttemptState::Accepted(until), to))
+                if to == decision.replicas && now < *until =>
+            {
+                ScaleStep::Wait(Some(*until))
+            }
+            Some((AttemptState::Refused(failures, _), _)) => ScaleStep::Start {
+                failures: *failures,
+            },
             Some((AttemptState::Accepted(_), _)) | None => ScaleStep::Start { failures: 0 },
         }
     }
 
-    fn start(&mut self, function: &Function, decision: &Decision, failures: u32, scaling: &mut JoinSet<Scaled>) {
-        let (from, to, reason) = (function.replicas_requested, decision.replicas, decision.reason.clone());
+    fn start(
+        &mut self,
+        function: &Function,
+        decision: &Decision,
+        failures: u32,
+        scaling: &mut JoinSet<Scaled>,
+    ) {
+        let (from, to, reason) = (
+            function.replicas_requested,
+            decision.replicas,
+            decision.reason.clone(),
+        );
         let because = explain::because(&reason, &function.spec);
         let function = &function.id;
         debug!(%function, from, to, %reason, "scaling");
         let cluster = Arc::clone(&self.cluster);
-        let asked = Scaling { function: function.clone(), from, to, reason: because };
+        let asked = Scaling {
+            function: function.clone(),
+            from,
+            to,
+            reason: because,
+        };
         let task = scaling.spawn(async move {
             let result = cluster.scale(&asked).await;
-            Scaled { function: asked.function, from, to, reason, result }
+            Scaled {
+                function: asked.function,
+                from,
+                to,
+                reason,
+                result,
+            }
         });
-        self.attempts.insert(function.clone(), ScaleAttempt { to, state: AttemptState::Running(task.id(), failures) });
+        self.attempts.insert(
+            function.clone(),
+            ScaleAttempt {
+                to,
+                state: AttemptState::Running(task.id(), failures),
+            },
+        );
     }
 
     /// Records the end of a scale request. Break: the cluster never scales.
@@ -367,13 +453,23 @@ impl Scaler {
                 return ControlFlow::Continue(());
             }
         };
-        let Scaled { function, from, to, reason, result } = scaled;
+        let Scaled {
+            function,
+            from,
+            to,
+            reason,
+            result,
+        } = scaled;
         self.plan.recheck(&function);
         match result {
             Ok(()) => {
                 info!(%function, from, to, %reason, "scaled");
                 self.observer.decided(&function, from, to, &reason);
-                self.set_attempt(&function, to, AttemptState::Accepted(clock::now() + BACKOFF_MIN));
+                self.set_attempt(
+                    &function,
+                    to,
+                    AttemptState::Accepted(clock::now() + BACKOFF_MIN),
+                );
             }
             Err(refusal @ ScaleError::Unsupported) => {
                 self.observer.refused(&function, &refusal);
@@ -382,7 +478,11 @@ impl Scaler {
             Err(ScaleError::Outdated) => {
                 debug!(%function, from, to, "replicas were changed meanwhile; not scaled");
                 // Repeated only if the table does not show the change by then.
-                self.set_attempt(&function, to, AttemptState::Accepted(clock::now() + BACKOFF_MIN));
+                self.set_attempt(
+                    &function,
+                    to,
+                    AttemptState::Accepted(clock::now() + BACKOFF_MIN),
+                );
             }
             Err(refusal) => {
                 self.observer.refused(&function, &refusal);
@@ -399,7 +499,10 @@ impl Scaler {
     fn settle_panicked(&mut self, panicked: &JoinError) {
         let ran = |attempt: &ScaleAttempt| matches!(attempt.state, AttemptState::Running(id, _) if id == panicked.id());
         let found = self.attempts.iter().find(|(_, attempt)| ran(attempt));
-        let Some((function, to)) = found.map(|(function, attempt)| (function.clone(), attempt.to)) else { return };
+        let Some((function, to)) = found.map(|(function, attempt)| (function.clone(), attempt.to))
+        else {
+            return;
+        };
         self.plan.recheck(&function);
         let retry_in = self.back_off(&function, to);
         error!(%function, to, error = %panicked, retry_in_secs = retry_in.as_secs(), "scaling panicked; please report it");
@@ -407,17 +510,26 @@ impl Scaler {
 
     fn back_off(&mut self, function: &FunctionId, to: u32) -> Duration {
         let failures = match self.attempts.get(function).map(|attempt| &attempt.state) {
-            Some(AttemptState::Running(_, failures) | AttemptState::Refused(failures, _)) => *failures,
+            Some(AttemptState::Running(_, failures) | AttemptState::Refused(failures, _)) => {
+                *failures
+            }
             Some(AttemptState::Accepted(_)) | None => 0,
         };
-        let wait = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX);
-        self.set_attempt(function, to, AttemptState::Refused(failures.saturating_add(1), clock::now() + wait));
+        let wait = BACKOFF_MIN
+            .saturating_mul(2_u32.saturating_pow(failures))
+            .min(BACKOFF_MAX);
+        self.set_attempt(
+            function,
+            to,
+            AttemptState::Refused(failures.saturating_add(1), clock::now() + wait),
+        );
         wait
     }
 
     fn set_attempt(&mut self, function: &FunctionId, to: u32, state: AttemptState) {
         if self.plan.contains(function) {
-            self.attempts.insert(function.clone(), ScaleAttempt { to, state });
+            self.attempts
+                .insert(function.clone(), ScaleAttempt { to, state });
         } else {
             self.attempts.remove(function);
         }
@@ -433,7 +545,8 @@ impl Scaler {
         };
         match self.blocked.get_mut(function) {
             Some(blocked) if blocked.by == *by => {
-                let overdue = by.kind == BlockerKind::Unknown && now >= blocked.since + UNKNOWN_GRACE;
+                let overdue =
+                    by.kind == BlockerKind::Unknown && now >= blocked.since + UNKNOWN_GRACE;
                 if overdue && !blocked.warned {
                     blocked.warned = true;
                     warn!(%function, dependency = %by, "not started: it depends on a workload that does not exist; check the name");
@@ -441,7 +554,14 @@ impl Scaler {
             }
             _ => {
                 info!(%function, dependency = %by, "not started yet: waiting for a dependency to be ready");
-                self.blocked.insert(function.clone(), Blocked { by: by.clone(), since: now, warned: false });
+                self.blocked.insert(
+                    function.clone(),
+                    Blocked {
+                        by: by.clone(),
+                        since: now,
+                        warned: false,
+                    },
+                );
             }
         }
     }

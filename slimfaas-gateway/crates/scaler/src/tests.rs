@@ -43,20 +43,29 @@ enum ScaleFault {
 impl Cluster for MemoryCluster {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
         let (function, replicas) = (&scaling.function, scaling.to);
-        let at = u64::try_from(clock::now().duration_since(self.began).as_millis()).expect("a short test");
-        self.asked.lock().push((at, function.name.to_string(), replicas));
+        let at = u64::try_from(clock::now().duration_since(self.began).as_millis())
+            .expect("a short test");
+        self.asked
+            .lock()
+            .push((at, function.name.to_string(), replicas));
         Box::pin(async move {
             match self.fault {
                 Some((name, ScaleFault::Unsupported)) if name == &*function.name => {
                     return Err(ScaleError::Unsupported);
                 }
                 Some((name, ScaleFault::Panics)) if name == &*function.name => panic!("as asked"),
-                Some((name, ScaleFault::Slow(time))) if name == &*function.name => tokio::time::sleep(time).await,
+                Some((name, ScaleFault::Slow(time))) if name == &*function.name => {
+                    tokio::time::sleep(time).await
+                }
                 Some((name, ScaleFault::Ignores)) if name == &*function.name => return Ok(()),
                 _ => {}
             }
             let refuse = |left: u32| left.checked_sub(1);
-            if self.refusals.fetch_update(Ordering::SeqCst, Ordering::SeqCst, refuse).is_ok() {
+            if self
+                .refusals
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, refuse)
+                .is_ok()
+            {
                 return Err(ScaleError::Refused("quota".to_owned()));
             }
             self.put(&function.name, replicas, 0);
@@ -81,7 +90,11 @@ impl MemoryCluster {
             direct_url: None,
             name: format!("{name}-{number}").into(),
             url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
-            state: if number < ready { PodState::Ready } else { PodState::Starting },
+            state: if number < ready {
+                PodState::Ready
+            } else {
+                PodState::Starting
+            },
             message: None,
         };
         self.table.put(FunctionReport {
@@ -98,7 +111,12 @@ impl MemoryCluster {
     }
 
     fn function(&self, name: &str) -> Arc<Function> {
-        Arc::clone(self.table.view().route(name).expect("a function of the test"))
+        Arc::clone(
+            self.table
+                .view()
+                .route(name)
+                .expect("a function of the test"),
+        )
     }
 
     fn requested(&self, name: &str) -> u32 {
@@ -112,7 +130,10 @@ impl MemoryCluster {
 
     #[track_caller]
     fn check_asked(&self, expected: &[(u64, &str, u32)]) {
-        let expected: Vec<_> = expected.iter().map(|(at, name, to)| (*at, (*name).to_owned(), *to)).collect();
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|(at, name, to)| (*at, (*name).to_owned(), *to))
+            .collect();
         assert_eq!(self.asked(), expected);
     }
 }
@@ -126,7 +147,9 @@ struct Counts {
 
 impl ScaleObserver for Counts {
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
-        self.decided.lock().push(format!("{} {from} -> {to} {reason}", function.name));
+        self.decided
+            .lock()
+            .push(format!("{} {from} -> {to} {reason}", function.name));
     }
 
     fn refused(&self, _function: &FunctionId, _error: &ScaleError) {
@@ -155,14 +178,21 @@ const WALL_START: &str = "2026-06-01T11:59:00Z";
 fn spec(depends_on: &str) -> FunctionSpec {
     let dependency = |name: &str| Dependency::Workload(name.to_owned());
     let depends_on = depends_on.split_whitespace().map(dependency).collect();
-    FunctionSpec { idle_timeout: IDLE, depends_on, ..FunctionSpec::default() }
+    FunctionSpec {
+        idle_timeout: IDLE,
+        depends_on,
+        ..FunctionSpec::default()
+    }
 }
 
 fn start(functions: &[(&str, FunctionSpec)]) -> Running {
     start_with_fault(functions, None)
 }
 
-fn start_with_fault(functions: &[(&str, FunctionSpec)], fault: Option<(&'static str, ScaleFault)>) -> Running {
+fn start_with_fault(
+    functions: &[(&str, FunctionSpec)],
+    fault: Option<(&'static str, ScaleFault)>,
+) -> Running {
     let table = Table::new("default");
     let began = clock::now();
     let cluster = Arc::new(MemoryCluster {
@@ -195,17 +225,28 @@ fn start_with_fault(functions: &[(&str, FunctionSpec)], fault: Option<(&'static 
     worker.spawn(scaler.run(async move {
         stopped.await.unwrap_or_default();
     }));
-    Running { cluster, counts, wake, worker, stop: Some(stop) }
+    Running {
+        cluster,
+        counts,
+        wake,
+        worker,
+        stop: Some(stop),
+    }
 }
 
 impl Running {
     /// Records the start of a call as the proxy does, waking the scaler only if it asked for that.
     fn call(&self, name: &str) {
-        self.wake.called(&self.cluster.function(name), Tick::of(clock::now()));
+        self.wake
+            .called(&self.cluster.function(name), Tick::of(clock::now()));
     }
 
     fn has_conflict(&self, name: &str) -> bool {
-        self.cluster.function(name).live.has_replica_conflict.load(Ordering::Relaxed)
+        self.cluster
+            .function(name)
+            .live
+            .has_replica_conflict
+            .load(Ordering::Relaxed)
     }
 
     fn passes(&self) -> usize {
@@ -240,7 +281,13 @@ async fn fifty_calls_at_once_scale_once() {
 
 #[tokio::test(start_paused = true)]
 async fn scales_down_exactly_at_the_deadline() {
-    let running = start(&[("a", FunctionSpec { replicas_at_start: 2, ..spec("") })]);
+    let running = start(&[(
+        "a",
+        FunctionSpec {
+            replicas_at_start: 2,
+            ..spec("")
+        },
+    )]);
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 1_500).await;
@@ -254,7 +301,9 @@ async fn scales_down_exactly_at_the_deadline() {
     at(&running, 91_006).await;
     assert_eq!(running.cluster.requested("a"), 2);
     at(&running, 91_010).await;
-    running.cluster.check_asked(&[(1_000, "a", 2), (91_007, "a", 0)]);
+    running
+        .cluster
+        .check_asked(&[(1_000, "a", 2), (91_007, "a", 0)]);
     running.check_decided(&["a 0 -> 2 call", "a 2 -> 0 idle"]);
 }
 
@@ -271,13 +320,19 @@ async fn never_scales_down_during_a_long_request() {
     live.in_flight.fetch_sub(1, Ordering::Relaxed);
     running.call("a");
     at(&running, 700_000).await;
-    running.cluster.check_asked(&[(1_000, "a", 1), (560_123, "a", 0)]);
+    running
+        .cluster
+        .check_asked(&[(1_000, "a", 1), (560_123, "a", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_hour_costs_nothing() {
-    let functions: Vec<(String, FunctionSpec)> = (0..20).map(|i| (format!("f{i}"), spec("f0"))).collect();
-    let functions: Vec<(&str, FunctionSpec)> = functions.iter().map(|(n, s)| (n.as_str(), s.clone())).collect();
+    let functions: Vec<(String, FunctionSpec)> =
+        (0..20).map(|i| (format!("f{i}"), spec("f0"))).collect();
+    let functions: Vec<(&str, FunctionSpec)> = functions
+        .iter()
+        .map(|(n, s)| (n.as_str(), s.clone()))
+        .collect();
     let running = start(&functions);
     at(&running, 100).await;
     // The first pass, and one after it subscribed to calls.
@@ -289,7 +344,13 @@ async fn an_idle_hour_costs_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_minimum_is_started_at_once_and_kept() {
-    let running = start(&[("a", FunctionSpec { replicas_min: 2, ..spec("") })]);
+    let running = start(&[(
+        "a",
+        FunctionSpec {
+            replicas_min: 2,
+            ..spec("")
+        },
+    )]);
     at(&running, 3_600_000).await;
     running.cluster.check_asked(&[(0, "a", 2)]);
     running.check_decided(&["a 0 -> 2 replicas_min"]);
@@ -309,9 +370,12 @@ async fn a_chain_starts_from_its_end() {
     at(&running, 4_000).await;
     running.cluster.check_asked(&[(3_000, "a", 1)]);
     running.cluster.put("a", 1, 1);
-    // A function goes down a timeout after its last use; being waited for by a starting dependent is one.
+    // A function goes down a timeout after its last use; being waited for by a starting dependent
+    // is one.
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(64_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
+    running
+        .cluster
+        .check_asked(&[(64_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
     running.check_decided(&[
         "c 0 -> 1 dependent_waiting default/a",
         "b 0 -> 1 dependent_waiting default/a",
@@ -324,7 +388,10 @@ async fn a_chain_starts_from_its_end() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dependency_slower_than_its_timeout_is_not_given_up() {
-    let slow = FunctionSpec { idle_timeout: Duration::from_secs(5), ..spec("") };
+    let slow = FunctionSpec {
+        idle_timeout: Duration::from_secs(5),
+        ..spec("")
+    };
     let running = start(&[("a", spec("b")), ("b", slow)]);
     at(&running, 1_000).await;
     running.call("a");
@@ -340,8 +407,14 @@ async fn a_dependency_slower_than_its_timeout_is_not_given_up() {
 
 #[tokio::test(start_paused = true)]
 async fn call_to_a_running_function_wakes_its_dependencies() {
-    let soon_idle = FunctionSpec { idle_timeout: Duration::from_secs(5), ..spec("") };
-    let any = FunctionSpec { wakes_with_any: true, ..soon_idle.clone() };
+    let soon_idle = FunctionSpec {
+        idle_timeout: Duration::from_secs(5),
+        ..spec("")
+    };
+    let any = FunctionSpec {
+        wakes_with_any: true,
+        ..soon_idle.clone()
+    };
     let running = start(&[("a", spec("b")), ("any", any), ("b", soon_idle)]);
     running.cluster.put("b", 1, 1);
     running.cluster.put("a", 1, 1);
@@ -350,12 +423,16 @@ async fn call_to_a_running_function_wakes_its_dependencies() {
     at(&running, 1_500).await;
     running.cluster.put("any", 1, 1);
     at(&running, 10_000).await;
-    running.cluster.check_asked(&[(1_000, "any", 1), (6_000, "b", 0), (6_500, "any", 0)]);
+    running
+        .cluster
+        .check_asked(&[(1_000, "any", 1), (6_000, "b", 0), (6_500, "any", 0)]);
     // Only the call is noted, as for any request to a function that is up.
     at(&running, 20_000).await;
     running.call("a");
     at(&running, 21_000).await;
-    running.cluster.check_asked(&[(20_000, "any", 1), (20_000, "b", 1)]);
+    running
+        .cluster
+        .check_asked(&[(20_000, "any", 1), (20_000, "b", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -364,23 +441,35 @@ async fn functions_in_a_cycle_start() {
     at(&running, 1_000).await;
     running.call("b");
     at(&running, 2_000).await;
-    running.cluster.check_asked(&[(1_000, "a", 1), (1_000, "b", 1), (1_000, "c", 1)]);
+    running
+        .cluster
+        .check_asked(&[(1_000, "a", 1), (1_000, "b", 1), (1_000, "c", 1)]);
     for name in ["a", "b", "c"] {
         running.cluster.put(name, 1, 1);
     }
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(62_000, "a", 0), (62_000, "b", 0), (62_000, "c", 0)]);
+    running
+        .cluster
+        .check_asked(&[(62_000, "a", 0), (62_000, "b", 0), (62_000, "c", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn polls_other_workloads_until_they_are_ready() {
     let running = start(&[("a", spec("mysql"))]);
-    running.cluster.others.lock().insert("mysql".to_owned(), false);
+    running
+        .cluster
+        .others
+        .lock()
+        .insert("mysql".to_owned(), false);
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 2_500).await;
     running.cluster.check_asked(&[]);
-    running.cluster.others.lock().insert("mysql".to_owned(), true);
+    running
+        .cluster
+        .others
+        .lock()
+        .insert("mysql".to_owned(), true);
     at(&running, 3_000).await;
     running.cluster.check_asked(&[(2_600, "a", 1)]);
 }
@@ -419,12 +508,20 @@ async fn retries_refusals_with_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_that_no_longer_matters_delays_nothing() {
-    let running = start(&[("a", FunctionSpec { idle_timeout: Duration::from_secs(16), ..spec("") })]);
+    let running = start(&[(
+        "a",
+        FunctionSpec {
+            idle_timeout: Duration::from_secs(16),
+            ..spec("")
+        },
+    )]);
     running.cluster.refusals.store(5, Ordering::SeqCst);
     running.call("a");
     // The fifth refusal, at 15 s, backs off until 31 s; at 16 s the function is no longer needed.
     at(&running, 17_000).await;
-    running.cluster.check_asked(&[0, 1, 3, 7, 15].map(|secs| (secs * 1_000, "a", 1)));
+    running
+        .cluster
+        .check_asked(&[0, 1, 3, 7, 15].map(|secs| (secs * 1_000, "a", 1)));
     running.call("a");
     at(&running, 18_000).await;
     running.cluster.check_asked(&[(17_000, "a", 1)]);
@@ -432,14 +529,19 @@ async fn a_refusal_that_no_longer_matters_delays_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_or_failed_scaling_does_not_delay_other_functions() {
-    for fault in [ScaleFault::Slow(Duration::from_secs(40)), ScaleFault::Panics] {
+    for fault in [
+        ScaleFault::Slow(Duration::from_secs(40)),
+        ScaleFault::Panics,
+    ] {
         let running = start_with_fault(&[("a", spec("")), ("b", spec(""))], Some(("a", fault)));
         at(&running, 1_000).await;
         running.call("a");
         at(&running, 1_100).await;
         running.call("b");
         at(&running, 1_500).await;
-        running.cluster.check_asked(&[(1_000, "a", 1), (1_100, "b", 1)]);
+        running
+            .cluster
+            .check_asked(&[(1_000, "a", 1), (1_100, "b", 1)]);
         at(&running, 2_500).await;
         match fault {
             // One at a time for each function.
@@ -454,7 +556,9 @@ async fn a_cluster_that_ignores_what_it_accepts_is_asked_once_a_second() {
     let running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Ignores)));
     running.call("a");
     at(&running, 3_500).await;
-    running.cluster.check_asked(&[0, 1, 2, 3].map(|secs| (secs * 1_000, "a", 1)));
+    running
+        .cluster
+        .check_asked(&[0, 1, 2, 3].map(|secs| (secs * 1_000, "a", 1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -466,22 +570,47 @@ async fn a_cluster_that_cannot_scale_is_left_alone() {
     running.wake.dependencies_changed();
     at(&running, 200_000).await;
     running.cluster.check_asked(&[(0, "a", 1)]);
-    running.stop.take().expect("once").send(()).expect("the worker waits for it");
-    running.worker.join_next().await.expect("one worker").expect("no panic");
+    running
+        .stop
+        .take()
+        .expect("once")
+        .send(())
+        .expect("the worker waits for it");
+    running
+        .worker
+        .join_next()
+        .await
+        .expect("one worker")
+        .expect("no panic");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_schedule_wakes_at_its_time() {
     let noon = chrono::NaiveTime::from_hms_opt(12, 0, 0).expect("a time");
-    let schedule = Schedule { zone: chrono_tz::UTC, wake_ups: vec![noon], entries: Vec::new() };
-    let running = start(&[("a", FunctionSpec { schedule: Some(schedule), ..spec("b") }), ("b", spec(""))]);
+    let schedule = Schedule {
+        zone: chrono_tz::UTC,
+        wake_ups: vec![noon],
+        entries: Vec::new(),
+    };
+    let running = start(&[
+        (
+            "a",
+            FunctionSpec {
+                schedule: Some(schedule),
+                ..spec("b")
+            },
+        ),
+        ("b", spec("")),
+    ]);
     at(&running, 60_500).await;
     running.cluster.check_asked(&[(60_000, "b", 1)]);
     running.cluster.put("b", 1, 1);
     at(&running, 61_000).await;
     running.cluster.put("a", 1, 1);
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(60_500, "a", 1), (121_000, "a", 0), (121_000, "b", 0)]);
+    running
+        .cluster
+        .check_asked(&[(60_500, "a", 1), (121_000, "a", 0), (121_000, "b", 0)]);
     // A schedule is rechecked every quarter of an hour, to notice a wall clock that was set.
     let passes = running.passes();
     at(&running, 3_800_000).await;
@@ -492,13 +621,34 @@ async fn a_schedule_wakes_at_its_time() {
 async fn a_change_of_the_spec_is_followed() {
     let running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
-    running.cluster.report("a", &Arc::new(FunctionSpec { replicas_min: 3, ..spec("") }), 0, 0);
+    running.cluster.report(
+        "a",
+        &Arc::new(FunctionSpec {
+            replicas_min: 3,
+            ..spec("")
+        }),
+        0,
+        0,
+    );
     at(&running, 2_000).await;
-    running.cluster.report("a", &Arc::new(FunctionSpec { replicas_min: 1, ..spec("") }), 3, 3);
+    running.cluster.report(
+        "a",
+        &Arc::new(FunctionSpec {
+            replicas_min: 1,
+            ..spec("")
+        }),
+        3,
+        3,
+    );
     // It was never called, so what runs is kept for one timeout since it was first seen.
     at(&running, 100_000).await;
-    running.cluster.check_asked(&[(1_000, "a", 3), (60_000, "a", 1)]);
-    running.cluster.table.remove(&FunctionId::new("default", "a"));
+    running
+        .cluster
+        .check_asked(&[(1_000, "a", 3), (60_000, "a", 1)]);
+    running
+        .cluster
+        .table
+        .remove(&FunctionId::new("default", "a"));
     at(&running, 200_000).await;
     running.cluster.check_asked(&[]);
 }
@@ -507,9 +657,22 @@ async fn a_change_of_the_spec_is_followed() {
 async fn stops_on_shutdown() {
     let mut running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
-    running.stop.take().expect("once").send(()).expect("the worker waits for it");
-    running.worker.join_next().await.expect("one worker").expect("no panic");
-    assert_eq!(clock::now().duration_since(running.cluster.began), Duration::from_secs(1));
+    running
+        .stop
+        .take()
+        .expect("once")
+        .send(())
+        .expect("the worker waits for it");
+    running
+        .worker
+        .join_next()
+        .await
+        .expect("one worker")
+        .expect("no panic");
+    assert_eq!(
+        clock::now().duration_since(running.cluster.began),
+        Duration::from_secs(1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -519,18 +682,31 @@ async fn inactivity_counts_from_readiness_within_a_bound() {
     running.call("a");
     running.call("stuck");
     at(&running, 100_000).await;
-    running.cluster.check_asked(&[(1_000, "b", 1), (1_000, "stuck", 1)]);
+    running
+        .cluster
+        .check_asked(&[(1_000, "b", 1), (1_000, "stuck", 1)]);
     running.cluster.put("b", 1, 1);
     at(&running, 200_000).await;
     running.cluster.put("a", 1, 1);
     at(&running, 900_000).await;
-    running.cluster.check_asked(&[(100_000, "a", 1), (260_000, "a", 0), (260_000, "b", 0), (661_000, "stuck", 0)]);
+    running.cluster.check_asked(&[
+        (100_000, "a", 1),
+        (260_000, "a", 0),
+        (260_000, "b", 0),
+        (661_000, "stuck", 0),
+    ]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn backs_off_from_a_client_that_keeps_scaling_up() {
     for replicas_min in [0, 1] {
-        let running = start(&[("a", FunctionSpec { replicas_min, ..spec("") })]);
+        let running = start(&[(
+            "a",
+            FunctionSpec {
+                replicas_min,
+                ..spec("")
+            },
+        )]);
         running.cluster.put("a", replicas_min, replicas_min);
         for millis in [100_000, 200_000, 300_000, 400_000] {
             at(&running, millis).await;
@@ -539,7 +715,9 @@ async fn backs_off_from_a_client_that_keeps_scaling_up() {
         }
         at(&running, 1_000_000).await;
         assert!(running.has_conflict("a"));
-        running.cluster.check_asked(&[160, 260, 360, 960].map(|secs| (secs * 1_000, "a", replicas_min)));
+        running
+            .cluster
+            .check_asked(&[160, 260, 360, 960].map(|secs| (secs * 1_000, "a", replicas_min)));
         at(&running, 1_400_000).await;
         assert!(!running.has_conflict("a"));
     }
@@ -548,7 +726,13 @@ async fn backs_off_from_a_client_that_keeps_scaling_up() {
 #[tokio::test(start_paused = true)]
 async fn backs_off_from_a_client_that_keeps_scaling_down() {
     for lower in [0, 1] {
-        let running = start(&[("a", FunctionSpec { replicas_at_start: 2, ..spec("") })]);
+        let running = start(&[(
+            "a",
+            FunctionSpec {
+                replicas_at_start: 2,
+                ..spec("")
+            },
+        )]);
         running.call("a");
         for millis in [2_000, 4_000, 6_000] {
             at(&running, millis).await;
@@ -556,14 +740,20 @@ async fn backs_off_from_a_client_that_keeps_scaling_down() {
         }
         at(&running, 50_000).await;
         assert!(running.has_conflict("a"));
-        running.cluster.check_asked(&[0, 2, 4, 34].map(|secs| (secs * 1_000, "a", 2)));
+        running
+            .cluster
+            .check_asked(&[0, 2, 4, 34].map(|secs| (secs * 1_000, "a", 2)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn wakes_by_peers_and_changes_by_autoscalers_are_no_conflict() {
     let running = start(&[("a", spec(""))]);
-    let autoscaler = Autoscaler { name: "a".into(), is_keda: false, replicas_min: 1 };
+    let autoscaler = Autoscaler {
+        name: "a".into(),
+        is_keda: false,
+        replicas_min: 1,
+    };
     *running.cluster.autoscaler.lock() = Some(Arc::new(autoscaler));
     for millis in (1..6).map(|round| round * 100_000) {
         at(&running, millis).await;
@@ -583,16 +773,28 @@ async fn wakes_by_peers_and_changes_by_autoscalers_are_no_conflict() {
 
 #[tokio::test(start_paused = true)]
 async fn running_function_waits_for_a_sleeping_dependency_but_not_for_an_outage() {
-    let always_up = |depends_on| FunctionSpec { replicas_min: 1, ..spec(depends_on) };
-    let running = start(&[("a", always_up("b")), ("b", always_up("c")), ("c", spec(""))]);
+    let always_up = |depends_on| FunctionSpec {
+        replicas_min: 1,
+        ..spec(depends_on)
+    };
+    let running = start(&[
+        ("a", always_up("b")),
+        ("b", always_up("c")),
+        ("c", spec("")),
+    ]);
     running.cluster.put("a", 1, 1);
     running.cluster.put("b", 1, 1);
     at(&running, 1_000).await;
     assert!(!running.cluster.function("a").is_serving);
     running.call("a");
-    for (millis, is_serving, then_ready) in [(2_000, false, 1), (3_000, true, 0), (4_000, true, 0)] {
+    for (millis, is_serving, then_ready) in [(2_000, false, 1), (3_000, true, 0), (4_000, true, 0)]
+    {
         at(&running, millis).await;
-        assert_eq!(running.cluster.function("a").is_serving, is_serving, "at {millis} ms");
+        assert_eq!(
+            running.cluster.function("a").is_serving,
+            is_serving,
+            "at {millis} ms"
+        );
         running.cluster.put("c", 1, then_ready);
     }
     running.cluster.check_asked(&[(1_000, "c", 1)]);
@@ -600,18 +802,40 @@ async fn running_function_waits_for_a_sleeping_dependency_but_not_for_an_outage(
 
 #[tokio::test(start_paused = true)]
 async fn a_thaw_waits_for_a_workload_that_is_not_a_function() {
-    let running = start(&[("a", FunctionSpec { replicas_min: 1, freeze_for: Some(IDLE), ..spec("mysql") })]);
+    let running = start(&[(
+        "a",
+        FunctionSpec {
+            replicas_min: 1,
+            freeze_for: Some(IDLE),
+            ..spec("mysql")
+        },
+    )]);
     running.cluster.put("a", 1, 1);
-    running.cluster.function("a").live.freezing.report("a-0", FreezeState::Frozen, Tick::of(clock::now()));
-    for (millis, is_ready, is_called) in
-        [(1_000, true, false), (2_000, false, false), (3_000, false, true), (4_000, true, false)]
-    {
-        running.cluster.others.lock().insert("mysql".to_owned(), is_ready);
+    running.cluster.function("a").live.freezing.report(
+        "a-0",
+        FreezeState::Frozen,
+        Tick::of(clock::now()),
+    );
+    for (millis, is_ready, is_called) in [
+        (1_000, true, false),
+        (2_000, false, false),
+        (3_000, false, true),
+        (4_000, true, false),
+    ] {
+        running
+            .cluster
+            .others
+            .lock()
+            .insert("mysql".to_owned(), is_ready);
         running.wake.dependencies_changed();
         if is_called {
             running.call("a");
         }
         at(&running, millis).await;
-        assert_eq!(running.cluster.function("a").is_serving, is_ready, "at {millis} ms");
+        assert_eq!(
+            running.cluster.function("a").is_serving,
+            is_ready,
+            "at {millis} ms"
+        );
     }
 }

@@ -15,7 +15,8 @@ use crate::demand::{Demand, DemandMemory, Needed, needed};
 /// Number of recent start-up times that are kept.
 const STARTS: usize = 20;
 
-/// The demand rule's inputs and state; every gateway has one for each function that scales by demand.
+/// The demand rule's inputs and state; every gateway has one for each function that scales by
+/// demand.
 #[derive(Default)]
 pub(crate) struct DemandTracker {
     memory: DemandMemory,
@@ -30,18 +31,32 @@ impl DemandTracker {
         self.start_ups.follow(pods, now);
     }
 
-    pub(crate) fn needed(&mut self, function: &Function, replicas_min: u32, replicas_max: u32, now: Tick) -> Needed {
+    pub(crate) fn needed(
+        &mut self,
+        function: &Function,
+        replicas_min: u32,
+        replicas_max: u32,
+        now: Tick,
+    ) -> Needed {
         let live = &function.live;
         let (own, remote) = (live.work.read(), live.remote_work());
-        let sum = Work { ended: own.ended + remote.ended, busy_millis: own.busy_millis + remote.busy_millis };
+        let sum = Work {
+            ended: own.ended + remote.ended,
+            busy_millis: own.busy_millis + remote.busy_millis,
+        };
         let work = sum.since(*self.before.get_or_insert(sum));
         let in_flight = live.in_flight();
         let limits = function.spec.concurrency;
-        // A limit on asynchronous requests alone must not cap the replicas that synchronous calls need. Instead, the
-        // requests that it holds back are no demand.
-        let queue_limit = limits.per_function.filter(|_| !limits.includes_synchronous).unwrap_or(u32::MAX);
+        // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
+        // need. Instead, the requests that it holds back are no demand.
+        let queue_limit = limits
+            .per_function
+            .filter(|_| !limits.includes_synchronous)
+            .unwrap_or(u32::MAX);
         let admissible = queue_limit.saturating_sub(live.queue.running.load(Ordering::Relaxed));
-        let waiting = live.waiting().saturating_add(live.queue.ready.load(Ordering::Relaxed).min(admissible));
+        let waiting = live
+            .waiting()
+            .saturating_add(live.queue.ready.load(Ordering::Relaxed).min(admissible));
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived: work.ended + u64::from(in_flight) + u64::from(waiting),
@@ -77,7 +92,8 @@ impl StartUps {
             let since = former.get(&pod.name).copied();
             match pod.state {
                 PodState::Pending(None) | PodState::Starting => {
-                    self.starting.insert(Arc::clone(&pod.name), since.unwrap_or(now));
+                    self.starting
+                        .insert(Arc::clone(&pod.name), since.unwrap_or(now));
                 }
                 PodState::Pending(Some(_)) => {
                     self.starting.insert(Arc::clone(&pod.name), now);
@@ -113,8 +129,14 @@ mod tests {
         };
         start_ups.follow(&[pod(0, PodState::Ready)], Tick(500));
         assert_eq!(start_ups.usual(), None, "it was ready before");
-        start_ups.follow(&[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))], Tick(1_000));
-        start_ups.follow(&[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))], Tick(60_000));
+        start_ups.follow(
+            &[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))],
+            Tick(1_000),
+        );
+        start_ups.follow(
+            &[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))],
+            Tick(60_000),
+        );
         start_ups.follow(&[pod(1, PodState::Starting)], Tick(60_100));
         start_ups.follow(&[pod(1, PodState::Ready)], Tick(63_000));
         assert_eq!(start_ups.usual(), Some(Duration::from_secs(3)));
@@ -124,7 +146,10 @@ mod tests {
         }
         assert_eq!(start_ups.usual(), Some(Duration::from_secs(4)));
         start_ups.follow(&[pod(4, PodState::Starting)], Tick(200_000));
-        start_ups.follow(&[pod(4, PodState::Failed("Error".to_owned()))], Tick(201_000));
+        start_ups.follow(
+            &[pod(4, PodState::Failed("Error".to_owned()))],
+            Tick(201_000),
+        );
         assert_eq!((start_ups.last.len(), start_ups.starting.len()), (3, 0));
     }
 }

@@ -1,5 +1,5 @@
-//! The backup format: a stream of records that is written and verified in one pass, with one record in memory.
-//! `docs/storage-format.md` specifies it. All functions block.
+//! The backup format: a stream of records that is written and verified in one pass, with one record
+//! in memory. `docs/storage-format.md` specifies it. All functions block.
 
 use std::io::{self, Read, Write};
 
@@ -12,7 +12,8 @@ const MAGIC: &[u8; 16] = b"SlimFaas backup\n";
 
 const FORMAT: u8 = 1;
 
-/// Maximum size of a record, several times that of the largest log entry. It bounds the memory for a corrupt length.
+/// Maximum size of a record, several times that of the largest log entry. It bounds the memory for
+/// a corrupt length.
 const RECORD_BYTES_MAX: u32 = 8 << 20;
 
 record! {
@@ -78,13 +79,19 @@ pub struct BackupSummary {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The stream does not begin like a backup.
-    #[error("this is not a backup: create one with `slimfaas store backup`, and without `kubectl exec -t`")]
+    #[error(
+        "this is not a backup: create one with `slimfaas store backup`, and without `kubectl exec -t`"
+    )]
     NotABackup,
     /// The format has this unknown version.
-    #[error("the backup has format {0}, and this release reads format {FORMAT}: use the release that wrote it")]
+    #[error(
+        "the backup has format {0}, and this release reads format {FORMAT}: use the release that wrote it"
+    )]
     OtherFormat(u8),
     /// The stream ends after this many bytes.
-    #[error("the backup is truncated after {0} bytes: transfer it again (`kubectl exec` needs -i to send it)")]
+    #[error(
+        "the backup is truncated after {0} bytes: transfer it again (`kubectl exec` needs -i to send it)"
+    )]
     Truncated(u64),
     /// A defect was found within this many bytes.
     #[error("the backup is corrupt before byte {0}: use another copy, or an older backup")]
@@ -102,7 +109,10 @@ pub enum BackupError {
 /// # Errors
 ///
 /// Fails unless the input is exactly one complete and intact backup.
-pub fn verify(input: impl Read, mut progress: impl FnMut(&BackupSummary)) -> Result<BackupSummary, BackupError> {
+pub fn verify(
+    input: impl Read,
+    mut progress: impl FnMut(&BackupSummary),
+) -> Result<BackupSummary, BackupError> {
     let mut reader = BackupReader::new(input)?;
     while reader.next_record()?.is_some() {
         progress(&reader.summary);
@@ -117,7 +127,10 @@ pub(crate) struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     pub(crate) fn new(output: W, header: &BackupHeader) -> io::Result<Self> {
-        let mut writer = Self { output, hash: Context::new(&SHA256) };
+        let mut writer = Self {
+            output,
+            hash: Context::new(&SHA256),
+        };
         writer.write(MAGIC)?;
         writer.write(&[FORMAT])?;
         writer.frame(header)?;
@@ -127,7 +140,13 @@ impl<W: Write> BackupWriter<W> {
     pub(crate) fn frame(&mut self, record: &impl Codec) -> io::Result<()> {
         let content = record.to_row();
         let length = u32::try_from(content.len()).map_err(io::Error::other)?;
-        self.write([length.to_be_bytes(), crc32fast::hash(&content).to_be_bytes()].as_flattened())?;
+        self.write(
+            [
+                length.to_be_bytes(),
+                crc32fast::hash(&content).to_be_bytes(),
+            ]
+            .as_flattened(),
+        )?;
         self.write(&content)
     }
 
@@ -151,7 +170,11 @@ pub(crate) struct BackupReader<R> {
 
 impl<R: Read> BackupReader<R> {
     pub(crate) fn new(input: R) -> Result<Self, BackupError> {
-        let mut reader = Self { input, hash: Context::new(&SHA256), summary: BackupSummary::default() };
+        let mut reader = Self {
+            input,
+            hash: Context::new(&SHA256),
+            summary: BackupSummary::default(),
+        };
         // Byte by byte, so that a short foreign file is not taken for a truncated backup.
         for expected in MAGIC {
             if reader.read(1)?[0] != *expected {
@@ -176,8 +199,13 @@ impl<R: Read> BackupReader<R> {
             BackupRecord::Aborted(reason) => return Err(BackupError::Aborted(reason)),
             BackupRecord::End => {
                 let digest = self.hash.clone().finish();
-                let is_intact = self.read(SHA256_OUTPUT_LEN)? == digest.as_ref() && self.input.read(&mut [0])? == 0;
-                return if is_intact { Ok(None) } else { Err(self.corrupt()) };
+                let is_intact = self.read(SHA256_OUTPUT_LEN)? == digest.as_ref()
+                    && self.input.read(&mut [0])? == 0;
+                return if is_intact {
+                    Ok(None)
+                } else {
+                    Err(self.corrupt())
+                };
             }
         }
         Ok(Some(record))
@@ -193,19 +221,32 @@ impl<R: Read> BackupReader<R> {
         if length > RECORD_BYTES_MAX {
             return Err(self.corrupt());
         }
-        let content = Some(self.read(length as usize)?).filter(|content| crc32fast::hash(content) == checksum);
-        content.and_then(|content| T::from_row(content.into()).ok()).ok_or_else(|| self.corrupt())
+        let content = Some(self.read(length as usize)?)
+            .filter(|content| crc32fast::hash(content) == checksum);
+        content
+            .and_then(|content| T::from_row(content.into()).ok())
+            .ok_or_else(|| self.corrupt())
     }
 
     fn number(&mut self) -> Result<u32, BackupError> {
-        Ok(u32::from_be_bytes(self.read(4)?.try_into().expect("four bytes were read")))
+        Ok(u32::from_be_bytes(
+            self.read(4)?.try_into().expect("four bytes were read"),
+        ))
     }
 
     fn read(&mut self, length: usize) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::with_capacity(length);
-        self.summary.bytes += self.input.by_ref().take(length as u64).read_to_end(&mut bytes)? as u64;
+        self.summary.bytes += self
+            .input
+            .by_ref()
+            .take(length as u64)
+            .read_to_end(&mut bytes)? as u64;
         self.hash.update(&bytes);
-        if bytes.len() == length { Ok(bytes) } else { Err(BackupError::Truncated(self.summary.bytes)) }
+        if bytes.len() == length {
+            Ok(bytes)
+        } else {
+            Err(BackupError::Truncated(self.summary.bytes))
+        }
     }
 }
 
@@ -214,13 +255,21 @@ mod tests {
     use super::*;
 
     fn header() -> BackupHeader {
-        BackupHeader { name: "a".to_owned(), cluster: 7, version: 1, requests: 2, ..BackupHeader::default() }
+        BackupHeader {
+            name: "a".to_owned(),
+            cluster: 7,
+            version: 1,
+            requests: 2,
+            ..BackupHeader::default()
+        }
     }
 
     fn written(records: &[BackupRecord]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut writer = BackupWriter::new(&mut bytes, &header()).unwrap();
-        records.iter().for_each(|record| writer.frame(record).unwrap());
+        records
+            .iter()
+            .for_each(|record| writer.frame(record).unwrap());
         writer.finish().unwrap();
         bytes
     }
@@ -229,7 +278,11 @@ mod tests {
         written(&[
             BackupRecord::Rows("rows".into()),
             BackupRecord::Entry("entry".into()),
-            BackupRecord::Body { id: RequestId([1; 16]), part: "body".into(), is_last: true },
+            BackupRecord::Body {
+                id: RequestId([1; 16]),
+                part: "body".into(),
+                is_last: true,
+            },
             BackupRecord::MissingBody(RequestId([2; 16])),
         ])
     }
@@ -238,10 +291,17 @@ mod tests {
         verify(bytes, |_| {})
     }
 
-    /// Backups outlive releases: another digest needs another [`FORMAT`], and a reader for this one.
+    /// Backups outlive releases: another digest needs another [`FORMAT`], and a reader for this
+    /// one.
     #[test]
     fn backups_have_their_format() {
-        let expected = BackupSummary { header: header(), entries: 1, bodies: 1, missing_bodies: 1, bytes: 168 };
+        let expected = BackupSummary {
+            header: header(),
+            entries: 1,
+            bodies: 1,
+            missing_bodies: 1,
+            bytes: 168,
+        };
         assert_eq!(check(&sample()).unwrap(), expected);
         assert!(sample().ends_with(&0x6bf7_2d77_55b2_1d74_u64.to_be_bytes()));
     }
@@ -250,7 +310,10 @@ mod tests {
     fn detects_every_truncation_and_every_flipped_bit() {
         let whole = sample();
         for length in 0..whole.len() {
-            assert!(matches!(check(&whole[..length]), Err(BackupError::Truncated(_))), "{length}");
+            assert!(
+                matches!(check(&whole[..length]), Err(BackupError::Truncated(_))),
+                "{length}"
+            );
         }
         for bit in 0..8 * whole.len() {
             let mut flipped = whole.clone();
@@ -262,14 +325,20 @@ mod tests {
     #[test]
     fn explains_why_a_stream_is_no_backup() {
         let (whole, empty) = (sample(), written(&[]));
-        let without_records = [&empty[..empty.len() - SHA256_OUTPUT_LEN], &whole[whole.len() - SHA256_OUTPUT_LEN..]];
+        let without_records = [
+            &empty[..empty.len() - SHA256_OUTPUT_LEN],
+            &whole[whole.len() - SHA256_OUTPUT_LEN..],
+        ];
         for (bytes, expected) in [
             (b"Error from server (NotFound)".to_vec(), "not a backup"),
             (b"short".to_vec(), "not a backup"),
             ([&MAGIC[..], &[FORMAT + 1]].concat(), "has format 2"),
             (without_records.concat(), "is corrupt"),
             (whole.repeat(2), "is corrupt"),
-            (written(&[BackupRecord::Aborted("disk failed".to_owned())]), "aborted the backup: disk failed"),
+            (
+                written(&[BackupRecord::Aborted("disk failed".to_owned())]),
+                "aborted the backup: disk failed",
+            ),
         ] {
             let message = check(&bytes).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");

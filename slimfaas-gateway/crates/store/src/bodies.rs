@@ -1,24 +1,27 @@
-//! Large bodies of queued requests: files beside the log, on every node, named after the request's id.
+//! Large bodies of queued requests: files beside the log, on every node, named after the request's
+//! id.
 //!
-//! **Storing** (`upload`). The node that receives a call writes the body to its own disk and, part by part, to its
-//! peers. Once a majority of the voters has all of it on their disks, the request is proposed to the log, with the
-//! body's digest; then the client gets 202. So the loss of any minority of nodes leaves a node with both the request
-//! and its body. Voters are determined at the end of the upload, and copies are counted by disk.
+//! **Storing** (`upload`). The node that receives a call writes the body to its own disk and, part
+//! by part, to its peers. Once a majority of the voters has all of it on their disks, the request
+//! is proposed to the log, with the body's digest; then the client gets 202. So the loss of any
+//! minority of nodes leaves a node with both the request and its body. Voters are determined at the
+//! end of the upload, and copies are counted by disk.
 //!
-//! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A missing or corrupt file
-//! is first fetched from a peer.
+//! **Delivery** (`fetch`). A node verifies its file before it sends any of it to a function. A
+//! missing or corrupt file is first fetched from a peer.
 //!
-//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state. It fetches the
-//! bodies that it lacks, and removes files without a request that are older than a quarter of an hour: a body is older
-//! than its request. Before that it waits until its state includes everything that the cluster acknowledged.
-//! A node that may have missed bodies fetches them at once, and reports the problem `catching_up` meanwhile.
+//! **Maintenance** (`maintenance`). Every half minute a node compares its directory with the state.
+//! It fetches the bodies that it lacks, and removes files without a request that are older than a
+//! quarter of an hour: a body is older than its request. Before that it waits until its state
+//! includes everything that the cluster acknowledged. A node that may have missed bodies fetches
+//! them at once, and reports the problem `catching_up` meanwhile.
 //!
-//! **Space** (`dir`). Complete and incomplete files share a quota, which is charged before each write, whether the
-//! data comes from a client or a peer.
+//! **Space** (`dir`). Complete and incomplete files share a quota, which is charged before each
+//! write, whether the data comes from a client or a peer.
 //!
-//! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether the request was
-//! stored, the body is left to the sweep. Incomplete files have a suffix, and are removed at the next start. A full or
-//! failing disk only stops uploads.
+//! **Failures.** A failed or rejected upload is removed from all nodes. If it is not known whether
+//! the request was stored, the body is left to the sweep. Incomplete files have a suffix, and are
+//! removed at the next start. A full or failing disk only stops uploads.
 
 mod dir;
 mod fetch;
@@ -59,7 +62,8 @@ const UPLOADS_MAX: usize = 64;
 /// Maximum number of threads that wait for the disk.
 const THREADS_MAX: usize = 16;
 
-/// Number of released bodies that are remembered, to recognize transfers that the release has overtaken.
+/// Number of released bodies that are remembered, to recognize transfers that the release has
+/// overtaken.
 const RELEASED_KEPT: usize = 4096;
 
 /// Maximum wait at shutdown for uploads to answer their clients.
@@ -143,7 +147,14 @@ impl Bodies {
             threads: Arc::new(Semaphore::new(THREADS_MAX)),
             stats: BodyStats::default(),
         });
-        (Self(Arc::clone(&shared)), BodiesWorker { shared, uploads: uploads_out, releases: releases_out })
+        (
+            Self(Arc::clone(&shared)),
+            BodiesWorker {
+                shared,
+                uploads: uploads_out,
+                releases: releases_out,
+            },
+        )
     }
 
     /// Returns the service for [`slimfaas_peer::CallKind::BodyWrite`].
@@ -156,12 +167,18 @@ impl Bodies {
         Arc::new(BodyReads(Arc::clone(&self.0)))
     }
 
-    /// Begins to store the body of a new request. `declared` is its length in bytes, if the client has sent one.
+    /// Begins to store the body of a new request. `declared` is its length in bytes, if the client
+    /// has sent one.
     ///
     /// # Errors
     ///
-    /// Fails if no upload permit becomes free, too few voters are listed, or the disk is full or failing.
-    pub async fn upload(&self, id: RequestId, declared: Option<u64>) -> Result<Upload, UploadError> {
+    /// Fails if no upload permit becomes free, too few voters are listed, or the disk is full or
+    /// failing.
+    pub async fn upload(
+        &self,
+        id: RequestId,
+        declared: Option<u64>,
+    ) -> Result<Upload, UploadError> {
         upload::begin(&self.0, id, declared).await
     }
 
@@ -169,7 +186,8 @@ impl Bodies {
     ///
     /// # Errors
     ///
-    /// Fails if neither this node nor a reachable peer has an intact copy, or if the disk is full or failing.
+    /// Fails if neither this node nor a reachable peer has an intact copy, or if the disk is full
+    /// or failing.
     pub async fn open_file(&self, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
         fetch::open(&self.0, id, file).await
     }
@@ -187,7 +205,10 @@ impl Bodies {
 
     /// Waits until the remaining nodes have all bodies, within `limit`.
     pub async fn hand_over(&self, limit: Duration) {
-        if tokio::time::timeout(limit, maintenance::hand_over(&self.0)).await.is_err() {
+        if tokio::time::timeout(limit, maintenance::hand_over(&self.0))
+            .await
+            .is_err()
+        {
             tracing::warn!("handover timeout exceeded; some peers lack bodies of queued requests");
         }
     }
@@ -196,35 +217,63 @@ impl Bodies {
     pub(crate) fn register(&self, instruments: &Instruments) {
         instruments
             .observe(Arc::clone(&self.0))
-            .value("slimfaas_bodies", "Body files of queued requests on this gateway.", |it| it.dir.totals().0)
-            .value("slimfaas_bodies_bytes", "Total size of the body files.", |it| it.dir.totals().1)
-            .value("slimfaas_bodies_missing", "Body files that this gateway lacks and fetches from peers.", |it| {
-                read(&it.stats.missing)
-            })
-            .total("slimfaas_bodies_uploaded_total", "Bodies from clients that were stored.", |it| {
-                read(&it.stats.stored)
-            })
+            .value(
+                "slimfaas_bodies",
+                "Body files of queued requests on this gateway.",
+                |it| it.dir.totals().0,
+            )
+            .value(
+                "slimfaas_bodies_bytes",
+                "Total size of the body files.",
+                |it| it.dir.totals().1,
+            )
+            .value(
+                "slimfaas_bodies_missing",
+                "Body files that this gateway lacks and fetches from peers.",
+                |it| read(&it.stats.missing),
+            )
+            .total(
+                "slimfaas_bodies_uploaded_total",
+                "Bodies from clients that were stored.",
+                |it| read(&it.stats.stored),
+            )
             .counter(
                 "slimfaas_bodies_refused_total",
                 "Bodies from clients that were not stored, by reason.",
                 |it, series| {
-                    for ((_, reason), count) in UploadFailure::ALL.into_iter().zip(&it.stats.failures) {
+                    for ((_, reason), count) in
+                        UploadFailure::ALL.into_iter().zip(&it.stats.failures)
+                    {
                         series.observe(&[KeyValue::new("reason", reason)], count);
                     }
                 },
             )
-            .total("slimfaas_bodies_repaired_total", "Body files fetched from peers.", |it| read(&it.stats.repaired))
-            .total("slimfaas_bodies_damaged_total", "Corrupt body files, local or from peers.", |it| {
-                read(&it.stats.corrupt)
-            })
-            .total("slimfaas_bodies_swept_total", "Removed bodies of no queued request.", |it| read(&it.stats.swept));
+            .total(
+                "slimfaas_bodies_repaired_total",
+                "Body files fetched from peers.",
+                |it| read(&it.stats.repaired),
+            )
+            .total(
+                "slimfaas_bodies_damaged_total",
+                "Corrupt body files, local or from peers.",
+                |it| read(&it.stats.corrupt),
+            )
+            .total(
+                "slimfaas_bodies_swept_total",
+                "Removed bodies of no queued request.",
+                |it| read(&it.stats.swept),
+            );
     }
 }
 
 impl BodiesWorker {
     /// Runs until `stop`.
     pub async fn run(self, stop: impl Future<Output = ()>) {
-        let Self { shared, uploads: mut begun, mut releases } = self;
+        let Self {
+            shared,
+            uploads: mut begun,
+            mut releases,
+        } = self;
         let mut tasks = JoinSet::new();
         tasks.spawn(maintenance::run(Arc::clone(&shared)));
         let of = Arc::clone(&shared);
@@ -261,7 +310,11 @@ impl BodiesShared {
     /// The listed peers.
     fn others(&self) -> Vec<Peer> {
         let listed = self.peers.borrow().clone();
-        listed.iter().filter(|peer| peer.name != self.name).cloned().collect()
+        listed
+            .iter()
+            .filter(|peer| peer.name != self.name)
+            .cloned()
+            .collect()
     }
 
     fn node(&self) -> u64 {
@@ -273,14 +326,22 @@ impl BodiesShared {
         &self,
         work: impl FnOnce(&Arc<Directory>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (dir, permit) = (Arc::clone(&self.dir), Arc::clone(&self.threads).acquire_owned().await);
+        let (dir, permit) = (
+            Arc::clone(&self.dir),
+            Arc::clone(&self.threads).acquire_owned().await,
+        );
         let done = tokio::task::spawn_blocking(move || (work(&dir), permit).0);
-        done.await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+        done.await
+            .unwrap_or_else(|panic| Err(io::Error::other(panic)))
     }
 
     /// Fails if `bytes` more would use the reserve of the volume.
     fn check_room(&self, bytes: u64) -> io::Result<()> {
-        if self.store.has_room(bytes) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if self.store.has_room(bytes) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
+        }
     }
 
     /// Returns the body file that a queued request names.
@@ -356,7 +417,10 @@ struct BodyStats {
 
 impl BodyStats {
     fn count(&self, failure: UploadFailure) {
-        if let Some(at) = UploadFailure::ALL.iter().position(|(known, _)| *known == failure) {
+        if let Some(at) = UploadFailure::ALL
+            .iter()
+            .position(|(known, _)| *known == failure)
+        {
             add(&self.failures[at]);
         }
     }

@@ -1,7 +1,7 @@
 //! Divides the volume and the memory that the store is given.
 //!
-//! Pure. The shares are fixed, and their worst cases fit together, so staying within a volume does not depend on
-//! measuring it in time:
+//! Pure. The shares are fixed, and their worst cases fit together, so staying within a volume does
+//! not depend on measuring it in time:
 //!
 //! | share of the volume | content |
 //! |---|---|
@@ -15,7 +15,8 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Size in bytes of the smallest usable volume. Below it, a few log entries of the largest size exceed the log's share.
+/// Size in bytes of the smallest usable volume. Below it, a few log entries of the largest size
+/// exceed the log's share.
 pub const VOLUME_BYTES_MIN: u64 = 8 * MIB;
 
 /// Limits of the store, all in bytes.
@@ -25,8 +26,8 @@ pub struct StoreBudget {
     pub queue: u64,
     /// Default free space below which new requests are rejected.
     pub reserve: u64,
-    /// Log that is retained for peers that are away. Requests that are still queued when their entry is purged are
-    /// written a second time, to the state.
+    /// Log that is retained for peers that are away. Requests that are still queued when their
+    /// entry is purged are written a second time, to the state.
     pub log: u64,
     /// Log that is retained at most, while a peer catches up.
     pub log_max: u64,
@@ -46,8 +47,8 @@ impl StoreBudget {
         Self::new(u64::MAX, None)
     }
 
-    /// Derives the limits from the size of the volume and the memory limit of the process, of which the store takes
-    /// about a fifth.
+    /// Derives the limits from the size of the volume and the memory limit of the process, of which
+    /// the store takes about a fifth.
     pub fn new(volume: u64, memory: Option<u64>) -> Self {
         let memory = memory.unwrap_or(u64::MAX);
         let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -64,7 +65,8 @@ impl StoreBudget {
         }
     }
 
-    /// Returns the bytes of log after which the state is synced, and so the most that a restart applies again.
+    /// Returns the bytes of log after which the state is synced, and so the most that a restart
+    /// applies again.
     pub(crate) fn checkpoint(&self) -> u64 {
         (self.log / 4).min(self.log_cache as u64)
     }
@@ -78,8 +80,12 @@ mod tests {
     fn shares_fit_every_volume() {
         for volume in [VOLUME_BYTES_MIN, 10 * MIB, 512 * MIB, 2 * GIB, 1000 * GIB] {
             let budget = StoreBudget::new(volume, None);
-            assert!(6 * budget.queue + budget.log_max + budget.reserve < volume, "{volume}");
-            // The leader waits for a follower at half of the maximum, and may have written one more entry by then.
+            assert!(
+                6 * budget.queue + budget.log_max + budget.reserve < volume,
+                "{volume}"
+            );
+            // The leader waits for a follower at half of the maximum, and may have written one more
+            // entry by then.
             let entry = (2 * budget.entry + crate::REQUEST_BYTES_MAX) as u64;
             assert!(budget.log.max(entry) <= budget.log_max / 2, "{volume}");
         }

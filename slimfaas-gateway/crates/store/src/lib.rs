@@ -1,7 +1,8 @@
-//! The replicated store: commands are proposed to a Raft log and applied in the same order on every gateway.
+//! The replicated store: commands are proposed to a Raft log and applied in the same order on every
+//! gateway.
 //!
-//! [`Store::new`] returns the handle, which proposes and reads; [`StoreWorker`], which does the work while it is
-//! polled; and the effects of applied commands on this process.
+//! [`Store::new`] returns the handle, which proposes and reads; [`StoreWorker`], which does the
+//! work while it is polled; and the effects of applied commands on this process.
 //!
 //! Reading order (`docs/internals/store.md` has the details):
 //!
@@ -9,7 +10,8 @@
 //! 2. [`state`]: the deterministic state machines of the queue, jobs and API documents.
 //! 3. `raft`: replication, the log and the state in redb. It reaches peers through [`transport`].
 //! 4. [`bodies`]: request bodies that are too large for the log.
-//! 5. [`status`], [`budget`] and [`volume`]: the problems that a member can have, and the space that it may use.
+//! 5. [`status`], [`budget`] and [`volume`]: the problems that a member can have, and the space
+//!    that it may use.
 //! 6. [`StoreAdmin`] and [`backup`]: backup, restore and recovery.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -39,7 +41,8 @@ use tokio::sync::{mpsc, watch};
 
 pub use self::raft::admin::{AdminError, Backup, ClusterStatus, StoreAdmin};
 pub use self::raft::{
-    DiskLatency, DiskWriter, Entropy, ResultWatch, StorageBackend, StoreBackend, StoreCounters, StoreWorker,
+    DiskLatency, DiskWriter, Entropy, ResultWatch, StorageBackend, StoreBackend, StoreCounters,
+    StoreWorker,
 };
 use self::transport::{NoPeers, Transport};
 use crate::budget::StoreBudget;
@@ -67,20 +70,25 @@ pub struct StoreOptions {
     pub writer: DiskWriter,
     /// Carries calls to the peers.
     pub transport: Arc<dyn Transport>,
-    /// Current list of peers, which may include this node. An empty list means that this node is alone.
+    /// Current list of peers, which may include this node. An empty list means that this node is
+    /// alone.
     pub peers: watch::Receiver<Arc<[Peer]>>,
-    /// Nodes that should exist. Excluded nodes lose their vote, and leave the cluster when they stop.
+    /// Nodes that should exist. Excluded nodes lose their vote, and leave the cluster when they
+    /// stop.
     pub desired: watch::Receiver<DesiredNodes>,
-    /// Maximum wait for an empty list of peers to fill before a node without a log bootstraps a cluster. Zero for a
-    /// single node.
+    /// Maximum wait for an empty list of peers to fill before a node without a log bootstraps a
+    /// cluster. Zero for a single node.
     pub bootstrap_after: Duration,
-    /// A single node accepts its wall clock at once after any downtime. Otherwise it first waits for a correction.
+    /// A single node accepts its wall clock at once after any downtime. Otherwise it first waits
+    /// for a correction.
     pub trusts_clock_at_start: bool,
     /// Limits of the log and the caches.
     pub budget: StoreBudget,
-    /// Limits of the queue that this node asks for. `None` leaves them to [`state::queue::command::Command::Limits`].
+    /// Limits of the queue that this node asks for. `None` leaves them to
+    /// [`state::queue::command::Command::Limits`].
     pub quota: Option<QueueQuota>,
-    /// Latest cluster version to which this node agrees. Below [`VERSION_MAX`], it keeps a rollback possible.
+    /// Latest cluster version to which this node agrees. Below [`VERSION_MAX`], it keeps a rollback
+    /// possible.
     pub version_max: u32,
 }
 
@@ -112,8 +120,9 @@ pub enum Storage {
     Backend(StoreBackend),
 }
 
-/// Maximum size of an encoded request with its body. Larger bodies are files: a log entry delays all later ones, and a
-/// row of the state must fit a snapshot chunk, which the peer port limits to 1 MiB.
+/// Maximum size of an encoded request with its body. Larger bodies are files: a log entry delays
+/// all later ones, and a row of the state must fit a snapshot chunk, which the peer port limits to
+/// 1 MiB.
 pub(crate) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 /// Handle to the store: proposes commands, reads the state, and serves peers.
@@ -124,8 +133,8 @@ pub struct Store {
     unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>,
 }
 
-/// Receives each effect once, in log order. A restarted process gets none of its predecessor's. The channel is
-/// unbounded, as there are never more effects than running requests and body files.
+/// Receives each effect once, in log order. A restarted process gets none of its predecessor's. The
+/// channel is unbounded, as there are never more effects than running requests and body files.
 pub type Effects = mpsc::UnboundedReceiver<Effect>;
 
 /// An action that an applied command requires of this process.
@@ -133,7 +142,8 @@ pub type Effects = mpsc::UnboundedReceiver<Effect>;
 pub enum Effect {
     /// Call the function, then complete the attempt.
     Deliver(AssignedRequest),
-    /// Return the request to the queue after a while: its function has used up its share of the memory for deliveries.
+    /// Return the request to the queue after a while: its function has used up its share of the
+    /// memory for deliveries.
     Postpone(Assignment),
     /// The attempt was given up; its result will be ignored.
     Revoke {
@@ -142,7 +152,8 @@ pub enum Effect {
         /// Sequence number of the attempt, from its assignment.
         attempt: u32,
     },
-    /// Revokes every delivery so far: the cluster had declared this process dead, or the store was closed.
+    /// Revokes every delivery so far: the cluster had declared this process dead, or the store was
+    /// closed.
     RevokeAll,
     /// The body's file is no longer needed.
     ReleaseBody {
@@ -158,8 +169,8 @@ pub enum Effect {
 pub struct AssignedRequest {
     /// The attempt to make.
     pub assignment: Assignment,
-    /// An encoded [`slimfaas_model::request::RequestPayload`]. It counts against [`StoreBudget::deliveries`] until all
-    /// its clones and slices are dropped.
+    /// An encoded [`slimfaas_model::request::RequestPayload`]. It counts against
+    /// [`StoreBudget::deliveries`] until all its clones and slices are dropped.
     pub request: Bytes,
 }
 
@@ -178,11 +189,13 @@ pub struct Role {
     pub last_applied: u64,
     /// Number of voters in the membership that this node knows.
     pub voters: usize,
-    /// True if this node is a voter. A node that has lost its disk does not vote until it has caught up.
+    /// True if this node is a voter. A node that has lost its disk does not vote until it has
+    /// caught up.
     pub votes: bool,
 }
 
-/// Failure of a store operation. A failed proposal stored nothing, except possibly with [`StoreError::Unknown`].
+/// Failure of a store operation. A failed proposal stored nothing, except possibly with
+/// [`StoreError::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The proposal queue stayed full until the timeout.
@@ -191,7 +204,8 @@ pub enum StoreError {
     /// No leader accepted the operation before the timeout.
     #[error("no leader accepted the proposal in time: check whether most gateways are up")]
     NotAccepted,
-    /// The command may have been stored, or be stored later. Proposing the same request again is safe while it exists.
+    /// The command may have been stored, or be stored later. Proposing the same request again is
+    /// safe while it exists.
     #[error("the proposal was not answered: it may or may not be stored")]
     Unknown,
     /// This node has a problem, which may end; see [`Store::problems`].
@@ -230,13 +244,16 @@ pub enum CallRecord {
 
 /// Reads of the state as this node has applied it. They block: see [`Store::read_async`].
 impl Store {
-    /// Returns when the function's oldest request that waits for a slot became due, in milliseconds of log time.
+    /// Returns when the function's oldest request that waits for a slot became due, in milliseconds
+    /// of log time.
     ///
     /// # Errors
     ///
     /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn oldest_ready_ms(&self, function: &FunctionId) -> Result<Option<u64>, StoreError> {
-        let Some(number) = self.function_number(function) else { return Ok(None) };
+        let Some(number) = self.function_number(function) else {
+            return Ok(None);
+        };
         let first = self.scan_index(&self.image()?, StateTable::Ready, number, 0, 1)?;
         Ok(first.first().map(|(_, found)| found.queued.due_ms()))
     }
@@ -251,7 +268,11 @@ impl Store {
         let mut oldest = Vec::new();
         for (number, function) in self.functions_with_ready() {
             let first = self.scan_index(&image, StateTable::Ready, number, 0, 1)?;
-            oldest.extend(first.first().map(|(_, found)| (function, found.queued.due_ms())));
+            oldest.extend(
+                first
+                    .first()
+                    .map(|(_, found)| (function, found.queued.due_ms())),
+            );
         }
         Ok(oldest)
     }
@@ -287,13 +308,20 @@ impl Store {
         self.read(|image| plan::known_key(image, key))
     }
 
-    /// Lists up to `max` delayed or blocked requests of a function, in the order in which they were stored.
+    /// Lists up to `max` delayed or blocked requests of a function, in the order in which they were
+    /// stored.
     ///
     /// # Errors
     ///
     /// [`StoreError::Unavailable`] if the state cannot be read.
-    pub fn deferred(&self, function: &FunctionId, max: usize) -> Result<Vec<RequestRecord>, StoreError> {
-        let Some(number) = self.function_number(function) else { return Ok(Vec::new()) };
+    pub fn deferred(
+        &self,
+        function: &FunctionId,
+        max: usize,
+    ) -> Result<Vec<RequestRecord>, StoreError> {
+        let Some(number) = self.function_number(function) else {
+            return Ok(Vec::new());
+        };
         let rows = self.scan_index(&self.image()?, StateTable::Deferred, number, 0, max)?;
         Ok(rows.into_iter().map(|(_, found)| found).collect())
     }
@@ -310,17 +338,24 @@ impl Store {
         })
     }
 
-    /// Lists up to `max` body files in id order, starting at `from`. A shorter list is the last page.
+    /// Lists up to `max` body files in id order, starting at `from`. A shorter list is the last
+    /// page.
     ///
     /// # Errors
     ///
     /// [`StoreError::Unavailable`] if the state cannot be read.
-    pub fn bodies(&self, from: RequestId, max: usize) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
+    pub fn bodies(
+        &self,
+        from: RequestId,
+        max: usize,
+    ) -> Result<Vec<(RequestId, BodyFile)>, StoreError> {
         self.read(|image| {
             let mut found = Vec::new();
             let mut next = from.0.to_vec();
             while found.len() < max {
-                let Some((id, file)) = plan::body_from(image, &next)? else { break };
+                let Some((id, file)) = plan::body_from(image, &next)? else {
+                    break;
+                };
                 found.push((id, file));
                 // The smallest key above this one.
                 next = id.0.to_vec();
@@ -330,18 +365,21 @@ impl Store {
         })
     }
 
-    /// Returns the body file of a queued request, or `None` if the request does not exist or has an inline body.
+    /// Returns the body file of a queued request, or `None` if the request does not exist or has an
+    /// inline body.
     ///
     /// # Errors
     ///
     /// [`StoreError::Unavailable`] if the state cannot be read.
     pub fn body(&self, id: RequestId) -> Result<Option<BodyFile>, StoreError> {
         let found = self.read(|image| plan::body_from(image, &id.0))?;
-        Ok(found.filter(|(found, _)| *found == id).map(|(_, file)| file))
+        Ok(found
+            .filter(|(found, _)| *found == id)
+            .map(|(_, file)| file))
     }
 
-    /// Lists up to `max` dead letters of a function, oldest first, and the cursor of the next page. The first page has
-    /// cursor zero.
+    /// Lists up to `max` dead letters of a function, oldest first, and the cursor of the next page.
+    /// The first page has cursor zero.
     ///
     /// # Errors
     ///
@@ -352,15 +390,23 @@ impl Store {
         cursor: u64,
         max: usize,
     ) -> Result<(Vec<RequestRecord>, Option<u64>), StoreError> {
-        let Some(number) = self.function_number(function) else { return Ok((Vec::new(), None)) };
-        let mut rows = self.scan_index(&self.image()?, StateTable::Dead, number, cursor, max.saturating_add(1))?;
+        let Some(number) = self.function_number(function) else {
+            return Ok((Vec::new(), None));
+        };
+        let mut rows = self.scan_index(
+            &self.image()?,
+            StateTable::Dead,
+            number,
+            cursor,
+            max.saturating_add(1),
+        )?;
         let more = (rows.len() > max).then(|| rows.pop()).flatten();
         let next = more.map(|(order, _)| order);
         Ok((rows.into_iter().map(|(_, found)| found).collect(), next))
     }
 
-    /// Returns a value that changes whenever the result of [`Store::jobs`] does: the node's id, which is new after a
-    /// restore or a reset, and a counter.
+    /// Returns a value that changes whenever the result of [`Store::jobs`] does: the node's id,
+    /// which is new after a restore or a reset, and a counter.
     ///
     /// # Errors
     ///
@@ -423,7 +469,10 @@ impl Store {
         self.image()
     }
 
-    fn read<T>(&self, read: impl FnOnce(&raft::StateImage) -> Result<T, TableError>) -> Result<T, StoreError> {
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&raft::StateImage) -> Result<T, TableError>,
+    ) -> Result<T, StoreError> {
         read(&self.image()?).map_err(|error| self.corrupt(&error))
     }
 
@@ -440,11 +489,20 @@ impl Store {
         let mut rows = Vec::new();
         let mut next = Some(from);
         while let Some(at) = next.filter(|_| rows.len() < max) {
-            let Some((key, value)) = image.first(table, &pair(number, at)).map_err(corrupt)? else { break };
-            let Some((_, order)) = unpair(&key).filter(|(of, _)| *of == number) else { break };
-            let Ok(id) = <[u8; 16]>::try_from(&value[..]) else { break };
+            let Some((key, value)) = image.first(table, &pair(number, at)).map_err(corrupt)? else {
+                break;
+            };
+            let Some((_, order)) = unpair(&key).filter(|(of, _)| *of == number) else {
+                break;
+            };
+            let Ok(id) = <[u8; 16]>::try_from(&value[..]) else {
+                break;
+            };
             if let Some(queued) = plan::queued_request(image, RequestId(id)).map_err(corrupt)? {
-                rows.extend(self.with_function(RequestId(id), queued).map(|found| (order, found)));
+                rows.extend(
+                    self.with_function(RequestId(id), queued)
+                        .map(|found| (order, found)),
+                );
             }
             next = order.checked_add(1);
         }
@@ -453,7 +511,11 @@ impl Store {
 
     fn with_function(&self, id: RequestId, queued: QueuedRequest) -> Option<RequestRecord> {
         let function = self.function_of(queued.function)?;
-        Some(RequestRecord { id, function, queued })
+        Some(RequestRecord {
+            id,
+            function,
+            queued,
+        })
     }
 }
 

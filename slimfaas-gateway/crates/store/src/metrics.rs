@@ -91,14 +91,26 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             "Queued requests between two attempts.",
             each(|it| it.waiting),
         )
-        .amount("slimfaas_function_dead_letters", "Queued requests whose last attempt failed.", each(|it| it.dead))
-        .counter("slimfaas_async_enqueued_total", "Requests enqueued.", each(|it| it.totals.enqueued))
+        .amount(
+            "slimfaas_function_dead_letters",
+            "Queued requests whose last attempt failed.",
+            each(|it| it.dead),
+        )
+        .counter(
+            "slimfaas_async_enqueued_total",
+            "Requests enqueued.",
+            each(|it| it.totals.enqueued),
+        )
         .counter(
             "slimfaas_async_refused_total",
             "Requests not enqueued because of a limit.",
             each(|it| it.totals.refused),
         )
-        .counter("slimfaas_async_succeeded_total", "Requests delivered.", each(|it| it.totals.succeeded))
+        .counter(
+            "slimfaas_async_succeeded_total",
+            "Requests delivered.",
+            each(|it| it.totals.succeeded),
+        )
         .counter(
             "slimfaas_async_failed_attempts_total",
             "Attempts that failed, timed out or were lost.",
@@ -115,8 +127,14 @@ fn register_queues(instruments: &Instruments, store: &Store) {
             |store, series| {
                 let now_ms = store.time_ms();
                 // A failure is reported by the store.
-                for (id, ms) in store.try_read(Store::all_oldest_ready_ms).unwrap_or_default() {
-                    series.observe(&function_labels(&id), Duration::from_millis(now_ms.saturating_sub(ms)));
+                for (id, ms) in store
+                    .try_read(Store::all_oldest_ready_ms)
+                    .unwrap_or_default()
+                {
+                    series.observe(
+                        &function_labels(&id),
+                        Duration::from_millis(now_ms.saturating_sub(ms)),
+                    );
                 }
             },
         );
@@ -135,8 +153,16 @@ fn register_durable(instruments: &Instruments, store: &Store) {
             "Queued requests that wait for an earlier one with their ordering key.",
             durable(|it| it.blocked),
         )
-        .amount("slimfaas_function_idempotency_keys", "Idempotency keys that are remembered.", durable(|it| it.keys))
-        .amount("slimfaas_function_results", "Results of asynchronous calls that are kept.", durable(|it| it.results))
+        .amount(
+            "slimfaas_function_idempotency_keys",
+            "Idempotency keys that are remembered.",
+            durable(|it| it.keys),
+        )
+        .amount(
+            "slimfaas_function_results",
+            "Results of asynchronous calls that are kept.",
+            durable(|it| it.results),
+        )
         .amount(
             "slimfaas_function_retained_bytes",
             "Size of delayed and blocked requests, idempotency keys and results.",
@@ -154,19 +180,29 @@ fn register_durable(instruments: &Instruments, store: &Store) {
         );
 }
 
-/// Reports a series for each queue that was used. Every function with replicas has one; most never store a request.
+/// Reports a series for each queue that was used. Every function with replicas has one; most never
+/// store a request.
 fn each(read: fn(&FunctionQueue) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
-        for queue in store.queues().iter().filter(|queue| queue.totals.enqueued > 0 || queue.totals.refused > 0) {
+        for queue in store
+            .queues()
+            .iter()
+            .filter(|queue| queue.totals.enqueued > 0 || queue.totals.refused > 0)
+        {
             series.observe(&function_labels(&queue.id), read(queue));
         }
     }
 }
 
-/// Reports a series for each queue that has durable calls, or has had a duplicate or a dropped body.
+/// Reports a series for each queue that has durable calls, or has had a duplicate or a dropped
+/// body.
 fn durable(read: fn(&Retained) -> u64) -> impl Reader<Store> {
     move |store: &Store, series: &Series<'_>| {
-        for queue in store.queues().iter().filter(|queue| queue.retained != Retained::default()) {
+        for queue in store
+            .queues()
+            .iter()
+            .filter(|queue| queue.retained != Retained::default())
+        {
             series.observe(&function_labels(&queue.id), read(&queue.retained));
         }
     }

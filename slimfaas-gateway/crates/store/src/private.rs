@@ -12,13 +12,15 @@ const OTHERS: u32 = 0o077;
 ///
 /// # Errors
 ///
-/// Fails if the directory cannot be created or restricted. Lacking the permission to change its mode is not an error.
+/// Fails if the directory cannot be created or restricted. Lacking the permission to change its
+/// mode is not an error.
 pub fn create_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     restrict(path)
 }
 
-/// Locks a directory until the file is dropped. Fails with [`io::ErrorKind::WouldBlock`] if it is locked already.
+/// Locks a directory until the file is dropped. Fails with [`io::ErrorKind::WouldBlock`] if it is
+/// locked already.
 pub(crate) fn lock_dir(path: &Path) -> io::Result<File> {
     let dir = File::open(path)?;
     match dir.try_lock() {
@@ -30,7 +32,13 @@ pub(crate) fn lock_dir(path: &Path) -> io::Result<File> {
 
 /// Opens or creates a file for reading and writing.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
 }
 
 /// Maps a "not found" error of a file operation to `None`.

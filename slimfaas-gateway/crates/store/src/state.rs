@@ -1,10 +1,11 @@
-//! The replicated state: the queue, the jobs, the functions' API documents, and the batches that were applied, so that
-//! none is applied twice.
+//! The replicated state: the queue, the jobs, the functions' API documents, and the batches that
+//! were applied, so that none is applied twice.
 //!
-//! Pure. Each gateway applies the same log entries and gets the same rows in the ordered [`tables`], which `raft`
-//! implements over its database.
+//! Pure. Each gateway applies the same log entries and gets the same rows in the ordered
+//! [`tables`], which `raft` implements over its database.
 //!
-//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`], [`version`].
+//! Reading order: [`tables`], [`entry`], [`queue`], [`jobs`], [`documents`], [`snapshot`],
+//! [`version`].
 
 pub mod documents;
 pub mod entry;
@@ -27,7 +28,9 @@ use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
 use crate::state::queue::plan::{Queue, queued_request};
 use crate::state::queue::request::RequestPhase;
-use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair};
+use crate::state::tables::{
+    Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
+};
 
 /// The number of the row with a node's [`PeerSession`]; batches count from 1.
 const SESSION: u64 = 0;
@@ -59,15 +62,26 @@ impl ReplicatedState {
     /// Loads a state whose cluster version is at most `supported`.
     pub(crate) fn load(tables: &impl TableReader, supported: u32) -> Result<Self> {
         let version = tables.decoded(StateTable::Meta, VERSION_KEY)?;
-        version.map_or(Ok(()), |version| version::check_supported(version, supported))?;
+        version.map_or(Ok(()), |version| {
+            version::check_supported(version, supported)
+        })?;
         let (queue, jobs) = (Queue::load(tables)?, JobRegistry::load(tables)?);
-        let mut state = Self { queue, jobs, sessions: BTreeMap::new(), version, supported };
+        let mut state = Self {
+            queue,
+            jobs,
+            sessions: BTreeMap::new(),
+            version,
+            supported,
+        };
         for row in tables.scan(StateTable::Replies, &[]) {
             let (key, value) = row?;
-            let corrupt = || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
+            let corrupt =
+                || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
             let (node, number) = unpair(&key).ok_or_else(corrupt)?;
             if number == SESSION {
-                state.sessions.insert(node, decode(StateTable::Replies, &key, value)?);
+                state
+                    .sessions
+                    .insert(node, decode(StateTable::Replies, &key, value)?);
             }
         }
         Ok(state)
@@ -84,7 +98,9 @@ impl ReplicatedState {
         }
         version::check_supported(version, self.supported)?;
         self.version = Some(version);
-        tables.put(StateTable::Meta, VERSION_KEY, &version.to_row()).map(|()| Reply::Done)
+        tables
+            .put(StateTable::Meta, VERSION_KEY, &version.to_row())
+            .map(|()| Reply::Done)
     }
 
     /// Applies the log entry with this index and content.
@@ -95,7 +111,8 @@ impl ReplicatedState {
         tables: &mut T,
         effects: &mut Vec<StateEffect>,
     ) -> Result<Vec<BatchReply>> {
-        let (now_ms, batches) = decode_entry(content).map_err(TableError::undecodable_entry(index))?;
+        let (now_ms, batches) =
+            decode_entry(content).map_err(TableError::undecodable_entry(index))?;
         self.queue.advance(now_ms);
         let mut replies = Vec::with_capacity(batches.len());
         for mut batch in batches {
@@ -110,7 +127,9 @@ impl ReplicatedState {
                 StateEffect::PeerGone(run) => Some(run.node),
                 _ => None,
             });
-            gone.collect::<Vec<_>>().into_iter().try_for_each(|node| self.end_session(tables, node))?;
+            gone.collect::<Vec<_>>()
+                .into_iter()
+                .try_for_each(|node| self.end_session(tables, node))?;
         }
         Ok(replies)
     }
@@ -120,7 +139,8 @@ impl ReplicatedState {
         self.queue.save(tables)
     }
 
-    /// Continues the state of a backup in a new cluster; see [`Queue::resume`]. This is no apply rule.
+    /// Continues the state of a backup in a new cluster; see [`Queue::resume`]. This is no apply
+    /// rule.
     pub(crate) fn resume(mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
         for node in std::mem::take(&mut self.sessions).into_keys() {
             self.end_session(tables, node)?;
@@ -136,14 +156,20 @@ impl ReplicatedState {
         effects: &mut Vec<StateEffect>,
     ) -> Result<BatchReply> {
         if batch.number == 0 {
-            return Ok(BatchReply::Applied(self.apply_commands(batch, tables, effects)?));
+            return Ok(BatchReply::Applied(
+                self.apply_commands(batch, tables, effects)?,
+            ));
         }
         if !self.queue.is_up(batch.from) {
             return Ok(BatchReply::NotUp);
         }
         let (node, number, settled) = (batch.from.node, batch.number, batch.settled);
         self.begin_session(tables, &batch)?;
-        if self.sessions.get(&node).is_some_and(|session| number < session.settled) {
+        if self
+            .sessions
+            .get(&node)
+            .is_some_and(|session| number < session.settled)
+        {
             return Ok(BatchReply::Settled);
         }
         let key = pair(node, number);
@@ -168,20 +194,32 @@ impl ReplicatedState {
             Command::Version(version) => self.raise_version(version, tables),
             Command::Job(command) => self.jobs.apply(command, now_ms, tables),
             Command::Document(command) => documents::apply(command, tables),
-            Command::Clock { now_ms: corrected_ms, since_ms } => {
-                self.jobs.correct_schedules(corrected_ms, since_ms, tables)?;
+            Command::Clock {
+                now_ms: corrected_ms,
+                since_ms,
+            } => {
+                self.jobs
+                    .correct_schedules(corrected_ms, since_ms, tables)?;
                 self.queue.apply(command, tables, effects)
             }
             Command::KeyedJob { key, command } => self.keyed_job(key, command, tables),
-            Command::Tick { schedule, planned_ms, is_exclusive, work } => {
-                self.tick(schedule, planned_ms, is_exclusive, work, tables, effects)
-            }
+            Command::Tick {
+                schedule,
+                planned_ms,
+                is_exclusive,
+                work,
+            } => self.tick(schedule, planned_ms, is_exclusive, work, tables, effects),
             command => self.queue.apply(command, tables, effects),
         };
         batch.commands.into_iter().map(apply).collect()
     }
 
-    fn keyed_job(&mut self, key: IdempotencyKey, command: JobCommand, tables: &mut impl Tables) -> Result<Reply> {
+    fn keyed_job(
+        &mut self,
+        key: IdempotencyKey,
+        command: JobCommand,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
         let (id, job) = match &command {
             JobCommand::Run(run) => (run.id.0, run.job.clone()),
             JobCommand::Schedule { id, job, .. } => (id.0, job.clone()),
@@ -207,7 +245,11 @@ impl ReplicatedState {
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let now_ms = self.queue.clock_ms();
-        let Some(last) = self.jobs.due(id, planned_ms, now_ms).map(|schedule| schedule.last_work) else {
+        let Some(last) = self
+            .jobs
+            .due(id, planned_ms, now_ms)
+            .map(|schedule| schedule.last_work)
+        else {
             return Ok(Reply::Stale);
         };
         let is_unfinished = match (last.filter(|_| is_exclusive), &work) {
@@ -218,8 +260,14 @@ impl ReplicatedState {
         };
         let (last, reply) = match work {
             _ if is_unfinished => (last, Reply::Skipped),
-            ScheduledWork::Run(run) => (Some(run.id.0), self.jobs.apply(JobCommand::Run(run), now_ms, tables)?),
-            ScheduledWork::Call(call) => (Some(call.id.0), self.queue.apply(Command::Enqueue(call), tables, effects)?),
+            ScheduledWork::Run(run) => (
+                Some(run.id.0),
+                self.jobs.apply(JobCommand::Run(run), now_ms, tables)?,
+            ),
+            ScheduledWork::Call(call) => (
+                Some(call.id.0),
+                self.queue.apply(Command::Enqueue(call), tables, effects)?,
+            ),
         };
         if matches!(reply, Reply::Done | Reply::Skipped) {
             self.jobs.record_tick(id, planned_ms, last, tables)?;
@@ -230,13 +278,24 @@ impl ReplicatedState {
     /// Starts a session unless it exists: a new process of a node counts its batches from 1 again.
     fn begin_session(&mut self, tables: &mut impl Tables, batch: &Batch) -> Result<()> {
         let incarnation = batch.from.incarnation;
-        if self.sessions.get(&batch.from.node).is_some_and(|session| session.incarnation == incarnation) {
+        if self
+            .sessions
+            .get(&batch.from.node)
+            .is_some_and(|session| session.incarnation == incarnation)
+        {
             return Ok(());
         }
         self.end_session(tables, batch.from.node)?;
-        let session = PeerSession { incarnation, settled: 0 };
+        let session = PeerSession {
+            incarnation,
+            settled: 0,
+        };
         self.sessions.insert(batch.from.node, session);
-        tables.put(StateTable::Replies, &pair(batch.from.node, SESSION), &session.to_row())
+        tables.put(
+            StateTable::Replies,
+            &pair(batch.from.node, SESSION),
+            &session.to_row(),
+        )
     }
 
     fn end_session(&mut self, tables: &mut impl Tables, node: u64) -> Result<()> {
@@ -246,7 +305,11 @@ impl ReplicatedState {
 
     /// Deletes replies that the process has received.
     fn settle(&mut self, tables: &mut impl Tables, node: u64, settled: u64) -> Result<()> {
-        let Some(session) = self.sessions.get_mut(&node).filter(|session| session.settled < settled) else {
+        let Some(session) = self
+            .sessions
+            .get_mut(&node)
+            .filter(|session| session.settled < settled)
+        else {
             return Ok(());
         };
         session.settled = settled;
@@ -255,7 +318,13 @@ impl ReplicatedState {
         self.drop_replies(tables, node, SESSION + 1, settled)
     }
 
-    fn drop_replies(&self, tables: &mut impl Tables, node: u64, from: u64, below: u64) -> Result<()> {
+    fn drop_replies(
+        &self,
+        tables: &mut impl Tables,
+        node: u64,
+        from: u64,
+        below: u64,
+    ) -> Result<()> {
         while let Some((key, _)) = tables.first(StateTable::Replies, &pair(node, from))? {
             if !unpair(&key).is_some_and(|(of, number)| of == node && number < below) {
                 break;
@@ -268,10 +337,15 @@ impl ReplicatedState {
 
 /// Copies those requests of an entry that are still needed to a table, before the entry is purged.
 pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
-    let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
+    let (_, batches) =
+        decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
     for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
-        let Some(enqueue) = command.enqueued() else { continue };
-        let Some(queued) = queued_request(tables, enqueue.id)? else { continue };
+        let Some(enqueue) = command.enqueued() else {
+            continue;
+        };
+        let Some(queued) = queued_request(tables, enqueue.id)? else {
+            continue;
+        };
         // A batch that was proposed twice is in two entries; its requests name the first.
         if queued.position.entry == index {
             tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
@@ -295,7 +369,10 @@ mod tests {
     use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
     use crate::state::tables::tests::MemoryTables;
 
-    const ME: PeerRun = PeerRun { node: 5, incarnation: 1 };
+    const ME: PeerRun = PeerRun {
+        node: 5,
+        incarnation: 1,
+    };
 
     #[derive(Default)]
     struct Machine {
@@ -305,23 +382,51 @@ mod tests {
     }
 
     impl Machine {
-        fn apply(&mut self, from: PeerRun, number: u64, settled: u64, commands: Vec<Command>) -> BatchReply {
-            let batch = Batch { from, number, settled, commands };
+        fn apply(
+            &mut self,
+            from: PeerRun,
+            number: u64,
+            settled: u64,
+            commands: Vec<Command>,
+        ) -> BatchReply {
+            let batch = Batch {
+                from,
+                number,
+                settled,
+                commands,
+            };
             let entry = encode_entry(0, &[batch.encode()]);
             self.last += 1;
             self.tables.entries.insert(self.last, entry.clone());
-            let replies = self.state.apply(self.last, entry, &mut self.tables, &mut Vec::new()).unwrap();
+            let replies = self
+                .state
+                .apply(self.last, entry, &mut self.tables, &mut Vec::new())
+                .unwrap();
             self.state.save(&mut self.tables).unwrap();
-            assert_eq!(ReplicatedState::load(&self.tables, self.state.supported).unwrap(), self.state);
+            assert_eq!(
+                ReplicatedState::load(&self.tables, self.state.supported).unwrap(),
+                self.state
+            );
             replies[0].clone()
         }
     }
 
     fn enqueue(number: u8) -> Command {
-        let policy = Policy { timeout_ms: 1000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() };
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: Vec::new(),
+            retry_statuses: Vec::new(),
+        };
         let function = FunctionId::new("demo", "a");
         let (request, position) = (vec![number; 10].into(), LogPosition::default());
-        Command::Enqueue(Enqueue { id: RequestId([number; 16]), function, policy, request, position, body_file: None })
+        Command::Enqueue(Enqueue {
+            id: RequestId([number; 16]),
+            function,
+            policy,
+            request,
+            position,
+            body_file: None,
+        })
     }
 
     fn done() -> BatchReply {
@@ -333,30 +438,69 @@ mod tests {
         cov_mark::check!(batch_is_not_applied_twice);
         let mut machine = Machine::default();
         let function = FunctionId::new("demo", "a");
-        machine.apply(ME, 0, 0, vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }]);
+        machine.apply(
+            ME,
+            0,
+            0,
+            vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }],
+        );
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
         let end = AttemptEnd::Status(200);
-        let complete = Command::Complete { id: RequestId([1; 16]), attempt: 1, end };
+        let complete = Command::Complete {
+            id: RequestId([1; 16]),
+            attempt: 1,
+            end,
+        };
         assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
-        assert_eq!(machine.state.queue.totals(), (0, 0), "the request was not stored again");
+        assert_eq!(
+            machine.state.queue.totals(),
+            (0, 0),
+            "the request was not stored again"
+        );
         assert_eq!(machine.apply(ME, 3, 3, vec![enqueue(2)]), done());
-        assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), BatchReply::Settled);
-        assert_eq!(machine.tables.count(StateTable::Replies), 2, "the session, and what is not settled");
+        assert_eq!(
+            machine.apply(ME, 1, 1, vec![enqueue(1)]),
+            BatchReply::Settled
+        );
+        assert_eq!(
+            machine.tables.count(StateTable::Replies),
+            2,
+            "the session, and what is not settled"
+        );
     }
 
     /// A node that took them for corruption would set aside an intact store.
     #[test]
     fn commands_of_another_version_are_not_corruption() {
         let mut machine = Machine::default();
-        let mut batch = Batch { from: ME, number: 0, settled: 0, commands: vec![Command::Due] }.encode().to_vec();
+        let mut batch = Batch {
+            from: ME,
+            number: 0,
+            settled: 0,
+            commands: vec![Command::Due],
+        }
+        .encode()
+        .to_vec();
         *batch.last_mut().unwrap() = 0xff;
         let entry = encode_entry(0, &[batch.into()]);
-        let error = machine.state.apply(7, entry, &mut machine.tables, &mut Vec::new()).unwrap_err();
+        let error = machine
+            .state
+            .apply(7, entry, &mut machine.tables, &mut Vec::new())
+            .unwrap_err();
         assert!(matches!(error, TableError::OtherVersion { .. }));
-        assert!(error.to_string().starts_with("log entry 7 has an unknown kind of Command: another version wrote it"));
-        machine.tables.put(StateTable::QueuedRequests, b"key", &[0xff]).unwrap();
-        let read = machine.tables.decoded::<Reply>(StateTable::QueuedRequests, b"key");
+        assert!(
+            error.to_string().starts_with(
+                "log entry 7 has an unknown kind of Command: another version wrote it"
+            )
+        );
+        machine
+            .tables
+            .put(StateTable::QueuedRequests, b"key", &[0xff])
+            .unwrap();
+        let read = machine
+            .tables
+            .decoded::<Reply>(StateTable::QueuedRequests, b"key");
         assert!(matches!(read, Err(TableError::OtherVersion { .. })));
     }
 
@@ -366,7 +510,10 @@ mod tests {
         assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), BatchReply::NotUp);
         machine.apply(ME, 0, 0, vec![Command::PeerUp(ME)]);
         assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), done());
-        let next = PeerRun { incarnation: 2, ..ME };
+        let next = PeerRun {
+            incarnation: 2,
+            ..ME
+        };
         machine.apply(next, 0, 0, vec![Command::PeerUp(next)]);
         assert_eq!(machine.apply(ME, 2, 0, vec![enqueue(2)]), BatchReply::NotUp);
         assert_eq!(machine.apply(next, 1, 0, vec![enqueue(2)]), done());
@@ -382,15 +529,25 @@ mod tests {
         machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
         let request = |tables: &MemoryTables, number: u8| {
             let id = RequestId([number; 16]);
-            queued_request(tables, id).unwrap().map(|queued| plan::request(tables, id, &queued).unwrap())
+            queued_request(tables, id)
+                .unwrap()
+                .map(|queued| plan::request(tables, id, &queued).unwrap())
         };
-        let expected = [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
-        assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected);
+        let expected =
+            [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
+        assert_eq!(
+            [1, 2, 3].map(|number| request(&machine.tables, number)),
+            expected
+        );
         for index in 1..=3 {
             let content = machine.tables.entries.get(&index).unwrap().clone();
             settle_requests(&mut machine.tables, index, &content).unwrap();
             machine.tables.entries.remove(&index);
-            assert_eq!([1, 2, 3].map(|number| request(&machine.tables, number)), expected, "without entry {index}");
+            assert_eq!(
+                [1, 2, 3].map(|number| request(&machine.tables, number)),
+                expected,
+                "without entry {index}"
+            );
         }
         assert_eq!(machine.tables.count(StateTable::Requests), 2);
         machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([1; 16]))]);

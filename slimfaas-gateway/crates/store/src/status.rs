@@ -40,9 +40,11 @@ tagged! {
         Diverged = 10,
         /// The member may lack log entries or body files that its peers have.
         CatchingUp = 11,
-        /// Running gateways have not joined a restored or recovered cluster, which rejects new requests meanwhile.
+        /// Running gateways have not joined a restored or recovered cluster, which rejects new
+        /// requests meanwhile.
         AwaitingPeers = 12,
-        /// A restored or recovered cluster accepts requests with fewer voters than there should be gateways.
+        /// A restored or recovered cluster accepts requests with fewer voters than there should be
+        /// gateways.
         UnderReplicated = 13,
     }
 }
@@ -86,13 +88,17 @@ impl ProblemKind {
         }
     }
 
-    /// Returns whether new requests are rejected at once, and not after waiting for the problem to end.
+    /// Returns whether new requests are rejected at once, and not after waiting for the problem to
+    /// end.
     pub(crate) fn rejects_requests(self) -> bool {
         !self.allows_storing() && !matches!(self, Self::Opening | Self::NoLeader)
     }
 
     fn allows_storing(self) -> bool {
-        matches!(self, Self::Diverged | Self::CatchingUp | Self::UnderReplicated)
+        matches!(
+            self,
+            Self::Diverged | Self::CatchingUp | Self::UnderReplicated
+        )
     }
 }
 
@@ -109,7 +115,10 @@ record! {
 
 impl StoreProblem {
     pub(crate) fn new(kind: ProblemKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self {
+            kind,
+            message: message.into(),
+        }
     }
 
     pub(crate) fn opening() -> Self {
@@ -123,9 +132,9 @@ impl From<&TableError> for StoreProblem {
             TableError::Full => ProblemKind::DiskFull,
             TableError::Database(_) => ProblemKind::Failed,
             TableError::OtherVersion { .. } | TableError::OldFormat(_) => ProblemKind::OtherVersion,
-            TableError::Corrupt { .. } | TableError::CorruptLog { .. } | TableError::CorruptFile(_) => {
-                ProblemKind::Corrupt
-            }
+            TableError::Corrupt { .. }
+            | TableError::CorruptLog { .. }
+            | TableError::CorruptFile(_) => ProblemKind::Corrupt,
         };
         Self::new(kind, error.to_string())
     }
@@ -187,7 +196,11 @@ record! {
 impl MemberStatus {
     /// Returns whether the member is expected to store a new request.
     pub fn can_store(&self) -> bool {
-        self.leader.is_some() && self.problems.iter().all(|problem| problem.kind.allows_storing())
+        self.leader.is_some()
+            && self
+                .problems
+                .iter()
+                .all(|problem| problem.kind.allows_storing())
     }
 
     /// Returns whether the member votes, and has caught up with the log and the body files.
@@ -206,7 +219,10 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     if me.cluster == UNSET {
         return None;
     }
-    if let Some(MemberStatus { name, .. }) = peers.iter().find(|peer| peer.replaces.contains(&me.cluster)) {
+    if let Some(MemberStatus { name, .. }) = peers
+        .iter()
+        .find(|peer| peer.replaces.contains(&me.cluster))
+    {
         let message = format!(
             "{name} has restored or recovered the store. This gateway joins it once its former store is empty; to \
              discard what is left there, take a backup and run `slimfaas store reset --force` on this gateway"
@@ -215,7 +231,12 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     }
     let mut known = BTreeSet::from([UNSET, me.cluster]);
     known.extend(peers.iter().chain([me]).flat_map(|member| &member.replaces));
-    let others = names(peers.iter().filter(|peer| !known.contains(&peer.cluster)).map(|peer| &peer.name))?;
+    let others = names(
+        peers
+            .iter()
+            .filter(|peer| !known.contains(&peer.cluster))
+            .map(|peer| &peer.name),
+    )?;
     let message = format!(
         "another store is in use by {others}. Both deliver what they hold, and reject new requests. Compare them \
          with `slimfaas store status`, and run `slimfaas store reset` on the gateways of one of them once it is \
@@ -224,8 +245,9 @@ pub(crate) fn other_cluster(me: &MemberStatus, peers: &[MemberStatus]) -> Option
     Some(StoreProblem::new(ProblemKind::SplitBrain, message))
 }
 
-/// Reports the gateways that a restored or recovered cluster still lacks. The member that created it decides, from the
-/// number of `voters` and the names of the gateways that are `missing` among them; the others repeat its rejection.
+/// Reports the gateways that a restored or recovered cluster still lacks. The member that created
+/// it decides, from the number of `voters` and the names of the gateways that are `missing` among
+/// them; the others repeat its rejection.
 pub(crate) fn missing_peers(
     me: &MemberStatus,
     peers: &[MemberStatus],
@@ -233,13 +255,20 @@ pub(crate) fn missing_peers(
     missing: &[String],
 ) -> Option<StoreProblem> {
     if me.replaces.is_empty() {
-        let creator =
-            peers.iter().find(|peer| !peer.replaces.is_empty() && [UNSET, peer.cluster].contains(&me.cluster));
-        return creator?.problems.iter().find(|problem| problem.kind == ProblemKind::AwaitingPeers).cloned();
+        let creator = peers
+            .iter()
+            .find(|peer| !peer.replaces.is_empty() && [UNSET, peer.cluster].contains(&me.cluster));
+        return creator?
+            .problems
+            .iter()
+            .find(|problem| problem.kind == ProblemKind::AwaitingPeers)
+            .cloned();
     }
     let is_missing = |peer: &&MemberStatus| missing.contains(&peer.name);
     let is_minority = voters <= peers.iter().filter(is_missing).count();
-    let awaited = peers.iter().filter(|peer| me.replaces.contains(&peer.cluster) || is_minority && is_missing(peer));
+    let awaited = peers
+        .iter()
+        .filter(|peer| me.replaces.contains(&peer.cluster) || is_minority && is_missing(peer));
     if let Some(awaited) = names(awaited.map(|peer| &peer.name)) {
         let message = format!(
             "the restored or recovered store delivers, but rejects new requests until it is joined by {awaited}. If \
@@ -257,13 +286,26 @@ pub(crate) fn missing_peers(
 }
 
 /// Explains why there is no leader. `voters` has the names of the voters by id.
-pub(crate) fn no_leader(me: &MemberStatus, peers: &[MemberStatus], voters: &BTreeMap<u64, String>) -> StoreProblem {
+pub(crate) fn no_leader(
+    me: &MemberStatus,
+    peers: &[MemberStatus],
+    voters: &BTreeMap<u64, String>,
+) -> StoreProblem {
     let members = || peers.iter().chain([me]);
     let is_lost = |(id, name): &(&u64, &String)| {
         members().any(|member| member.name == **name && member.node != UNSET && member.node != **id)
     };
-    let lost: Vec<&String> = voters.iter().filter(is_lost).map(|(_, name)| name).collect();
-    let copies = names(peers.iter().filter(|peer| peer.node == me.node).map(|peer| &peer.name));
+    let lost: Vec<&String> = voters
+        .iter()
+        .filter(is_lost)
+        .map(|(_, name)| name)
+        .collect();
+    let copies = names(
+        peers
+            .iter()
+            .filter(|peer| peer.node == me.node)
+            .map(|peer| &peer.name),
+    );
     let message = match (copies, names(lost.iter().copied())) {
         _ if peers.iter().any(|peer| peer.replaces.contains(&me.cluster)) => {
             "the former store has no leader, and does not drain: take a backup, and run `slimfaas store reset --force`"
@@ -287,10 +329,12 @@ pub(crate) fn no_leader(me: &MemberStatus, peers: &[MemberStatus], voters: &BTre
     StoreProblem::new(ProblemKind::NoLeader, message)
 }
 
-/// Returns whether the store can continue on `peers` alone. Half of the voters are enough, as a member that stops gives
-/// up its vote if their number is even.
+/// Returns whether the store can continue on `peers` alone. Half of the voters are enough, as a
+/// member that stops gives up its vote if their number is even.
 pub(crate) fn survives_on(peers: &[MemberStatus], voters: &BTreeMap<u64, String>) -> bool {
-    let staying = peers.iter().filter(|peer| voters.contains_key(&peer.node) && !peer.loses_volume);
+    let staying = peers
+        .iter()
+        .filter(|peer| voters.contains_key(&peer.node) && !peer.loses_volume);
     staying.count() * 2 >= voters.len()
 }
 
@@ -309,20 +353,26 @@ fn names<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
     (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
 }
 
-/// Returns the version to which the cluster can be raised. `members` has `None` for each one that did not report.
+/// Returns the version to which the cluster can be raised. `members` has `None` for each one that
+/// did not report.
 pub(crate) fn next_version(current: u32, members: &[Option<&MemberStatus>]) -> Option<u32> {
-    let agreed = members.iter().map(|member| member.map(|member| member.version_max)).min()??;
+    let agreed = members
+        .iter()
+        .map(|member| member.map(|member| member.version_max))
+        .min()??;
     (agreed > current).then_some(agreed)
 }
 
-/// Returns the limits that should replace `current`: the leader's, within the bytes that every member can hold. A
-/// member that did not report is assumed to hold what it had to so far.
+/// Returns the limits that should replace `current`: the leader's, within the bytes that every
+/// member can hold. A member that did not report is assumed to hold what it had to so far.
 pub(crate) fn next_quota(
     current: QueueQuota,
     leader: QueueQuota,
     members: &[Option<&MemberStatus>],
 ) -> Option<QueueQuota> {
-    let quotas = members.iter().map(|member| member.and_then(|member| member.quota).unwrap_or(current));
+    let quotas = members
+        .iter()
+        .map(|member| member.and_then(|member| member.quota).unwrap_or(current));
     let wanted = quotas.fold(leader, |wanted, quota| QueueQuota {
         function_bytes: wanted.function_bytes.min(quota.function_bytes),
         total_bytes: wanted.total_bytes.min(quota.total_bytes),
@@ -337,40 +387,100 @@ mod tests {
     use super::*;
 
     fn member(name: &str, node: u64, cluster: u64) -> MemberStatus {
-        MemberStatus { name: name.to_owned(), node, cluster, ..MemberStatus::default() }
+        MemberStatus {
+            name: name.to_owned(),
+            node,
+            cluster,
+            ..MemberStatus::default()
+        }
     }
 
     #[test]
     fn two_clusters_are_a_split_brain_unless_one_replaces_the_other() {
         let check = |me: &MemberStatus, peers: &[MemberStatus], expected| {
-            assert_eq!(other_cluster(me, peers).map(|problem| problem.kind), expected, "{me:?} {peers:?}");
+            assert_eq!(
+                other_cluster(me, peers).map(|problem| problem.kind),
+                expected,
+                "{me:?} {peers:?}"
+            );
         };
         let (old, joined, empty) = (member("a", 1, 7), member("b", 2, 8), member("c", 3, UNSET));
-        let recovered = MemberStatus { replaces: vec![7], ..member("d", 4, 8) };
+        let recovered = MemberStatus {
+            replaces: vec![7],
+            ..member("d", 4, 8)
+        };
         check(&old, &[member("b", 2, 7), empty.clone()], None);
         check(&empty, &[old.clone(), joined.clone()], None);
-        check(&old, &[joined.clone(), empty], Some(ProblemKind::SplitBrain));
-        check(&old, &[joined.clone(), recovered.clone()], Some(ProblemKind::Replaced));
+        check(
+            &old,
+            &[joined.clone(), empty],
+            Some(ProblemKind::SplitBrain),
+        );
+        check(
+            &old,
+            &[joined.clone(), recovered.clone()],
+            Some(ProblemKind::Replaced),
+        );
         check(&joined, &[old.clone(), recovered.clone()], None);
         check(&recovered, &[old, joined], None);
-        let rival = MemberStatus { cluster: 9, ..recovered.clone() };
+        let rival = MemberStatus {
+            cluster: 9,
+            ..recovered.clone()
+        };
         check(&recovered, &[rival], Some(ProblemKind::SplitBrain));
     }
 
     #[test]
     fn a_recovered_cluster_rejects_requests_while_running_peers_are_missing() {
         use ProblemKind::{AwaitingPeers, UnderReplicated};
-        let recovered = MemberStatus { replaces: vec![7], ..member("a", 1, 8) };
-        let waiting = MemberStatus { problems: vec![StoreProblem::new(AwaitingPeers, "")], ..recovered.clone() };
-        let (joined, empty, replaced) = (member("b", 2, 8), member("c", 3, UNSET), member("c", 3, 7));
+        let recovered = MemberStatus {
+            replaces: vec![7],
+            ..member("a", 1, 8)
+        };
+        let waiting = MemberStatus {
+            problems: vec![StoreProblem::new(AwaitingPeers, "")],
+            ..recovered.clone()
+        };
+        let (joined, empty, replaced) =
+            (member("b", 2, 8), member("c", 3, UNSET), member("c", 3, 7));
         for (case, me, peers, missing, expected) in [
-            ("the peers do not run", &recovered, vec![], "b c", Some(UnderReplicated)),
-            ("one voter of two", &recovered, vec![&empty], "b c", Some(AwaitingPeers)),
-            ("two voters of three", &recovered, vec![&joined, &empty], "c", Some(UnderReplicated)),
-            ("a replaced peer", &recovered, vec![&joined, &replaced], "c", Some(AwaitingPeers)),
+            (
+                "the peers do not run",
+                &recovered,
+                vec![],
+                "b c",
+                Some(UnderReplicated),
+            ),
+            (
+                "one voter of two",
+                &recovered,
+                vec![&empty],
+                "b c",
+                Some(AwaitingPeers),
+            ),
+            (
+                "two voters of three",
+                &recovered,
+                vec![&joined, &empty],
+                "c",
+                Some(UnderReplicated),
+            ),
+            (
+                "a replaced peer",
+                &recovered,
+                vec![&joined, &replaced],
+                "c",
+                Some(AwaitingPeers),
+            ),
             ("a later scale-up", &recovered, vec![&empty], "", None),
             ("a member", &joined, vec![&waiting], "", Some(AwaitingPeers)),
-            ("a future member", &empty, vec![&waiting], "", Some(AwaitingPeers)),
+            (
+                "a future member",
+                &empty,
+                vec![&waiting],
+                "",
+                Some(AwaitingPeers),
+            ),
             ("a first start", &joined, vec![&empty], "a c", None),
         ] {
             let peers: Vec<_> = peers.into_iter().cloned().collect();
@@ -382,13 +492,32 @@ mod tests {
 
     #[test]
     fn explains_a_missing_leader() {
-        let voters = BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_owned())));
+        let voters =
+            BTreeMap::from([(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_owned())));
         for (peers, expected) in [
             (vec![], "a majority of a, b, c must run"),
-            (vec![member("b", 8, UNSET), member("c", UNSET, UNSET)], "a majority of a, b, c must run"),
-            (vec![member("b", 8, UNSET), member("c", 9, UNSET)], "quorum lost: the volumes of b, c"),
-            (vec![member("b", 1, 7), member("c", 1, 7)], "b, c have copies of the same files"),
-            (vec![MemberStatus { replaces: vec![7], ..member("b", 8, 8) }, member("c", 9, 8)], "reset --force"),
+            (
+                vec![member("b", 8, UNSET), member("c", UNSET, UNSET)],
+                "a majority of a, b, c must run",
+            ),
+            (
+                vec![member("b", 8, UNSET), member("c", 9, UNSET)],
+                "quorum lost: the volumes of b, c",
+            ),
+            (
+                vec![member("b", 1, 7), member("c", 1, 7)],
+                "b, c have copies of the same files",
+            ),
+            (
+                vec![
+                    MemberStatus {
+                        replaces: vec![7],
+                        ..member("b", 8, 8)
+                    },
+                    member("c", 9, 8),
+                ],
+                "reset --force",
+            ),
         ] {
             let message = no_leader(&member("a", 1, 7), &peers, &voters).message;
             assert!(message.contains(expected), "{message}");
@@ -404,16 +533,33 @@ mod tests {
             (2, vec![b.clone()], true),
             (3, vec![b.clone(), c.clone()], true),
             (3, vec![b.clone(), member("c", 9, UNSET)], false),
-            (3, vec![b, MemberStatus { loses_volume: true, ..c }], false),
+            (
+                3,
+                vec![
+                    b,
+                    MemberStatus {
+                        loses_volume: true,
+                        ..c
+                    },
+                ],
+                false,
+            ),
         ] {
             let voters = (1..=voters).map(|node| (node, String::new())).collect();
-            assert_eq!(survives_on(&peers, &voters), expected, "{voters:?} {peers:?}");
+            assert_eq!(
+                survives_on(&peers, &voters),
+                expected,
+                "{voters:?} {peers:?}"
+            );
         }
     }
 
     #[test]
     fn raises_the_version_once_all_members_support_it() {
-        let [one, two, three] = [1, 2, 3].map(|version_max| MemberStatus { version_max, ..MemberStatus::default() });
+        let [one, two, three] = [1, 2, 3].map(|version_max| MemberStatus {
+            version_max,
+            ..MemberStatus::default()
+        });
         assert_eq!(next_version(1, &[Some(&two), Some(&three)]), Some(2));
         assert_eq!(next_version(1, &[Some(&two), Some(&one)]), None);
         assert_eq!(next_version(1, &[Some(&two), None]), None);
@@ -422,10 +568,22 @@ mod tests {
 
     #[test]
     fn the_quota_fits_the_smallest_volume() {
-        let quota = |total_bytes| QueueQuota { total_bytes, ..QueueQuota::default() };
-        let small = MemberStatus { quota: Some(quota(10)), ..MemberStatus::default() };
-        assert_eq!(next_quota(quota(50), quota(99), &[Some(&small), None]), Some(quota(10)));
-        assert_eq!(next_quota(quota(5), quota(99), &[Some(&small)]), Some(quota(10)));
+        let quota = |total_bytes| QueueQuota {
+            total_bytes,
+            ..QueueQuota::default()
+        };
+        let small = MemberStatus {
+            quota: Some(quota(10)),
+            ..MemberStatus::default()
+        };
+        assert_eq!(
+            next_quota(quota(50), quota(99), &[Some(&small), None]),
+            Some(quota(10))
+        );
+        assert_eq!(
+            next_quota(quota(5), quota(99), &[Some(&small)]),
+            Some(quota(10))
+        );
         assert_eq!(next_quota(quota(5), quota(99), &[Some(&small), None]), None);
     }
 }

@@ -1,4 +1,5 @@
-//! In-process clusters and a simulated disk for tests, in this crate and, with the feature `test-util`, in others.
+//! In-process clusters and a simulated disk for tests, in this crate and, with the feature
+//! `test-util`, in others.
 #![allow(
     missing_docs,
     clippy::missing_errors_doc,

@@ -50,7 +50,9 @@ impl Transport for PeerClient {
             let called = PeerClient::call(self, to, kind, payload, clock::now() + timeout).await;
             called.map_err(|error| match error {
                 CallError::NotDone(why) => TransportError::NotSent(why.to_string()),
-                CallError::Unknown(_) | CallError::Failed(_) => TransportError::NotAnswered(error.to_string()),
+                CallError::Unknown(_) | CallError::Failed(_) => {
+                    TransportError::NotAnswered(error.to_string())
+                }
             })
         })
     }
@@ -60,7 +62,13 @@ impl Transport for PeerClient {
 pub(crate) struct NoPeers;
 
 impl Transport for NoPeers {
-    fn call(&self, to: SocketAddr, _lane: Lane, _payload: Bytes, _timeout: Duration) -> Calling<'_> {
+    fn call(
+        &self,
+        to: SocketAddr,
+        _lane: Lane,
+        _payload: Bytes,
+        _timeout: Duration,
+    ) -> Calling<'_> {
         let error = TransportError::NotSent(format!("{to}: this node has no peer port"));
         Box::pin(std::future::ready(Err(error)))
     }

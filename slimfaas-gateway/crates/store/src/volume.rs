@@ -14,14 +14,18 @@ const BLOCK_BYTES: u64 = 512;
 pub struct Volume {
     /// The store's directory, which is exclusive to one process.
     pub dir: PathBuf,
-    /// Limit in bytes that the file system does not enforce, such as the `sizeLimit` of an `emptyDir`.
+    /// Limit in bytes that the file system does not enforce, such as the `sizeLimit` of an
+    /// `emptyDir`.
     pub limit: Option<u64>,
 }
 
 impl Volume {
     /// Returns a volume that only its file system limits.
     pub fn at(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into(), limit: None }
+        Self {
+            dir: dir.into(),
+            limit: None,
+        }
     }
 
     /// Returns the size in bytes. Blocks.
@@ -33,8 +37,8 @@ impl Volume {
         Ok(self.file_system()?.0.min(self.limit.unwrap_or(u64::MAX)))
     }
 
-    /// Returns the bytes that can still be written. Blocks; with a limit, for a time that grows with the number of
-    /// files.
+    /// Returns the bytes that can still be written. Blocks; with a limit, for a time that grows
+    /// with the number of files.
     ///
     /// # Errors
     ///
@@ -47,10 +51,17 @@ impl Volume {
         }
     }
 
-    /// Returns the size and the available bytes. File systems without a size, such as ramfs, report no blocks.
+    /// Returns the size and the available bytes. File systems without a size, such as ramfs, report
+    /// no blocks.
     fn file_system(&self) -> io::Result<(u64, u64)> {
         let system = rustix::fs::statvfs(&self.dir)?;
-        let bytes = |blocks: u64| if system.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(system.f_frsize) };
+        let bytes = |blocks: u64| {
+            if system.f_blocks == 0 {
+                u64::MAX
+            } else {
+                blocks.saturating_mul(system.f_frsize)
+            }
+        };
         Ok((bytes(system.f_blocks), bytes(system.f_bavail)))
     }
 }
@@ -60,7 +71,9 @@ fn disk_usage(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let Some(metadata) = private::if_exists(entry.metadata())? else { continue };
+        let Some(metadata) = private::if_exists(entry.metadata())? else {
+            continue;
+        };
         bytes += metadata.blocks() * BLOCK_BYTES;
         if metadata.is_dir() {
             // It may have been removed, or belong to another user like `lost+found`.
@@ -71,7 +84,10 @@ fn disk_usage(dir: &Path) -> io::Result<u64> {
 }
 
 pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 #[cfg(test)]
@@ -83,9 +99,15 @@ mod tests {
     #[test]
     fn a_limit_counts_allocated_blocks_in_all_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let volume = Volume { dir: dir.path().to_owned(), limit: Some(10 << 20) };
+        let volume = Volume {
+            dir: dir.path().to_owned(),
+            limit: Some(10 << 20),
+        };
         assert_eq!(volume.size().unwrap(), 10 << 20);
-        std::fs::File::create(dir.path().join("sparse")).unwrap().set_len(1 << 30).unwrap();
+        std::fs::File::create(dir.path().join("sparse"))
+            .unwrap()
+            .set_len(1 << 30)
+            .unwrap();
         std::fs::create_dir(dir.path().join("bodies")).unwrap();
         let mut body = vec![0; 1 << 20];
         crate::Entropy.fill_bytes(&mut body);

@@ -1,5 +1,5 @@
-//! Per-function counters of calls, in-flight requests and waiting requests. Local counters are lock-free; remote ones
-//! hold the peers' latest reports.
+//! Per-function counters of calls, in-flight requests and waiting requests. Local counters are
+//! lock-free; remote ones hold the peers' latest reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -38,15 +38,18 @@ pub struct Live {
     last_call: AtomicU64,
     /// Requests that hold a slot of this gateway; only the proxy changes it.
     pub in_flight: AtomicU32,
-    /// Requests in flight that do not count as activity, and so are not in `in_flight`; only the proxy changes it.
+    /// Requests in flight that do not count as activity, and so are not in `in_flight`; only the
+    /// proxy changes it.
     pub passive: AtomicU32,
     /// Requests that wait on this gateway for an endpoint or a slot; only the proxy changes it.
     pub waiting: AtomicU32,
     /// This gateway's permits under the per-function concurrency limit.
     pub permits: Permits,
-    /// Record of permit transfers. Its lock guards changes to the permits of the function and of its endpoints.
+    /// Record of permit transfers. Its lock guards changes to the permits of the function and of
+    /// its endpoints.
     pub ledger: Mutex<PermitLedger>,
-    /// Tick of the latest call on a peer. It is separate from `last_call`, so that it is not reported back to peers.
+    /// Tick of the latest call on a peer. It is separate from `last_call`, so that it is not
+    /// reported back to peers.
     remote_last_call: AtomicU64,
     remote_in_flight: AtomicU32,
     remote_waiting: AtomicU32,
@@ -54,7 +57,8 @@ pub struct Live {
     first_call_awaited: AtomicBool,
     /// Notifies the task that reports to peers.
     first_call: Arc<Notify>,
-    /// Queued requests that are still to be delivered, on any gateway; only the queue worker changes it.
+    /// Queued requests that are still to be delivered, on any gateway; only the queue worker
+    /// changes it.
     pub queued: AtomicU32,
     /// Queued requests by state.
     pub queue: QueueCounts,
@@ -72,7 +76,8 @@ pub struct Live {
     call_awaited: AtomicBool,
     /// The scaler has been notified and has not read the counters yet; only the scaler changes it.
     pub is_announced: AtomicBool,
-    /// The function was called or had replicas since the gateway started: metrics show it from then on.
+    /// The function was called or had replicas since the gateway started: metrics show it from then
+    /// on.
     was_used: AtomicBool,
     /// No replica serves, and none is expected to start without a repair.
     is_broken: AtomicBool,
@@ -111,19 +116,27 @@ pub struct Live {
 }
 
 impl Live {
-    /// Creates zeroed counters. See [`Self::await_first_call`] for `first_call`, and [`Callers::new`] for `pairs`.
+    /// Creates zeroed counters. See [`Self::await_first_call`] for `first_call`, and
+    /// [`Callers::new`] for `pairs`.
     pub fn new(first_call: Arc<Notify>, pairs: &Arc<AtomicU32>) -> Self {
-        Self { first_call, callers: Callers::new(pairs), ..Self::default() }
+        Self {
+            first_call,
+            callers: Callers::new(pairs),
+            ..Self::default()
+        }
     }
 
     /// Counts as a call at `tick`: keeps the function awake for its inactivity timeout.
     pub fn note_call(&self, tick: Tick) {
-        // Sequentially consistent with `call_awaited`: either the caller sees the flag or the scaler sees the call.
-        // Loading first spares most calls within one millisecond a write to the shared cache line.
+        // Sequentially consistent with `call_awaited`: either the caller sees the flag or the
+        // scaler sees the call. Loading first spares most calls within one millisecond a write to
+        // the shared cache line.
         if self.last_call.load(Ordering::SeqCst) < tick.0 {
             self.last_call.fetch_max(tick.0, Ordering::SeqCst);
         }
-        if self.first_call_awaited.load(Ordering::SeqCst) && self.first_call_awaited.swap(false, Ordering::SeqCst) {
+        if self.first_call_awaited.load(Ordering::SeqCst)
+            && self.first_call_awaited.swap(false, Ordering::SeqCst)
+        {
             self.first_call.notify_one();
         }
     }
@@ -153,7 +166,11 @@ impl Live {
 
     /// Returns the time of the latest call on any gateway.
     pub fn last_call(&self) -> Tick {
-        Tick(self.last_call.load(Ordering::SeqCst).max(self.remote_last_call.load(Ordering::SeqCst)))
+        Tick(
+            self.last_call
+                .load(Ordering::SeqCst)
+                .max(self.remote_last_call.load(Ordering::SeqCst)),
+        )
     }
 
     /// Returns the time of the latest call on this gateway.
@@ -166,18 +183,20 @@ impl Live {
         self.first_call_awaited.store(true, Ordering::SeqCst);
     }
 
-    /// Requests that the next call notify the scaler, and returns false if that was already requested. Read `last_call`
-    /// again afterwards.
+    /// Requests that the next call notify the scaler, and returns false if that was already
+    /// requested. Read `last_call` again afterwards.
     pub fn await_call(&self) -> bool {
         !self.call_awaited.swap(true, Ordering::SeqCst)
     }
 
-    /// Returns whether the scaler must be notified, once per [`Self::await_call`]. Call it after `note_call`.
+    /// Returns whether the scaler must be notified, once per [`Self::await_call`]. Call it after
+    /// `note_call`.
     pub fn take_call_awaited(&self) -> bool {
         self.call_awaited.load(Ordering::SeqCst) && self.call_awaited.swap(false, Ordering::SeqCst)
     }
 
-    /// Sets whether the function is known to be unable to start, and notifies waiting requests of a change.
+    /// Sets whether the function is known to be unable to start, and notifies waiting requests of a
+    /// change.
     pub fn set_broken(&self, is_broken: bool) {
         if self.is_broken.swap(is_broken, Ordering::SeqCst) != is_broken {
             self.start_progress.lock().has_failed |= is_broken;
@@ -202,7 +221,8 @@ impl Live {
 
     /// Requests that hold a slot, on any gateway.
     pub fn in_flight(&self) -> u32 {
-        self.local_in_flight().saturating_add(self.remote_in_flight())
+        self.local_in_flight()
+            .saturating_add(self.remote_in_flight())
     }
 
     /// Requests that wait for the function to wake or for a slot, on any gateway.
@@ -268,12 +288,18 @@ impl SlotQueue {
         let notify = Arc::new(Notify::new());
         let mut waiters = self.waiters.lock();
         waiters.push_back(Arc::clone(&notify));
-        self.len.store(u32::try_from(waiters.len()).unwrap_or(u32::MAX), Ordering::SeqCst);
+        self.len.store(
+            u32::try_from(waiters.len()).unwrap_or(u32::MAX),
+            Ordering::SeqCst,
+        );
         if waiters.len() == 1 {
             // A slot may have been released before this waiter was in the queue.
             notify.notify_one();
         }
-        Waiter { queue: self, notify }
+        Waiter {
+            queue: self,
+            notify,
+        }
     }
 
     /// Notifies the first waiter that a slot may be available.
@@ -305,7 +331,10 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut waiters = self.queue.waiters.lock();
         waiters.retain(|waiter| !Arc::ptr_eq(waiter, &self.notify));
-        self.queue.len.store(u32::try_from(waiters.len()).unwrap_or(u32::MAX), Ordering::SeqCst);
+        self.queue.len.store(
+            u32::try_from(waiters.len()).unwrap_or(u32::MAX),
+            Ordering::SeqCst,
+        );
         // Whether this waiter took a slot or gave up, there may be another slot for the next one.
         if let Some(head) = waiters.front() {
             head.notify_one();
@@ -323,12 +352,25 @@ mod tests {
         live.note_call(Tick(5));
         live.note_remote_call(Tick(9));
         live.note_remote_call(Tick(7));
-        assert_eq!((live.last_call(), live.last_local_call()), (Tick(9), Tick(5)));
+        assert_eq!(
+            (live.last_call(), live.last_local_call()),
+            (Tick(9), Tick(5))
+        );
         assert!(!live.is_busy());
         live.in_flight.fetch_add(1, Ordering::Relaxed);
         live.set_remote(2, 3);
-        assert_eq!((live.in_flight(), live.local_in_flight(), live.remote_in_flight()), (3, 1, 2));
-        assert_eq!((live.waiting(), live.local_waiting(), live.remote_waiting()), (3, 0, 3));
+        assert_eq!(
+            (
+                live.in_flight(),
+                live.local_in_flight(),
+                live.remote_in_flight()
+            ),
+            (3, 1, 2)
+        );
+        assert_eq!(
+            (live.waiting(), live.local_waiting(), live.remote_waiting()),
+            (3, 0, 3)
+        );
         live.in_flight.fetch_sub(1, Ordering::Relaxed);
         assert!(live.is_busy());
         live.set_remote(0, 0);
@@ -339,7 +381,8 @@ mod tests {
     async fn announces_a_call_after_quiet_once() {
         let first_call = Arc::new(Notify::new());
         let live = Live::new(Arc::clone(&first_call), &Arc::default());
-        let announced = || tokio::time::timeout(std::time::Duration::from_millis(1), first_call.notified());
+        let announced =
+            || tokio::time::timeout(std::time::Duration::from_millis(1), first_call.notified());
         live.note_call(Tick(1));
         assert!(announced().await.is_err());
         live.await_first_call();

@@ -1,4 +1,5 @@
-//! The interface to an orchestrator, which discovers functions, writes them to the table and scales them.
+//! The interface to an orchestrator, which discovers functions, writes them to the table and scales
+//! them.
 
 pub mod jobs;
 pub mod logs;
@@ -17,15 +18,20 @@ pub type ClusterFuture<'a, T> = BoxFuture<'a, T>;
 
 /// A source of functions that can also scale them.
 pub trait Cluster: Send + Sync + 'static {
-    /// Requests a number of replicas. Returns once the cluster has accepted it and the table shows it, not once they
-    /// run.
+    /// Requests a number of replicas. Returns once the cluster has accepted it and the table shows
+    /// it, not once they run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>>;
 
-    /// Returns whether a dependency that is not a function (a helper process, a plain workload) is up.
-    /// `None`: it does not exist.
-    fn dependency_ready(&self, function: &FunctionId, name: &slimfaas_model::spec::Dependency) -> Option<bool>;
+    /// Returns whether a dependency that is not a function (a helper process, a plain workload) is
+    /// up. `None`: it does not exist.
+    fn dependency_ready(
+        &self,
+        function: &FunctionId,
+        name: &slimfaas_model::spec::Dependency,
+    ) -> Option<bool>;
 
-    /// Returns why a workload, function or not, lacks ready replicas, if the cluster knows. Sends no request.
+    /// Returns why a workload, function or not, lacks ready replicas, if the cluster knows. Sends
+    /// no request.
     fn start_failure(&self, _workload: &FunctionId) -> Option<StartFailure> {
         None
     }
@@ -35,7 +41,8 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
-    /// Returns the field manager that has set a function to `replicas`, if it is known and is not a gateway.
+    /// Returns the field manager that has set a function to `replicas`, if it is known and is not a
+    /// gateway.
     fn replicas_manager(&self, _function: &FunctionId, _replicas: u32) -> Option<Arc<str>> {
         None
     }
@@ -46,7 +53,9 @@ pub trait Cluster: Send + Sync + 'static {
         _function: &'a FunctionId,
         _wanted: &'a ReplicaLog,
     ) -> ClusterFuture<'a, Result<LogStream, LogError>> {
-        let error = LogError::Refused("this gateway does not run the functions: see their own output".to_owned());
+        let error = LogError::Refused(
+            "this gateway does not run the functions: see their own output".to_owned(),
+        );
         Box::pin(std::future::ready(Err(error)))
     }
 
@@ -90,7 +99,8 @@ pub enum ScaleError {
     /// The scale request failed, for this reason.
     #[error("scaling refused: {0}")]
     Refused(String),
-    /// Authorization or admission control denied the scale request with this message, so retries will fail too.
+    /// Authorization or admission control denied the scale request with this message, so retries
+    /// will fail too.
     #[error("{0}")]
     Denied(String),
 }

@@ -1,4 +1,5 @@
-//! Limits concurrent event deliveries per replica, so that a replica that hangs delays only its own deliveries.
+//! Limits concurrent event deliveries per replica, so that a replica that hangs delays only its own
+//! deliveries.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -49,7 +50,10 @@ impl DeliveryLimiter {
         }
         let _waiting = self.begin_wait()?;
         // The semaphore is never closed.
-        self.permits.acquire().await.map_err(|_closed| DeliveryQueueFull)
+        self.permits
+            .acquire()
+            .await
+            .map_err(|_closed| DeliveryQueueFull)
     }
 
     /// Counts a delivery as waiting for the replica, until the guard is dropped.
@@ -72,7 +76,8 @@ impl DeliveryLimiter {
         self.awaiting.load(Ordering::SeqCst) > 0
     }
 
-    /// Registers interest in a slot of this replica. Enable the future, try to acquire a slot, then await the future.
+    /// Registers interest in a slot of this replica. Enable the future, try to acquire a slot, then
+    /// await the future.
     pub fn await_slot(&self) -> (Notified<'_>, WaitGuard<'_>) {
         (self.freed.notified(), WaitGuard::add(&self.awaiting))
     }
@@ -89,7 +94,9 @@ impl<'a> WaitGuard<'a> {
 
     fn enter(count: &'a AtomicU32, limit: u32) -> Result<Self, DeliveryQueueFull> {
         let below = |current| (current < limit).then_some(current + 1);
-        count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below).map_err(|_full| DeliveryQueueFull)?;
+        count
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, below)
+            .map_err(|_full| DeliveryQueueFull)?;
         Ok(Self(count))
     }
 }
@@ -113,15 +120,25 @@ mod tests {
         for _ in 0..CONCURRENCY_MAX {
             held.push(deliveries.acquire().await.expect("free"));
         }
-        let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| Box::pin(deliveries.acquire())).collect();
+        let mut waiting: Vec<_> = (0..WAITING_MAX)
+            .map(|_| Box::pin(deliveries.acquire()))
+            .collect();
         for waiter in &mut waiting {
-            assert!(tokio::time::timeout(Duration::ZERO, waiter.as_mut()).await.is_err());
+            assert!(
+                tokio::time::timeout(Duration::ZERO, waiter.as_mut())
+                    .await
+                    .is_err()
+            );
         }
         assert_eq!(deliveries.acquire().await.err(), Some(DeliveryQueueFull));
         held.pop();
         // In order of arrival.
         let first = waiting.remove(0).await.expect("a permit was released");
-        assert!(tokio::time::timeout(Duration::ZERO, waiting[0].as_mut()).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::ZERO, waiting[0].as_mut())
+                .await
+                .is_err()
+        );
         let _last = Box::pin(deliveries.acquire());
         drop((first, held, waiting));
         assert_eq!(deliveries.waiting.load(Ordering::SeqCst), 0);
@@ -135,7 +152,11 @@ mod tests {
         let (freed, _count) = deliveries.await_slot();
         let mut freed = std::pin::pin!(freed);
         freed.as_mut().enable();
-        assert!(tokio::time::timeout(Duration::ZERO, freed.as_mut()).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::ZERO, freed.as_mut())
+                .await
+                .is_err()
+        );
         deliveries.slot_freed();
         freed.await;
     }

@@ -1,6 +1,7 @@
 //! The edges of the call graph: requests per caller and function, counted on this gateway.
 //!
-//! The function owns the counters. A connection caches the ones that it used last, so that most requests take no lock.
+//! The function owns the counters. A connection caches the ones that it used last, so that most
+//! requests take no lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ pub(crate) const PAIRS_MAX: u32 = 4096;
 /// Maximum number of tracked callers per function, so that one function cannot exhaust the pairs.
 const CALLERS_MAX: usize = 256;
 
-/// Idle time after which a caller may be evicted for a new one. Each run of a job may have a name of its own.
+/// Idle time after which a caller may be evicted for a new one. Each run of a job may have a name
+/// of its own.
 const EVICT_AFTER: Duration = Duration::from_secs(3600);
 
 /// Requests of one caller to one function.
@@ -70,8 +72,16 @@ impl CallCounts {
     }
 
     fn read(&self, source: CallSource) -> Option<Calls> {
-        let (calls, errors) = (self.calls.load(Ordering::Relaxed), self.errors.load(Ordering::Relaxed));
-        (calls > 0).then(|| Calls { source, calls, errors, last: self.last() })
+        let (calls, errors) = (
+            self.calls.load(Ordering::Relaxed),
+            self.errors.load(Ordering::Relaxed),
+        );
+        (calls > 0).then(|| Calls {
+            source,
+            calls,
+            errors,
+            last: self.last(),
+        })
     }
 }
 
@@ -94,7 +104,8 @@ impl Callers {
         callers
     }
 
-    /// Returns the counters of a workload, or the shared overflow counters if too many callers are tracked.
+    /// Returns the counters of a workload, or the shared overflow counters if too many callers are
+    /// tracked.
     pub fn workload(&self, caller: &FunctionId, now: Tick) -> Arc<CallCounts> {
         let mut workloads = self.workloads.lock();
         if let Some(counts) = workloads.get(caller) {
@@ -104,8 +115,12 @@ impl Callers {
             // Counts that a connection holds are in use.
             let is_free = |counts: &Arc<CallCounts>| Arc::strong_count(counts) == 1;
             let is_old = |counts: &Arc<CallCounts>| counts.last().until(now) >= EVICT_AFTER;
-            let old = workloads.iter().find(|(_, counts)| is_free(counts) && is_old(counts));
-            let Some(old) = old.map(|(caller, _)| caller.clone()) else { return Arc::clone(&self.others) };
+            let old = workloads
+                .iter()
+                .find(|(_, counts)| is_free(counts) && is_old(counts));
+            let Some(old) = old.map(|(caller, _)| caller.clone()) else {
+                return Arc::clone(&self.others);
+            };
             workloads.remove(&old);
             self.pairs.fetch_sub(1, Ordering::Relaxed);
         }
@@ -118,9 +133,15 @@ impl Callers {
     /// Returns the totals of all tracked callers since the process started.
     pub fn read(&self) -> Vec<Calls> {
         let workloads = self.workloads.lock();
-        let named = workloads.iter().filter_map(|(caller, counts)| counts.read(CallSource::Workload(caller.clone())));
+        let named = workloads
+            .iter()
+            .filter_map(|(caller, counts)| counts.read(CallSource::Workload(caller.clone())));
         let outside = self.outside.read(CallSource::Outside);
-        outside.into_iter().chain(named).chain(self.others.read(CallSource::Others)).collect()
+        outside
+            .into_iter()
+            .chain(named)
+            .chain(self.others.read(CallSource::Others))
+            .collect()
     }
 
     /// Returns the workload that called at this tick, if it was the last caller.
@@ -129,7 +150,10 @@ impl Callers {
             return None;
         }
         let workloads = self.workloads.lock();
-        workloads.iter().find(|(_, counts)| counts.last() == tick).map(|(caller, _)| caller.clone())
+        workloads
+            .iter()
+            .find(|(_, counts)| counts.last() == tick)
+            .map(|(caller, _)| caller.clone())
     }
 }
 
@@ -157,13 +181,30 @@ mod tests {
         counts.count(503, Tick(9));
         callers.workload(&id(2), Tick(9));
         let expected = [
-            Calls { source: CallSource::Outside, calls: 1, errors: 0, last: Tick(5) },
-            Calls { source: CallSource::Workload(id(1)), calls: 2, errors: 1, last: Tick(9) },
+            Calls {
+                source: CallSource::Outside,
+                calls: 1,
+                errors: 0,
+                last: Tick(5),
+            },
+            Calls {
+                source: CallSource::Workload(id(1)),
+                calls: 2,
+                errors: 1,
+                last: Tick(9),
+            },
         ];
         assert_eq!(callers.read(), expected);
-        assert_eq!((callers.caller_at(Tick(9)), callers.caller_at(Tick(8))), (Some(id(1)), None));
+        assert_eq!(
+            (callers.caller_at(Tick(9)), callers.caller_at(Tick(8))),
+            (Some(id(1)), None)
+        );
         callers.outside.count(200, Tick(9));
-        assert_eq!(callers.caller_at(Tick(9)), None, "either may have been the last");
+        assert_eq!(
+            callers.caller_at(Tick(9)),
+            None,
+            "either may have been the last"
+        );
     }
 
     #[test]
@@ -174,7 +215,12 @@ mod tests {
             callers.workload(&id(number), Tick(1)).count(200, Tick(1));
         }
         let read = callers.read();
-        let others = Calls { source: CallSource::Others, calls: 10, errors: 0, last: Tick(1) };
+        let others = Calls {
+            source: CallSource::Others,
+            calls: 10,
+            errors: 0,
+            last: Tick(1),
+        };
         assert_eq!((read.len(), read.last()), (CALLERS_MAX + 1, Some(&others)));
 
         // Other functions get what remains of the common limit.
@@ -184,20 +230,31 @@ mod tests {
         }
         assert_eq!(pairs.load(Ordering::Relaxed), PAIRS_MAX);
         drop(more);
-        assert_eq!(pairs.load(Ordering::Relaxed), u32::try_from(CALLERS_MAX).unwrap());
+        assert_eq!(
+            pairs.load(Ordering::Relaxed),
+            u32::try_from(CALLERS_MAX).unwrap()
+        );
     }
 
     #[test]
     fn evicts_an_idle_caller_for_a_new_one() {
         let callers = Callers::default();
         let in_use = callers.workload(&id(0), Tick(1));
-        (1..CALLERS_MAX).for_each(|number| callers.workload(&id(number), Tick(1)).count(200, Tick(1)));
+        (1..CALLERS_MAX)
+            .for_each(|number| callers.workload(&id(number), Tick(1)).count(200, Tick(1)));
         let later = Tick(1) + EVICT_AFTER;
         callers.workload(&id(9999), later).count(200, later);
         in_use.count(200, later);
-        let sources: Vec<CallSource> = callers.read().into_iter().map(|calls| calls.source).collect();
+        let sources: Vec<CallSource> = callers
+            .read()
+            .into_iter()
+            .map(|calls| calls.source)
+            .collect();
         assert_eq!(sources.len(), CALLERS_MAX);
-        assert!(sources.contains(&CallSource::Workload(id(9999))) && sources.contains(&CallSource::Workload(id(0))));
+        assert!(
+            sources.contains(&CallSource::Workload(id(9999)))
+                && sources.contains(&CallSource::Workload(id(0)))
+        );
         assert!(!sources.contains(&CallSource::Workload(id(1))));
     }
 }

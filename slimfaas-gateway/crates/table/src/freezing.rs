@@ -13,7 +13,8 @@ use tokio::sync::futures::Notified;
 
 use crate::pod::Pod;
 
-/// Lifetime of a report. Agents report every few seconds, and an agent upgrade takes less than this.
+/// Lifetime of a report. Agents report every few seconds, and an agent upgrade takes less than
+/// this.
 const REPORT_TTL: Duration = Duration::from_secs(60);
 
 const KEEP: u8 = MayFreeze::Keep as u8;
@@ -22,7 +23,8 @@ const NO: u8 = MayFreeze::No as u8;
 /// The freezing decision for one function, and the reported states of its pods.
 #[derive(Default)]
 pub struct Freezing {
-    /// The function has an extra replica, so that a pod without its requests can be replaced. Only the scaler changes it.
+    /// The function has an extra replica, so that a pod without its requests can be replaced. Only
+    /// the scaler changes it.
     pub has_surge: AtomicBool,
     /// A [`MayFreeze`]. Only the scaler changes it.
     may_freeze: AtomicU8,
@@ -89,7 +91,12 @@ impl Freezing {
         let mut pods = self.pods.lock();
         pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
         let is_new = pods.get(pod).is_none_or(|known| known.state != state);
-        let first = FreezeReport { at: now, state: FreezeState::Awake, working_set: None, thawed_at: Tick::NEVER };
+        let first = FreezeReport {
+            at: now,
+            state: FreezeState::Awake,
+            working_set: None,
+            thawed_at: Tick::NEVER,
+        };
         let report = pods.entry(pod.into()).or_insert(first);
         report.at = now;
         report.set(state, now);
@@ -103,20 +110,30 @@ impl Freezing {
         }
     }
 
-    /// Returns a pod's state, and its working set in bytes if it is paged out; `None` without a current report.
+    /// Returns a pod's state, and its working set in bytes if it is paged out; `None` without a
+    /// current report.
     pub fn of_pod(&self, pod: &str, now: Tick) -> Option<(FreezeState, Option<u64>)> {
         let reports = self.pods.lock();
-        let reported = reports.get(pod).filter(|reported| reported.at.until(now) < REPORT_TTL)?;
-        Some((reported.state.clone(), reported.working_set.filter(|_| reported.state == FreezeState::PagedOut)))
+        let reported = reports
+            .get(pod)
+            .filter(|reported| reported.at.until(now) < REPORT_TTL)?;
+        Some((
+            reported.state.clone(),
+            reported
+                .working_set
+                .filter(|_| reported.state == FreezeState::PagedOut),
+        ))
     }
 
-    /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has reacted to the call
-    /// already. Takes no lock while the function is in use.
+    /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has
+    /// reacted to the call already. Takes no lock while the function is in use.
     pub fn is_frozen(&self, pod: &str, at: Tick) -> bool {
         let holds = |reported: &FreezeReport| {
-            reported.state.is_frozen() && reported.at.until(at) < REPORT_TTL || reported.thawed_at >= at
+            reported.state.is_frozen() && reported.at.until(at) < REPORT_TTL
+                || reported.thawed_at >= at
         };
-        let was_allowed = self.may_freeze() != MayFreeze::No || self.decided_at.load(Ordering::Relaxed) >= at.0;
+        let was_allowed =
+            self.may_freeze() != MayFreeze::No || self.decided_at.load(Ordering::Relaxed) >= at.0;
         was_allowed && self.pods.lock().get(pod).is_some_and(holds)
     }
 
@@ -136,8 +153,14 @@ impl Freezing {
         let mut read = FrozenPods::default();
         silent.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
         for pod in pods.iter().filter(|pod| pod.is_ready()) {
-            match reports.get(&pod.name).filter(|reported| reported.at.until(now) < REPORT_TTL) {
-                Some(FreezeReport { state: FreezeState::Unfit(reason), .. }) => read.obstacle = Some(reason.clone()),
+            match reports
+                .get(&pod.name)
+                .filter(|reported| reported.at.until(now) < REPORT_TTL)
+            {
+                Some(FreezeReport {
+                    state: FreezeState::Unfit(reason),
+                    ..
+                }) => read.obstacle = Some(reason.clone()),
                 Some(FreezeReport { state, .. }) => read.frozen += u32::from(state.is_frozen()),
                 None => {
                     let since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
@@ -159,7 +182,13 @@ mod tests {
     use crate::pod::PodState;
 
     fn pod(name: &str) -> Pod {
-        Pod { name: name.into(), url: None, direct_url: None, state: PodState::Ready, message: None }
+        Pod {
+            name: name.into(),
+            url: None,
+            direct_url: None,
+            state: PodState::Ready,
+            message: None,
+        }
     }
 
     #[test]
@@ -169,7 +198,10 @@ mod tests {
         freezing.report("a", FreezeState::Frozen, arrived);
         freezing.allow(MayFreeze::No);
         assert!(freezing.is_frozen("a", arrived));
-        assert!(!freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)), "a later call");
+        assert!(
+            !freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)),
+            "a later call"
+        );
         freezing.thawed("a");
         assert!(!freezing.is_frozen("a", arrived));
     }
@@ -179,14 +211,31 @@ mod tests {
         let (freezing, pods) = (Freezing::default(), [pod("a"), pod("b")]);
         let report = |pod, state, at| freezing.report(pod, state, Tick(at));
         assert!(report("a", FreezeState::Frozen, 1000));
-        assert_eq!(freezing.read(&pods, Tick(1000)), FrozenPods { frozen: 1, awaited: 1, ..FrozenPods::default() });
+        assert_eq!(
+            freezing.read(&pods, Tick(1000)),
+            FrozenPods {
+                frozen: 1,
+                awaited: 1,
+                ..FrozenPods::default()
+            }
+        );
         // Its agent had the time to report it.
         assert_eq!(
             freezing.read(&pods, Tick(11_000)),
-            FrozenPods { frozen: 1, unreported: 1, ..FrozenPods::default() }
+            FrozenPods {
+                frozen: 1,
+                unreported: 1,
+                ..FrozenPods::default()
+            }
         );
         report("b", FreezeState::Awake, 1000);
-        assert_eq!(freezing.read(&pods, Tick(1000)), FrozenPods { frozen: 1, ..FrozenPods::default() });
+        assert_eq!(
+            freezing.read(&pods, Tick(1000)),
+            FrozenPods {
+                frozen: 1,
+                ..FrozenPods::default()
+            }
+        );
         assert!(report("b", FreezeState::PagedOut, 2000));
         assert!(!report("b", FreezeState::PagedOut, 3000));
         assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 2);
@@ -196,7 +245,11 @@ mod tests {
         assert!(!freezing.is_frozen("b", Tick(3000)));
         assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 1);
         report("b", FreezeState::Unfit("x".to_owned()), 5000);
-        let unfit = FrozenPods { frozen: 1, obstacle: Some("x".to_owned()), ..FrozenPods::default() };
+        let unfit = FrozenPods {
+            frozen: 1,
+            obstacle: Some("x".to_owned()),
+            ..FrozenPods::default()
+        };
         assert_eq!(freezing.read(&pods, Tick(5000)), unfit);
         assert_eq!(freezing.read(&pods, Tick(70_000)).awaited, 2);
         assert_eq!(freezing.read(&pods, Tick(80_000)).unreported, 2);

@@ -36,21 +36,44 @@ pub(crate) fn assign(
 ) -> HostAssignment {
     let mut assignment = HostAssignment::default();
     claims.sort_unstable();
-    for HostClaim { function, hosts, .. } in claims {
+    for HostClaim {
+        function, hosts, ..
+    } in claims
+    {
         for host in hosts {
             let reason = match rules.function_labels(host).map(&named) {
-                None if rules.is_gateway(host) => "it is a name of the gateway; choose another one".to_owned(),
-                None => "it is in no domain of SlimFaas__FunctionDomains; add its domain there".to_owned(),
-                Some(_) if rules.resembles_service(host) => "it could name a Service; choose another one".to_owned(),
+                None if rules.is_gateway(host) => {
+                    "it is a name of the gateway; choose another one".to_owned()
+                }
+                None => "it is in no domain of SlimFaas__FunctionDomains; add its domain there"
+                    .to_owned(),
+                Some(_) if rules.resembles_service(host) => {
+                    "it could name a Service; choose another one".to_owned()
+                }
                 Some(Some(owner)) if owner == *function => continue,
-                Some(Some(owner)) => format!("it is the automatic name of {owner}; choose another one"),
-                Some(None) => match assignment.owners.entry(host.clone()).or_insert_with(|| function.clone()) {
+                Some(Some(owner)) => {
+                    format!("it is the automatic name of {owner}; choose another one")
+                }
+                Some(None) => match assignment
+                    .owners
+                    .entry(host.clone())
+                    .or_insert_with(|| function.clone())
+                {
                     owner if owner == function => continue,
-                    owner => format!("the older workload {owner} lists it too; remove it from one of them"),
+                    owner => format!(
+                        "the older workload {owner} lists it too; remove it from one of them"
+                    ),
                 },
             };
-            let problem = Problem::new(HOSTS, format!("{host} is not routed to this function: {reason}"));
-            assignment.problems.entry(function.clone()).or_default().push(problem);
+            let problem = Problem::new(
+                HOSTS,
+                format!("{host} is not routed to this function: {reason}"),
+            );
+            assignment
+                .problems
+                .entry(function.clone())
+                .or_default()
+                .push(problem);
         }
     }
     assignment

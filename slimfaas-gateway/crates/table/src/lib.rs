@@ -1,11 +1,12 @@
 //! The table of current functions. A cluster writes it; all other components read it without locks.
 //!
-//! A change costs time in proportion to the functions that changed: readers that follow the table get their ids from
-//! [`Table::changed_since`].
+//! A change costs time in proportion to the functions that changed: readers that follow the table
+//! get their ids from [`Table::changed_since`].
 //!
 //! Read [`Table`] first, then:
 //!
-//! - [`view`] and [`pod`]: the immutable state that readers see, and `hosts`, which assigns host names in it;
+//! - [`view`] and [`pod`]: the immutable state that readers see, and `hosts`, which assigns host
+//!   names in it;
 //! - [`activity`], [`edges`] and [`start`]: the counters that outlive views;
 //! - [`agents`], [`direct`] and [`protection`]: the reports of node agents, and denied callers;
 //! - [`permits`] and [`deliveries`]: concurrency limits;
@@ -73,7 +74,8 @@ pub struct FunctionReport {
     pub id: FunctionId,
     /// Kind of the function's workload.
     pub kind: WorkloadKind,
-    /// Creation time of the workload in Unix seconds, or any rank by age. The oldest one gets a contested host name.
+    /// Creation time of the workload in Unix seconds, or any rank by age. The oldest one gets a
+    /// contested host name.
     pub created: i64,
     /// Configuration parsed from the annotations.
     pub spec: Arc<FunctionSpec>,
@@ -89,8 +91,8 @@ pub struct FunctionReport {
     pub pods: Vec<Pod>,
 }
 
-/// Identifies the caller of an accepted connection by its addresses, for connections without an identity tag. May take
-/// milliseconds, so it is only asked when the answer matters.
+/// Identifies the caller of an accepted connection by its addresses, for connections without an
+/// identity tag. May take milliseconds, so it is only asked when the answer matters.
 pub trait CallerIndex: Send + Sync + 'static {
     /// Identifies the caller of the connection from `peer` to `local`.
     fn identify(&self, peer: SocketAddr, local: SocketAddr) -> BoxFuture<'_, Caller>;
@@ -100,19 +102,21 @@ pub trait CallerIndex: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the cluster routes this address to a function that has private paths or guarded pods.
+    /// Returns whether the cluster routes this address to a function that has private paths or
+    /// guarded pods.
     fn leads_to_private_function(&self, _address: IpAddr) -> bool {
         false
     }
 }
 
-/// Maps identities that the kernel has authenticated to callers. Must not block: it runs for every request to a private
-/// path.
+/// Maps identities that the kernel has authenticated to callers. Must not block: it runs for every
+/// request to a private path.
 pub trait IdentityIndex: Send + Sync + 'static {
     /// Returns the caller with this workload digest, or [`Caller::Outside`] if it is unknown.
     fn caller(&self, workload: NameDigest) -> Caller;
 
-    /// Returns the node of the pod with this address, or `None` unless exactly one known pod has it.
+    /// Returns the node of the pod with this address, or `None` unless exactly one known pod has
+    /// it.
     fn node_of(&self, address: IpAddr) -> Option<Arc<str>>;
 }
 
@@ -120,7 +124,8 @@ pub trait IdentityIndex: Send + Sync + 'static {
 pub struct Table {
     /// The node agents that report on the functions' pods.
     pub agents: NodeAgents,
-    /// The function of each port to which Services send connections. The cluster writes it, and the cores listen.
+    /// The function of each port to which Services send connections. The cluster writes it, and the
+    /// cores listen.
     pub service_ports: watch::Sender<BTreeMap<u16, FunctionId>>,
     entries: Mutex<Entries>,
     view: ArcSwap<View>,
@@ -171,7 +176,13 @@ impl Table {
         Arc::new(Self {
             agents: NodeAgents::default(),
             service_ports: watch::Sender::default(),
-            entries: Mutex::new(Entries { functions, changed, pairs, allocation: Allocation::sole(), claimants }),
+            entries: Mutex::new(Entries {
+                functions,
+                changed,
+                pairs,
+                allocation: Allocation::sole(),
+                claimants,
+            }),
             view: ArcSwap::from_pointee(View::new(own_namespace, host_rules)),
             generation: watch::Sender::new(0),
             first_call: Arc::default(),
@@ -182,14 +193,20 @@ impl Table {
         })
     }
 
-    /// Divides the concurrency limits among `gateways`. If this gateway's share grows, the new permits are unusable
-    /// until they are reclaimed, because peers may still hold them.
+    /// Divides the concurrency limits among `gateways`. If this gateway's share grows, the new
+    /// permits are unusable until they are reclaimed, because peers may still hold them.
     pub fn share_limits(&self, gateways: Gateways) {
-        self.shares_limits.store(gateways.names().len() > 1, Ordering::Relaxed);
+        self.shares_limits
+            .store(gateways.names().len() > 1, Ordering::Relaxed);
         let mut entries = self.entries.lock();
-        entries.allocation = Allocation { gateways, is_agreed: false };
+        entries.allocation = Allocation {
+            gateways,
+            is_agreed: false,
+        };
         let view = self.view();
-        view.iter().filter(|function| function.is_limited()).for_each(|function| entries.allocation.apply(function));
+        view.iter()
+            .filter(|function| function.is_limited())
+            .for_each(|function| entries.allocation.apply(function));
     }
 
     /// Sets the time until which this gateway may use its permits. Initially there is no end.
@@ -197,7 +214,8 @@ impl Table {
         self.lease_end.store(until.0, Ordering::SeqCst);
     }
 
-    /// Returns whether this gateway may use its permits now. Otherwise peers may have taken them over.
+    /// Returns whether this gateway may use its permits now. Otherwise peers may have taken them
+    /// over.
     pub fn has_lease(&self) -> bool {
         Tick::of(clock::now()).0 < self.lease_end.load(Ordering::SeqCst)
     }
@@ -207,7 +225,8 @@ impl Table {
         self.entries.lock().allocation.gateways.clone()
     }
 
-    /// Runs `act` with the table locked. Returns `None` instead if `gateways` is no longer the set that shares limits.
+    /// Runs `act` with the table locked. Returns `None` instead if `gateways` is no longer the set
+    /// that shares limits.
     pub fn while_shared_by<T>(&self, gateways: &Gateways, act: impl FnOnce() -> T) -> Option<T> {
         let entries = self.entries.lock();
         (entries.allocation.gateways == *gateways).then(act)
@@ -248,8 +267,9 @@ impl Table {
         self.generation.subscribe()
     }
 
-    /// Returns the functions inserted, changed or removed since `generation`, and advances it. `None` means that the
-    /// history is too short, so any function may have changed. Read the view afterwards.
+    /// Returns the functions inserted, changed or removed since `generation`, and advances it.
+    /// `None` means that the history is too short, so any function may have changed. Read the view
+    /// afterwards.
     pub fn changed_since(&self, generation: &mut u64) -> Option<BTreeSet<FunctionId>> {
         let entries = self.entries.lock();
         let current = *self.generation.borrow();
@@ -258,7 +278,8 @@ impl Table {
         Some(entries.changed.range(first..).cloned().collect())
     }
 
-    /// Returns the signal that fires when a function is called on this gateway after [`Live::await_first_call`].
+    /// Returns the signal that fires when a function is called on this gateway after
+    /// [`Live::await_first_call`].
     pub fn first_call(&self) -> Arc<Notify> {
         Arc::clone(&self.first_call)
     }
@@ -277,8 +298,8 @@ impl Table {
         self.update(Vec::new(), std::slice::from_ref(id));
     }
 
-    /// Inserts or replaces some functions and then removes others, in one new view. Returns the functions whose
-    /// [`Self::host_problems`] have changed.
+    /// Inserts or replaces some functions and then removes others, in one new view. Returns the
+    /// functions whose [`Self::host_problems`] have changed.
     pub fn update(&self, reports: Vec<FunctionReport>, removed: &[FunctionId]) -> Vec<FunctionId> {
         let entries = &mut *self.entries.lock();
         let pairs = Arc::clone(&entries.pairs);
@@ -296,8 +317,17 @@ impl Table {
                 btree_map::Entry::Vacant(vacant) => {
                     affects_hosts = true;
                     let live = Arc::new(Live::new(Arc::clone(&self.first_call), &pairs));
-                    let (endpoints, holds_requests, services, resources, host_problems) = Default::default();
-                    vacant.insert(Entry { report, live, endpoints, holds_requests, services, resources, host_problems })
+                    let (endpoints, holds_requests, services, resources, host_problems) =
+                        Default::default();
+                    vacant.insert(Entry {
+                        report,
+                        live,
+                        endpoints,
+                        holds_requests,
+                        services,
+                        resources,
+                        host_problems,
+                    })
                 }
             };
             if !entry.report.spec.web.hosts.is_empty() {
@@ -310,30 +340,45 @@ impl Table {
         self.publish(entries, changed, retired, removed, affects_hosts)
     }
 
-    /// Returns why a function did not get names of its `SlimFaas/Hosts`. Its problems in the view include these.
+    /// Returns why a function did not get names of its `SlimFaas/Hosts`. Its problems in the view
+    /// include these.
     pub fn host_problems(&self, id: &FunctionId) -> Vec<Problem> {
-        self.entries.lock().functions.get(id).map(|entry| entry.host_problems.clone()).unwrap_or_default()
+        self.entries
+            .lock()
+            .functions
+            .get(id)
+            .map(|entry| entry.host_problems.clone())
+            .unwrap_or_default()
     }
 
-    /// Sets whether the requests of a function wait even if it has endpoints, because a dependency is not ready.
+    /// Sets whether the requests of a function wait even if it has endpoints, because a dependency
+    /// is not ready.
     pub fn hold_requests(&self, id: &FunctionId, holds: bool) {
-        self.amend(id, |entry| std::mem::replace(&mut entry.holds_requests, holds) != holds);
+        self.amend(id, |entry| {
+            std::mem::replace(&mut entry.holds_requests, holds) != holds
+        });
     }
 
     /// Sets the state of a function's Services.
     pub fn set_services(&self, id: &FunctionId, services: FunctionServices) {
-        self.amend(id, |entry| *std::mem::replace(&mut entry.services, Arc::new(services)) != *entry.services);
+        self.amend(id, |entry| {
+            *std::mem::replace(&mut entry.services, Arc::new(services)) != *entry.services
+        });
     }
 
     /// Sets the state of a function's CPU and memory requests.
     pub fn set_resources(&self, id: &FunctionId, resources: FunctionResources) {
-        self.amend(id, |entry| std::mem::replace(&mut entry.resources, resources) != resources);
+        self.amend(id, |entry| {
+            std::mem::replace(&mut entry.resources, resources) != resources
+        });
     }
 
     /// Changes a function's entry, and publishes it if `change` returns true.
     fn amend(&self, id: &FunctionId, change: impl FnOnce(&mut Entry) -> bool) {
         let entries = &mut *self.entries.lock();
-        let Some(entry) = entries.functions.get_mut(id) else { return };
+        let Some(entry) = entries.functions.get_mut(id) else {
+            return;
+        };
         if !change(entry) {
             return;
         }
@@ -342,8 +387,8 @@ impl Table {
         self.publish(entries, vec![function], retired, &[], false);
     }
 
-    /// Stores a view with `changed` and without `removed`, and notifies readers. Returns the functions whose host
-    /// problems have changed.
+    /// Stores a view with `changed` and without `removed`, and notifies readers. Returns the
+    /// functions whose host problems have changed.
     fn publish(
         &self,
         entries: &mut Entries,
@@ -352,7 +397,10 @@ impl Table {
         removed: &[FunctionId],
         affects_hosts: bool,
     ) -> Vec<FunctionId> {
-        let gone: Vec<Entry> = removed.iter().filter_map(|id| entries.functions.remove(id)).collect();
+        let gone: Vec<Entry> = removed
+            .iter()
+            .filter_map(|id| entries.functions.remove(id))
+            .collect();
         if changed.is_empty() && gone.is_empty() {
             return Vec::new();
         }
@@ -364,24 +412,38 @@ impl Table {
             view = view.with(rebuilt.clone(), &[]);
             changed.extend(rebuilt);
         }
-        retired.extend(gone.iter().flat_map(|entry| entry.endpoints.values().cloned()));
-        let lives = changed.iter().map(|function| &function.live).chain(gone.iter().map(|entry| &entry.live));
+        retired.extend(
+            gone.iter()
+                .flat_map(|entry| entry.endpoints.values().cloned()),
+        );
+        let lives = changed
+            .iter()
+            .map(|function| &function.live)
+            .chain(gone.iter().map(|entry| &entry.live));
         let lives: Vec<Arc<Live>> = lives.cloned().collect();
-        let ids = changed.iter().map(|function| &function.id).chain(gone.iter().map(|entry| &entry.report.id));
+        let ids = changed
+            .iter()
+            .map(|function| &function.id)
+            .chain(gone.iter().map(|entry| &entry.report.id));
         entries.changed.extend(ids.cloned().collect::<Vec<_>>());
         let surplus = entries.changed.len().saturating_sub(CHANGES_KEPT);
         entries.changed.drain(..surplus);
         self.view.store(Arc::new(view));
         // After the store: a request that finds an endpoint retired finds a view without it.
         retired.iter().for_each(|endpoint| endpoint.retire());
-        self.generation.send_modify(|generation| *generation += lives.len() as u64);
+        self.generation
+            .send_modify(|generation| *generation += lives.len() as u64);
         lives.iter().for_each(|live| live.wake_waiters());
         contested
     }
 
     /// Records that a function's cold start has reached a phase.
     pub fn note_start(&self, id: &FunctionId, phase: StartPhase, at: Instant) {
-        if let Some(function) = self.view().function(id).filter(|function| function.endpoints.is_empty()) {
+        if let Some(function) = self
+            .view()
+            .function(id)
+            .filter(|function| function.endpoints.is_empty())
+        {
             function.live.start.reach(phase, at);
         }
     }
@@ -389,20 +451,39 @@ impl Table {
 
 impl FunctionReport {
     fn host_claim(&self) -> HostClaim<'_> {
-        HostClaim { created: self.created, function: &self.id, hosts: &self.spec.web.hosts }
+        HostClaim {
+            created: self.created,
+            function: &self.id,
+            hosts: &self.spec.web.hosts,
+        }
     }
 }
 
 impl Entries {
     /// Assigns the listed host names in `view`, and rebuilds the functions whose problems change.
-    fn assign_hosts(&mut self, view: &mut View, retired: &mut Vec<Arc<Endpoint>>) -> Vec<Arc<Function>> {
-        let claims = self.claimants.iter().filter_map(|id| Some(self.functions.get(id)?.report.host_claim()));
-        let named = |labels: &str| view.find_by_labels(labels).map(|function| function.id.clone());
-        let HostAssignment { owners, mut problems } = hosts::assign(view.host_rules(), claims.collect(), named);
+    fn assign_hosts(
+        &mut self,
+        view: &mut View,
+        retired: &mut Vec<Arc<Endpoint>>,
+    ) -> Vec<Arc<Function>> {
+        let claims = self
+            .claimants
+            .iter()
+            .filter_map(|id| Some(self.functions.get(id)?.report.host_claim()));
+        let named = |labels: &str| {
+            view.find_by_labels(labels)
+                .map(|function| function.id.clone())
+        };
+        let HostAssignment {
+            owners,
+            mut problems,
+        } = hosts::assign(view.host_rules(), claims.collect(), named);
         view.host_owners = Arc::new(owners);
         let mut rebuilt = Vec::new();
         self.claimants.retain(|id| {
-            let Some(entry) = self.functions.get_mut(id) else { return false };
+            let Some(entry) = self.functions.get_mut(id) else {
+                return false;
+            };
             let problems = problems.remove(id).unwrap_or_default();
             if entry.host_problems != problems {
                 entry.host_problems = problems;
@@ -415,14 +496,20 @@ impl Entries {
 }
 
 impl Entry {
-    /// Builds the function for a new view. Endpoints keep their identity (and their counters) for as long as the same
-    /// pod is reached in the same way.
+    /// Builds the function for a new view. Endpoints keep their identity (and their counters) for
+    /// as long as the same pod is reached in the same way.
     fn build_function(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
         let mut kept: HashMap<Arc<str>, Arc<Endpoint>> = HashMap::new();
         let mut ready: Vec<Arc<Endpoint>> = Vec::new();
         for pod in &self.report.pods {
-            let Some(url) = pod.url.as_ref().filter(|_| pod.is_ready()) else { continue };
-            let FunctionSpec { protocol, closes_after_body, .. } = *self.report.spec;
+            let Some(url) = pod.url.as_ref().filter(|_| pod.is_ready()) else {
+                continue;
+            };
+            let FunctionSpec {
+                protocol,
+                closes_after_body,
+                ..
+            } = *self.report.spec;
             let direct_url = pod.direct_url.as_ref().unwrap_or(url);
             let same = |e: &&Arc<Endpoint>| {
                 (&e.url, &e.direct().url) == (url, direct_url)
@@ -445,7 +532,9 @@ impl Entry {
             ready.push(endpoint);
         }
         let left = |(pod, endpoint): (Arc<str>, Arc<Endpoint>)| {
-            let stays = kept.get(&pod).is_some_and(|same| Arc::ptr_eq(same, &endpoint));
+            let stays = kept
+                .get(&pod)
+                .is_some_and(|same| Arc::ptr_eq(same, &endpoint));
             (!stays).then_some(endpoint)
         };
         if kept.is_empty() && !self.endpoints.is_empty() {
@@ -454,7 +543,11 @@ impl Entry {
         if self.report.replicas_requested > 0 || !self.report.pods.is_empty() {
             self.live.note_replicas();
         }
-        self.live.start_progress.lock().observe(self.report.replicas_requested > 0, !kept.is_empty(), clock::now());
+        self.live.start_progress.lock().observe(
+            self.report.replicas_requested > 0,
+            !kept.is_empty(),
+            clock::now(),
+        );
         retired.extend(self.endpoints.drain().filter_map(left));
         self.endpoints = kept;
         Function {
@@ -464,8 +557,16 @@ impl Entry {
             problems: match (&self.host_problems[..], &self.services.problem) {
                 ([], None) => Arc::clone(&self.report.problems),
                 (refused, unusable) => {
-                    let unusable = unusable.iter().map(|message| Problem::new("SlimFaas/WakeOnService", message));
-                    self.report.problems.iter().chain(refused).cloned().chain(unusable).collect()
+                    let unusable = unusable
+                        .iter()
+                        .map(|message| Problem::new("SlimFaas/WakeOnService", message));
+                    self.report
+                        .problems
+                        .iter()
+                        .chain(refused)
+                        .cloned()
+                        .chain(unusable)
+                        .collect()
                 }
             },
             services: Arc::clone(&self.services),
@@ -503,25 +604,49 @@ mod tests {
 
     #[test]
     fn a_listed_host_goes_to_the_oldest_function_unless_one_has_its_name() {
-        let rules = HostRules { function_domains: vec!["apps.example".to_owned()], ..HostRules::default() };
+        let rules = HostRules {
+            function_domains: vec!["apps.example".to_owned()],
+            ..HostRules::default()
+        };
         let table = Table::with_hosts("own", rules);
         let id = |name: &str| FunctionId::new("own", name);
         let put = |name: &str, created: i64, hosts: &[&str]| {
             let mut spec = FunctionSpec::default();
             spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-            table.update(vec![FunctionReport { created, spec: Arc::new(spec), ..report(id(name), 0) }], &[])
+            table.update(
+                vec![FunctionReport {
+                    created,
+                    spec: Arc::new(spec),
+                    ..report(id(name), 0)
+                }],
+                &[],
+            )
         };
-        let owner = || table.view().route_host("www.apps.example").map(|function| function.id.clone());
+        let owner = || {
+            table
+                .view()
+                .route_host("www.apps.example")
+                .map(|function| function.id.clone())
+        };
         let problems = |name: &str| table.view().route(name).expect("it exists").problems.len();
 
-        assert_eq!((put("blog", 2, &["www.apps.example"]), owner()), (vec![], Some(id("blog"))));
-        assert_eq!((put("shop", 1, &["www.apps.example"]), owner()), (vec![id("blog")], Some(id("shop"))));
+        assert_eq!(
+            (put("blog", 2, &["www.apps.example"]), owner()),
+            (vec![], Some(id("blog")))
+        );
+        assert_eq!(
+            (put("shop", 1, &["www.apps.example"]), owner()),
+            (vec![id("blog")], Some(id("shop")))
+        );
         assert_eq!((problems("blog"), problems("shop")), (1, 0));
         put("www", 3, &[]);
         assert_eq!((owner(), problems("shop")), (Some(id("www")), 1));
         table.remove(&id("www"));
         put("shop", 1, &[]);
-        assert_eq!((owner(), problems("blog"), problems("shop")), (Some(id("blog")), 0, 0));
+        assert_eq!(
+            (owner(), problems("blog"), problems("shop")),
+            (Some(id("blog")), 0, 0)
+        );
         table.remove(&id("blog"));
         assert_eq!(owner(), None);
     }
@@ -588,10 +713,17 @@ mod tests {
         let table = Table::new("own");
         let (mut early, mut late) = (0, 0);
         table.put(report(FunctionId::new("own", "first"), 1));
-        assert_eq!(table.changed_since(&mut early).map(|changed| changed.len()), Some(1));
-        let reports = (0..CHANGES_KEPT).map(|number| report(FunctionId::new("own", &number.to_string()), 1));
+        assert_eq!(
+            table.changed_since(&mut early).map(|changed| changed.len()),
+            Some(1)
+        );
+        let reports =
+            (0..CHANGES_KEPT).map(|number| report(FunctionId::new("own", &number.to_string()), 1));
         table.update(reports.collect(), &[]);
-        assert_eq!(table.changed_since(&mut early).map(|changed| changed.len()), Some(CHANGES_KEPT));
+        assert_eq!(
+            table.changed_since(&mut early).map(|changed| changed.len()),
+            Some(CHANGES_KEPT)
+        );
         assert_eq!(table.changed_since(&mut late), None);
         assert_eq!(table.changed_since(&mut late), Some(BTreeSet::new()));
     }

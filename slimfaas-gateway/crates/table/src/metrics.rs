@@ -1,14 +1,16 @@
 //! Metrics of functions. Those that SlimFaas (.NET) has keep their names.
 //!
-//! Only functions that were used since the gateway started have series, so that the size of a scrape follows their
-//! number and not that of all functions.
+//! Only functions that were used since the gateway started have series, so that the size of a
+//! scrape follows their number and not that of all functions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use slimfaas_model::switch::ClosingOutcome;
 use slimfaas_model::trigger::TriggerStatus;
-use slimfaas_runtime::metrics::{Instruments, KeyValue, Measurement, Reader, Series, function_labels};
+use slimfaas_runtime::metrics::{
+    Instruments, KeyValue, Measurement, Reader, Series, function_labels,
+};
 
 use crate::Table;
 use crate::direct::DirectTraffic;
@@ -24,11 +26,17 @@ pub fn register(instruments: &Instruments, table: &Arc<Table>) {
     let instruments = instruments.per_workload();
     instruments
         .observe(Arc::clone(table))
-        .counter("slimfaas_function_requests_total", "Ended calls of the function.", requests)
+        .counter(
+            "slimfaas_function_requests_total",
+            "Ended calls of the function.",
+            requests,
+        )
         .counter(
             "faas.coldstarts",
             "Calls that found no ready replica.",
-            each(|function| Some(function.live.cold_starts.load(Ordering::Relaxed)).filter(|count| *count > 0)),
+            each(|function| {
+                Some(function.live.cold_starts.load(Ordering::Relaxed)).filter(|count| *count > 0)
+            }),
         )
         .amount(
             "slimfaas_function_requests_in_flight",
@@ -43,14 +51,17 @@ pub fn register(instruments: &Instruments, table: &Arc<Table>) {
         .amount(
             "slimfaas_function_problems",
             "Annotations of the function that could not be used as they are.",
-            each(|function| Some(function.problems.len()).filter(|count| *count > 0 || function.live.was_used())),
+            each(|function| {
+                Some(function.problems.len()).filter(|count| *count > 0 || function.live.was_used())
+            }),
         );
     register_scaling(&instruments, table);
 }
 
 fn register_scaling(instruments: &Instruments, table: &Arc<Table>) {
-    let triggers =
-        |function: &Function| Some(Arc::clone(&function.live.triggers.lock())).filter(|all| !all.triggers.is_empty());
+    let triggers = |function: &Function| {
+        Some(Arc::clone(&function.live.triggers.lock())).filter(|all| !all.triggers.is_empty())
+    };
     instruments
         .observe(Arc::clone(table))
         .amount(
@@ -58,25 +69,52 @@ fn register_scaling(instruments: &Instruments, table: &Arc<Table>) {
             "Replicas that the workload asks for.",
             used(|it| it.replicas_requested),
         )
-        .amount("slimfaas_autoscaler_current_replicas", "Replicas that exist.", used(|it| it.pods.len()))
-        .amount("slimfaas_autoscaler_ready_replicas", "Replicas that take requests.", used(Function::replicas_ready))
+        .amount(
+            "slimfaas_autoscaler_current_replicas",
+            "Replicas that exist.",
+            used(|it| it.pods.len()),
+        )
+        .amount(
+            "slimfaas_autoscaler_ready_replicas",
+            "Replicas that take requests.",
+            used(Function::replicas_ready),
+        )
         .amount(
             "slimfaas_function_wanted_replicas",
             "Replicas that the function needs for its calls, if it scales by demand.",
-            each(|function| function.spec.scales_by_demand().map(|_| function.live.wanted.load(Ordering::Relaxed))),
+            each(|function| {
+                function
+                    .spec
+                    .scales_by_demand()
+                    .map(|_| function.live.wanted.load(Ordering::Relaxed))
+            }),
         )
         .amount(
             "slimfaas_function_replica_conflict",
             "1 while another client keeps reverting the function's replica count.",
-            each(|function| function.live.has_replica_conflict.load(Ordering::Relaxed).then_some(true)),
+            each(|function| {
+                function
+                    .live
+                    .has_replica_conflict
+                    .load(Ordering::Relaxed)
+                    .then_some(true)
+            }),
         )
         .counter(
             "slimfaas_scale_decisions_total",
             "Changes of a function's replicas that were asked for, by reason.",
             scale_decisions,
         )
-        .amount("slimfaas_scaler_trigger_valid", "1: the trigger has a value.", each_trigger(|it| it.value.is_some()))
-        .gauge("slimfaas_scaler_trigger_value", "The result of the trigger's query.", each_trigger(|it| it.value))
+        .amount(
+            "slimfaas_scaler_trigger_valid",
+            "1: the trigger has a value.",
+            each_trigger(|it| it.value.is_some()),
+        )
+        .gauge(
+            "slimfaas_scaler_trigger_value",
+            "The result of the trigger's query.",
+            each_trigger(|it| it.value),
+        )
         .amount(
             "slimfaas_scaler_trigger_desired_replicas",
             "Replicas that the function's triggers ask for, within the limits of their policies.",
@@ -136,15 +174,21 @@ pub fn register_identity(instruments: &Instruments, table: &Arc<Table>) {
         );
 }
 
-/// Reports the counters of each function's direct traffic that are not zero, by their value of `label`.
+/// Reports the counters of each function's direct traffic that are not zero, by their value of
+/// `label`.
 fn by_label(
     label: &'static str,
     read: fn(&DirectTraffic) -> Vec<(&'static str, &AtomicU64)>,
 ) -> impl Reader<Arc<Table>> {
     move |table: &Arc<Table>, series: &Series<'_>| {
-        for function in table.view().iter().filter(|function| !function.services.all.is_empty()) {
-            let counts =
-                read(&function.live.direct).into_iter().map(|(value, count)| (value, count.load(Ordering::Relaxed)));
+        for function in table
+            .view()
+            .iter()
+            .filter(|function| !function.services.all.is_empty())
+        {
+            let counts = read(&function.live.direct)
+                .into_iter()
+                .map(|(value, count)| (value, count.load(Ordering::Relaxed)));
             for (value, count) in counts.filter(|(_, count)| *count > 0) {
                 let [name, namespace] = function_labels(&function.id);
                 series.observe(&[name, namespace, KeyValue::new(label, value)], count);
@@ -154,7 +198,9 @@ fn by_label(
 }
 
 /// Reports a series for each function that has a value.
-fn each<V: Measurement>(read: impl Fn(&Function) -> Option<V> + Send + Sync + 'static) -> impl Reader<Arc<Table>> {
+fn each<V: Measurement>(
+    read: impl Fn(&Function) -> Option<V> + Send + Sync + 'static,
+) -> impl Reader<Arc<Table>> {
     move |table: &Arc<Table>, series: &Series<'_>| {
         for function in table.view().iter() {
             if let Some(value) = read(function) {
@@ -168,19 +214,32 @@ fn used<V: Measurement + 'static>(read: fn(&Function) -> V) -> impl Reader<Arc<T
     each(move |function| function.live.was_used().then(|| read(function)))
 }
 
-fn each_trigger<V: Measurement + 'static>(read: fn(&TriggerStatus) -> V) -> impl Reader<Arc<Table>> {
+fn each_trigger<V: Measurement + 'static>(
+    read: fn(&TriggerStatus) -> V,
+) -> impl Reader<Arc<Table>> {
     move |table: &Arc<Table>, series: &Series<'_>| {
         for function in table.view().iter() {
             for trigger in &function.live.triggers.lock().triggers {
                 let [name, namespace] = function_labels(&function.id);
-                series.observe(&[name, KeyValue::new("metric", trigger.name.to_string()), namespace], read(trigger));
+                series.observe(
+                    &[
+                        name,
+                        KeyValue::new("metric", trigger.name.to_string()),
+                        namespace,
+                    ],
+                    read(trigger),
+                );
             }
         }
     }
 }
 
 fn requests(table: &Arc<Table>, series: &Series<'_>) {
-    for function in table.view().iter().filter(|function| function.live.was_used()) {
+    for function in table
+        .view()
+        .iter()
+        .filter(|function| function.live.was_used())
+    {
         for (code, count) in function.live.statuses.occurred() {
             let [name, namespace] = function_labels(&function.id);
             series.observe(&[KeyValue::new("code", code), name, namespace], count);
@@ -192,7 +251,12 @@ fn scale_decisions(table: &Arc<Table>, series: &Series<'_>) {
     for function in table.view().iter() {
         for (&(direction, reason), &count) in &*function.live.scale_decisions.lock() {
             let [name, namespace] = function_labels(&function.id);
-            let labels = [KeyValue::new("direction", direction), name, namespace, KeyValue::new("reason", reason)];
+            let labels = [
+                KeyValue::new("direction", direction),
+                name,
+                namespace,
+                KeyValue::new("reason", reason),
+            ];
             series.observe(&labels, count);
         }
     }

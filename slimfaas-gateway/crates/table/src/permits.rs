@@ -1,7 +1,8 @@
 //! Permit accounting for concurrency limits that hold across all gateways.
 //!
-//! A permit allows one request in flight. Each permit is owned by one gateway, which uses it without coordination. The
-//! gateway's `concurrency_limit` module transfers permits between gateways; this module only counts them.
+//! A permit allows one request in flight. Each permit is owned by one gateway, which uses it
+//! without coordination. The gateway's `concurrency_limit` module transfers permits between
+//! gateways; this module only counts them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +22,14 @@ impl Gateways {
     /// Creates the set from the names of this gateway and its peers.
     pub fn new(own: &Arc<str>, others: impl IntoIterator<Item = Arc<str>>) -> Self {
         let names: BTreeSet<Arc<str>> = others.into_iter().chain([Arc::clone(own)]).collect();
-        let at = names.iter().position(|name| name == own).expect("it was inserted");
-        Self { names: names.into_iter().collect(), own: at }
+        let at = names
+            .iter()
+            .position(|name| name == own)
+            .expect("it was inserted");
+        Self {
+            names: names.into_iter().collect(),
+            own: at,
+        }
     }
 
     /// Returns all names, sorted.
@@ -32,11 +39,15 @@ impl Gateways {
 
     /// Returns the names of the peers.
     pub fn others(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.names.iter().enumerate().filter(|(at, _)| *at != self.own).map(|(_, name)| name)
+        self.names
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| *at != self.own)
+            .map(|(_, name)| name)
     }
 
-    /// Returns this gateway's share of `limit`; all shares add up to it. The hash of `key` assigns the remainder, so
-    /// that the same gateway does not get it for every function.
+    /// Returns this gateway's share of `limit`; all shares add up to it. The hash of `key` assigns
+    /// the remainder, so that the same gateway does not get it for every function.
     pub(crate) fn share(&self, limit: u32, key: &str) -> u32 {
         let count = u32::try_from(self.names.len()).unwrap_or(u32::MAX);
         let at = u32::try_from(self.own).unwrap_or(0);
@@ -45,7 +56,8 @@ impl Gateways {
     }
 }
 
-/// This gateway's permits under one limit. Their number changes only while the function's [`PermitLedger`] is locked.
+/// This gateway's permits under one limit. Their number changes only while the function's
+/// [`PermitLedger`] is locked.
 #[derive(Debug, Default)]
 pub struct Permits {
     /// Number of requests that may be in flight.
@@ -90,7 +102,8 @@ impl Permits {
 pub struct PermitLedger {
     /// Number of transfers to peers so far.
     pub transferred: u64,
-    /// Number of reclaims so far. A reclaim cancels the transfers of permits that were reserved before it.
+    /// Number of reclaims so far. A reclaim cancels the transfers of permits that were reserved
+    /// before it.
     pub reclaimed: u64,
     /// Time at which this gateway last received or reclaimed permits.
     pub received: Option<Instant>,
@@ -126,7 +139,8 @@ pub struct Shortage<'a> {
 }
 
 impl PermitLedger {
-    /// Counts the borrowed permits under an endpoint's limit, or under the function's if `endpoint` is `None`.
+    /// Counts the borrowed permits under an endpoint's limit, or under the function's if `endpoint`
+    /// is `None`.
     pub(crate) fn borrowed_at(&self, endpoint: Option<u64>) -> u32 {
         let counts = |borrowed: &&Borrowed| match endpoint {
             Some(_) => borrowed.scope.endpoint == endpoint,
@@ -137,7 +151,9 @@ impl PermitLedger {
 
     /// Returns whether permits are borrowed from the peer `from`, or from any peer if it is `None`.
     pub fn has_borrowed(&self, from: Option<&str>) -> bool {
-        self.borrowed.iter().any(|borrowed| from.is_none_or(|from| *borrowed.from == *from))
+        self.borrowed
+            .iter()
+            .any(|borrowed| from.is_none_or(|from| *borrowed.from == *from))
     }
 }
 

@@ -29,7 +29,8 @@ impl Pod {
 /// The lifecycle state of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PodState {
-    /// The pod has not started. Holds the reason if it is known (`Unschedulable`, `PortRangeExhausted`).
+    /// The pod has not started. Holds the reason if it is known (`Unschedulable`,
+    /// `PortRangeExhausted`).
     Pending(Option<String>),
     /// The pod has started but is not ready.
     Starting,

@@ -24,8 +24,8 @@ pub enum Probe {
         /// HTTP version that the pod speaks.
         protocol: UpstreamProtocol,
     },
-    /// Succeeds if an HTTP/1.1 GET request for this path returns 2xx. A redirect proves nothing about a Kubernetes
-    /// probe, because the kubelet follows it.
+    /// Succeeds if an HTTP/1.1 GET request for this path returns 2xx. A redirect proves nothing
+    /// about a Kubernetes probe, because the kubelet follows it.
     HttpSuccess(String),
     /// Succeeds if a TCP connection is accepted.
     Tcp,
@@ -52,8 +52,8 @@ pub struct HealthPolicy {
 /// Failed checks in a row after which a ready pod counts as not ready.
 const FAILURES_MAX: u32 = 3;
 
-/// Connect timeout while a pod starts. A SYN lost before the pod's network is up would otherwise cost one second, the
-/// kernel's first retransmission timeout.
+/// Connect timeout while a pod starts. A SYN lost before the pod's network is up would otherwise
+/// cost one second, the kernel's first retransmission timeout.
 const START_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maximum bytes that a probe reads, including interim responses and HTTP/2 frames.
@@ -62,9 +62,13 @@ const RESPONSE_BYTES_MAX: u64 = 32 << 10;
 /// HTTP/2 stream window in bytes. It keeps a large body from exceeding [`RESPONSE_BYTES_MAX`].
 const STREAM_WINDOW: u16 = 1024;
 
-/// The kubelet's request headers. Applications and proxies recognize probes by the `kube-probe/` prefix.
-const KUBELET_HEADERS: &[(&str, &str)] =
-    &[("user-agent", "kube-probe/1.0"), ("accept", "*/*"), ("connection", "close")];
+/// The kubelet's request headers. Applications and proxies recognize probes by the `kube-probe/`
+/// prefix.
+const KUBELET_HEADERS: &[(&str, &str)] = &[
+    ("user-agent", "kube-probe/1.0"),
+    ("accept", "*/*"),
+    ("connection", "close"),
+];
 
 /// Request headers of probes outside Kubernetes.
 const OWN_HEADERS: &[(&str, &str)] = &[("user-agent", "slimfaas-probe")];
@@ -105,7 +109,11 @@ pub struct NeverReady {
 /// # Errors
 ///
 /// Fails with the last probe error if the startup timeout expires.
-pub async fn wait_ready(address: &Address, probe: &Probe, policy: StartPolicy) -> Result<(), NeverReady> {
+pub async fn wait_ready(
+    address: &Address,
+    probe: &Probe,
+    policy: StartPolicy,
+) -> Result<(), NeverReady> {
     let begin = clock::now();
     let mut last = Unhealthy::Timeout;
     let attempts = async {
@@ -120,12 +128,16 @@ pub async fn wait_ready(address: &Address, probe: &Probe, policy: StartPolicy) -
     };
     match timeout(policy.startup_timeout, attempts).await {
         Ok(()) => Ok(()),
-        Err(_elapsed) => Err(NeverReady { startup_timeout: policy.startup_timeout, last }),
+        Err(_elapsed) => Err(NeverReady {
+            startup_timeout: policy.startup_timeout,
+            last,
+        }),
     }
 }
 
-/// Returns the probe interval at `elapsed` after the start. A refused local connect costs tens of microseconds, so the
-/// first seconds, in which most starts complete, are probed at the timer's resolution.
+/// Returns the probe interval at `elapsed` after the start. A refused local connect costs tens of
+/// microseconds, so the first seconds, in which most starts complete, are probed at the timer's
+/// resolution.
 fn probe_interval(elapsed: Duration) -> Duration {
     Duration::from_millis(match elapsed.as_millis() {
         0..500 => 1,
@@ -136,8 +148,8 @@ fn probe_interval(elapsed: Duration) -> Duration {
     })
 }
 
-/// Checks a ready pod every period. Calls `changed(false)` after three failures in a row, and `changed(true)` at the
-/// next success.
+/// Checks a ready pod every period. Calls `changed(false)` after three failures in a row, and
+/// `changed(true)` at the next success.
 pub async fn watch_health(
     address: &Address,
     probe: &Probe,
@@ -171,7 +183,9 @@ pub async fn watch_health(
 ///
 /// Fails if the probe fails or takes longer than `limit`.
 pub async fn check(address: &Address, probe: &Probe, limit: Duration) -> Result<(), Unhealthy> {
-    timeout(limit, attempt(address, probe, limit, limit)).await.unwrap_or(Err(Unhealthy::Timeout))
+    timeout(limit, attempt(address, probe, limit, limit))
+        .await
+        .unwrap_or(Err(Unhealthy::Timeout))
 }
 
 async fn attempt(
@@ -180,20 +194,27 @@ async fn attempt(
     connect_timeout: Duration,
     answer_timeout: Duration,
 ) -> Result<(), Unhealthy> {
-    let stream = net::connect(address, connect_timeout).await.map_err(Unhealthy::Connect)?;
+    let stream = net::connect(address, connect_timeout)
+        .await
+        .map_err(Unhealthy::Connect)?;
     let (path, protocol, headers, accepts_redirect) = match probe {
         Probe::Http { path, protocol } => (path, *protocol, OWN_HEADERS, true),
         Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS, false),
         Probe::Tcp => return Ok(()),
     };
-    let status = timeout(answer_timeout, get(stream, address, path, protocol, headers)).await;
+    let status = timeout(
+        answer_timeout,
+        get(stream, address, path, protocol, headers),
+    )
+    .await;
     match status.unwrap_or(Err(Unhealthy::Timeout))? {
         status if status.is_success() || (accepts_redirect && status.is_redirection()) => Ok(()),
         status => Err(Unhealthy::Status(status)),
     }
 }
 
-/// Returns the status of a GET on a connection of its own. The body is not read: the connection ends with the answer.
+/// Returns the status of a GET on a connection of its own. The body is not read: the connection
+/// ends with the answer.
 async fn get(
     stream: TcpStream,
     address: &Address,
@@ -205,12 +226,23 @@ async fn get(
         UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, address.to_string()),
         UpstreamProtocol::H2c => Request::get(format!("http://{address}{path}")),
     };
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let request = request.body(Full::default()).map_err(|_not_a_uri| Unhealthy::Path)?;
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    let request = request
+        .body(Full::default())
+        .map_err(|_not_a_uri| Unhealthy::Path)?;
     let (reader, writer) = stream.into_split();
     let stream = tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer);
-    let buffer_bytes = if protocol == UpstreamProtocol::H2c { STREAM_WINDOW } else { client::BUFFER_BYTES };
-    Ok(client::open(stream, protocol, buffer_bytes, request).await.map_err(Unhealthy::Protocol)?.status)
+    let buffer_bytes = if protocol == UpstreamProtocol::H2c {
+        STREAM_WINDOW
+    } else {
+        client::BUFFER_BYTES
+    };
+    Ok(client::open(stream, protocol, buffer_bytes, request)
+        .await
+        .map_err(Unhealthy::Protocol)?
+        .status)
 }
 
 #[cfg(test)]
@@ -227,7 +259,10 @@ mod tests {
     use super::*;
 
     const DEADLINE: Duration = Duration::from_secs(60);
-    const START: StartPolicy = StartPolicy { startup_timeout: DEADLINE, answer_timeout: DEADLINE };
+    const START: StartPolicy = StartPolicy {
+        startup_timeout: DEADLINE,
+        answer_timeout: DEADLINE,
+    };
 
     /// Reserves a port that refuses connections until the socket listens.
     fn closed_port() -> (Address, TcpSocket) {
@@ -237,11 +272,16 @@ mod tests {
     }
 
     fn http() -> Probe {
-        Probe::Http { path: "/health".into(), protocol: UpstreamProtocol::Http1 }
+        Probe::Http {
+            path: "/health".into(),
+            protocol: UpstreamProtocol::Http1,
+        }
     }
 
     /// Answers the n-th connection with `answers[n]` (the last one for ever); `None` never answers.
-    async fn server(answers: Vec<Option<&'static str>>) -> (Address, JoinSet<()>, Arc<AtomicUsize>) {
+    async fn server(
+        answers: Vec<Option<&'static str>>,
+    ) -> (Address, JoinSet<()>, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
         let count = Arc::new(AtomicUsize::new(0));
@@ -254,7 +294,11 @@ mod tests {
                 let n = counted.fetch_add(1, Ordering::SeqCst);
                 let mut head = [0; 1024];
                 let read = stream.read(&mut head).await.unwrap();
-                assert!(read == 0 || head.starts_with(b"GET /health HTTP/1.1\r\n"), "{:?}", &head[..read]);
+                assert!(
+                    read == 0 || head.starts_with(b"GET /health HTTP/1.1\r\n"),
+                    "{:?}",
+                    &head[..read]
+                );
                 match answers[n.min(answers.len() - 1)] {
                     Some(status) => {
                         let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
@@ -272,7 +316,14 @@ mod tests {
         let cases = [
             (vec![Some("200 OK")], 1),
             (vec![Some("302 Found")], 1),
-            (vec![Some("503 Service Unavailable"), Some("404 Not Found"), Some("204 No Content")], 3),
+            (
+                vec![
+                    Some("503 Service Unavailable"),
+                    Some("404 Not Found"),
+                    Some("204 No Content"),
+                ],
+                3,
+            ),
             (vec![Some("garbage"), Some("200 OK")], 2),
         ];
         for (answers, attempts) in cases {
@@ -285,7 +336,9 @@ mod tests {
     #[tokio::test]
     async fn redirect_does_not_pass_a_kubernetes_probe() {
         let (address, _server, count) = server(vec![Some("302 Found"), Some("200 OK")]).await;
-        wait_ready(&address, &Probe::HttpSuccess("/health".into()), START).await.unwrap();
+        wait_ready(&address, &Probe::HttpSuccess("/health".into()), START)
+            .await
+            .unwrap();
         assert_eq!(count.load(Ordering::SeqCst), 2);
     }
 
@@ -299,7 +352,10 @@ mod tests {
             while !head.ends_with("\r\n\r\n") {
                 head.push(char::from(stream.read_u8().await.unwrap()));
             }
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            stream
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .await
+                .unwrap();
             head
         };
         let probe = Probe::HttpSuccess("/health".into());
@@ -311,16 +367,31 @@ mod tests {
     #[tokio::test]
     async fn retries_a_probe_that_times_out() {
         let (address, _server, count) = server(vec![None, Some("200 OK")]).await;
-        let policy = StartPolicy { answer_timeout: Duration::from_millis(300), ..START };
+        let policy = StartPolicy {
+            answer_timeout: Duration::from_millis(300),
+            ..START
+        };
         wait_ready(&address, &http(), policy).await.unwrap();
         assert!(count.load(Ordering::SeqCst) >= 2);
     }
 
-    /// Returns the last probe error of a failed start. Doubles the startup timeout until a probe completes within it.
+    /// Returns the last probe error of a failed start. Doubles the startup timeout until a probe
+    /// completes within it.
     async fn last_error(address: &Address, probe: &Probe) -> Unhealthy {
         let mut startup_timeout = Duration::from_millis(100);
         loop {
-            match wait_ready(address, probe, StartPolicy { startup_timeout, ..START }).await.unwrap_err().last {
+            match wait_ready(
+                address,
+                probe,
+                StartPolicy {
+                    startup_timeout,
+                    ..START
+                },
+            )
+            .await
+            .unwrap_err()
+            .last
+            {
                 Unhealthy::Timeout if startup_timeout < DEADLINE => startup_timeout *= 2,
                 last => return last,
             }
@@ -331,7 +402,10 @@ mod tests {
     async fn startup_timeout_reports_the_last_probe_error() {
         let (address, _server, _) = server(vec![Some("500 Oops")]).await;
         let error = last_error(&address, &http()).await;
-        assert!(matches!(error, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)), "{error}");
+        assert!(
+            matches!(error, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)),
+            "{error}"
+        );
         let (address, _socket) = closed_port();
         let error = last_error(&address, &Probe::Tcp).await;
         assert!(matches!(error, Unhealthy::Connect(_)), "{error}");
@@ -342,28 +416,41 @@ mod tests {
         let (address, socket) = closed_port();
         let probe = Probe::Tcp;
         let mut ready = std::pin::pin!(wait_ready(&address, &probe, START));
-        assert!(timeout(Duration::from_millis(20), &mut ready).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(20), &mut ready)
+                .await
+                .is_err()
+        );
         let _listener = socket.listen(8).unwrap();
         ready.await.unwrap();
     }
 
     #[test]
     fn probe_interval_grows_from_one_millisecond() {
-        let intervals =
-            [0, 499, 500, 2_000, 5_000, 30_000].map(|ms| probe_interval(Duration::from_millis(ms)).as_millis());
+        let intervals = [0, 499, 500, 2_000, 5_000, 30_000]
+            .map(|ms| probe_interval(Duration::from_millis(ms)).as_millis());
         assert_eq!(intervals, [1, 1, 2, 10, 50, 250]);
     }
 
     #[tokio::test]
     async fn unready_after_three_failures_and_ready_after_one_success() {
         let (bad, good) = (Some("500 Oops"), Some("200 OK"));
-        let (address, _server, count) = server(vec![good, bad, bad, good, bad, bad, bad, bad, good]).await;
-        let policy = HealthPolicy { period: Duration::from_millis(5), timeout: DEADLINE };
+        let (address, _server, count) =
+            server(vec![good, bad, bad, good, bad, bad, bad, bad, good]).await;
+        let policy = HealthPolicy {
+            period: Duration::from_millis(5),
+            timeout: DEADLINE,
+        };
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let changed = |ready| sender.send((ready, count.load(Ordering::SeqCst))).unwrap();
         let probe = http();
         let watching = watch_health(&address, &probe, policy, changed);
-        let seen = async { (receiver.recv().await.unwrap(), receiver.recv().await.unwrap()) };
+        let seen = async {
+            (
+                receiver.recv().await.unwrap(),
+                receiver.recv().await.unwrap(),
+            )
+        };
         let seen = tokio::select! { seen = seen => seen, never = watching => match never {} };
         assert_eq!(seen, ((false, 7), (true, 9)));
     }
@@ -375,14 +462,24 @@ mod tests {
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-                assert_eq!((request.version(), request.uri().path()), (http::Version::HTTP_2, "/health"));
-                Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
-            });
+            let service =
+                hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
+                    assert_eq!(
+                        (request.version(), request.uri().path()),
+                        (http::Version::HTTP_2, "/health")
+                    );
+                    Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
+                });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            builder.serve_connection(TokioIo::new(stream), service).await.ok();
+            builder
+                .serve_connection(TokioIo::new(stream), service)
+                .await
+                .ok();
         });
-        let probe = Probe::Http { path: "/health".into(), protocol: UpstreamProtocol::H2c };
+        let probe = Probe::Http {
+            path: "/health".into(),
+            protocol: UpstreamProtocol::H2c,
+        };
         check(&address, &probe, DEADLINE).await.unwrap();
     }
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use slimfaas_runtime::clock::Tick;
 
-/// Maximum time for EndpointSlices, kube-proxy and DNS to follow a pod. CoreDNS commonly caches answers for 30 seconds.
+/// Maximum time for EndpointSlices, kube-proxy and DNS to follow a pod. CoreDNS commonly caches
+/// answers for 30 seconds.
 const SERVICE_LAG_MAX: Duration = Duration::from_secs(45);
 
 /// The state of connections to an endpoint's URL.
@@ -43,6 +44,9 @@ mod tests {
         let state = Reachability::Reachable.after_service_failure(since);
         let state = state.after_service_failure(since + SERVICE_LAG_MAX / 2);
         assert_eq!(state, Reachability::Lagging { since });
-        assert_eq!(state.after_service_failure(since + SERVICE_LAG_MAX), Reachability::Misconfigured);
+        assert_eq!(
+            state.after_service_failure(since + SERVICE_LAG_MAX),
+            Reachability::Misconfigured
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Cold start timing. Each phase is recorded when it is observed, and the breakdown is read once a request is
-//! forwarded.
+//! Cold start timing. Each phase is recorded when it is observed, and the breakdown is read once a
+//! request is forwarded.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -39,7 +39,10 @@ impl StartTrace {
     /// Records whether requests wait for a dependency from `now` on.
     pub fn set_blocked(&self, is_blocked: bool, now: Instant) {
         let mut periods = self.blocked.lock();
-        match (periods.back_mut().filter(|(_, end)| end.is_none()), is_blocked) {
+        match (
+            periods.back_mut().filter(|(_, end)| end.is_none()),
+            is_blocked,
+        ) {
             (Some((_, end)), false) => *end = Some(now),
             (None, true) => periods.push_back((now, None)),
             _ => {}
@@ -49,7 +52,8 @@ impl StartTrace {
         }
     }
 
-    /// Records a phase and the earlier ones that it implies. The first time recorded for a phase is kept.
+    /// Records a phase and the earlier ones that it implies. The first time recorded for a phase is
+    /// kept.
     pub fn reach(&self, phase: StartPhase, at: Instant) {
         let mut marks = self.marks.lock();
         let first = match phase {
@@ -76,7 +80,10 @@ impl StartTrace {
             StartPhase::Listening,
         ];
         let marks = self.marks.lock();
-        ALL.into_iter().zip(*marks).rfind(|(_, mark)| mark.is_some()).map(|(phase, _)| phase)
+        ALL.into_iter()
+            .zip(*marks)
+            .rfind(|(_, mark)| mark.is_some())
+            .map(|(phase, _)| phase)
     }
 
     /// Resets the trace after the last replica is gone.
@@ -84,25 +91,42 @@ impl StartTrace {
         *self.marks.lock() = [None; PHASES];
     }
 
-    /// Breaks down the wait of a request that arrived at `began` and got a replica at `now`. Phases that ended before
-    /// `began` count as zero.
+    /// Breaks down the wait of a request that arrived at `began` and got a replica at `now`. Phases
+    /// that ended before `began` count as zero.
     pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
         let marks = *self.marks.lock();
         let mut reached = began;
-        let [decision, scale, scheduled, started, listening, forwarded] = std::array::from_fn(|phase| {
-            let at = marks.get(phase).map_or(now, |mark| mark.unwrap_or(reached)).clamp(reached, now.max(reached));
-            at.duration_since(std::mem::replace(&mut reached, at))
-        });
+        let [decision, scale, scheduled, started, listening, forwarded] =
+            std::array::from_fn(|phase| {
+                let at = marks
+                    .get(phase)
+                    .map_or(now, |mark| mark.unwrap_or(reached))
+                    .clamp(reached, now.max(reached));
+                at.duration_since(std::mem::replace(&mut reached, at))
+            });
         // A dependency delays either the scale request or the forwarding.
         let periods = self.blocked.lock();
         let blocked = |from: Instant, time: Duration| {
             let overlap = |&(begin, end): &(Instant, Option<Instant>)| {
-                end.unwrap_or(now).min(from + time).saturating_duration_since(begin.max(from))
+                end.unwrap_or(now)
+                    .min(from + time)
+                    .saturating_duration_since(begin.max(from))
             };
             periods.iter().map(overlap).sum::<Duration>().min(time)
         };
-        let (before, after) = (blocked(began, decision), blocked(reached - forwarded, forwarded));
-        ColdStart([decision - before, before + after, scale, scheduled, started, listening, forwarded - after])
+        let (before, after) = (
+            blocked(began, decision),
+            blocked(reached - forwarded, forwarded),
+        );
+        ColdStart([
+            decision - before,
+            before + after,
+            scale,
+            scheduled,
+            started,
+            listening,
+            forwarded - after,
+        ])
     }
 }
 
@@ -122,7 +146,9 @@ impl StartProgress {
     pub(crate) fn observe(&mut self, is_requested: bool, is_ready: bool, now: Instant) {
         let since = self.since.take();
         if is_ready {
-            self.previous = since.map(|since| now.duration_since(since)).or(self.previous);
+            self.previous = since
+                .map(|since| now.duration_since(since))
+                .or(self.previous);
             self.has_failed = false;
         } else if is_requested {
             self.since = since.or(Some(now));
@@ -144,7 +170,8 @@ pub struct StartReceipt {
 }
 
 impl LastStart {
-    /// Records a cold start. If several requests waited for the same start, the longest wait is kept.
+    /// Records a cold start. If several requests waited for the same start, the longest wait is
+    /// kept.
     pub fn record(&self, receipt: StartReceipt) {
         let mut last = self.0.lock();
         let is_same_start = last.is_some_and(|last| receipt.began() < last.at);
@@ -161,7 +188,8 @@ impl LastStart {
 
 impl StartReceipt {
     fn began(&self) -> u64 {
-        self.at.saturating_sub(u64::try_from(self.waited.total().as_millis()).unwrap_or(u64::MAX))
+        self.at
+            .saturating_sub(u64::try_from(self.waited.total().as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -181,10 +209,18 @@ impl From<Vec<Duration>> for ColdStart {
 }
 
 impl ColdStart {
-    /// Names of the phases. They end when, in turn, the scaler has decided, dependencies are ready, the cluster accepts,
-    /// a replica is scheduled, its process runs, it passes a probe, and the request is forwarded.
-    pub const PARTS: [&'static str; PHASES + 2] =
-        ["decision", "dependencies", "scale", "scheduled", "started", "listening", "forwarded"];
+    /// Names of the phases. They end when, in turn, the scaler has decided, dependencies are ready,
+    /// the cluster accepts, a replica is scheduled, its process runs, it passes a probe, and the
+    /// request is forwarded.
+    pub const PARTS: [&'static str; PHASES + 2] = [
+        "decision",
+        "dependencies",
+        "scale",
+        "scheduled",
+        "started",
+        "listening",
+        "forwarded",
+    ];
 
     /// Yields the name and duration of each phase, in order.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, Duration)> + '_ {
@@ -196,7 +232,8 @@ impl ColdStart {
         self.0.iter().sum()
     }
 
-    /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the function.
+    /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the
+    /// function.
     pub fn own(&self) -> Duration {
         self.0[0] + self.0[PHASES + 1]
     }
@@ -240,7 +277,10 @@ mod tests {
             trace.reach(phase, began + ms(at));
         }
         let receipt = trace.receipt(began, began + ms(531));
-        assert_eq!(receipt.0, [ms(2), ms(0), ms(3), ms(15), ms(480), ms(30), ms(1)]);
+        assert_eq!(
+            receipt.0,
+            [ms(2), ms(0), ms(3), ms(15), ms(480), ms(30), ms(1)]
+        );
         assert_eq!(receipt.own(), ms(3));
         assert_eq!(
             receipt.server_timing(),
@@ -268,8 +308,14 @@ mod tests {
         trace.reach(StartPhase::Requested, began + ms(802));
         trace.reach(StartPhase::Listening, began + ms(900));
         let receipt = trace.receipt(began, began + ms(901));
-        assert_eq!(receipt.0, [ms(3), ms(799), ms(0), ms(98), ms(0), ms(0), ms(1)]);
-        assert_eq!(ColdStart::from(vec![ms(1); 6]).0, [ms(1), ms(0), ms(1), ms(1), ms(1), ms(1), ms(1)]);
+        assert_eq!(
+            receipt.0,
+            [ms(3), ms(799), ms(0), ms(98), ms(0), ms(0), ms(1)]
+        );
+        assert_eq!(
+            ColdStart::from(vec![ms(1); 6]).0,
+            [ms(1), ms(0), ms(1), ms(1), ms(1), ms(1), ms(1)]
+        );
     }
 
     #[test]
@@ -279,8 +325,14 @@ mod tests {
         trace.reach(StartPhase::Requested, began);
         trace.reach(StartPhase::Listening, began + ms(7));
         // The cluster's answer was never seen (a peer asked): its time is part of the next step.
-        assert_eq!(trace.receipt(began, began + ms(7)).0, [ms(0), ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]);
+        assert_eq!(
+            trace.receipt(began, began + ms(7)).0,
+            [ms(0), ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]
+        );
         trace.clear();
-        assert_eq!(trace.receipt(began, began + ms(9)).0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]);
+        assert_eq!(
+            trace.receipt(began, began + ms(9)).0,
+            [ms(0), ms(0), ms(0), ms(0), ms(0), ms(0), ms(9)]
+        );
     }
 }

@@ -25,8 +25,8 @@ use crate::permits::Permits;
 use crate::pod::Pod;
 use crate::reachability::Reachability;
 
-/// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly depends on the
-/// number of functions.
+/// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly
+/// depends on the number of functions.
 const SHARDS: usize = 256;
 
 /// All functions at one moment. A request reads it once, so every stage sees the same cluster.
@@ -55,7 +55,8 @@ impl View {
         }
     }
 
-    /// Returns a copy of this view with `functions` inserted or replaced, and then `removed` deleted.
+    /// Returns a copy of this view with `functions` inserted or replaced, and then `removed`
+    /// deleted.
     pub(crate) fn with(&self, functions: Vec<Arc<Function>>, removed: &[FunctionId]) -> Self {
         let mut shards = self.shards.clone();
         for function in functions {
@@ -79,8 +80,8 @@ impl View {
         }
     }
 
-    /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace, `name.namespace` in
-    /// any. A function `a.b` in the own namespace shadows `a` in namespace `b`.
+    /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace,
+    /// `name.namespace` in any. A function `a.b` in the own namespace shadows `a` in namespace `b`.
     pub fn route(&self, name: &str) -> Option<&Arc<Function>> {
         self.find(&self.own_namespace, name).or_else(|| {
             // Names may contain dots, namespaces may not.
@@ -91,14 +92,20 @@ impl View {
 
     /// Resolves a normalized host name: an automatic one, or else one that `SlimFaas/Hosts` lists.
     pub fn route_host(&self, host: &str) -> Option<&Arc<Function>> {
-        let labels = self.host_rules.function_labels(host).filter(|_| !self.host_rules.resembles_service(host))?;
-        self.find_by_labels(labels).or_else(|| self.function(self.host_owners.get(host)?))
+        let labels = self
+            .host_rules
+            .function_labels(host)
+            .filter(|_| !self.host_rules.resembles_service(host))?;
+        self.find_by_labels(labels)
+            .or_else(|| self.function(self.host_owners.get(host)?))
     }
 
-    /// Resolves the labels in front of a function domain. `name.namespace` comes first, so that a function with a dot
-    /// in its name cannot take the host of a function in another namespace.
+    /// Resolves the labels in front of a function domain. `name.namespace` comes first, so that a
+    /// function with a dot in its name cannot take the host of a function in another namespace.
     pub(crate) fn find_by_labels(&self, labels: &str) -> Option<&Arc<Function>> {
-        let qualified = labels.rsplit_once('.').and_then(|(name, namespace)| self.find(namespace, name));
+        let qualified = labels
+            .rsplit_once('.')
+            .and_then(|(name, namespace)| self.find(namespace, name));
         qualified.or_else(|| self.find(&self.own_namespace, labels))
     }
 
@@ -109,7 +116,11 @@ impl View {
 
     /// Returns the name by which [`Self::route`] finds the function.
     pub fn name_of(&self, id: &FunctionId) -> String {
-        if id.namespace == self.own_namespace { id.name.to_string() } else { format!("{}.{}", id.name, id.namespace) }
+        if id.namespace == self.own_namespace {
+            id.name.to_string()
+        } else {
+            format!("{}.{}", id.name, id.namespace)
+        }
     }
 
     /// Looks up a function by id.
@@ -122,16 +133,22 @@ impl View {
         let is_wanted = |(hash, function): &&(u64, Arc<Function>)| {
             *hash == wanted && *function.id.name == *name && *function.id.namespace == *namespace
         };
-        self.shards[shard_of(wanted)].iter().find(is_wanted).map(|(_, function)| function)
+        self.shards[shard_of(wanted)]
+            .iter()
+            .find(is_wanted)
+            .map(|(_, function)| function)
     }
 
     /// Iterates over all functions in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Function>> {
-        self.shards.iter().flat_map(|shard| shard.iter()).map(|(_, function)| function)
+        self.shards
+            .iter()
+            .flat_map(|shard| shard.iter())
+            .map(|(_, function)| function)
     }
 
-    /// Returns all functions sorted by id. The first call on a view sorts them; use [`Self::iter`] where changes are
-    /// frequent.
+    /// Returns all functions sorted by id. The first call on a view sorts them; use [`Self::iter`]
+    /// where changes are frequent.
     pub fn functions(&self) -> &[Arc<Function>] {
         self.sorted.get_or_init(|| {
             let mut functions: Vec<_> = self.iter().cloned().collect();
@@ -147,7 +164,8 @@ fn hash(namespace: &str, name: &str) -> u64 {
     hasher.finish()
 }
 
-/// Hashes `parts` to a value that is the same on all gateways and in all releases. It is not secret.
+/// Hashes `parts` to a value that is the same on all gateways and in all releases. It is not
+/// secret.
 pub fn stable_hash(parts: &[&[u8]]) -> u64 {
     let mut hasher = SipHasher::new(Default::default());
     for part in parts {
@@ -185,7 +203,8 @@ pub struct Function {
     pub services: Arc<FunctionServices>,
     /// The CPU and memory requests of the pods.
     pub resources: FunctionResources,
-    /// Requests may be sent: there is an endpoint, and neither a dependency nor a closing to wait for.
+    /// Requests may be sent: there is an endpoint, and neither a dependency nor a closing to wait
+    /// for.
     pub is_serving: bool,
     /// Counters that live as long as the function, across views.
     pub live: Arc<Live>,
@@ -202,7 +221,8 @@ impl Function {
         self.live.direct.read(&self.pods, Tick::of(clock::now()))
     }
 
-    /// Returns the requests that are saved now, compared with `ReplicasAtStart` pods that never sleep.
+    /// Returns the requests that are saved now, compared with `ReplicasAtStart` pods that never
+    /// sleep.
     pub fn saved_requests(&self) -> Resources {
         let pods = u64::from(self.replicas_requested).max(self.pods.len() as u64);
         let stopped = u64::from(self.spec.replicas_at_start).saturating_sub(pods);
@@ -242,8 +262,9 @@ pub struct Endpoint {
     pub permits: Permits,
     /// Limiter for event deliveries to this endpoint.
     pub deliveries: DeliveryLimiter,
-    /// The endpoint has left the view. Set before a cluster reads `in_flight` to stop the pod, and read after a request
-    /// has incremented `in_flight`: both are sequentially consistent, so one of the two always sees the other.
+    /// The endpoint has left the view. Set before a cluster reads `in_flight` to stop the pod, and
+    /// read after a request has incremented `in_flight`: both are sequentially consistent, so one
+    /// of the two always sees the other.
     retired: AtomicBool,
     /// Tick until which other endpoints are preferred, after a failed connect.
     avoided_until: AtomicU64,
@@ -273,8 +294,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint to connect to for requests that must reach this pod, and not any pod of its Service. Such
-    /// requests are still counted at `self`.
+    /// Returns the endpoint to connect to for requests that must reach this pod, and not any pod of
+    /// its Service. Such requests are still counted at `self`.
     pub fn direct(self: &Arc<Self>) -> &Arc<Self> {
         self.direct.as_ref().unwrap_or(self)
     }

@@ -1,4 +1,5 @@
-//! The interface through which requests, the queue and jobs ask for replicas. The scaler implements it.
+//! The interface through which requests, the queue and jobs ask for replicas. The scaler implements
+//! it.
 
 use slimfaas_runtime::clock::Tick;
 

@@ -5,27 +5,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use slimfaas_model::stats::Work;
 use slimfaas_runtime::clock::{self, Tick};
 
-/// Weight of one in-flight call in the packed sum. It exceeds any total of busy milliseconds, and allows 2¹⁸ calls.
+/// Weight of one in-flight call in the packed sum. It exceeds any total of busy milliseconds, and
+/// allows 2¹⁸ calls.
 const CALL: u64 = 1 << 46;
 
 /// A lock-free counter of completed calls and their busy time.
 #[derive(Default)]
 pub struct WorkCounter {
     ended: AtomicU64,
-    /// Sum of `CALL - start` over in-flight calls, plus the milliseconds of completed calls. One atomic load thus
-    /// yields both the number of in-flight calls and their duration.
+    /// Sum of `CALL - start` over in-flight calls, plus the milliseconds of completed calls. One
+    /// atomic load thus yields both the number of in-flight calls and their duration.
     sum: AtomicU64,
 }
 
 impl WorkCounter {
     /// Records that a call acquired a slot.
     pub fn begin(&self) {
-        self.sum.fetch_add(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
+        self.sum
+            .fetch_add(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
     }
 
     /// Records that a call released its slot.
     pub fn end(&self) {
-        self.sum.fetch_sub(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
+        self.sum
+            .fetch_sub(CALL - Tick::of(clock::now()).0, Ordering::SeqCst);
         self.ended.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -34,7 +37,10 @@ impl WorkCounter {
         let sum = self.sum.load(Ordering::SeqCst);
         // Read later than by any call that `sum` contains, so that no call has a negative duration.
         let now = Tick::of(clock::now());
-        Work { ended: self.ended.load(Ordering::Relaxed), busy_millis: sum % (CALL - now.0) }
+        Work {
+            ended: self.ended.load(Ordering::Relaxed),
+            busy_millis: sum % (CALL - now.0),
+        }
     }
 }
 
@@ -80,7 +86,10 @@ mod tests {
             while !servers.iter().all(|server| server.is_finished()) {
                 let busy = u128::from(counter.read().busy_millis);
                 // Two slots, each of which may be a millisecond off.
-                assert!(busy <= 2 * (clock::now().duration_since(began).as_millis() + 1) + 2, "{busy}");
+                assert!(
+                    busy <= 2 * (clock::now().duration_since(began).as_millis() + 1) + 2,
+                    "{busy}"
+                );
             }
         });
         assert_eq!(counter.read().ended, 40_000);

@@ -1,9 +1,9 @@
-//! The gateway's logs, metrics and traces, on the OpenTelemetry SDK. Other crates report to this one; it imports none of
-//! those that it reports on.
+//! The gateway's logs, metrics and traces, on the OpenTelemetry SDK. Other crates report to this
+//! one; it imports none of those that it reports on.
 //!
-//! [`log`] sets up logging, and [`Telemetry`] the rest. [`metrics`] serves the instruments that each crate declares.
-//! [`trace`] has the trace context and sampling, and [`tracer`] builds the spans of requests when they have ended.
-//! [`otlp`] exports all three signals.
+//! [`log`] sets up logging, and [`Telemetry`] the rest. [`metrics`] serves the instruments that
+//! each crate declares. [`trace`] has the trace context and sampling, and [`tracer`] builds the
+//! spans of requests when they have ended. [`otlp`] exports all three signals.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod log;
@@ -39,8 +39,8 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Starts the configured exports, on threads of the SDK. Up to `backlog_bytes` wait for an unreachable collector.
-    /// See [`Metrics::new`] for `memory` and `exists`.
+    /// Starts the configured exports, on threads of the SDK. Up to `backlog_bytes` wait for an
+    /// unreachable collector. See [`Metrics::new`] for `memory` and `exists`.
     ///
     /// # Errors
     /// Fails if an exporter cannot be set up.
@@ -54,11 +54,17 @@ impl Telemetry {
         let mut flushes: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
         if let Some(target) = &config.otlp.metrics {
             let (reader, export) = otlp::metric_reader(config, target)?;
-            provider = provider.with_reader(reader).with_resource(otlp::resource(config));
+            provider = provider
+                .with_reader(reader)
+                .with_resource(otlp::resource(config));
             exports.push(export);
         }
-        let metrics =
-            Arc::new(Metrics::with_provider(provider, memory, config.otlp.metrics.is_some(), Box::new(exists)));
+        let metrics = Arc::new(Metrics::with_provider(
+            provider,
+            memory,
+            config.otlp.metrics.is_some(),
+            Box::new(exists),
+        ));
         if config.otlp.metrics.is_some() {
             let provider = metrics.provider.clone();
             flushes.push(Box::new(move || drop(provider.shutdown())));
@@ -68,7 +74,9 @@ impl Telemetry {
             let spans = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
             exports.push(Arc::clone(&spans.export));
             let queue = Arc::clone(&spans);
-            tracer = Some(Arc::new(Tracer::new(&config.otlp, move |span| queue.push(span))));
+            tracer = Some(Arc::new(Tracer::new(&config.otlp, move |span| {
+                queue.push(span)
+            })));
             flushes.push(Box::new(move || spans.shutdown()));
         }
         if let Some((provider, export)) = log::EXPORTED.get() {
@@ -77,7 +85,11 @@ impl Telemetry {
             flushes.push(Box::new(move || drop(provider.force_flush())));
         }
         otlp::register(&metrics.instruments(), exports);
-        Ok(Self { metrics, tracer, flushes })
+        Ok(Self {
+            metrics,
+            tracer,
+            flushes,
+        })
     }
 
     /// Exports what remains, for at most two seconds.
@@ -88,7 +100,10 @@ impl Telemetry {
             std::thread::spawn(move || (flush(), drop(done)));
             flushed
         });
-        if tokio::time::timeout(FLUSH_TIMEOUT, futures::future::join_all(flushes)).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, futures::future::join_all(flushes))
+            .await
+            .is_err()
+        {
             tracing::warn!("the collector did not accept the last telemetry in time; it is lost");
         }
     }

@@ -35,15 +35,21 @@ pub fn start(log: &Log) -> Result<(), LogError> {
     install(log, None)
 }
 
-/// Like [`start`], and also exports lines if that is configured. They get a quarter of `backlog_bytes`.
+/// Like [`start`], and also exports lines if that is configured. They get a quarter of
+/// `backlog_bytes`.
 ///
 /// # Errors
 /// Fails if the filter cannot be parsed, or the exporter cannot be set up.
 pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogError> {
-    let Some(target) = &config.otlp.logs else { return start(&config.log) };
+    let Some(target) = &config.otlp.logs else {
+        return start(&config.log);
+    };
     let queue = LogQueue::start(target, backlog_bytes / 4)?;
     let export = Arc::clone(&queue.export);
-    let provider = SdkLoggerProvider::builder().with_resource(otlp::resource(config)).with_log_processor(queue).build();
+    let provider = SdkLoggerProvider::builder()
+        .with_resource(otlp::resource(config))
+        .with_log_processor(queue)
+        .build();
     let (provider, _) = EXPORTED.get_or_init(|| (provider, export));
     install(&config.log, Some(OpenTelemetryTracingBridge::new(provider)))
 }
@@ -52,12 +58,15 @@ fn install(
     log: &Log,
     bridge: Option<OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>>,
 ) -> Result<(), LogError> {
-    let filter =
-        EnvFilter::builder().parse(&log.filter).map_err(|error| LogError::Filter(log.filter.clone(), error))?;
+    let filter = EnvFilter::builder()
+        .parse(&log.filter)
+        .map_err(|error| LogError::Filter(log.filter.clone(), error))?;
     let base = tracing_subscriber::registry().with(filter).with(bridge);
     let lines = fmt::layer().with_writer(std::io::stderr);
     match log.format {
-        LogFormat::Text => base.with(lines.with_ansi(std::io::stderr().is_terminal() && !log.no_color)).init(),
+        LogFormat::Text => base
+            .with(lines.with_ansi(std::io::stderr().is_terminal() && !log.no_color))
+            .init(),
         LogFormat::Json => base.with(lines.json().flatten_event(true)).init(),
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! The process metrics of Prometheus' client libraries. They come from `/proc`, and have no series on other systems.
+//! The process metrics of Prometheus' client libraries. They come from `/proc`, and have no series
+//! on other systems.
 
 use std::fs::read_dir;
 
@@ -12,15 +13,34 @@ use slimfaas_runtime::metrics::Instruments;
 pub(crate) fn register(instruments: &Instruments) {
     instruments
         .observe(clock::unix_millis())
-        .total("process_cpu_seconds_total", "User and system CPU time.", |_| {
-            stat().map(|stat| (stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
+        .total(
+            "process_cpu_seconds_total",
+            "User and system CPU time.",
+            |_| {
+                stat()
+                    .map(|stat| (stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
+            },
+        )
+        .value("process_resident_memory_bytes", "Resident memory.", |_| {
+            stat().map(|it| it.rss * page_size() as u64)
         })
-        .value("process_resident_memory_bytes", "Resident memory.", |_| stat().map(|it| it.rss * page_size() as u64))
-        .value("process_virtual_memory_bytes", "Virtual memory.", |_| stat().map(|it| it.vsize))
-        .value("process_threads", "Threads.", |_| stat().map(|it| it.num_threads))
-        .value("process_open_fds", "Open file descriptors.", |_| read_dir("/proc/self/fd").ok().map(Iterator::count))
-        .value("process_max_fds", "Limit of open file descriptors.", |_| getrlimit(Resource::Nofile).current)
-        .value("process_start_time_seconds", "Unix time of the start.", |started_ms| *started_ms as f64 / 1000.0);
+        .value("process_virtual_memory_bytes", "Virtual memory.", |_| {
+            stat().map(|it| it.vsize)
+        })
+        .value("process_threads", "Threads.", |_| {
+            stat().map(|it| it.num_threads)
+        })
+        .value("process_open_fds", "Open file descriptors.", |_| {
+            read_dir("/proc/self/fd").ok().map(Iterator::count)
+        })
+        .value("process_max_fds", "Limit of open file descriptors.", |_| {
+            getrlimit(Resource::Nofile).current
+        })
+        .value(
+            "process_start_time_seconds",
+            "Unix time of the start.",
+            |started_ms| *started_ms as f64 / 1000.0,
+        );
 }
 
 fn stat() -> Option<Stat> {

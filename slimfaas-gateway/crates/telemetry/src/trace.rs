@@ -36,12 +36,19 @@ impl TraceContext {
     pub fn parse(header: &[u8]) -> Option<Self> {
         let header = Traceparent(std::str::from_utf8(header).ok()?);
         // The propagator also accepts numbers that are too short or have a sign.
-        let digits = header.0.split('-').map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count());
+        let digits = header
+            .0
+            .split('-')
+            .map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count());
         digits.take(4).eq([2, 32, 16, 2]).then_some(())?;
         let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &header);
         let span = context.span();
         let span = Some(span.span_context()).filter(|span| span.is_valid())?;
-        Some(Self { trace: span.trace_id(), span: span.span_id(), is_sampled: span.is_sampled() })
+        Some(Self {
+            trace: span.trace_id(),
+            span: span.span_id(),
+            is_sampled: span.is_sampled(),
+        })
     }
 
     /// Formats the context as the value of a `traceparent` header.
@@ -90,11 +97,18 @@ impl PerSecond {
     pub(crate) fn take(&self, now: Tick, limit: u32) -> bool {
         let second = now.0 / 1000;
         let next = |state: u64| {
-            let count = if state >> 32 == second { state & u64::from(u32::MAX) } else { 0 };
+            let count = if state >> 32 == second {
+                state & u64::from(u32::MAX)
+            } else {
+                0
+            };
             (count < u64::from(limit)).then_some(second << 32 | (count + 1))
         };
-        // A thread whose clock reading is older than another's starts its second anew, which allows a few more.
-        self.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        // A thread whose clock reading is older than another's starts its second anew, which allows
+        // a few more.
+        self.state
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .is_ok()
     }
 }
 
@@ -111,26 +125,48 @@ pub(crate) struct Sampler {
 impl Sampler {
     pub(crate) fn new(policy: TraceSampler) -> Self {
         match policy {
-            TraceSampler::Limited => {
-                Self { ratio: RATIO_BEYOND, follows_caller: true, new: Some(PerSecond::default()) }
-            }
-            TraceSampler::Ratio { ratio, follows_caller } => Self { ratio, follows_caller, new: None },
+            TraceSampler::Limited => Self {
+                ratio: RATIO_BEYOND,
+                follows_caller: true,
+                new: Some(PerSecond::default()),
+            },
+            TraceSampler::Ratio {
+                ratio,
+                follows_caller,
+            } => Self {
+                ratio,
+                follows_caller,
+                new: None,
+            },
         }
     }
 
-    /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a known workload: an
-    /// external one must not be able to force sampling.
+    /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a
+    /// known workload: an external one must not be able to force sampling.
     pub(crate) fn decide(&self, trace: TraceId, caller: Option<(bool, bool)>, now: Tick) -> bool {
         match caller {
             Some((false, _)) if self.follows_caller => false,
-            Some((true, is_inside)) if self.follows_caller && (is_inside || self.new.is_none()) => true,
-            _ => self.new.as_ref().is_some_and(|new| new.take(now, NEW_PER_SECOND)) || self.is_in_ratio(trace),
+            Some((true, is_inside)) if self.follows_caller && (is_inside || self.new.is_none()) => {
+                true
+            }
+            _ => {
+                self.new
+                    .as_ref()
+                    .is_some_and(|new| new.take(now, NEW_PER_SECOND))
+                    || self.is_in_ratio(trace)
+            }
         }
     }
 
     fn is_in_ratio(&self, trace: TraceId) -> bool {
-        let result =
-            SdkSampler::TraceIdRatioBased(self.ratio).should_sample(None, trace, "", &SpanKind::Server, &[], &[]);
+        let result = SdkSampler::TraceIdRatioBased(self.ratio).should_sample(
+            None,
+            trace,
+            "",
+            &SpanKind::Server,
+            &[],
+            &[],
+        );
         result.decision == SamplingDecision::RecordAndSample
     }
 }
@@ -148,12 +184,21 @@ mod tests {
     #[test]
     fn reads_and_writes_headers() {
         let context = TraceContext::parse(HEADER.as_bytes()).expect("valid");
-        assert_eq!(context.trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
+        assert_eq!(
+            context.trace.to_string(),
+            "4bf92f3577b34da6a3ce929d0e0e4736"
+        );
         assert_eq!(context.span.to_string(), "00f067aa0ba902b7");
         assert!(context.is_sampled);
         assert_eq!(context.header(), HEADER);
-        let unsampled = TraceContext { is_sampled: false, ..context };
-        assert_eq!(TraceContext::parse(unsampled.header().as_bytes()), Some(unsampled));
+        let unsampled = TraceContext {
+            is_sampled: false,
+            ..context
+        };
+        assert_eq!(
+            TraceContext::parse(unsampled.header().as_bytes()),
+            Some(unsampled)
+        );
     }
 
     #[test]
@@ -181,7 +226,11 @@ mod tests {
             ("00-abc-def-01".to_owned(), false),
             (String::new(), false),
         ] {
-            assert_eq!(TraceContext::parse(header.as_bytes()).is_some(), expected, "{header}");
+            assert_eq!(
+                TraceContext::parse(header.as_bytes()).is_some(),
+                expected,
+                "{header}"
+            );
         }
     }
 
@@ -198,7 +247,9 @@ mod tests {
         // Not among the recorded share.
         let trace = id(u128::MAX);
         assert!(!sampler.decide(trace, Some((false, true)), now));
-        let outside = (0..150).filter(|_| sampler.decide(trace, Some((true, false)), now)).count();
+        let outside = (0..150)
+            .filter(|_| sampler.decide(trace, Some((true, false)), now))
+            .count();
         assert_eq!(outside, 100);
         assert!(!sampler.decide(trace, None, now));
         assert!(sampler.decide(trace, Some((true, true)), now));
@@ -217,11 +268,11 @@ mod tests {
             (1.0, true, 1, Some(false), false),
             (0.0, true, 1, Some(true), true),
         ] {
-            let decided = Sampler::new(TraceSampler::Ratio { ratio, follows_caller: follows }).decide(
-                id(low.into()),
-                caller.map(|flag| (flag, false)),
-                Tick(1),
-            );
+            let decided = Sampler::new(TraceSampler::Ratio {
+                ratio,
+                follows_caller: follows,
+            })
+            .decide(id(low.into()), caller.map(|flag| (flag, false)), Tick(1));
             assert_eq!(decided, expected, "{ratio} {follows} {low:x} {caller:?}");
         }
     }

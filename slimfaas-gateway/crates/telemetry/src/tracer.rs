@@ -1,5 +1,5 @@
-//! Records the timing of requests and deliveries, and builds their `spans` when they have ended. An unsampled request
-//! costs its ids and a few clock readings, and can still be recorded if it fails.
+//! Records the timing of requests and deliveries, and builds their `spans` when they have ended. An
+//! unsampled request costs its ids and a few clock readings, and can still be recorded if it fails.
 
 mod spans;
 #[cfg(test)]
@@ -129,12 +129,20 @@ pub struct Message {
 impl Tracer {
     /// Creates a tracer that passes the spans of recorded traces to `export`, which must not block.
     pub fn new(options: &Otlp, export: impl Fn(SpanData) + Send + Sync + 'static) -> Self {
-        let (sampler, excluded_paths) = (Sampler::new(options.sampler), options.excluded_paths.clone());
-        Self { sampler, late: PerSecond::default(), excluded_paths, export: Box::new(export) }
+        let (sampler, excluded_paths) = (
+            Sampler::new(options.sampler),
+            options.excluded_paths.clone(),
+        );
+        Self {
+            sampler,
+            late: PerSecond::default(),
+            excluded_paths,
+            export: Box::new(export),
+        }
     }
 
-    /// Begins the trace of a request, unless its path is excluded. `parent` is the value of `traceparent`, and
-    /// `is_inside` tells whether the caller is a known workload.
+    /// Begins the trace of a request, unless its path is excluded. `parent` is the value of
+    /// `traceparent`, and `is_inside` tells whether the caller is a known workload.
     pub fn begin(
         &self,
         parent: Option<&HeaderValue>,
@@ -144,7 +152,8 @@ impl Tracer {
     ) -> Option<Box<RequestTrace>> {
         let path = path.as_bytes();
         let starts_with = |prefix: &String| {
-            path.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+            path.get(..prefix.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
         };
         if self.excluded_paths.iter().any(starts_with) {
             return None;
@@ -154,7 +163,11 @@ impl Tracer {
         let decision = caller.map(|caller| (caller.is_sampled, caller.is_sampled && is_inside()));
         let is_sampled = self.sampler.decide(trace, decision, Tick::of(started));
         Some(Box::new(RequestTrace {
-            context: TraceContext { trace, span: new_span(), is_sampled },
+            context: TraceContext {
+                trace,
+                span: new_span(),
+                is_sampled,
+            },
             parent: caller.map(|caller| caller.span),
             started,
             cold_start: None,
@@ -164,22 +177,41 @@ impl Tracer {
         }))
     }
 
-    /// Records that the request waited for a replica. Its trace is then sampled, with the function's own spans, unless
-    /// the caller has decided otherwise.
-    pub fn started_cold(&self, trace: &mut RequestTrace, phases: impl Iterator<Item = (&'static str, Duration)>) {
+    /// Records that the request waited for a replica. Its trace is then sampled, with the
+    /// function's own spans, unless the caller has decided otherwise.
+    pub fn started_cold(
+        &self,
+        trace: &mut RequestTrace,
+        phases: impl Iterator<Item = (&'static str, Duration)>,
+    ) {
         let now = clock::now();
-        trace.cold_start.get_or_insert_with(|| (now, phases.collect()));
+        trace
+            .cold_start
+            .get_or_insert_with(|| (now, phases.collect()));
         if !trace.context.is_sampled && trace.parent.is_none() {
             trace.context.is_sampled = self.late.take(Tick::of(now), LATE_PER_SECOND);
         }
     }
 
-    /// Ends a trace. It is exported if it is sampled or, within a rate limit, after a failure or a cold start. `caller`
-    /// returns the caller's name.
-    pub fn end(&self, trace: &RequestTrace, summary: &RequestSummary<'_>, caller: impl FnOnce() -> Option<String>) {
-        if self.is_recorded(&trace.context, summary.is_failure || trace.cold_start.is_some()) {
-            RequestSpans { trace, summary, end: (clock::now(), clock::utc().into()), export: &*self.export }
-                .build(caller());
+    /// Ends a trace. It is exported if it is sampled or, within a rate limit, after a failure or a
+    /// cold start. `caller` returns the caller's name.
+    pub fn end(
+        &self,
+        trace: &RequestTrace,
+        summary: &RequestSummary<'_>,
+        caller: impl FnOnce() -> Option<String>,
+    ) {
+        if self.is_recorded(
+            &trace.context,
+            summary.is_failure || trace.cold_start.is_some(),
+        ) {
+            RequestSpans {
+                trace,
+                summary,
+                end: (clock::now(), clock::utc().into()),
+                export: &*self.export,
+            }
+            .build(caller());
         }
     }
 
@@ -187,33 +219,58 @@ impl Tracer {
         context.is_sampled || is_notable && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)
     }
 
-    /// Begins the trace of a delivery. `sender` is the message's context; `None` if tracing was off when it was sent.
-    pub fn begin_delivery(&self, sender: Option<TraceContext>, message: Message) -> Box<DeliveryTrace> {
+    /// Begins the trace of a delivery. `sender` is the message's context; `None` if tracing was off
+    /// when it was sent.
+    pub fn begin_delivery(
+        &self,
+        sender: Option<TraceContext>,
+        message: Message,
+    ) -> Box<DeliveryTrace> {
         let started = clock::now();
         let trace = sender.map_or_else(new_trace, |sender| sender.trace);
         let is_sampled = match sender {
             Some(sender) => sender.is_sampled,
             None => self.sampler.decide(trace, None, Tick::of(started)),
         };
-        let context = TraceContext { trace, span: new_span(), is_sampled };
-        Box::new(DeliveryTrace { context, parent: sender.map(|sender| sender.span), started, message, replica: None })
+        let context = TraceContext {
+            trace,
+            span: new_span(),
+            is_sampled,
+        };
+        Box::new(DeliveryTrace {
+            context,
+            parent: sender.map(|sender| sender.span),
+            started,
+            message,
+            replica: None,
+        })
     }
 
-    /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after a failure.
+    /// Ends the trace of a delivery. It is exported if it is sampled or, within a rate limit, after
+    /// a failure.
     pub fn end_delivery(&self, trace: &DeliveryTrace, result: AttemptResult) {
         if self.is_recorded(&trace.context, result.is_failure()) {
             let end = SystemTime::from(clock::utc());
-            (self.export)(delivery_span(trace, (end - trace.started.elapsed(), end), result));
+            (self.export)(delivery_span(
+                trace,
+                (end - trace.started.elapsed(), end),
+                result,
+            ));
         }
     }
 
     /// Begins the trace of a run that no request asked for.
     pub fn begin_run(&self, span: SpanId) -> TraceContext {
         let trace = new_trace();
-        TraceContext { trace, span, is_sampled: self.sampler.decide(trace, None, Tick::of(clock::now())) }
+        TraceContext {
+            trace,
+            span,
+            is_sampled: self.sampler.decide(trace, None, Tick::of(clock::now())),
+        }
     }
 
-    /// Ends the trace of a run. `ms` is its start and end in Unix milliseconds; `sender` is `None` for a schedule.
+    /// Ends the trace of a run. `ms` is its start and end in Unix milliseconds; `sender` is `None`
+    /// for a schedule.
     pub fn end_run(
         &self,
         context: TraceContext,
@@ -223,9 +280,19 @@ impl Tracer {
         has_failed: bool,
     ) {
         if self.is_recorded(&context, has_failed) {
-            let trace = DeliveryTrace { context, parent: sender, started: clock::now(), message, replica: None };
+            let trace = DeliveryTrace {
+                context,
+                parent: sender,
+                started: clock::now(),
+                message,
+                replica: None,
+            };
             let times = [ms.0, ms.1].map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
-            let result = if has_failed { AttemptResult::Failed("run-failed") } else { AttemptResult::Status(0) };
+            let result = if has_failed {
+                AttemptResult::Failed("run-failed")
+            } else {
+                AttemptResult::Status(0)
+            };
             (self.export)(delivery_span(&trace, times.into(), result));
         }
     }
@@ -252,12 +319,18 @@ impl RequestTrace {
         self.ready = clock::now();
     }
 
-    /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the `traceparent` to
-    /// send, or `None` to keep the caller's.
+    /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the
+    /// `traceparent` to send, or `None` to keep the caller's.
     pub fn begin_attempt(&mut self, replica: Replica, was_queued: bool) -> Option<HeaderValue> {
         let (span, started) = (new_span(), clock::now());
         let queued = was_queued.then_some(self.ready);
-        let attempt = Attempt { span, replica, queued, started, answered: None };
+        let attempt = Attempt {
+            span,
+            replica,
+            queued,
+            started,
+            answered: None,
+        };
         if self.attempts.len() < ATTEMPTS_MAX {
             self.attempts.push(attempt);
         }
@@ -266,15 +339,26 @@ impl RequestTrace {
 
     /// Records the result of the current attempt.
     pub fn end_attempt(&mut self, result: AttemptResult) {
-        if let Some(attempt) = self.attempts.last_mut().filter(|attempt| attempt.answered.is_none()) {
+        if let Some(attempt) = self
+            .attempts
+            .last_mut()
+            .filter(|attempt| attempt.answered.is_none())
+        {
             attempt.answered = Some((clock::now(), result));
         }
     }
 
-    /// Begins the span that enqueues or publishes a message. Returns its `traceparent`, or `None` to keep the caller's.
+    /// Begins the span that enqueues or publishes a message. Returns its `traceparent`, or `None`
+    /// to keep the caller's.
     pub fn begin_send(&mut self, destination: &Arc<str>) -> Option<HeaderValue> {
         let (span, started, destination) = (new_span(), clock::now(), Arc::clone(destination));
-        self.sent = Some(Box::new(SentMessage { span, started, ended: None, destination, id: None }));
+        self.sent = Some(Box::new(SentMessage {
+            span,
+            started,
+            ended: None,
+            destination,
+            id: None,
+        }));
         self.header(span)
     }
 
@@ -291,12 +375,21 @@ impl RequestTrace {
         self.sent.as_ref().map(|sent| self.child(sent.span))
     }
 
-    /// Returns the context to propagate. It names `span` only if sampled, since it would be a missing parent otherwise.
+    /// Returns the context to propagate. It names `span` only if sampled, since it would be a
+    /// missing parent otherwise.
     fn child(&self, span: SpanId) -> TraceContext {
-        if self.context.is_sampled { TraceContext { span, ..self.context } } else { self.context }
+        if self.context.is_sampled {
+            TraceContext {
+                span,
+                ..self.context
+            }
+        } else {
+            self.context
+        }
     }
 
-    /// Returns the `traceparent` for `span`, or `None` to keep that of a caller whose trace is not sampled.
+    /// Returns the `traceparent` for `span`, or `None` to keep that of a caller whose trace is not
+    /// sampled.
     fn header(&self, span: SpanId) -> Option<HeaderValue> {
         (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.child(span)))
     }
@@ -321,7 +414,9 @@ fn header(context: &TraceContext) -> HeaderValue {
 
 /// The context in the header `traceparent`.
 pub fn sender(headers: &HeaderMap) -> Option<TraceContext> {
-    headers.get(TRACEPARENT).and_then(|header| TraceContext::parse(header.as_bytes()))
+    headers
+        .get(TRACEPARENT)
+        .and_then(|header| TraceContext::parse(header.as_bytes()))
 }
 
 fn new_trace() -> TraceId {

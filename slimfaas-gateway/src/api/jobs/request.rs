@@ -16,8 +16,12 @@ const IGNORED_MAX: usize = 20;
 
 const EXAMPLE: &str = r#"a JSON object such as {"Args": ["42"]}"#;
 
-pub(super) fn read<T: DeserializeOwned + Serialize>(body: &[u8]) -> Result<JobRequest<T>, Rejection> {
-    let refused = |error: &dyn std::fmt::Display| Rejection::Invalid(format!("the body must be {EXAMPLE}: {error}"));
+pub(super) fn read<T: DeserializeOwned + Serialize>(
+    body: &[u8],
+) -> Result<JobRequest<T>, Rejection> {
+    let refused = |error: &dyn std::fmt::Display| {
+        Rejection::Invalid(format!("the body must be {EXAMPLE}: {error}"))
+    };
     if body.trim_ascii().is_empty() {
         return Err(refused(&"it is empty; {} is enough"));
     }
@@ -26,7 +30,8 @@ pub(super) fn read<T: DeserializeOwned + Serialize>(body: &[u8]) -> Result<JobRe
         return Err(refused(&"it is not an object"));
     }
     let request: T = serde_json::from_slice(body).map_err(|error| refused(&error))?;
-    let parsed = serde_json::to_value(&request).expect("our own types have string keys and finite numbers");
+    let parsed =
+        serde_json::to_value(&request).expect("our own types have string keys and finite numbers");
     let mut ignored = Vec::new();
     compare("", &written, &parsed, &mut ignored);
     Ok(JobRequest { request, ignored })
@@ -34,7 +39,13 @@ pub(super) fn read<T: DeserializeOwned + Serialize>(body: &[u8]) -> Result<JobRe
 
 /// Finds the fields of `written` that are lost when the parsed request is serialized again.
 fn compare(path: &str, written: &Value, parsed: &Value, ignored: &mut Vec<String>) {
-    let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
+    let below = |key: &str| {
+        if path.is_empty() {
+            key.to_owned()
+        } else {
+            format!("{path}.{key}")
+        }
+    };
     match (written, parsed) {
         (Value::Object(written), Value::Object(parsed)) => {
             for (key, value) in written {
@@ -71,10 +82,18 @@ mod tests {
             "Environments": [{"Name": "A", "Value": "", "SecretRef": null}, {"Name": "B", "Valeu": "x"}],
             "Resources": {"Requests": {"cpu": "1"}, "Limits": {}, "Extra": 1}}"#;
         let asked = read::<RunRequest>(body).unwrap();
-        assert_eq!(asked.ignored, ["Environments.1.Valeu", "Resources.Extra", "args"]);
+        assert_eq!(
+            asked.ignored,
+            ["Environments.1.Valeu", "Resources.Extra", "args"]
+        );
         assert_eq!(asked.request.args, Some(vec!["1".to_owned()]));
-        let asked = read::<ScheduleRequest>(br#"{"Schedule": "* * * * *", "Args": ["x"], "Cron": 1}"#).unwrap();
-        assert_eq!((asked.ignored, asked.request.run.args), (vec!["Cron".to_owned()], Some(vec!["x".to_owned()])));
+        let asked =
+            read::<ScheduleRequest>(br#"{"Schedule": "* * * * *", "Args": ["x"], "Cron": 1}"#)
+                .unwrap();
+        assert_eq!(
+            (asked.ignored, asked.request.run.args),
+            (vec!["Cron".to_owned()], Some(vec!["x".to_owned()]))
+        );
     }
 
     #[test]
@@ -91,6 +110,9 @@ mod tests {
         check(r#"{"Args": "x"}"#, "expected a sequence");
         check(r#"{"BackoffLimit": -1}"#, "invalid value");
         check(r#"{"RestartPolicy": "Always"}"#, "unknown variant `Always`");
-        check(r#"{"Environments": [{"Value": "x"}]}"#, "missing field `Name`");
+        check(
+            r#"{"Environments": [{"Value": "x"}]}"#,
+            "missing field `Name`",
+        );
     }
 }

@@ -40,8 +40,8 @@ pub(super) struct RunRow {
     reason: Option<String>,
 }
 
-/// The runs of one job. `is_defined`: the job exists even if it has no runs. `is_permitted`: the caller may use the
-/// job, and so may read reasons, which can name Secrets and other objects.
+/// The runs of one job. `is_defined`: the job exists even if it has no runs. `is_permitted`: the
+/// caller may use the job, and so may read reasons, which can name Secrets and other objects.
 pub(super) fn runs(
     jobs: &Jobs,
     job: &FunctionId,
@@ -50,17 +50,37 @@ pub(super) fn runs(
 ) -> Result<Vec<RunRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let seen = jobs.runner.runs().borrow().clone().unwrap_or_default();
-    let of_job: Vec<(RunId, &JobRun)> = in_order(&view).into_iter().filter(|(_, run)| run.job == *job).collect();
+    let of_job: Vec<(RunId, &JobRun)> = in_order(&view)
+        .into_iter()
+        .filter(|(_, run)| run.job == *job)
+        .collect();
     if of_job.is_empty() && !is_defined {
         return Err(Rejection::NotFound);
     }
-    let created = of_job.iter().rev().filter(|(_, run)| is_created(run)).zip(1_i64..);
-    let queued = of_job.iter().filter(|(_, run)| run.phase == RunPhase::Queued).zip(0_i64..);
-    let rows = created.map(|(run, position)| (run, -position)).chain(queued).map(|((id, run), position)| {
-        let is_explained = is_permitted && position < EXPLAINED_QUEUED_MAX;
-        let reason = if is_explained { reason(jobs, *id, run, &seen) } else { None };
-        RunRow { reason, ..run_row(*id, run, &seen, position) }
-    });
+    let created = of_job
+        .iter()
+        .rev()
+        .filter(|(_, run)| is_created(run))
+        .zip(1_i64..);
+    let queued = of_job
+        .iter()
+        .filter(|(_, run)| run.phase == RunPhase::Queued)
+        .zip(0_i64..);
+    let rows = created
+        .map(|(run, position)| (run, -position))
+        .chain(queued)
+        .map(|((id, run), position)| {
+            let is_explained = is_permitted && position < EXPLAINED_QUEUED_MAX;
+            let reason = if is_explained {
+                reason(jobs, *id, run, &seen)
+            } else {
+                None
+            };
+            RunRow {
+                reason,
+                ..run_row(*id, run, &seen, position)
+            }
+        });
     Ok(rows.collect())
 }
 
@@ -72,7 +92,11 @@ fn is_created(run: &JobRun) -> bool {
 fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> RunRow {
     let name = match run.phase {
         RunPhase::Queued => run.job.name.to_string(),
-        _ => RunName { id, job: run.job.clone() }.text(),
+        _ => RunName {
+            id,
+            job: run.job.clone(),
+        }
+        .text(),
     };
     RunRow {
         name,
@@ -88,11 +112,18 @@ fn run_row(id: RunId, run: &JobRun, seen: &SeenRuns, position_in_queue: i64) -> 
 fn state(id: RunId, run: &JobRun, seen: &SeenRuns) -> &'static str {
     match &run.phase {
         RunPhase::Queued => "Queued",
-        RunPhase::Finished { end: RunEnd::Succeeded, .. } => RunState::Succeeded.as_str(),
-        RunPhase::Finished { end: RunEnd::Failed(_), .. } => "Failed",
-        RunPhase::Started { .. } | RunPhase::Deleting { .. } => {
-            seen.get(&id).map_or(&RunState::Pending, |seen| &seen.state).as_str()
-        }
+        RunPhase::Finished {
+            end: RunEnd::Succeeded,
+            ..
+        } => RunState::Succeeded.as_str(),
+        RunPhase::Finished {
+            end: RunEnd::Failed(_),
+            ..
+        } => "Failed",
+        RunPhase::Started { .. } | RunPhase::Deleting { .. } => seen
+            .get(&id)
+            .map_or(&RunState::Pending, |seen| &seen.state)
+            .as_str(),
     }
 }
 
@@ -104,11 +135,19 @@ fn reason(jobs: &Jobs, id: RunId, run: &JobRun, seen: &SeenRuns) -> Option<Strin
             let spec: RunSpec = serde_json::from_slice(&jobs.store.job_spec(id).ok()??).ok()?;
             dependency_failure(jobs, &run.job, &spec.depends_on)
         }
-        RunPhase::Started { is_created: false, .. } => jobs.runner.creation_failure(id),
+        RunPhase::Started {
+            is_created: false, ..
+        } => jobs.runner.creation_failure(id),
         RunPhase::Started { .. } | RunPhase::Deleting { .. } => observed,
         // The stored reason may be truncated.
-        RunPhase::Finished { end: RunEnd::Failed(stored), .. } => observed.or_else(|| Some(stored.clone())),
-        RunPhase::Finished { end: RunEnd::Succeeded, .. } => None,
+        RunPhase::Finished {
+            end: RunEnd::Failed(stored),
+            ..
+        } => observed.or_else(|| Some(stored.clone())),
+        RunPhase::Finished {
+            end: RunEnd::Succeeded,
+            ..
+        } => None,
     }
 }
 
@@ -173,10 +212,17 @@ pub(in crate::api) fn status(jobs: &Jobs, view: &JobsView, audience: &Audience) 
         }
         // A public job may depend on private functions.
         (status.depends_on, status.problems) = (Vec::new(), Vec::new());
-        status.schedules.iter_mut().for_each(|schedule| schedule.depends_on.clear());
+        status
+            .schedules
+            .iter_mut()
+            .for_each(|schedule| schedule.depends_on.clear());
         (definition.spec.visibility == Visibility::Public).then_some(status)
     };
-    jobs.definitions.all().into_iter().filter_map(status_of).collect()
+    jobs.definitions
+        .all()
+        .into_iter()
+        .filter_map(status_of)
+        .collect()
 }
 
 fn job_status(
@@ -198,7 +244,10 @@ fn job_status(
             start_timestamp: row.start_timestamp,
         }
     };
-    let own = spec.schedules.iter().map(|schedule| (ScheduleId(schedule.id), schedule.request.clone()));
+    let own = spec
+        .schedules
+        .iter()
+        .map(|schedule| (ScheduleId(schedule.id), schedule.request.clone()));
     let over_http = http_schedules(view, id).map(|(id, _, request)| (id, request));
     JobStatus {
         name: jobs.definitions.shown(id),
@@ -208,22 +257,41 @@ fn job_status(
         number_parallel_job: spec.concurrency,
         resources: spec.resources.clone(),
         depends_on: spec.depends_on.clone(),
-        schedules: own.chain(over_http).map(|(id, request)| schedule_status(id, request, definition)).collect(),
-        running_jobs: runs.iter().filter(|(_, run)| is_created(run)).map(running_job).collect(),
-        queue_length: runs.iter().filter(|(_, run)| run.phase == RunPhase::Queued).count(),
+        schedules: own
+            .chain(over_http)
+            .map(|(id, request)| schedule_status(id, request, definition))
+            .collect(),
+        running_jobs: runs
+            .iter()
+            .filter(|(_, run)| is_created(run))
+            .map(running_job)
+            .collect(),
+        queue_length: runs
+            .iter()
+            .filter(|(_, run)| run.phase == RunPhase::Queued)
+            .count(),
         problems: definition.problems.clone(),
     }
 }
 
-fn schedule_status(id: ScheduleId, request: ScheduleRequest, definition: &Definition) -> ScheduleStatus {
+fn schedule_status(
+    id: ScheduleId,
+    request: ScheduleRequest,
+    definition: &Definition,
+) -> ScheduleStatus {
     let (spec, run) = (&definition.spec, request.run);
     let cron = Cron::parse(&request.schedule, request.time_zone.as_deref()).ok();
     ScheduleStatus {
         id: id.to_string(),
-        next_execution_timestamp: cron.and_then(|cron| cron.next(clock::utc())).map(|next| next.timestamp()),
+        next_execution_timestamp: cron
+            .and_then(|cron| cron.next(clock::utc()))
+            .map(|next| next.timestamp()),
         schedule: request.schedule,
         time_zone: request.time_zone,
-        image: run.image.filter(|image| !image.is_empty()).unwrap_or_else(|| spec.image.clone()),
+        image: run
+            .image
+            .filter(|image| !image.is_empty())
+            .unwrap_or_else(|| spec.image.clone()),
         resources: run.resources.unwrap_or_else(|| spec.resources.clone()),
         depends_on: run.depends_on.unwrap_or_else(|| spec.depends_on.clone()),
     }
@@ -234,8 +302,17 @@ fn http_schedules<'a>(
     view: &'a JobsView,
     job: &'a FunctionId,
 ) -> impl Iterator<Item = (ScheduleId, &'a JobSchedule, ScheduleRequest)> {
-    let of_job = view.schedules.iter().filter(move |(_, known)| known.job == *job && !known.spec.is_empty());
-    of_job.map(|(id, known)| (*id, known, serde_json::from_slice(&known.spec).unwrap_or_default()))
+    let of_job = view
+        .schedules
+        .iter()
+        .filter(move |(_, known)| known.job == *job && !known.spec.is_empty());
+    of_job.map(|(id, known)| {
+        (
+            *id,
+            known,
+            serde_json::from_slice(&known.spec).unwrap_or_default(),
+        )
+    })
 }
 
 #[derive(Serialize)]
@@ -261,8 +338,13 @@ pub(super) struct ScheduleRow {
     depends_on: Option<Vec<String>>,
 }
 
-/// The schedules of one job that were created over HTTP. Retries and retention come from the definition.
-pub(super) fn schedules(jobs: &Jobs, job: &FunctionId, definition: &Definition) -> Result<Vec<ScheduleRow>, Rejection> {
+/// The schedules of one job that were created over HTTP. Retries and retention come from the
+/// definition.
+pub(super) fn schedules(
+    jobs: &Jobs,
+    job: &FunctionId,
+    definition: &Definition,
+) -> Result<Vec<ScheduleRow>, Rejection> {
     let view = jobs.store.jobs().map_err(store_rejection)?;
     let spec = &definition.spec;
     let row = |(id, _, request): (ScheduleId, &JobSchedule, ScheduleRequest)| ScheduleRow {

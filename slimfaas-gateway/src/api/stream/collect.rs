@@ -1,4 +1,5 @@
-//! Reads what the status stream shows. It reads the store too, so it runs outside the threads that carry traffic.
+//! Reads what the status stream shows. It reads the store too, so it runs outside the threads that
+//! carry traffic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use crate::api::jobs::views::{self, JobStatus};
 use crate::history::{History, ReplicaStep};
 use crate::jobs::handle::Jobs;
 
-/// Recheck interval for dependencies: those that are not functions change without a change of the table.
+/// Recheck interval for dependencies: those that are not functions change without a change of the
+/// table.
 const DEPENDENCIES_EVERY: Duration = Duration::from_secs(5);
 
 /// Refresh interval for jobs, whose schedules show their next execution.
@@ -104,11 +106,15 @@ struct Cached<T> {
 
 impl<T> Cached<T> {
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {
-        self.at.is_none_or(|at| now.saturating_duration_since(at) >= age)
+        self.at
+            .is_none_or(|at| now.saturating_duration_since(at) >= age)
     }
 
     fn set(&mut self, value: T, now: Instant) {
-        *self = Self { value, at: Some(now) };
+        *self = Self {
+            value,
+            at: Some(now),
+        };
     }
 }
 
@@ -124,7 +130,10 @@ impl StatusCollector {
             part: HourPart::default(),
             part_began: clock::now(),
             unmet: Cached::default(),
-            jobs: Cached { value: Arc::from([]), at: None },
+            jobs: Cached {
+                value: Arc::from([]),
+                at: None,
+            },
             jobs_version: None,
             jobs_runs: None,
         }
@@ -134,19 +143,37 @@ impl StatusCollector {
         self.sources.has_pages
     }
 
-    /// Reads the counters of requests. Without viewers nothing else is read, so that rates are right for the first one.
+    /// Reads the counters of requests. Without viewers nothing else is read, so that rates are
+    /// right for the first one.
     pub(super) fn follow_requests(&mut self) {
         let now = clock::now();
-        self.covered.advance(now.saturating_duration_since(self.followed.replace(now).unwrap_or(now)));
-        let (mut requests, mut calls) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.calls));
-        for function in self.sources.table.view().iter().filter(|function| function.live.was_used()) {
+        self.covered
+            .advance(now.saturating_duration_since(self.followed.replace(now).unwrap_or(now)));
+        let (mut requests, mut calls) = (
+            std::mem::take(&mut self.requests),
+            std::mem::take(&mut self.calls),
+        );
+        for function in self
+            .sources
+            .table
+            .view()
+            .iter()
+            .filter(|function| function.live.was_used())
+        {
             let live = &function.live;
             let mut recent = requests.remove(&function.id).unwrap_or_default();
             let [.., errors] = live.statuses.read();
             self.part.requests += recent.follow(&live.durations.read(), errors, self.covered);
-            self.part.cold_starts += recent.follow_starts(live.cold_starts.load(std::sync::atomic::Ordering::Relaxed));
+            self.part.cold_starts +=
+                recent.follow_starts(live.cold_starts.load(std::sync::atomic::Ordering::Relaxed));
             self.requests.insert(function.id.clone(), recent);
-            for Calls { source, calls: total, errors, .. } in live.callers.read() {
+            for Calls {
+                source,
+                calls: total,
+                errors,
+                ..
+            } in live.callers.read()
+            {
                 let key = (function.id.clone(), source);
                 let mut recent = calls.remove(&key).unwrap_or_default();
                 recent.follow(total, errors, self.covered);
@@ -169,16 +196,28 @@ impl StatusCollector {
         let view = Guard::into_inner(self.sources.table.view());
         self.check_dependencies(&view, now);
         let mut queues = self.read_queues();
-        let functions: Vec<FunctionRow> =
-            view.functions().iter().map(|function| self.function(function, queues.remove(&function.id))).collect();
+        let functions: Vec<FunctionRow> = view
+            .functions()
+            .iter()
+            .map(|function| self.function(function, queues.remove(&function.id)))
+            .collect();
         let edges = self.edges(&view);
         let summary = self.summary(&functions, &edges, now);
-        StatusReading { functions, edges, gateways: self.gateways(), jobs: self.read_jobs(now), summary }
+        StatusReading {
+            functions,
+            edges,
+            gateways: self.gateways(),
+            jobs: self.read_jobs(now),
+            summary,
+        }
     }
 
     fn check_dependencies(&mut self, view: &View, now: Instant) {
         if self.unmet.is_older_than(DEPENDENCIES_EVERY, now) {
-            self.unmet.set(dependency_problems(view.functions(), &*self.sources.cluster), now);
+            self.unmet.set(
+                dependency_problems(view.functions(), &*self.sources.cluster),
+                now,
+            );
         }
     }
 
@@ -193,7 +232,11 @@ impl StatusCollector {
             protection,
             in_flight: live.in_flight(),
             waiting: live.waiting(),
-            rates: self.requests.get(id).map(|recent| recent.rates(self.covered)).unwrap_or_default(),
+            rates: self
+                .requests
+                .get(id)
+                .map(|recent| recent.rates(self.covered))
+                .unwrap_or_default(),
             cold_start: self.sources.history.cold_start(id),
             steps: self.sources.history.steps(id),
             queue,
@@ -202,12 +245,21 @@ impl StatusCollector {
     }
 
     fn read_queues(&self) -> BTreeMap<FunctionId, QueueRow> {
-        let Some(store) = &self.sources.store else { return BTreeMap::new() };
+        let Some(store) = &self.sources.store else {
+            return BTreeMap::new();
+        };
         // Failures of the store are reported elsewhere. Its time is not the clock's.
         let (now, log_now) = (clock::unix_millis(), store.time_ms());
-        let oldest = BTreeMap::from_iter(store.try_read(Store::all_oldest_ready_ms).unwrap_or_default());
+        let oldest = BTreeMap::from_iter(
+            store
+                .try_read(Store::all_oldest_ready_ms)
+                .unwrap_or_default(),
+        );
         let row = |queue: FunctionQueue| {
-            let age = |ms: &u64| Age { at: now.saturating_sub(log_now.saturating_sub(*ms)), now };
+            let age = |ms: &u64| Age {
+                at: now.saturating_sub(log_now.saturating_sub(*ms)),
+                now,
+            };
             let row = QueueRow {
                 ready: queue.ready,
                 running: queue.running + queue.accepted,
@@ -225,7 +277,9 @@ impl StatusCollector {
             (queue.id, row)
         };
         let mut rows: BTreeMap<_, _> = store.queues().into_iter().map(row).collect();
-        for (id, callbacks) in Vec::from_iter(rows.extract_if(.., |id, _| id.is_part(StoredPart::Callbacks))) {
+        for (id, callbacks) in
+            Vec::from_iter(rows.extract_if(.., |id, _| id.is_part(StoredPart::Callbacks)))
+        {
             rows.entry(id.owner()).or_default().callbacks = Some(Box::new(callbacks));
         }
         rows
@@ -233,7 +287,10 @@ impl StatusCollector {
 
     fn edges(&self, view: &View) -> Vec<EdgeRow> {
         let (now, tick) = (clock::unix_millis(), Tick::of(clock::now()));
-        let age = |last: Tick| Age { at: now.saturating_sub(tick.0.saturating_sub(last.0)), now };
+        let age = |last: Tick| Age {
+            at: now.saturating_sub(tick.0.saturating_sub(last.0)),
+            now,
+        };
         let mut edges = Vec::new();
         for function in view.iter().filter(|function| function.live.was_used()) {
             for calls in function.live.callers.read() {
@@ -242,10 +299,20 @@ impl StatusCollector {
                     CallSource::Workload(workload) => workload.to_string(),
                     CallSource::Others => "(others)".to_owned(),
                 };
-                let recent = self.calls.get(&(function.id.clone(), calls.source)).copied().unwrap_or_default();
+                let recent = self
+                    .calls
+                    .get(&(function.id.clone(), calls.source))
+                    .copied()
+                    .unwrap_or_default();
                 let (requests_per_second, error_ratio) = recent.rates(self.covered);
                 let (target, last_seconds) = (function.id.to_string(), age(calls.last));
-                edges.push(EdgeRow { source, target, requests_per_second, error_ratio, last_seconds });
+                edges.push(EdgeRow {
+                    source,
+                    target,
+                    requests_per_second,
+                    error_ratio,
+                    last_seconds,
+                });
             }
         }
         edges.sort_by(|one, other| (&one.source, &one.target).cmp(&(&other.source, &other.target)));
@@ -254,13 +321,19 @@ impl StatusCollector {
 
     fn read_jobs(&mut self, now: Instant) -> Arc<[JobStatus]> {
         if let Some(jobs) = &self.sources.jobs {
-            let (version, runs) = (jobs.store.try_read(Store::jobs_version), jobs.runner.runs().borrow().clone());
+            let (version, runs) = (
+                jobs.store.try_read(Store::jobs_version),
+                jobs.runner.runs().borrow().clone(),
+            );
             let is_known = version == self.jobs_version
                 && runs.as_ref().map(Arc::as_ptr) == self.jobs_runs.as_ref().map(Arc::as_ptr)
                 && !self.jobs.is_older_than(JOBS_EVERY, now);
             // An unavailable store keeps its last status.
             if !is_known && let Some(view) = jobs.store.try_read(Store::jobs) {
-                self.jobs.set(views::status(jobs, &view, &Audience::Unrestricted).into(), now);
+                self.jobs.set(
+                    views::status(jobs, &view, &Audience::Unrestricted).into(),
+                    now,
+                );
                 (self.jobs_version, self.jobs_runs) = (version, runs);
             }
         }
@@ -269,26 +342,46 @@ impl StatusCollector {
 
     fn gateways(&self) -> Vec<GatewayRow> {
         let sources = &self.sources;
-        let role = sources.store.as_ref().map(|store| store.role().borrow().clone());
+        let role = sources
+            .store
+            .as_ref()
+            .map(|store| store.role().borrow().clone());
         let lags = sources.store.as_ref().map(Store::lags).unwrap_or_default();
         let status = sources.store.as_ref().map(Store::status);
-        let reports = sources.store.as_ref().map(Store::peer_statuses).unwrap_or_default();
+        let reports = sources
+            .store
+            .as_ref()
+            .map(Store::peer_statuses)
+            .unwrap_or_default();
         let problems = |status: Option<&MemberStatus>| -> Vec<&'static str> {
-            status.into_iter().flat_map(|status| &status.problems).map(|problem| problem.kind.as_str()).collect()
+            status
+                .into_iter()
+                .flat_map(|status| &status.problems)
+                .map(|problem| problem.kind.as_str())
+                .collect()
         };
         let role_of = |name: &str| match role.as_ref().and_then(|role| role.leader.as_deref()) {
             Some(leader) if leader == name => "Leader",
             Some(_) => "Follower",
             None => "Unknown",
         };
-        let peers = sources.peers.as_ref().map(|peers| Arc::clone(&peers.borrow()));
-        let others = peers.iter().flat_map(|peers| peers.iter()).filter(|peer| peer.name != sources.name);
+        let peers = sources
+            .peers
+            .as_ref()
+            .map(|peers| Arc::clone(&peers.borrow()));
+        let others = peers
+            .iter()
+            .flat_map(|peers| peers.iter())
+            .filter(|peer| peer.name != sources.name);
         let other = |peer: &Peer| GatewayRow {
             name: peer.name.to_string(),
             role: role_of(&peer.name),
             is_self: false,
             log: None,
-            behind: lags.iter().find(|(name, _)| *name == peer.name).map(|(_, lag)| *lag),
+            behind: lags
+                .iter()
+                .find(|(name, _)| *name == peer.name)
+                .map(|(_, lag)| *lag),
             disk_used: None,
             callers: None,
             port: None,
@@ -305,7 +398,9 @@ impl StatusCollector {
             role: role_of(&sources.name),
             is_self: true,
             log: role.as_ref().map(|role| role.last_log),
-            behind: role.as_ref().map(|role| role.last_log.saturating_sub(role.last_applied)),
+            behind: role
+                .as_ref()
+                .map(|role| role.last_log.saturating_sub(role.last_applied)),
             disk_used: status.as_ref().and_then(|status| self.disk_used(status)),
             callers: match sources.table.agents.kernel_identifies_callers() {
                 Some(true) => Some("kernel"),
@@ -331,38 +426,72 @@ impl StatusCollector {
         let mut all = RecentRequests::default();
         self.requests.values().for_each(|recent| all.add(recent));
         let rates = all.rates(self.covered);
-        let per_second =
-            |part: &HourPart, time: Duration| rounded(part.requests as f64 / time.as_secs_f64().max(1.0), 1);
+        let per_second = |part: &HourPart, time: Duration| {
+            rounded(part.requests as f64 / time.as_secs_f64().max(1.0), 1)
+        };
         let present = per_second(&self.part, now.saturating_duration_since(self.part_began));
-        let inside: f64 =
-            edges.iter().filter(|edge| edge.source != "outside").map(|edge| edge.requests_per_second).sum();
+        let inside: f64 = edges
+            .iter()
+            .filter(|edge| edge.source != "outside")
+            .map(|edge| edge.requests_per_second)
+            .sum();
         let called: f64 = edges.iter().map(|edge| edge.requests_per_second).sum();
         let own = || functions.iter().filter_map(|row| row.queue.as_ref());
         let queues = || own().chain(own().filter_map(|queue| queue.callbacks.as_deref()));
-        let oldest = queues().filter_map(|queue| queue.oldest_seconds).min_by_key(|age| age.at);
-        let sleep = functions.iter().map(|row| Sleep::of(row, row.now / 1000)).fold(Sleep::default(), Sleep::and);
+        let oldest = queues()
+            .filter_map(|queue| queue.oldest_seconds)
+            .min_by_key(|age| age.at);
+        let sleep = functions
+            .iter()
+            .map(|row| Sleep::of(row, row.now / 1000))
+            .fold(Sleep::default(), Sleep::and);
         Summary {
             functions: functions.len(),
-            ready: functions.iter().filter(|row| row.function.replicas_ready() > 0).count(),
-            attention: functions.iter().filter(|row| row.verdict.state == FunctionState::Attention).count(),
+            ready: functions
+                .iter()
+                .filter(|row| row.function.replicas_ready() > 0)
+                .count(),
+            attention: functions
+                .iter()
+                .filter(|row| row.verdict.state == FunctionState::Attention)
+                .count(),
             requests_per_second: rates.per_second,
             // An empty sum of floats is -0.
-            inside_ratio: if inside > 0.0 { rounded(inside / called, 2) } else { 0.0 },
+            inside_ratio: if inside > 0.0 {
+                rounded(inside / called, 2)
+            } else {
+                0.0
+            },
             p95_ms: rates.p95_ms,
             error_ratio: rates.error_ratio,
             errors: (rates.per_second * rates.error_ratio * 60.0).round() as u64,
-            cold_starts: self.hour.iter().chain([&self.part]).map(|part| part.cold_starts).sum(),
-            queued: queues().map(|queue| queue.ready + queue.running + queue.waiting).sum(),
+            cold_starts: self
+                .hour
+                .iter()
+                .chain([&self.part])
+                .map(|part| part.cold_starts)
+                .sum(),
+            queued: queues()
+                .map(|queue| queue.ready + queue.running + queue.waiting)
+                .sum(),
             oldest_seconds: oldest,
             dead_letters: queues().map(|queue| queue.dead).sum(),
             saved_pod_hours: rounded(sleep.saved_secs as f64 / 3600.0, 1),
-            saved_requests: functions.iter().map(|row| row.function.saved_requests()).sum(),
+            saved_requests: functions
+                .iter()
+                .map(|row| row.function.saved_requests())
+                .sum(),
             asleep_ratio: if sleep.total_secs > 0 {
                 rounded(sleep.asleep_secs as f64 / sleep.total_secs as f64, 2)
             } else {
                 0.0
             },
-            requests: self.hour.iter().map(|part| per_second(part, PART)).chain([present]).collect(),
+            requests: self
+                .hour
+                .iter()
+                .map(|part| per_second(part, PART))
+                .chain([present])
+                .collect(),
         }
     }
 }
@@ -383,13 +512,22 @@ impl Sleep {
 
     fn during(steps: &[ReplicaStep], replicas_at_start: u32, now_secs: u64) -> Self {
         let day = now_secs.saturating_sub(DAY_SECS);
-        let ends = steps.iter().skip(1).map(|next| u64::from(next.at)).chain([now_secs]);
+        let ends = steps
+            .iter()
+            .skip(1)
+            .map(|next| u64::from(next.at))
+            .chain([now_secs]);
         let mut sleep = Self::default();
         for (step, end) in steps.iter().zip(ends) {
             let secs = end.saturating_sub(u64::from(step.at).max(day));
             sleep.total_secs += secs;
-            sleep.asleep_secs += if step.ready == 0 && step.requested == 0 { secs } else { 0 };
-            sleep.saved_secs += secs * u64::from(replicas_at_start.saturating_sub(step.ready.into()));
+            sleep.asleep_secs += if step.ready == 0 && step.requested == 0 {
+                secs
+            } else {
+                0
+            };
+            sleep.saved_secs +=
+                secs * u64::from(replicas_at_start.saturating_sub(step.ready.into()));
         }
         sleep
     }
@@ -409,14 +547,34 @@ mod tests {
 
     #[test]
     fn sleep_saves_the_replicas_that_would_run() {
-        let step = |at, requested, ready| ReplicaStep { at, requested, ready, failing: false };
+        let step = |at, requested, ready| ReplicaStep {
+            at,
+            requested,
+            ready,
+            failing: false,
+        };
         let day = u32::try_from(DAY_SECS).expect("it is small");
         // Asleep for an hour, then one of two replicas, then both.
-        let steps = [step(day, 0, 0), step(day + 3600, 2, 1), step(day + 3700, 2, 2)];
-        let expected = Sleep { total_secs: 4000, asleep_secs: 3600, saved_secs: 2 * 3600 + 100 };
+        let steps = [
+            step(day, 0, 0),
+            step(day + 3600, 2, 1),
+            step(day + 3700, 2, 2),
+        ];
+        let expected = Sleep {
+            total_secs: 4000,
+            asleep_secs: 3600,
+            saved_secs: 2 * 3600 + 100,
+        };
         assert_eq!(Sleep::during(&steps, 2, DAY_SECS + 4000), expected);
         // Only the last day counts.
         let long = Sleep::during(&steps[..1], 1, 3 * DAY_SECS);
-        assert_eq!(long, Sleep { total_secs: DAY_SECS, asleep_secs: DAY_SECS, saved_secs: DAY_SECS });
+        assert_eq!(
+            long,
+            Sleep {
+                total_secs: DAY_SECS,
+                asleep_secs: DAY_SECS,
+                saved_secs: DAY_SECS
+            }
+        );
     }
 }

@@ -20,7 +20,10 @@ pub(super) struct Diff<'a, T: Entry> {
 
 impl<'a, T: Entry> Diff<'a, T> {
     pub(super) fn between(before: &'a [T], now: &'a [T]) -> Self {
-        let mut diff = Self { changed: Vec::new(), removed: Vec::new() };
+        let mut diff = Self {
+            changed: Vec::new(),
+            removed: Vec::new(),
+        };
         let (mut before, mut now) = (before.iter().peekable(), now.iter().peekable());
         loop {
             let order = match (before.peek(), now.peek()) {

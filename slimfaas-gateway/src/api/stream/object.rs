@@ -1,7 +1,7 @@
 //! The status object: the fields of SlimFaas (.NET), and those of the dashboard.
 //!
-//! Rows are compared with those of the message before. Ages are kept as instants, so that the passing of time alone is
-//! no change.
+//! Rows are compared with those of the message before. Ages are kept as instants, so that the
+//! passing of time alone is no change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use slimfaas_model::resources::Resources;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::service::ServiceStatus;
 use slimfaas_model::spec::{
-    CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior, ScaleSpec, ScheduledCall,
+    CONCURRENCY_DEFAULT, CallPolicy, Dependency, DurableSpec, FunctionSpec, ScaleBehavior,
+    ScaleSpec, ScheduledCall,
 };
 use slimfaas_model::visibility::Visibility;
 use slimfaas_scaler::explain::Explanation;
@@ -54,7 +55,8 @@ pub(super) struct FunctionRow {
     pub(super) verdict: Explanation,
     /// Problems with its dependencies.
     pub(super) unmet: Vec<Problem>,
-    /// Generation of the protection status and the denials. A changed row makes the dashboard load them again.
+    /// Generation of the protection status and the denials. A changed row makes the dashboard load
+    /// them again.
     pub(super) protection: u64,
     pub(super) in_flight: u32,
     pub(super) waiting: u32,
@@ -77,12 +79,18 @@ impl PartialEq for FunctionRow {
         // A changed function is another object.
         Arc::ptr_eq(&self.function, &other.function)
             && (self.verdict.state, &self.verdict.text, self.verdict.since)
-                == (other.verdict.state, &other.verdict.text, other.verdict.since)
+                == (
+                    other.verdict.state,
+                    &other.verdict.text,
+                    other.verdict.since,
+                )
             && is_close
             && self.unmet == other.unmet
             && self.protection == other.protection
-            && (self.in_flight, self.waiting, self.rates) == (other.in_flight, other.waiting, other.rates)
-            && (self.cold_start, &self.steps, &self.queue) == (other.cold_start, &other.steps, &other.queue)
+            && (self.in_flight, self.waiting, self.rates)
+                == (other.in_flight, other.waiting, other.rates)
+            && (self.cold_start, &self.steps, &self.queue)
+                == (other.cold_start, &other.steps, &other.queue)
     }
 }
 
@@ -261,8 +269,16 @@ pub(super) struct NodeObject<'a> {
 
 impl<'a> NodeObject<'a> {
     pub(super) fn of(gateway: &'a GatewayRow) -> Self {
-        let status = if gateway.is_ready { "Running" } else { "Starting" };
-        Self { name: &gateway.name, status, role: gateway.role }
+        let status = if gateway.is_ready {
+            "Running"
+        } else {
+            "Starting"
+        };
+        Self {
+            name: &gateway.name,
+            status,
+            role: gateway.role,
+        }
     }
 }
 
@@ -282,15 +298,28 @@ impl DurableObject {
             None => url.to_string(),
         });
         let schedules = spec.schedules.iter().map(|call| {
-            let path = call.path.as_ref().and_then(|target| target.split('?').next()).map(str::to_owned);
-            ScheduledCall { path, body: None, ..call.clone() }
+            let path = call
+                .path
+                .as_ref()
+                .and_then(|target| target.split('?').next())
+                .map(str::to_owned);
+            ScheduledCall {
+                path,
+                body: None,
+                ..call.clone()
+            }
         });
         let result_ttl_seconds = spec.result_ttl.as_secs();
-        Self { result_ttl_seconds, callback_targets: targets.collect(), schedules: schedules.collect() }
+        Self {
+            result_ttl_seconds,
+            callback_targets: targets.collect(),
+            schedules: schedules.collect(),
+        }
     }
 }
 
-/// The serialized form of a function. Without a token, only the fields of [`FunctionObject::public`] have values.
+/// The serialized form of a function. Without a token, only the fields of
+/// [`FunctionObject::public`] have values.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct FunctionObject<'a> {
@@ -390,8 +419,12 @@ impl<'a> FunctionObject<'a> {
             replicas_at_start: spec.replicas_at_start,
             timeout_second_before_set_replicas_min: spec.idle_timeout.as_secs(),
             number_parallel_request: spec.concurrency.per_function.unwrap_or(CONCURRENCY_DEFAULT),
-            number_parallel_request_per_pod: spec.concurrency.per_pod.unwrap_or(CONCURRENCY_DEFAULT),
-            durable: (spec.durable != DurableSpec::default()).then(|| DurableObject::of(&spec.durable)),
+            number_parallel_request_per_pod: spec
+                .concurrency
+                .per_pod
+                .unwrap_or(CONCURRENCY_DEFAULT),
+            durable: (spec.durable != DurableSpec::default())
+                .then(|| DurableObject::of(&spec.durable)),
             schedule: spec.schedule.as_ref().map(ScheduleObject::of),
             scale: spec.scale.as_ref().map(ScaleObject::of),
             retry: Some(RetryObject {
@@ -399,10 +432,16 @@ impl<'a> FunctionObject<'a> {
                 default_publish: PolicyObject::of(&spec.publish_calls),
             }),
             subscribe_events: events
-                .map(|event| EventObject { name: &event.event, visibility: visibility(event.visibility) })
+                .map(|event| EventObject {
+                    name: &event.event,
+                    visibility: visibility(event.visibility),
+                })
                 .collect(),
             paths_start_with_visibility: paths
-                .map(|rule| PathObject { path: rule.prefix.to_string(), visibility: visibility(rule.visibility) })
+                .map(|rule| PathObject {
+                    path: rule.prefix.to_string(),
+                    visibility: visibility(rule.visibility),
+                })
                 .collect(),
             depends_on: depends_on.collect(),
             ..self
@@ -505,7 +544,10 @@ impl ScheduleObject {
         let time = |time: chrono::NaiveTime| time.format("%H:%M").to_string();
         let timeouts = schedule.entries.iter().map(|entry| TimeoutObject {
             time: time(entry.from),
-            value: entry.overrides.idle_timeout.map(|timeout| timeout.as_secs()),
+            value: entry
+                .overrides
+                .idle_timeout
+                .map(|timeout| timeout.as_secs()),
             min_idle_replicas: entry.overrides.replicas_min,
             min_active_replicas: entry.overrides.replicas_at_start,
         });
@@ -581,9 +623,14 @@ impl<'a> ScaleObject<'a> {
         });
         Self {
             replica_max: scale.replicas_max,
-            scrape_interval_milliseconds: scale.scrape_interval.map(|interval| interval.as_millis()),
+            scrape_interval_milliseconds: scale
+                .scrape_interval
+                .map(|interval| interval.as_millis()),
             triggers: triggers.collect(),
-            behavior: BehaviorObject { scale_up: direction(&scale.scale_up), scale_down: direction(&scale.scale_down) },
+            behavior: BehaviorObject {
+                scale_up: direction(&scale.scale_up),
+                scale_down: direction(&scale.scale_down),
+            },
         }
     }
 }
@@ -594,8 +641,33 @@ mod tests {
 
     #[test]
     fn time_alone_changes_nothing() {
-        assert_eq!(Age { at: 1000, now: 5000 }, Age { at: 1000, now: 9000 });
-        assert_ne!(Age { at: 1000, now: 5000 }, Age { at: 2000, now: 5000 });
-        assert_eq!(serde_json::to_string(&Age { at: 1000, now: 5999 }).expect("a number"), "4");
+        assert_eq!(
+            Age {
+                at: 1000,
+                now: 5000
+            },
+            Age {
+                at: 1000,
+                now: 9000
+            }
+        );
+        assert_ne!(
+            Age {
+                at: 1000,
+                now: 5000
+            },
+            Age {
+                at: 2000,
+                now: 5000
+            }
+        );
+        assert_eq!(
+            serde_json::to_string(&Age {
+                at: 1000,
+                now: 5999
+            })
+            .expect("a number"),
+            "4"
+        );
     }
 }

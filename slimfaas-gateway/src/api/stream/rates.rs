@@ -25,7 +25,11 @@ impl Covered {
     }
 
     fn per_second(self, recent: f64) -> f64 {
-        if self.seconds > 0.0 { recent / self.seconds } else { 0.0 }
+        if self.seconds > 0.0 {
+            recent / self.seconds
+        } else {
+            0.0
+        }
     }
 }
 
@@ -41,7 +45,10 @@ impl RecentCount {
     fn follow(&mut self, total: u64, covered: Covered) -> u64 {
         // A counter starts again if its function was deleted and created.
         let new = total.checked_sub(self.total).unwrap_or(total);
-        *self = Self { total, recent: self.recent * covered.kept + new as f64 };
+        *self = Self {
+            total,
+            recent: self.recent * covered.kept + new as f64,
+        };
         new
     }
 }
@@ -54,7 +61,8 @@ pub(super) struct RecentRequests {
     cold_starts: u64,
 }
 
-/// Request rates of one function or of all. They are rounded, so that a quiet function soon stops changing.
+/// Request rates of one function or of all. They are rounded, so that a quiet function soon stops
+/// changing.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct RequestRates {
     pub(super) per_second: f64,
@@ -67,7 +75,11 @@ impl RecentRequests {
     /// Returns the number of new requests.
     pub(super) fn follow(&mut self, durations: &[u64], errors: u64, covered: Covered) -> u64 {
         self.errors.follow(errors, covered);
-        self.durations.iter_mut().zip(durations).map(|(recent, total)| recent.follow(*total, covered)).sum()
+        self.durations
+            .iter_mut()
+            .zip(durations)
+            .map(|(recent, total)| recent.follow(*total, covered))
+            .sum()
     }
 
     /// Returns the number of new cold starts.
@@ -127,7 +139,11 @@ impl RecentCalls {
     /// Returns the calls per second, and the fraction that failed.
     pub(super) fn rates(&self, covered: Covered) -> (f64, f64) {
         let per_second = rounded(covered.per_second(self.calls.recent), 2);
-        let ratio = if per_second > 0.0 { self.errors.recent / self.calls.recent } else { 0.0 };
+        let ratio = if per_second > 0.0 {
+            self.errors.recent / self.calls.recent
+        } else {
+            0.0
+        };
         (per_second, rounded(ratio.min(1.0), 3))
     }
 }
@@ -142,8 +158,14 @@ pub(super) fn rounded(number: f64, decimals: i32) -> f64 {
 mod tests {
     use super::*;
 
-    /// `per_second` requests in the bucket up to 8 ms, every tenth of which fails, for so many seconds.
-    fn after(seconds: u64, per_second: u64, requests: &mut RecentRequests, covered: &mut Covered) -> RequestRates {
+    /// `per_second` requests in the bucket up to 8 ms, every tenth of which fails, for so many
+    /// seconds.
+    fn after(
+        seconds: u64,
+        per_second: u64,
+        requests: &mut RecentRequests,
+        covered: &mut Covered,
+    ) -> RequestRates {
         for _ in 0..seconds {
             covered.advance(Duration::from_secs(1));
             let mut totals = requests.durations.map(|count| count.total);
@@ -158,12 +180,23 @@ mod tests {
     fn follows_the_rate_and_forgets_it() {
         let (mut requests, mut covered) = (RecentRequests::default(), Covered::default());
         assert_eq!(requests.rates(covered), RequestRates::default());
-        let expected = RequestRates { per_second: 100.0, error_ratio: 0.1, p95_ms: Some(8) };
-        assert_eq!(after(1, 100, &mut requests, &mut covered), expected, "also after the first second");
+        let expected = RequestRates {
+            per_second: 100.0,
+            error_ratio: 0.1,
+            p95_ms: Some(8),
+        };
+        assert_eq!(
+            after(1, 100, &mut requests, &mut covered),
+            expected,
+            "also after the first second"
+        );
         assert_eq!(after(200, 100, &mut requests, &mut covered), expected);
         let later = after(30, 0, &mut requests, &mut covered);
         assert!((30.0..40.0).contains(&later.per_second), "{later:?}");
-        assert_eq!(after(300, 0, &mut requests, &mut covered), RequestRates::default());
+        assert_eq!(
+            after(300, 0, &mut requests, &mut covered),
+            RequestRates::default()
+        );
     }
 
     #[test]
@@ -188,6 +221,13 @@ mod tests {
         after(10, 50, &mut one, &mut covered);
         all.add(&one);
         all.add(&one);
-        assert_eq!(all.rates(covered), RequestRates { per_second: 100.0, error_ratio: 0.1, p95_ms: Some(8) });
+        assert_eq!(
+            all.rates(covered),
+            RequestRates {
+                per_second: 100.0,
+                error_ratio: 0.1,
+                p95_ms: Some(8)
+            }
+        );
     }
 }

@@ -24,15 +24,32 @@ const NOW: u64 = 1_767_225_600_000;
 
 fn pod(name: &str, state: PodState, message: Option<&str>) -> Pod {
     let url = Some(BaseUrl::http(Address::Socket(([10, 1, 2, 3], 8080).into())));
-    Pod { name: name.into(), url, direct_url: None, state, message: message.map(Into::into) }
+    Pod {
+        name: name.into(),
+        url,
+        direct_url: None,
+        state,
+        message: message.map(Into::into),
+    }
 }
 
-fn report(name: &str, visibility: Visibility, replicas_requested: u32, pods: Vec<Pod>) -> FunctionReport {
+fn report(
+    name: &str,
+    visibility: Visibility,
+    replicas_requested: u32,
+    pods: Vec<Pod>,
+) -> FunctionReport {
     let spec = FunctionSpec {
         default_visibility: visibility,
         depends_on: vec![Dependency::Workload("stock".to_owned())],
-        subscribe_events: vec![EventSubscription { event: "paid".to_owned(), visibility: Visibility::Private }],
-        path_rules: vec![PathRule { prefix: PathPrefix::new("/admin"), visibility: Visibility::Private }],
+        subscribe_events: vec![EventSubscription {
+            event: "paid".to_owned(),
+            visibility: Visibility::Private,
+        }],
+        path_rules: vec![PathRule {
+            prefix: PathPrefix::new("/admin"),
+            visibility: Visibility::Private,
+        }],
         ..FunctionSpec::default()
     };
     FunctionReport {
@@ -51,18 +68,38 @@ fn report(name: &str, visibility: Visibility, replicas_requested: u32, pods: Vec
 /// A public function that is up, and a private one that cannot start.
 fn reading() -> StatusReading {
     let table = Table::new("shop");
-    table.put(report("catalog", Visibility::Public, 1, vec![pod("catalog-7c9d", PodState::Ready, None)]));
+    table.put(report(
+        "catalog",
+        Visibility::Public,
+        1,
+        vec![pod("catalog-7c9d", PodState::Ready, None)],
+    ));
     let failed = PodState::Failed("ImagePullBackOff".to_owned());
-    table.put(report("reports", Visibility::Private, 1, vec![pod("reports-5f6b", failed, Some("not found"))]));
+    table.put(report(
+        "reports",
+        Visibility::Private,
+        1,
+        vec![pod("reports-5f6b", failed, Some("not found"))],
+    ));
     let row = |name: &str, state, text: &str| FunctionRow {
         function: table.view().route(name).cloned().expect("it was put"),
         now: NOW,
-        verdict: Explanation { state, concern: None, text: text.to_owned(), since: Some(NOW - 60_000), until: None },
+        verdict: Explanation {
+            state,
+            concern: None,
+            text: text.to_owned(),
+            since: Some(NOW - 60_000),
+            until: None,
+        },
         unmet: vec![Problem::new("SlimFaas/DependsOn", "there is no stock")],
         protection: 0,
         in_flight: 5,
         waiting: 0,
-        rates: RequestRates { per_second: 118.2, error_ratio: 0.001, p95_ms: Some(41) },
+        rates: RequestRates {
+            per_second: 118.2,
+            error_ratio: 0.001,
+            p95_ms: Some(41),
+        },
         cold_start: None,
         steps: vec![ReplicaStep {
             at: u32::try_from(NOW / 1000 - 60).expect("32 bits"),
@@ -75,7 +112,10 @@ fn reading() -> StatusReading {
             running: 1,
             waiting: 0,
             dead: 2,
-            oldest_seconds: Some(Age { at: NOW - 42_000, now: NOW }),
+            oldest_seconds: Some(Age {
+                at: NOW - 42_000,
+                now: NOW,
+            }),
             bytes: 4096,
             delayed: 4,
             ..QueueRow::default()
@@ -83,15 +123,26 @@ fn reading() -> StatusReading {
     };
     StatusReading {
         functions: vec![
-            row("catalog", FunctionState::Awake, "Busy: 5 requests in flight."),
-            row("reports", FunctionState::Attention, "Cannot start for 1 min: image example/reports:2.4 not found."),
+            row(
+                "catalog",
+                FunctionState::Awake,
+                "Busy: 5 requests in flight.",
+            ),
+            row(
+                "reports",
+                FunctionState::Attention,
+                "Cannot start for 1 min: image example/reports:2.4 not found.",
+            ),
         ],
         edges: vec![EdgeRow {
             source: "shop/web".to_owned(),
             target: "shop/catalog".to_owned(),
             requests_per_second: 96.0,
             error_ratio: 0.0,
-            last_seconds: Age { at: NOW - 1000, now: NOW },
+            last_seconds: Age {
+                at: NOW - 1000,
+                now: NOW,
+            },
         }],
         gateways: vec![GatewayRow {
             name: "slimfaas-0".into(),
@@ -107,19 +158,37 @@ fn reading() -> StatusReading {
             is_ready: true,
         }],
         jobs: Arc::from([]),
-        summary: Summary { functions: 2, ready: 1, attention: 1, requests: vec![118.2], ..Summary::default() },
+        summary: Summary {
+            functions: 2,
+            ready: 1,
+            attention: 1,
+            requests: vec![118.2],
+            ..Summary::default()
+        },
     }
 }
 
 #[test]
 fn state_has_dotnet_and_dashboard_fields() {
-    insta::assert_snapshot!(serde_json::to_string_pretty(&reading().state(true)).expect("it serializes"));
+    insta::assert_snapshot!(
+        serde_json::to_string_pretty(&reading().state(true)).expect("it serializes")
+    );
 }
 
 #[test]
 fn anonymous_state_has_public_functions_and_nothing_of_the_cluster() {
     let text = serde_json::to_string_pretty(&reading().public_state(true)).expect("it serializes");
-    for hidden in ["reports", "10.1.2.3", "example/", "7c9d", "slimfaas-0", "stock", "paid", "admin", "web"] {
+    for hidden in [
+        "reports",
+        "10.1.2.3",
+        "example/",
+        "7c9d",
+        "slimfaas-0",
+        "stock",
+        "paid",
+        "admin",
+        "web",
+    ] {
         assert!(!text.contains(hidden), "{hidden}: {text}");
     }
     insta::assert_snapshot!(text);
@@ -137,7 +206,12 @@ impl Scene {
     fn new(functions: usize) -> Self {
         let table = Table::new("shop");
         for number in 0..functions {
-            table.put(report(&format!("f{number:04}"), Visibility::Public, 0, Vec::new()));
+            table.put(report(
+                &format!("f{number:04}"),
+                Visibility::Public,
+                0,
+                Vec::new(),
+            ));
         }
         let sources = StatusSources {
             history: History::new(&table, usize::MAX),
@@ -153,15 +227,31 @@ impl Scene {
             volume_bytes: None,
             has_pages: true,
         };
-        let options =
-            DashboardOptions { viewers: 100, interval: Duration::from_secs(1), ..DashboardOptions::default() };
-        let (stream, StatusWorker { joining, broadcast, .. }) = channel(sources, &options);
-        Self { table, stream, joining, broadcast }
+        let options = DashboardOptions {
+            viewers: 100,
+            interval: Duration::from_secs(1),
+            ..DashboardOptions::default()
+        };
+        let (
+            stream,
+            StatusWorker {
+                joining, broadcast, ..
+            },
+        ) = channel(sources, &options);
+        Self {
+            table,
+            stream,
+            joining,
+            broadcast,
+        }
     }
 
     fn open(&mut self, access: Access, changes: bool) -> Body {
         let client = Ipv4Addr::new(192, 0, 2, 1).into();
-        let response = self.stream.open(client, access, changes).expect("there is room");
+        let response = self
+            .stream
+            .open(client, access, changes)
+            .expect("there is room");
         self.join();
         response.into_body()
     }
@@ -173,7 +263,8 @@ impl Scene {
     }
 
     fn change(&mut self, name: &str, replicas: u32) {
-        self.table.put(report(name, Visibility::Public, replicas, Vec::new()));
+        self.table
+            .put(report(name, Visibility::Public, replicas, Vec::new()));
         self.broadcast.step(true);
     }
 }
@@ -181,7 +272,9 @@ impl Scene {
 /// Returns the chunks that were sent and not read yet.
 async fn unread(body: &mut Body) -> Vec<Bytes> {
     let mut chunks = Vec::new();
-    while let Ok(Some(frame)) = tokio::time::timeout(Duration::ZERO, unconstrained(body.frame())).await {
+    while let Ok(Some(frame)) =
+        tokio::time::timeout(Duration::ZERO, unconstrained(body.frame())).await
+    {
         chunks.extend(frame.expect("it does not fail").into_data());
     }
     chunks
@@ -192,7 +285,10 @@ fn events(chunks: &[Bytes]) -> Vec<(String, Value)> {
     let text = String::from_utf8(chunks.concat()).expect("UTF-8");
     let event = |block: &str| {
         let (event, data) = block.strip_prefix("event: ")?.split_once("\ndata: ")?;
-        Some((event.to_owned(), serde_json::from_str(data).expect("one line of JSON")))
+        Some((
+            event.to_owned(),
+            serde_json::from_str(data).expect("one line of JSON"),
+        ))
     };
     text.split("\n\n").filter_map(event).collect()
 }
@@ -212,7 +308,10 @@ async fn all_viewers_get_the_same_bytes() {
         let chunks = unread(viewer).await;
         let events = events(&chunks);
         assert_eq!(kinds(&events), ["state", "changes"]);
-        assert_eq!(events[0].1["Functions"].as_array().map(Vec::len), Some(1000));
+        assert_eq!(
+            events[0].1["Functions"].as_array().map(Vec::len),
+            Some(1000)
+        );
         assert_eq!(events[1].1["Functions"].as_array().map(Vec::len), Some(1));
         // Greeting, then the beginning and the shared rest of each event.
         let shared = vec![chunks[2].as_ptr(), chunks[4].as_ptr()];
@@ -229,8 +328,18 @@ async fn viewers_get_what_they_may_see() {
     scene.broadcast.step(true);
     scene.change("f0000", 1);
     let public = events(&unread(&mut anonymous).await);
-    assert_eq!(kinds(&public), ["state", "state"], "nothing is sent without a change");
-    assert_eq!((&public[1].1["Access"], &public[1].1["Functions"][0]["Image"]), (&"None".into(), &Value::Null));
+    assert_eq!(
+        kinds(&public),
+        ["state", "state"],
+        "nothing is sent without a change"
+    );
+    assert_eq!(
+        (
+            &public[1].1["Access"],
+            &public[1].1["Functions"][0]["Image"]
+        ),
+        (&"None".into(), &Value::Null)
+    );
     let full = events(&unread(&mut compatible).await);
     assert_eq!(kinds(&full), ["state", "state"]);
     assert_eq!(full[1].1["Functions"][0]["Image"], "example/f0000:2.4");
@@ -259,7 +368,14 @@ async fn slow_viewer_gets_the_whole_state_once_it_reads_again() {
 async fn viewers_without_a_token_do_not_displace_others() {
     let mut scene = Scene::new(1);
     let client = Ipv4Addr::new(192, 0, 2, 9).into();
-    let crowd: Vec<_> = (0..100).map(|_| scene.stream.open(client, Access::None, false).expect("room")).collect();
+    let crowd: Vec<_> = (0..100)
+        .map(|_| {
+            scene
+                .stream
+                .open(client, Access::None, false)
+                .expect("room")
+        })
+        .collect();
     let refused = scene.stream.open(client, Access::None, false).err();
     assert_eq!(refused, Some(Rejection::TooManyViewers { limit: 100 }));
     let mut viewer = scene.open(Access::Viewer, false);
@@ -269,7 +385,10 @@ async fn viewers_without_a_token_do_not_displace_others() {
     assert_eq!(events(&unread(&mut viewer).await).len(), 1);
     assert_eq!(events(&unread(&mut other).await).len(), 1);
     assert_eq!(
-        scene.stream.viewers().map(|state| (state.used, state.refused, state.revoked)),
+        scene
+            .stream
+            .viewers()
+            .map(|state| (state.used, state.refused, state.revoked)),
         [(100, 1, 1), (1, 0, 0)]
     );
     drop(crowd);

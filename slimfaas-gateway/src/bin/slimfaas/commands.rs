@@ -200,50 +200,105 @@ impl FunctionName {
 
 pub(super) async fn run(command: DailyCommand) -> Result<()> {
     match command {
-        DailyCommand::Status(Remote { output, gateway, .. }) => {
-            status(&gateway.connect().await?.state().await?, &output)
-        }
-        DailyCommand::Why(Remote { own, output, gateway }) => {
-            let history =
-                gateway.connect().await?.get(&own.path("status-function", "/history"), &own.subject()).await?;
+        DailyCommand::Status(Remote {
+            output, gateway, ..
+        }) => status(&gateway.connect().await?.state().await?, &output),
+        DailyCommand::Why(Remote {
+            own,
+            output,
+            gateway,
+        }) => {
+            let history = gateway
+                .connect()
+                .await?
+                .get(&own.path("status-function", "/history"), &own.subject())
+                .await?;
             let text = why::render(&own.function, &history)?;
             output.print(&history, || text)
         }
-        DailyCommand::Wake(Remote { own, output, gateway }) => {
-            gateway.connect().await?.send(Method::POST, &own.path("wake-function", ""), None, &own.subject()).await?;
-            output.print(&json!({}), || format!("waking {0}; `slimfaas why {0}` shows the progress\n", own.function))
+        DailyCommand::Wake(Remote {
+            own,
+            output,
+            gateway,
+        }) => {
+            gateway
+                .connect()
+                .await?
+                .send(
+                    Method::POST,
+                    &own.path("wake-function", ""),
+                    None,
+                    &own.subject(),
+                )
+                .await?;
+            output.print(&json!({}), || {
+                format!(
+                    "waking {0}; `slimfaas why {0}` shows the progress\n",
+                    own.function
+                )
+            })
         }
         DailyCommand::Logs(Remote {
-            own: LogArguments { name, follow, tail, pod, container, previous },
+            own:
+                LogArguments {
+                    name,
+                    follow,
+                    tail,
+                    pod,
+                    container,
+                    previous,
+                },
             gateway,
             ..
         }) => {
             let named = [("pod", pod), ("container", container)].into_iter();
-            let named: String = named.filter_map(|(key, value)| Some(format!("&{key}={}", encoded(&value?)))).collect();
+            let named: String = named
+                .filter_map(|(key, value)| Some(format!("&{key}={}", encoded(&value?))))
+                .collect();
             let query = format!("/logs?follow={follow}&tail={tail}&previous={previous}{named}");
             gateway
                 .connect()
                 .await?
-                .copy(&name.path("status-function", &query), &format!("a replica of {}", name.subject()))
+                .copy(
+                    &name.path("status-function", &query),
+                    &format!("a replica of {}", name.subject()),
+                )
                 .await
         }
-        DailyCommand::Queue(Remote { own, output, gateway }) => {
-            queue(own.command, &gateway.connect().await?, &output).await
-        }
-        DailyCommand::Job(Remote { own, output, gateway }) => {
-            job(own.command, &gateway.connect().await?, &output).await
-        }
-        DailyCommand::Callers(Remote { output, gateway, .. }) => {
+        DailyCommand::Queue(Remote {
+            own,
+            output,
+            gateway,
+        }) => queue(own.command, &gateway.connect().await?, &output).await,
+        DailyCommand::Job(Remote {
+            own,
+            output,
+            gateway,
+        }) => job(own.command, &gateway.connect().await?, &output).await,
+        DailyCommand::Callers(Remote {
+            output, gateway, ..
+        }) => {
             let titles = ["CALLER", "FUNCTION", "REQUESTS/S", "ERROR RATIO", "LAST"];
-            output.list(&gateway.connect().await?.state().await?["Edges"], titles, |it| {
-                let [source, target, rate, errors] = cells(it, ["Source", "Target", "RequestsPerSecond", "ErrorRatio"]);
-                [source, target, rate, errors, age(&it["LastSeconds"])]
-            })
+            output.list(
+                &gateway.connect().await?.state().await?["Edges"],
+                titles,
+                |it| {
+                    let [source, target, rate, errors] =
+                        cells(it, ["Source", "Target", "RequestsPerSecond", "ErrorRatio"]);
+                    [source, target, rate, errors, age(&it["LastSeconds"])]
+                },
+            )
         }
-        DailyCommand::Gateways(Remote { output, gateway, .. }) => {
+        DailyCommand::Gateways(Remote {
+            output, gateway, ..
+        }) => {
             let titles = ["NAME", "ROLE", "BEHIND", "SILENT (S)", "STORE PROBLEMS"];
             let fields = ["Name", "Role", "Behind", "SilentSeconds", "StoreProblems"];
-            output.list(&gateway.connect().await?.state().await?["Gateways"], titles, |it| cells(it, fields))
+            output.list(
+                &gateway.connect().await?.state().await?["Gateways"],
+                titles,
+                |it| cells(it, fields),
+            )
         }
         DailyCommand::Dashboard(options) => dashboard(&options).await,
     }
@@ -254,7 +309,10 @@ fn cells<const N: usize>(object: &Value, fields: [&str; N]) -> [String; N] {
 }
 
 fn age(seconds: &Value) -> String {
-    seconds.as_u64().map_or_else(|| "-".to_owned(), |seconds| span(Duration::from_secs(seconds)))
+    seconds.as_u64().map_or_else(
+        || "-".to_owned(),
+        |seconds| span(Duration::from_secs(seconds)),
+    )
 }
 
 /// Returns a function's name, with its namespace if the list has several.
@@ -269,23 +327,54 @@ fn name_in(functions: &Value, function: &Value) -> String {
 
 fn status(state: &Value, output: &OutputOptions) -> Result<()> {
     let functions = &state["Functions"];
-    output.list(functions, ["NAME", "STATE", "READY", "REQUESTS/S", "QUEUED", "REASON"], |it| {
-        let queued: u64 = ["Ready", "Running", "Waiting"].iter().filter_map(|field| it["Queue"][field].as_u64()).sum();
-        let [state, ready, requested, rate, reason] =
-            cells(it, ["State", "NumberReady", "NumberRequested", "RequestsPerSecond", "Reason"]);
-        [name_in(functions, it), state, format!("{ready}/{requested}"), rate, queued.to_string(), reason]
-    })
+    output.list(
+        functions,
+        ["NAME", "STATE", "READY", "REQUESTS/S", "QUEUED", "REASON"],
+        |it| {
+            let queued: u64 = ["Ready", "Running", "Waiting"]
+                .iter()
+                .filter_map(|field| it["Queue"][field].as_u64())
+                .sum();
+            let [state, ready, requested, rate, reason] = cells(
+                it,
+                [
+                    "State",
+                    "NumberReady",
+                    "NumberRequested",
+                    "RequestsPerSecond",
+                    "Reason",
+                ],
+            );
+            [
+                name_in(functions, it),
+                state,
+                format!("{ready}/{requested}"),
+                rate,
+                queued.to_string(),
+                reason,
+            ]
+        },
+    )
 }
 
-async fn queue(command: Option<QueueCommand>, gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
-    let letter =
-        |id: &Option<String>| id.iter().fold("/dead-letters".to_owned(), |path, id| format!("{path}/{}", encoded(id)));
+async fn queue(
+    command: Option<QueueCommand>,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let letter = |id: &Option<String>| {
+        id.iter().fold("/dead-letters".to_owned(), |path, id| {
+            format!("{path}/{}", encoded(id))
+        })
+    };
     let (method, name, rest, done) = match &command {
         None => return queues(&gateway.state().await?["Functions"], output),
         Some(QueueCommand::DeadLetters(name)) => return dead_letters(name, gateway, output).await,
         Some(QueueCommand::Show(QueuedRequest { name, id })) => {
             let path = name.path("async-functions", &format!("/elements/{}", encoded(id)));
-            let request = gateway.get(&path, &format!("request {id} of {}", name.subject())).await?;
+            let request = gateway
+                .get(&path, &format!("request {id} of {}", name.subject()))
+                .await?;
             if !output.is_json() {
                 let [state, since] = cells(&request, ["State", "EnqueuedAt"]);
                 print(&format!("{state}, accepted at {since}\n"))?;
@@ -293,110 +382,244 @@ async fn queue(command: Option<QueueCommand>, gateway: &GatewayConnection, outpu
             let fields = ["TryNumber", "StartedAt", "Outcome", "Status", "Error"];
             let attempts = items(&request["Attempts"]).map(|it| cells(it, fields));
             return output.print(&request, || {
-                crate::output::table(["ATTEMPT", "STARTED", "OUTCOME", "STATUS", "ERROR"], attempts)
+                crate::output::table(
+                    ["ATTEMPT", "STARTED", "OUTCOME", "STATUS", "ERROR"],
+                    attempts,
+                )
             });
         }
         Some(QueueCommand::Pause(name)) => (Method::POST, name, "/pause".to_owned(), "paused"),
         Some(QueueCommand::Resume(name)) => (Method::POST, name, "/resume".to_owned(), "resumed"),
-        Some(QueueCommand::Cancel(it)) => {
-            (Method::DELETE, &it.name, format!("/elements/{}", encoded(&it.id)), "cancelled")
-        }
-        Some(QueueCommand::Replay(it)) => (Method::POST, &it.name, letter(&it.id) + "/replay", "replayed"),
+        Some(QueueCommand::Cancel(it)) => (
+            Method::DELETE,
+            &it.name,
+            format!("/elements/{}", encoded(&it.id)),
+            "cancelled",
+        ),
+        Some(QueueCommand::Replay(it)) => (
+            Method::POST,
+            &it.name,
+            letter(&it.id) + "/replay",
+            "replayed",
+        ),
         Some(QueueCommand::Delete(it)) => (Method::DELETE, &it.name, letter(&it.id), "deleted"),
-        Some(QueueCommand::Purge { name, .. }) => (Method::DELETE, name, "/queue".to_owned(), "deleted"),
+        Some(QueueCommand::Purge { name, .. }) => {
+            (Method::DELETE, name, "/queue".to_owned(), "deleted")
+        }
     };
     // An empty id would address all dead letters.
-    ensure!(!rest.ends_with('/') && !rest.contains("//"), "the id is empty");
+    ensure!(
+        !rest.ends_with('/') && !rest.contains("//"),
+        "the id is empty"
+    );
     let subject = format!("{} or that request", name.subject());
-    let result = gateway.send(method, &name.path("async-functions", &rest), None, &subject).await?;
-    output
-        .print(&result, || result["Changed"].as_u64().map_or(format!("{done}\n"), |count| format!("{done} {count}\n")))
+    let result = gateway
+        .send(method, &name.path("async-functions", &rest), None, &subject)
+        .await?;
+    output.print(&result, || {
+        result["Changed"]
+            .as_u64()
+            .map_or(format!("{done}\n"), |count| format!("{done} {count}\n"))
+    })
 }
 
 fn queues(functions: &Value, output: &OutputOptions) -> Result<()> {
     let named = |function: &Value| {
-        let mut queue = function.get("Queue").filter(|queue| queue.is_object())?.clone();
+        let mut queue = function
+            .get("Queue")
+            .filter(|queue| queue.is_object())?
+            .clone();
         queue["Name"] = json!(name_in(functions, function));
         Some(queue)
     };
-    let titles = ["FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "OLDEST"];
-    output.list(&items(functions).filter_map(named).collect(), titles, |it| {
-        let mut row = cells(it, ["Name", "Ready", "Running", "Waiting", "Delayed", "Dead", "Paused", "OldestSeconds"]);
-        row[7] = age(&it["OldestSeconds"]);
-        row
-    })
+    let titles = [
+        "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "OLDEST",
+    ];
+    output.list(
+        &items(functions).filter_map(named).collect(),
+        titles,
+        |it| {
+            let mut row = cells(
+                it,
+                [
+                    "Name",
+                    "Ready",
+                    "Running",
+                    "Waiting",
+                    "Delayed",
+                    "Dead",
+                    "Paused",
+                    "OldestSeconds",
+                ],
+            );
+            row[7] = age(&it["OldestSeconds"]);
+            row
+        },
+    )
 }
 
-async fn dead_letters(name: &FunctionName, gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
+async fn dead_letters(
+    name: &FunctionName,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
     let (mut all, mut query) = (Vec::new(), Some(String::new()));
     while let Some(after) = query {
-        let page =
-            gateway.get(&name.path("async-functions", &format!("/dead-letters{after}")), &name.subject()).await?;
+        let page = gateway
+            .get(
+                &name.path("async-functions", &format!("/dead-letters{after}")),
+                &name.subject(),
+            )
+            .await?;
         all.extend(items(&page["DeadLetters"]).cloned());
-        query = page.get("Next").filter(|next| !next.is_null()).map(|next| format!("?after={}", encoded(&cell(next))));
+        query = page
+            .get("Next")
+            .filter(|next| !next.is_null())
+            .map(|next| format!("?after={}", encoded(&cell(next))));
     }
-    output.list(&all.into(), ["ID", "ACCEPTED", "ATTEMPTS", "LAST RESULT"], |it| {
-        let [id, accepted, tries] = cells(it, ["Id", "EnqueuedAt", "Tries"]);
-        let last = items(&it["Attempts"]).last().and_then(|last| last.get("Status").or(last.get("Error")));
-        [id, accepted, tries, cell(last.unwrap_or(&Value::Null))]
-    })
+    output.list(
+        &all.into(),
+        ["ID", "ACCEPTED", "ATTEMPTS", "LAST RESULT"],
+        |it| {
+            let [id, accepted, tries] = cells(it, ["Id", "EnqueuedAt", "Tries"]);
+            let last = items(&it["Attempts"])
+                .last()
+                .and_then(|last| last.get("Status").or(last.get("Error")));
+            [id, accepted, tries, cell(last.unwrap_or(&Value::Null))]
+        },
+    )
 }
 
-async fn job(command: Option<JobCommand>, gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
-    let send = async |method, route: &str, name: &JobName, id: Option<&str>, body: Option<Value>| {
-        let rest = id.map(|id| format!("/{}", encoded(id))).unwrap_or_default();
-        let part = if route == "job" { "run" } else { "schedule" };
-        let subject = format!("{}job {:?}", id.map(|id| format!("{part} {id} of ")).unwrap_or_default(), name.job);
-        gateway.send(method, &format!("/{route}/{}{rest}", encoded(&name.job)), body.as_ref(), &subject).await
-    };
+async fn job(
+    command: Option<JobCommand>,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let send =
+        async |method, route: &str, name: &JobName, id: Option<&str>, body: Option<Value>| {
+            let rest = id.map(|id| format!("/{}", encoded(id))).unwrap_or_default();
+            let part = if route == "job" { "run" } else { "schedule" };
+            let subject = format!(
+                "{}job {:?}",
+                id.map(|id| format!("{part} {id} of ")).unwrap_or_default(),
+                name.job
+            );
+            gateway
+                .send(
+                    method,
+                    &format!("/{route}/{}{rest}", encoded(&name.job)),
+                    body.as_ref(),
+                    &subject,
+                )
+                .await
+        };
     let changed = match command {
         None => {
             let titles = ["NAME", "VISIBILITY", "RUNNING", "QUEUED", "SCHEDULES"];
-            return output.list(&gateway.get("/jobs/status", "the list of jobs").await?, titles, |it| {
-                let [name, visibility, queued] = cells(it, ["Name", "Visibility", "QueueLength"]);
-                let running = items(&it["RunningJobs"])
-                    .filter(|run| matches!(run["Status"].as_str(), Some("Running" | "Pending")));
-                [name, visibility, running.count().to_string(), queued, items(&it["Schedules"]).count().to_string()]
-            });
+            return output.list(
+                &gateway.get("/jobs/status", "the list of jobs").await?,
+                titles,
+                |it| {
+                    let [name, visibility, queued] =
+                        cells(it, ["Name", "Visibility", "QueueLength"]);
+                    let running = items(&it["RunningJobs"]).filter(|run| {
+                        matches!(run["Status"].as_str(), Some("Running" | "Pending"))
+                    });
+                    [
+                        name,
+                        visibility,
+                        running.count().to_string(),
+                        queued,
+                        items(&it["Schedules"]).count().to_string(),
+                    ]
+                },
+            );
         }
         Some(JobCommand::Runs(name)) => {
             let runs = send(Method::GET, "job", &name, None, None).await?;
-            return output
-                .list(&runs, ["ID", "STATUS", "NAME", "REASON"], |it| cells(it, ["Id", "Status", "Name", "Reason"]));
+            return output.list(&runs, ["ID", "STATUS", "NAME", "REASON"], |it| {
+                cells(it, ["Id", "Status", "Name", "Reason"])
+            });
         }
         Some(JobCommand::Schedules(name)) => {
             let schedules = send(Method::GET, "job-schedules", &name, None, None).await?;
-            return output.list(&schedules, ["ID", "SCHEDULE", "TIME ZONE", "ARGUMENTS"], |it| {
-                cells(it, ["Id", "Schedule", "TimeZone", "Args"])
-            });
+            return output.list(
+                &schedules,
+                ["ID", "SCHEDULE", "TIME ZONE", "ARGUMENTS"],
+                |it| cells(it, ["Id", "Schedule", "TimeZone", "Args"]),
+            );
         }
-        Some(JobCommand::Logs { run: JobPart { name, id }, follow }) => {
-            let path = format!("/job/{}/{}/logs?follow={follow}", encoded(&name.job), encoded(&id));
-            return gateway.copy(&path, &format!("the output of run {id} of job {:?}", name.job)).await;
+        Some(JobCommand::Logs {
+            run: JobPart { name, id },
+            follow,
+        }) => {
+            let path = format!(
+                "/job/{}/{}/logs?follow={follow}",
+                encoded(&name.job),
+                encoded(&id)
+            );
+            return gateway
+                .copy(
+                    &path,
+                    &format!("the output of run {id} of job {:?}", name.job),
+                )
+                .await;
         }
         Some(JobCommand::Run { name, arguments }) => {
-            send(Method::POST, "job", &name, None, Some(json!({"Args": arguments}))).await?
+            send(
+                Method::POST,
+                "job",
+                &name,
+                None,
+                Some(json!({"Args": arguments})),
+            )
+            .await?
         }
-        Some(JobCommand::Stop(run)) => send(Method::DELETE, "job", &run.name, Some(&run.id), None).await?,
-        Some(JobCommand::Schedule { name, cron, time_zone, arguments }) => {
+        Some(JobCommand::Stop(run)) => {
+            send(Method::DELETE, "job", &run.name, Some(&run.id), None).await?
+        }
+        Some(JobCommand::Schedule {
+            name,
+            cron,
+            time_zone,
+            arguments,
+        }) => {
             let schedule = json!({"Schedule": cron, "TimeZone": time_zone, "Args": arguments});
             send(Method::POST, "job-schedules", &name, None, Some(schedule)).await?
         }
-        Some(JobCommand::Unschedule(it)) => send(Method::DELETE, "job-schedules", &it.name, Some(&it.id), None).await?,
+        Some(JobCommand::Unschedule(it)) => {
+            send(
+                Method::DELETE,
+                "job-schedules",
+                &it.name,
+                Some(&it.id),
+                None,
+            )
+            .await?
+        }
     };
-    output.print(&changed, || changed.get("Id").map_or("done".to_owned(), cell) + "\n")
+    output.print(&changed, || {
+        changed.get("Id").map_or("done".to_owned(), cell) + "\n"
+    })
 }
 
 async fn dashboard(options: &GatewayOptions) -> Result<()> {
     if let Some(local) = options.local() {
-        return print(&format!("{}\n", local.dashboard.context("the dashboard is disabled")?));
+        return print(&format!(
+            "{}\n",
+            local.dashboard.context("the dashboard is disabled")?
+        ));
     }
     let mut gateway = options.connect_to("dashboard").await?;
     ensure!(
         !gateway.forwarding.is_empty(),
         "run this where the gateway was started, or select a cluster with --namespace"
     );
-    print(&format!("{}#token={}\n", gateway.url, gateway.token.as_deref().context(gateway.no_token())?))?;
+    print(&format!(
+        "{}#token={}\n",
+        gateway.url,
+        gateway.token.as_deref().context(gateway.no_token())?
+    ))?;
     note("Forwarding until Ctrl-C.");
     gateway.forwarding.join_next().await;
     Ok(())

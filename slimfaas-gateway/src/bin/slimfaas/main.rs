@@ -42,9 +42,11 @@ const EXIT_NOT_STARTED: u8 = 127;
 /// Maximum wait for blocking disk reads at exit.
 const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that needs them.
+/// Scales Kubernetes workloads and local processes to zero, and starts them on the HTTP call that
+/// needs them.
 ///
-/// Try it: `slimfaas local run -- python3 -m http.server {port}`, then `curl localhost:30021/function/app/`.
+/// Try it: `slimfaas local run -- python3 -m http.server {port}`, then
+/// `curl localhost:30021/function/app/`.
 #[derive(Parser)]
 #[command(name = "slimfaas", version)]
 struct GatewayCli {
@@ -63,7 +65,8 @@ enum GatewayCommand {
     Daily(DailyCommand),
     /// Find mistakes in an installation on Kubernetes, or in manifests.
     ///
-    /// It examines annotations, ports, RBAC, storage, node agents and ingresses. The exit code is 1 if there are errors.
+    /// It examines annotations, ports, RBAC, storage, node agents and ingresses. The exit code is 1
+    /// if there are errors.
     #[command(after_help = check::EXAMPLES)]
     Check(CheckArguments),
     /// Publish a CloudEvent to a gateway, and show the result of each delivery.
@@ -73,7 +76,8 @@ enum GatewayCommand {
     Publish(Box<PublishArguments>),
     /// Inspect, back up, restore and recover the store of queued requests and jobs.
     ///
-    /// Run it where the gateway runs, as its user. If the gateway is stopped, it works on the files.
+    /// Run it where the gateway runs, as its user. If the gateway is stopped, it works on the
+    /// files.
     #[command(subcommand, after_help = store::EXAMPLES)]
     Store(StoreCommand),
     /// Print the completions for a shell, as in `source <(slimfaas completion bash)`.
@@ -92,7 +96,8 @@ enum GatewayCommand {
         /// Delay before listening, in milliseconds, to simulate a slow start.
         #[arg(long, env = "START_DELAY_MS", default_value_t = 0)]
         start_delay_ms: u64,
-        /// Time for which calls get 500 once it listens, in milliseconds. /health succeeds meanwhile.
+        /// Time for which calls get 500 once it listens, in milliseconds. /health succeeds
+        /// meanwhile.
         #[arg(long, env = "LOADING_MS", default_value_t = 0)]
         loading_ms: u64,
     },
@@ -127,7 +132,10 @@ struct CliFailure {
 
 impl From<anyhow::Error> for CliFailure {
     fn from(error: anyhow::Error) -> Self {
-        Self { code: EXIT_FAILURE, error }
+        Self {
+            code: EXIT_FAILURE,
+            error,
+        }
     }
 }
 
@@ -147,17 +155,32 @@ fn main() -> ExitCode {
             child::reap(&run);
             Ok(())
         }
-        GatewayCommand::Store(command) => control_runtime().and_then(|runtime| store::run(&runtime, command)),
-        GatewayCommand::ExampleFunction { port, name, replica, start_delay_ms, loading_ms } => {
+        GatewayCommand::Store(command) => {
+            control_runtime().and_then(|runtime| store::run(&runtime, command))
+        }
+        GatewayCommand::ExampleFunction {
+            port,
+            name,
+            replica,
+            start_delay_ms,
+            loading_ms,
+        } => {
             let [delay, loading] = [start_delay_ms, loading_ms].map(Duration::from_millis);
-            run_example(&port, &format!("{name}-{replica}"), example::SlowStart { delay, loading })
+            run_example(
+                &port,
+                &format!("{name}-{replica}"),
+                example::SlowStart { delay, loading },
+            )
         }
-        GatewayCommand::ExampleJob { words, pause_ms, exit_code } => {
-            run_example_job(&words, Duration::from_millis(pause_ms), exit_code)
-        }
-        GatewayCommand::LocalChild { parent, command } => {
-            Err(CliFailure { code: EXIT_NOT_STARTED, error: child::become_command(parent, &command).into() })
-        }
+        GatewayCommand::ExampleJob {
+            words,
+            pause_ms,
+            exit_code,
+        } => run_example_job(&words, Duration::from_millis(pause_ms), exit_code),
+        GatewayCommand::LocalChild { parent, command } => Err(CliFailure {
+            code: EXIT_NOT_STARTED,
+            error: child::become_command(parent, &command).into(),
+        }),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -176,11 +199,20 @@ fn format_error(error: &anyhow::Error) -> String {
         .chain()
         .skip(1)
         .map(ToString::to_string)
-        .fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+        .fold(error.to_string(), |text, cause| {
+            if text.contains(&cause) {
+                text
+            } else {
+                format!("{text}: {cause}")
+            }
+        })
 }
 
 fn invalid(invalid: env::Invalid) -> CliFailure {
-    CliFailure { code: EXIT_CONFIG, error: invalid.into() }
+    CliFailure {
+        code: EXIT_CONFIG,
+        error: invalid.into(),
+    }
 }
 
 fn start_log(config: &Config, warnings: &[Problem]) -> Result<(), CliFailure> {
@@ -196,31 +228,45 @@ fn warn(problems: &[Problem]) {
 }
 
 fn gateway() -> Result<(), CliFailure> {
-    let Loaded { mut config, warnings } = env::from_process().map_err(invalid)?;
+    let Loaded {
+        mut config,
+        warnings,
+    } = env::from_process().map_err(invalid)?;
     start_log(&config, &warnings)?;
     source::create_temporary_store(&mut config);
     let runtime = control_runtime()?;
-    let source = match &config.cluster {
-        ClusterSource::Fixed(text) => {
-            let (source, warnings) = source::fixed(text, &config).map_err(|problems| CliFailure {
-                code: EXIT_CONFIG,
-                error: listed("the list of functions is invalid", &problems),
-            })?;
-            warn(&warnings);
-            source
-        }
-        ClusterSource::Local => {
-            return Err(CliFailure { code: EXIT_CONFIG, error: anyhow::anyhow!("start it with `slimfaas local up`") });
-        }
-        ClusterSource::Kubernetes => runtime
-            .block_on(source::kubernetes(&mut config))
-            .map_err(|error| CliFailure { code: EXIT_CONFIG, error: error.into() })?,
-    };
+    let source =
+        match &config.cluster {
+            ClusterSource::Fixed(text) => {
+                let (source, warnings) =
+                    source::fixed(text, &config).map_err(|problems| CliFailure {
+                        code: EXIT_CONFIG,
+                        error: listed("the list of functions is invalid", &problems),
+                    })?;
+                warn(&warnings);
+                source
+            }
+            ClusterSource::Local => {
+                return Err(CliFailure {
+                    code: EXIT_CONFIG,
+                    error: anyhow::anyhow!("start it with `slimfaas local up`"),
+                });
+            }
+            ClusterSource::Kubernetes => runtime
+                .block_on(source::kubernetes(&mut config))
+                .map_err(|error| CliFailure {
+                    code: EXIT_CONFIG,
+                    error: error.into(),
+                })?,
+        };
     serve(runtime, vec![(config, source)], |_| {})
 }
 
 fn listed(what: &str, problems: &[Problem]) -> anyhow::Error {
-    let lines: String = problems.iter().map(|problem| format!("\n  {problem}")).collect();
+    let lines: String = problems
+        .iter()
+        .map(|problem| format!("\n  {problem}"))
+        .collect();
     anyhow::anyhow!("{what}{lines}")
 }
 
@@ -231,7 +277,8 @@ fn serve(
     started: impl FnOnce(&App),
 ) -> Result<(), CliFailure> {
     let served = runtime.block_on(async {
-        // The other gateways depend on the first, so they stop in reverse order: each waits for its successor.
+        // The other gateways depend on the first, so they stop in reverse order: each waits for its
+        // successor.
         let mut running = JoinSet::new();
         let mut follower: Option<oneshot::Receiver<()>> = None;
         let mut started = Some(started);
@@ -275,7 +322,9 @@ fn block_on(command: impl Future<Output = anyhow::Result<()>>) -> Result<(), Cli
 }
 
 fn control_runtime() -> Result<tokio::runtime::Runtime, CliFailure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     Ok(runtime.context("cannot start a runtime")?)
 }
 
@@ -285,7 +334,9 @@ fn run_example(ports: &[u16], name: &str, start: example::SlowStart) -> Result<(
         let stop = async {
             termination.wait().await;
         };
-        Ok(example::run(ports, name, start, stop).await.context("the example function failed")?)
+        Ok(example::run(ports, name, start, stop)
+            .await
+            .context("the example function failed")?)
     })
 }
 
@@ -294,7 +345,10 @@ fn run_example_job(words: &[String], pause: Duration, exit_code: u8) -> Result<(
     done.context("the example job cannot write")?;
     match exit_code {
         0 => Ok(()),
-        code => Err(CliFailure { code, error: anyhow::anyhow!("the example job failed as requested") }),
+        code => Err(CliFailure {
+            code,
+            error: anyhow::anyhow!("the example job failed as requested"),
+        }),
     }
 }
 

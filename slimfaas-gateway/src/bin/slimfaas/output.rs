@@ -27,7 +27,11 @@ impl OutputOptions {
 
     /// Prints `value` as JSON, or the result of `text`.
     pub(super) fn print(&self, value: &Value, text: impl FnOnce() -> String) -> Result<()> {
-        print(&if self.is_json() { format!("{value:#}\n") } else { text() })
+        print(&if self.is_json() {
+            format!("{value:#}\n")
+        } else {
+            text()
+        })
     }
 
     /// Prints an array as JSON, or as a table with a `row` for each item.
@@ -47,7 +51,10 @@ impl OutputOptions {
 pub(super) struct ClosedOutput;
 
 pub(super) fn print(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<()> {
-    match io::stdout().write_all(text.as_ref()).and_then(|()| io::stdout().flush()) {
+    match io::stdout()
+        .write_all(text.as_ref())
+        .and_then(|()| io::stdout().flush())
+    {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ClosedOutput.into()),
         written => Ok(written?),
     }
@@ -59,10 +66,14 @@ pub(super) fn note(text: &str) {
 }
 
 /// Aligns columns. Cells may come from a cluster, so control characters are removed.
-pub(super) fn table<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn table<const N: usize>(
+    titles: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let mut writer = TabWriter::new(Vec::new()).padding(3);
     for row in std::iter::once(titles.map(str::to_owned)).chain(rows) {
-        writeln!(writer, "{}", row.map(|cell| printable(&cell)).join("\t")).expect("writing to memory");
+        writeln!(writer, "{}", row.map(|cell| printable(&cell)).join("\t"))
+            .expect("writing to memory");
     }
     String::from_utf8(writer.into_inner().expect("writing to memory")).expect("the cells are UTF-8")
 }
@@ -92,6 +103,9 @@ mod tests {
     #[test]
     fn cells_cannot_break_the_table_or_the_terminal() {
         let rows = [["a\tb\x1b[2J".to_owned(), "1\n2".to_owned()]];
-        assert_eq!(table(["NAME", "N"], rows.into_iter()), "NAME      N\na b [2J   1 2\n");
+        assert_eq!(
+            table(["NAME", "N"], rows.into_iter()),
+            "NAME      N\na b [2J   1 2\n"
+        );
     }
 }

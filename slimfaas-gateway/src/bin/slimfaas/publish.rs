@@ -50,7 +50,10 @@ pub(super) struct PublishArguments {
 }
 
 pub(super) async fn run(event: PublishArguments) -> anyhow::Result<()> {
-    let (gateway, timeout) = (event.gateway.connect().await?, Duration::from_secs(event.timeout));
+    let (gateway, timeout) = (
+        event.gateway.connect().await?,
+        Duration::from_secs(event.timeout),
+    );
     let (status, body) = publisher::publish(&gateway.url, cloud_event(event)?, timeout).await?;
     show(status, &body)
 }
@@ -58,10 +61,14 @@ pub(super) async fn run(event: PublishArguments) -> anyhow::Result<()> {
 fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {
     let data = match (event.data, event.data_file) {
         (Some(text), _) => Some(text.into_bytes()),
-        (None, Some(path)) => Some(read(&path).with_context(|| format!("cannot read {}", path.display()))?),
+        (None, Some(path)) => {
+            Some(read(&path).with_context(|| format!("cannot read {}", path.display()))?)
+        }
         (None, None) => None,
     };
-    let id = event.id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    let id = event
+        .id
+        .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     let time = clock::utc().to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
     let mut attributes = vec![
         ("type".to_owned(), event.event_type),
@@ -71,11 +78,19 @@ fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {
     ];
     attributes.extend(event.subject.map(|subject| ("subject".to_owned(), subject)));
     for attribute in event.attributes {
-        let (name, value) = attribute.split_once('=').context("an attribute is written NAME=VALUE")?;
+        let (name, value) = attribute
+            .split_once('=')
+            .context("an attribute is written NAME=VALUE")?;
         attributes.push((name.to_owned(), value.to_owned()));
     }
-    let content_type = event.content_type.or_else(|| data.is_some().then(|| JSON.to_owned()));
-    Ok(CloudEvent { attributes, content_type, data: data.unwrap_or_default().into() })
+    let content_type = event
+        .content_type
+        .or_else(|| data.is_some().then(|| JSON.to_owned()));
+    Ok(CloudEvent {
+        attributes,
+        content_type,
+        data: data.unwrap_or_default().into(),
+    })
 }
 
 fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
@@ -90,22 +105,45 @@ fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
 /// Prints a line for each delivery. Fails unless all succeeded.
 fn show(status: StatusCode, body: &[u8]) -> anyhow::Result<()> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
-    ensure!(status != StatusCode::NOT_FOUND, "no subscriber of this event accepts it from this caller");
-    let detail = response["detail"].as_str().unwrap_or("the response has no details");
-    ensure!(status == StatusCode::OK, "the gateway answered {status}: {detail}");
-    let deliveries = response["Deliveries"].as_array().context("the response is not from a gateway")?;
+    ensure!(
+        status != StatusCode::NOT_FOUND,
+        "no subscriber of this event accepts it from this caller"
+    );
+    let detail = response["detail"]
+        .as_str()
+        .unwrap_or("the response has no details");
+    ensure!(
+        status == StatusCode::OK,
+        "the gateway answered {status}: {detail}"
+    );
+    let deliveries = response["Deliveries"]
+        .as_array()
+        .context("the response is not from a gateway")?;
     let mut out = io::stdout();
     let mut failed = 0;
     for delivery in deliveries {
         let text = |name: &str| delivery[name].as_str().unwrap_or_default();
         // Reports for external callers have neither replicas nor external addresses.
         let named = [text("Target"), text("Function"), "external address"];
-        let target = named.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
-        let status = delivery["Status"].as_u64().map_or_else(String::new, |status| format!(" {status}"));
+        let target = named
+            .into_iter()
+            .find(|name| !name.is_empty())
+            .unwrap_or_default();
+        let status = delivery["Status"]
+            .as_u64()
+            .map_or_else(String::new, |status| format!(" {status}"));
         let (attempts, millis) = (&delivery["Attempts"], &delivery["Milliseconds"]);
-        writeln!(out, "{target}: {}{status} ({attempts} attempts, {millis} ms)", text("Outcome"))?;
+        writeln!(
+            out,
+            "{target}: {}{status} ({attempts} attempts, {millis} ms)",
+            text("Outcome")
+        )?;
         failed += usize::from(text("Outcome") != "delivered");
     }
-    ensure!(failed == 0, "{failed} of {} deliveries failed", deliveries.len());
+    ensure!(
+        failed == 0,
+        "{failed} of {} deliveries failed",
+        deliveries.len()
+    );
     Ok(())
 }

@@ -78,8 +78,13 @@ struct Entry {
 
 /// Renders the response of `/status-function/{name}/history` for a terminal.
 pub(super) fn render(name: &str, history: &serde_json::Value) -> anyhow::Result<String> {
-    let history = HistoryResponse::deserialize(history).context("the response is not from a gateway")?;
-    Ok(Page { colors: io::stdout().is_terminal(), now: clock::unix_millis() }.render(name, &history))
+    let history =
+        HistoryResponse::deserialize(history).context("the response is not from a gateway")?;
+    Ok(Page {
+        colors: io::stdout().is_terminal(),
+        now: clock::unix_millis(),
+    }
+    .render(name, &history))
 }
 
 struct Page {
@@ -96,11 +101,22 @@ impl Page {
             _ => ("☾", 36),
         };
         let state = history.state.to_lowercase();
-        let mut text = format!("{} {} {state}\n", self.paint(symbol, color), self.paint(name, 1));
+        let mut text = format!(
+            "{} {} {state}\n",
+            self.paint(symbol, color),
+            self.paint(name, 1)
+        );
         wrap(&history.reason, "  ", &mut text);
-        let failing = history.triggers.iter().filter_map(|trigger| Some((&trigger.name, trigger.problem.as_ref()?)));
+        let failing = history
+            .triggers
+            .iter()
+            .filter_map(|trigger| Some((&trigger.name, trigger.problem.as_ref()?)));
         for (trigger, problem) in failing.take(ENTRIES_SHOWN) {
-            wrap(&format!("Trigger {trigger} has no value: {problem}."), "  ", &mut text);
+            wrap(
+                &format!("Trigger {trigger} has no value: {problem}."),
+                "  ",
+                &mut text,
+            );
         }
         if let Some(protection) = &history.protection {
             text.push_str("\nProtection\n");
@@ -109,7 +125,13 @@ impl Page {
         if !history.denied.is_empty() {
             text.push_str("\nDenied callers\n");
         }
-        for DeniedEntry { at, count, caller, reason } in &history.denied {
+        for DeniedEntry {
+            at,
+            count,
+            caller,
+            reason,
+        } in &history.denied
+        {
             text.push_str(&self.event(*at, &format!("{caller}: {reason}"), *count));
         }
         if let Some(start) = &history.cold_start {
@@ -119,7 +141,10 @@ impl Page {
             text.push_str("\nWhat happened\n");
         }
         for entry in history.entries.iter().take(ENTRIES_SHOWN) {
-            let details = entry.details.as_ref().map_or_else(String::new, |details| format!(": {details}"));
+            let details = entry
+                .details
+                .as_ref()
+                .map_or_else(String::new, |details| format!(": {details}"));
             text.push_str(&self.event(entry.at, &format!("{}{details}", entry.text), entry.count));
         }
         text
@@ -127,7 +152,11 @@ impl Page {
 
     /// Renders an event that occurred `count` times, last `at` Unix milliseconds.
     fn event(&self, at: u64, text: &str, count: u64) -> String {
-        let count = if count > 1 { format!(" ({count} times)") } else { String::new() };
+        let count = if count > 1 {
+            format!(" ({count} times)")
+        } else {
+            String::new()
+        };
         let mut lines = String::new();
         wrap(&format!("{text}{count}"), &" ".repeat(20), &mut lines);
         format!("  {:>13} ago {}", self.age(at), lines.trim_start())
@@ -149,7 +178,12 @@ impl Page {
             let end = (reached / total * BAR).ceil().min(BAR);
             let bar = " ".repeat(begin as usize) + &"▇".repeat((end - begin).max(1.0) as usize);
             let bar = format!("{bar:<width$}", width = BAR as usize);
-            text.push_str(&format!("  {:<12} {} {:>9}\n", part.name, self.paint(&bar, 36), time(part.milliseconds)));
+            text.push_str(&format!(
+                "  {:<12} {} {:>9}\n",
+                part.name,
+                self.paint(&bar, 36),
+                time(part.milliseconds)
+            ));
         }
         text
     }
@@ -159,7 +193,11 @@ impl Page {
     }
 
     fn paint(&self, text: &str, color: u8) -> String {
-        if self.colors { format!("\x1b[{color}m{text}\x1b[0m") } else { text.to_owned() }
+        if self.colors {
+            format!("\x1b[{color}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
+        }
     }
 }
 
@@ -198,7 +236,10 @@ mod tests {
 
     #[test]
     fn page_fits_a_terminal() {
-        let part = |name: &str, milliseconds| PhaseTiming { name: name.to_owned(), milliseconds };
+        let part = |name: &str, milliseconds| PhaseTiming {
+            name: name.to_owned(),
+            milliseconds,
+        };
         let entry = |at, count, text: &str, details: Option<&str>| Entry {
             at,
             count,
@@ -228,6 +269,12 @@ mod tests {
                 entry(100_000, 12, "Image registry.example.com/team/reports:2.4 not found, as far as is known.", None),
             ],
         };
-        insta::assert_snapshot!(Page { colors: false, now: 661_000 }.render("reports", &history));
+        insta::assert_snapshot!(
+            Page {
+                colors: false,
+                now: 661_000
+            }
+            .render("reports", &history)
+        );
     }
 }

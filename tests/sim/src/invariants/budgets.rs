@@ -1,5 +1,5 @@
-//! No function has more requests running or awaiting their callback than slots. A lowered budget revokes nothing,
-//! so their number may remain above it, but must not grow.
+//! No function has more requests running or awaiting their callback than slots. A lowered budget
+//! revokes nothing, so their number may remain above it, but must not grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +28,16 @@ type NodeFunction = (Arc<str>, Arc<str>);
 
 impl Budgets {
     pub(super) fn check(&mut self, seen: &Seen<'_>, logs: &Logs) -> Verdict {
-        let Some(applied) = &seen.applied else { return Ok(()) };
+        let Some(applied) = &seen.applied else {
+            return Ok(());
+        };
         for queue in seen.node.store.queues() {
             let key = (Arc::clone(&seen.node.name), Arc::clone(&queue.id.name));
-            let now = Account { busy: queue.running + queue.accepted, slots: queue.slots, index: applied.index };
+            let now = Account {
+                busy: queue.running + queue.accepted,
+                slots: queue.slots,
+                index: applied.index,
+            };
             let Some((last, before)) = self.accounts.get(&key).copied() else {
                 // A process may start with an old state.
                 self.accounts.insert(key, (now, None));
@@ -39,7 +45,9 @@ impl Budgets {
             };
             self.accounts.insert(key, (now, Some(last)));
             let Some(before) = before else { continue };
-            let slots = logs.slots_since(&queue.id.name, before.index).max(last.slots);
+            let slots = logs
+                .slots_since(&queue.id.name, before.index)
+                .max(last.slots);
             let most = u64::from(slots).max(before.busy);
             if last.busy > most {
                 let problem = format!(

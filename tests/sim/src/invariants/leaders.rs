@@ -1,16 +1,17 @@
-//! A node that was restarted, or has reopened its store, does not continue the term that it led, because its log may
-//! lack entries that it had sent (see `raft/log.rs` in the store).
+//! A node that was restarted, or has reopened its store, does not continue the term that it led,
+//! because its log may lack entries that it had sent (see `raft/log.rs` in the store).
 //!
-//! A term may have several leaders: openraft orders leaderships by term and node, and within a term a node with a
-//! greater id replaces one with a smaller id. `logs` checks that they do not contradict each other.
+//! A term may have several leaders: openraft orders leaderships by term and node, and within a term
+//! a node with a greater id replaces one with a smaller id. `logs` checks that they do not
+//! contradict each other.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::{Seen, Verdict, violated};
 
-/// The leading process by term and node, identified by its address, which changes with each restart. `None` once
-/// the process has closed its store.
+/// The leading process by term and node, identified by its address, which changes with each
+/// restart. `None` once the process has closed its store.
 #[derive(Default)]
 pub(super) struct Leaders(BTreeMap<(u64, u64), Option<SocketAddr>>);
 
@@ -19,7 +20,10 @@ impl Leaders {
         let at = Some(seen.node.at);
         // A closed store has no term.
         if seen.role.term == 0 {
-            self.0.values_mut().filter(|process| **process == at).for_each(|process| *process = None);
+            self.0
+                .values_mut()
+                .filter(|process| **process == at)
+                .for_each(|process| *process = None);
         }
         if !seen.role.leads {
             return Ok(());
@@ -28,6 +32,12 @@ impl Leaders {
         if *self.0.entry((term, node)).or_insert(at) == at {
             return Ok(());
         }
-        violated("leaders", format!("{} goes on leading in term {term} after its store was closed", seen.node.name))
+        violated(
+            "leaders",
+            format!(
+                "{} goes on leading in term {term} after its store was closed",
+                seen.node.name
+            ),
+        )
     }
 }

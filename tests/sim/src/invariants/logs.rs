@@ -1,4 +1,5 @@
-//! All nodes apply the same log with the same result: at each index they have the same entry and the same state.
+//! All nodes apply the same log with the same result: at each index they have the same entry and
+//! the same state.
 
 use std::collections::BTreeMap;
 
@@ -20,23 +21,39 @@ pub(super) struct Logs {
 
 impl Logs {
     pub(super) fn check(&mut self, seen: &Seen<'_>) -> Verdict {
-        let Some(applied) = &seen.applied else { return Ok(()) };
+        let Some(applied) = &seen.applied else {
+            return Ok(());
+        };
         for (index, content) in &applied.entries {
             self.note_budgets(*index, content.clone());
         }
         for (index, content) in &applied.settled {
             let sum = crc32fast::hash(content);
-            let (known, first) = self.entries.entry(*index).or_insert_with(|| (sum, seen.node.name.to_string()));
+            let (known, first) = self
+                .entries
+                .entry(*index)
+                .or_insert_with(|| (sum, seen.node.name.to_string()));
             if *known != sum {
-                let problem = format!("{} applied another entry {index} than {first}", seen.node.name);
+                let problem = format!(
+                    "{} applied another entry {index} than {first}",
+                    seen.node.name
+                );
                 return violated("logs", problem);
             }
         }
-        let Some(full_state) = &applied.full_state else { return Ok(()) };
+        let Some(full_state) = &applied.full_state else {
+            return Ok(());
+        };
         let (index, sum) = (applied.index, full_state.sum);
-        let (known, first) = self.states.entry(index).or_insert_with(|| (sum, seen.node.name.to_string()));
+        let (known, first) = self
+            .states
+            .entry(index)
+            .or_insert_with(|| (sum, seen.node.name.to_string()));
         if *known != sum {
-            let problem = format!("{} has another state after entry {index} than {first}", seen.node.name);
+            let problem = format!(
+                "{} has another state after entry {index} than {first}",
+                seen.node.name
+            );
             return violated("logs", problem);
         }
         Ok(())
@@ -44,16 +61,30 @@ impl Logs {
 
     /// The most slots that a function had at any index from this one on.
     pub(super) fn slots_since(&self, function: &str, index: u64) -> u32 {
-        let Some(budgets) = self.budgets.get(function) else { return 0 };
+        let Some(budgets) = self.budgets.get(function) else {
+            return 0;
+        };
         let then = budgets.range(..=index).next_back().map(|(_, slots)| *slots);
-        budgets.range(index..).map(|(_, slots)| *slots).chain(then).max().unwrap_or(0)
+        budgets
+            .range(index..)
+            .map(|(_, slots)| *slots)
+            .chain(then)
+            .max()
+            .unwrap_or(0)
     }
 
     fn note_budgets(&mut self, index: u64, content: bytes::Bytes) {
-        let Ok((_, batches)) = decode_entry(content) else { return };
+        let Ok((_, batches)) = decode_entry(content) else {
+            return;
+        };
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
             if let Command::Budget { function, slots } = command {
-                let most = self.budgets.entry(function.name.to_string()).or_default().entry(index).or_default();
+                let most = self
+                    .budgets
+                    .entry(function.name.to_string())
+                    .or_default()
+                    .entry(index)
+                    .or_default();
                 *most = slots.max(*most);
             }
         }

@@ -1,5 +1,6 @@
-//! The cluster starts each run of a job once, no more runs than the job has slots, one for each instant of a schedule,
-//! and no rejected one. In the end each acknowledged run was started, or was deleted.
+//! The cluster starts each run of a job once, no more runs than the job has slots, one for each
+//! instant of a schedule, and no rejected one. In the end each acknowledged run was started, or was
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,10 @@ impl Runs {
     pub(super) fn check_event(&mut self, oracle: &Oracle, event: &Event) -> Verdict {
         match event {
             Event::RunStarted { run, active, most } => self.started(oracle, *run, *active, *most),
-            Event::RunGone { run, by_others: true } => {
+            Event::RunGone {
+                run,
+                by_others: true,
+            } => {
                 self.vanished.insert(*run);
                 Ok(())
             }
@@ -49,16 +53,30 @@ impl Runs {
             return violated("runs", format!("{run} was started again"));
         }
         if active > most {
-            return violated("runs", format!("{active} are started with {run}, of {most} that may be"));
+            return violated(
+                "runs",
+                format!("{active} are started with {run}, of {most} that may be"),
+            );
         }
-        if oracle.runs.get(&run).is_some_and(|history| !history.may_be_stored) {
+        if oracle
+            .runs
+            .get(&run)
+            .is_some_and(|history| !history.may_be_stored)
+        {
             return violated("runs", format!("{run} was started; it was not accepted"));
         }
-        let Some(firing) = self.firings.get(&run) else { return Ok(()) };
+        let Some(firing) = self.firings.get(&run) else {
+            return Ok(());
+        };
         match self.fired.insert(*firing, run) {
             Some(other) if other != run => {
                 let (schedule, planned_ms) = firing;
-                violated("runs", format!("{other} and {run} were started for {planned_ms} of schedule {schedule}"))
+                violated(
+                    "runs",
+                    format!(
+                        "{other} and {run} were started for {planned_ms} of schedule {schedule}"
+                    ),
+                )
             }
             _ => Ok(()),
         }
@@ -66,9 +84,16 @@ impl Runs {
 
     pub(super) fn check(&mut self, seen: &Seen<'_>) {
         for (_, content) in seen.applied.iter().flat_map(|applied| &applied.entries) {
-            let Ok((_, batches)) = decode_entry(content.clone()) else { continue };
+            let Ok((_, batches)) = decode_entry(content.clone()) else {
+                continue;
+            };
             for command in batches.into_iter().flat_map(|batch| batch.commands) {
-                if let Command::Job(JobCommand::Fire { schedule, planned_ms, run: Some(run) }) = command {
+                if let Command::Job(JobCommand::Fire {
+                    schedule,
+                    planned_ms,
+                    run: Some(run),
+                }) = command
+                {
                     self.firings.insert(run.id, (schedule, planned_ms));
                 }
             }
@@ -77,14 +102,21 @@ impl Runs {
 
     pub(super) fn end(&self, node: &str, view: &JobsView, oracle: &Oracle) -> Verdict {
         for (id, history) in &oracle.runs {
-            let was_handled = self.started.contains(id) || self.vanished.contains(id) || self.refused.contains(id);
+            let was_handled = self.started.contains(id)
+                || self.vanished.contains(id)
+                || self.refused.contains(id);
             if history.is_acknowledged && !was_handled && !history.may_be_deleted {
                 return violated("runs", format!("{id} was acknowledged and never started"));
             }
         }
         // A schedule may just have fired.
-        let asked = view.runs.iter().filter(|(id, _)| oracle.runs.contains_key(id));
-        let unfinished = asked.into_iter().find(|(_, run)| !matches!(run.phase, RunPhase::Finished { .. }));
+        let asked = view
+            .runs
+            .iter()
+            .filter(|(id, _)| oracle.runs.contains_key(id));
+        let unfinished = asked
+            .into_iter()
+            .find(|(_, run)| !matches!(run.phase, RunPhase::Finished { .. }));
         match unfinished {
             Some((id, run)) => violated("runs", format!("{id} is still {:?} on {node}", run.phase)),
             None => Ok(()),

@@ -42,7 +42,12 @@ struct Node {
 
 impl Gateways {
     pub fn new(peers: Peers, seed: u64) -> Self {
-        Self { peers, rng: SharedRng::new(seed), counted: VecDeque::new(), nodes: Vec::new() }
+        Self {
+            peers,
+            rng: SharedRng::new(seed),
+            counted: VecDeque::new(),
+            nodes: Vec::new(),
+        }
     }
 }
 
@@ -58,14 +63,19 @@ impl Autoscaler for Gateways {
         if self.counted.len() > self.peers.delay + 1 {
             self.counted.pop_front();
         }
-        let leader = self.peers.term.map_or(0, |term| (seen.now / term) as usize % count);
+        let leader = self
+            .peers
+            .term
+            .map_or(0, |term| (seen.now / term) as usize % count);
         let mut answer = 0;
         for (this, node) in self.nodes.iter_mut().enumerate() {
-            node.received.resize(count, (seen.now, GatewayCounts::default()));
+            node.received
+                .resize(count, (seen.now, GatewayCounts::default()));
             for (peer, received) in node.received.iter_mut().enumerate() {
                 if peer == this {
                     *received = (seen.now, seen.gateways[peer]);
-                } else if self.counted.len() > self.peers.delay && !self.rng.chance(self.peers.lost) {
+                } else if self.counted.len() > self.peers.delay && !self.rng.chance(self.peers.lost)
+                {
                     *received = (seen.now, self.counted[0][peer]);
                 }
             }
@@ -73,7 +83,11 @@ impl Autoscaler for Gateways {
             if this == leader {
                 // The scaler does not scale down while the load is incomplete.
                 let is_incomplete = node.received.iter().any(|(at, _)| seen.now - at > SILENT);
-                answer = if is_incomplete { replicas.max(seen.replicas_requested) } else { replicas };
+                answer = if is_incomplete {
+                    replicas.max(seen.replicas_requested)
+                } else {
+                    replicas
+                };
             }
         }
         // The scaler keeps a function awake until its inactivity timeout.

@@ -2,7 +2,9 @@
 
 use crate::scaling::reference::Metric;
 use crate::scaling::replicas::Setup;
-use crate::scaling::traces::{Arrival, bursts, heavy_tail, lognormal, poisson, short_or_long, step, uneven, wave};
+use crate::scaling::traces::{
+    Arrival, bursts, heavy_tail, lognormal, poisson, short_or_long, step, uneven, wave,
+};
 
 /// The role that a load had in the design of the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,11 +50,22 @@ pub struct Baseline {
 }
 
 const fn baseline(late_percent: f64, p99: f64, replica_hours: f64) -> Baseline {
-    Baseline { late_percent, p99, replica_hours }
+    Baseline {
+        late_percent,
+        p99,
+        replica_hours,
+    }
 }
 
 const fn setup(start_up: f64, limit: Option<u32>, cores: f64) -> Setup {
-    Setup { start_up, cores, limit, replicas_min: 1, database: None, gateways: 1 }
+    Setup {
+        start_up,
+        cores,
+        limit,
+        replicas_min: 1,
+        database: None,
+        gateways: 1,
+    }
 }
 
 const MANY: f64 = f64::INFINITY;
@@ -64,7 +77,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, Some(4), MANY),
         baseline: baseline(3.4, 3.7, 3.30),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1200.0, step(10.0, 100.0, 300.0..600.0), lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1200.0,
+                step(10.0, 100.0, 300.0..600.0),
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "bursts of 30 s",
@@ -72,7 +92,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, Some(4), MANY),
         baseline: baseline(6.3, 3.5, 3.73),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 2400.0, bursts(seed, 5.0, 60.0, 300.0, 30.0, 2400.0), lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                2400.0,
+                bursts(seed, 5.0, 60.0, 300.0, 30.0, 2400.0),
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "a day in 20 minutes",
@@ -88,7 +115,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, Some(4), MANY),
         baseline: baseline(2.3, 2.4, 3.69),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 2400.0, uneven(seed, 15.0, 1.0, 2400.0), lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                2400.0,
+                uneven(seed, 15.0, 1.0, 2400.0),
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "calls of 15 s, start 30 s",
@@ -96,15 +130,32 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(30.0, Some(1), MANY),
         baseline: baseline(4.0, 18.4, 8.76),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 3600.0, step(0.1, 0.4, 600.0..1800.0), lognormal(15.0, 0.5)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                3600.0,
+                step(0.1, 0.4, 600.0..1800.0),
+                lognormal(15.0, 0.5),
+            )
+        },
     },
     ScalingLoad {
         name: "2,000 calls at once, from zero, start 20 s",
         group: Group::Tuned,
-        setup: Setup { replicas_min: 0, ..setup(20.0, Some(10), MANY) },
+        setup: Setup {
+            replicas_min: 0,
+            ..setup(20.0, Some(10), MANY)
+        },
         baseline: baseline(100.0, 20.8, 0.34),
         metric: Metric::Calls,
-        arrivals: |_| (0..2000).map(|call| Arrival { at: 10.0 + f64::from(call) / 1000.0, work: 0.1 }).collect(),
+        arrivals: |_| {
+            (0..2000)
+                .map(|call| Arrival {
+                    at: 10.0 + f64::from(call) / 1000.0,
+                    work: 0.1,
+                })
+                .collect()
+        },
     },
     ScalingLoad {
         name: "limit 10 per pod, but one core",
@@ -112,7 +163,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, Some(10), 1.0),
         baseline: baseline(1.4, 2.1, 2.65),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1500.0, step(5.0, 50.0, 300.0..900.0), lognormal(0.1, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1500.0,
+                step(5.0, 50.0, 300.0..900.0),
+                lognormal(0.1, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "no limit, one core",
@@ -120,7 +178,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, None, 1.0),
         baseline: baseline(0.1, 0.2, 2.71),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 1500.0, step(5.0, 50.0, 300.0..900.0), lognormal(0.1, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1500.0,
+                step(5.0, 50.0, 300.0..900.0),
+                lognormal(0.1, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "no limit, four cores",
@@ -128,7 +193,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, None, 4.0),
         baseline: baseline(1.2, 1.9, 0.78),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 1000.0, step(5.0, 100.0, 300.0..700.0), lognormal(0.1, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1000.0,
+                step(5.0, 100.0, 300.0..700.0),
+                lognormal(0.1, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "no limit, one core, calls of 20 ms or 2 s",
@@ -136,7 +208,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, None, 1.0),
         baseline: baseline(6.0, 6.3, 1.60),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 1500.0, step(2.0, 20.0, 300.0..900.0), short_or_long(0.02, 2.0)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1500.0,
+                step(2.0, 20.0, 300.0..900.0),
+                short_or_long(0.02, 2.0),
+            )
+        },
     },
     ScalingLoad {
         name: "no limit, calls wait for others",
@@ -144,15 +223,32 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(4.0, None, MANY),
         baseline: baseline(0.0, 0.0, 0.31),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1000.0, step(5.0, 100.0, 300.0..700.0), lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1000.0,
+                step(5.0, 100.0, 300.0..700.0),
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "database full for 5 minutes",
         group: Group::Tuned,
-        setup: Setup { database: Some(8.0), ..setup(4.0, Some(10), MANY) },
+        setup: Setup {
+            database: Some(8.0),
+            ..setup(4.0, Some(10), MANY)
+        },
         baseline: baseline(44.6, 78.3, 2.54),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1500.0, step(10.0, 20.0, 300.0..600.0), lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1500.0,
+                step(10.0, 20.0, 300.0..600.0),
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "saw teeth, start 12 s",
@@ -160,7 +256,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(12.0, Some(8), MANY),
         baseline: baseline(8.7, 2.8, 4.42),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1600.0, |t| 5.0 + 95.0 * (t % 400.0) / 400.0, lognormal(0.8, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1600.0,
+                |t| 5.0 + 95.0 * (t % 400.0) / 400.0,
+                lognormal(0.8, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "bursts of 5 s, one call at a time",
@@ -168,7 +271,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(3.0, Some(1), MANY),
         baseline: baseline(2.3, 3.0, 3.43),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 1800.0, bursts(seed, 1.0, 20.0, 60.0, 5.0, 1800.0), lognormal(0.3, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1800.0,
+                bursts(seed, 1.0, 20.0, 60.0, 5.0, 1800.0),
+                lognormal(0.3, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "heavy tail, two cores",
@@ -176,7 +286,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(6.0, None, 2.0),
         baseline: baseline(0.4, 0.3, 4.28),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 1800.0, uneven(seed, 12.0, 0.8, 1800.0), heavy_tail(0.1, 30.0)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                1800.0,
+                uneven(seed, 12.0, 0.8, 1800.0),
+                heavy_tail(0.1, 30.0),
+            )
+        },
     },
     ScalingLoad {
         name: "calls of 90 s, start 60 s",
@@ -184,7 +301,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(60.0, Some(2), MANY),
         baseline: baseline(1.0, 0.0, 13.43),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 5400.0, step(0.02, 0.15, 1200.0..3600.0), lognormal(90.0, 0.4)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                5400.0,
+                step(0.02, 0.15, 1200.0..3600.0),
+                lognormal(90.0, 0.4),
+            )
+        },
     },
     ScalingLoad {
         name: "600/s, 16 cores",
@@ -192,15 +316,32 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(10.0, None, 16.0),
         baseline: baseline(1.6, 7.2, 0.87),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 300.0, step(200.0, 600.0, 120.0..260.0), lognormal(0.05, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                300.0,
+                step(200.0, 600.0, 120.0..260.0),
+                lognormal(0.05, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "from zero to 30/s, start 8 s",
         group: Group::Checked,
-        setup: Setup { replicas_min: 0, ..setup(8.0, Some(10), MANY) },
+        setup: Setup {
+            replicas_min: 0,
+            ..setup(8.0, Some(10), MANY)
+        },
         baseline: baseline(5.8, 10.2, 0.70),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 900.0, step(0.0, 30.0, 60.0..400.0), lognormal(1.0, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                900.0,
+                step(0.0, 30.0, 60.0..400.0),
+                lognormal(1.0, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "always 40/s",
@@ -213,13 +354,19 @@ pub const LOADS: &[ScalingLoad] = &[
     ScalingLoad {
         name: "one call a minute for 8 hours, then 20/s",
         group: Group::Fresh,
-        setup: Setup { replicas_min: 0, ..setup(5.0, Some(10), MANY) },
+        setup: Setup {
+            replicas_min: 0,
+            ..setup(5.0, Some(10), MANY)
+        },
         baseline: baseline(0.0, 0.5, 8.16),
         metric: Metric::Calls,
         arrivals: |seed| {
             let night = poisson(seed, 28_800.0, |_| 1.0 / 60.0, lognormal(0.4, 0.7));
             let day = poisson(seed, 600.0, |_| 20.0, lognormal(0.4, 0.7));
-            let day = day.into_iter().map(|call| Arrival { at: 28_800.0 + call.at, ..call });
+            let day = day.into_iter().map(|call| Arrival {
+                at: 28_800.0 + call.at,
+                ..call
+            });
             night.into_iter().chain(day).collect()
         },
     },
@@ -231,7 +378,10 @@ pub const LOADS: &[ScalingLoad] = &[
         metric: Metric::Calls,
         arrivals: |seed| {
             let mut arrivals = poisson(seed, 2400.0, |_| 30.0, lognormal(0.2, 0.7));
-            arrivals.iter_mut().filter(|call| call.at > 900.0).for_each(|call| call.work *= 3.0);
+            arrivals
+                .iter_mut()
+                .filter(|call| call.at > 900.0)
+                .for_each(|call| call.work *= 3.0);
             arrivals
         },
     },
@@ -241,7 +391,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(10.0, Some(5), 2.0),
         baseline: baseline(51.2, 17.2, 6.08),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 2400.0, |t| if t % 480.0 > 475.0 { 100.0 } else { 1.0 }, lognormal(0.5, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                2400.0,
+                |t| if t % 480.0 > 475.0 { 100.0 } else { 1.0 },
+                lognormal(0.5, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "from 0 to 400/s in 5 minutes, four cores",
@@ -249,7 +406,14 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(8.0, None, 4.0),
         baseline: baseline(2.7, 1.8, 1.31),
         metric: Metric::Cpu,
-        arrivals: |seed| poisson(seed, 420.0, |t| 400.0 * (t / 300.0).min(1.0), lognormal(0.1, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                420.0,
+                |t| 400.0 * (t / 300.0).min(1.0),
+                lognormal(0.1, 0.7),
+            )
+        },
     },
     ScalingLoad {
         name: "uneven, start 45 s, limit 20, two cores",
@@ -257,14 +421,31 @@ pub const LOADS: &[ScalingLoad] = &[
         setup: setup(45.0, Some(20), 2.0),
         baseline: baseline(23.3, 35.5, 2.96),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 2400.0, uneven(seed, 25.0, 0.6, 2400.0), lognormal(0.15, 1.0)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                2400.0,
+                uneven(seed, 25.0, 0.6, 2400.0),
+                lognormal(0.15, 1.0),
+            )
+        },
     },
     ScalingLoad {
         name: "database full for 10 minutes, no limit",
         group: Group::Fresh,
-        setup: Setup { database: Some(6.0), ..setup(6.0, None, MANY) },
+        setup: Setup {
+            database: Some(6.0),
+            ..setup(6.0, None, MANY)
+        },
         baseline: baseline(66.6, 668.7, 5.08),
         metric: Metric::Calls,
-        arrivals: |seed| poisson(seed, 2400.0, step(15.0, 35.0, 600.0..1200.0), lognormal(0.25, 0.7)),
+        arrivals: |seed| {
+            poisson(
+                seed,
+                2400.0,
+                step(15.0, 35.0, 600.0..1200.0),
+                lognormal(0.25, 0.7),
+            )
+        },
     },
 ];

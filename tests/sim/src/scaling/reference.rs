@@ -1,4 +1,5 @@
-//! The rules of Knative and of Kubernetes as published, with their defaults, reduced to the decision.
+//! The rules of Knative and of Kubernetes as published, with their defaults, reduced to the
+//! decision.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,8 @@ const TARGET: f64 = 0.7;
 /// Concurrency limit assumed for a function without one.
 const LIMIT_UNKNOWN: u32 = 100;
 
-/// Knative's autoscaler: concurrency over a minute and over 6 s, `pkg/autoscaler/scaling/autoscaler.go`.
+/// Knative's autoscaler: concurrency over a minute and over 6 s,
+/// `pkg/autoscaler/scaling/autoscaler.go`.
 #[derive(Debug, Default)]
 pub struct Kpa {
     /// Mean calls at a time since the last decision.
@@ -34,12 +36,17 @@ impl Autoscaler for Kpa {
         let now = seen.now;
         let (at, before) = self.last;
         if now > at {
-            self.concurrency.push_back((now, (seen.call_seconds - before) / (now - at)));
+            self.concurrency
+                .push_back((now, (seen.call_seconds - before) / (now - at)));
             self.last = (now, seen.call_seconds);
         }
         self.concurrency.retain(|(at, _)| *at > now - 60.0);
         let mean = |seconds: f64| {
-            let recent = self.concurrency.iter().filter(|(at, _)| *at > now - seconds).map(|(_, calls)| calls);
+            let recent = self
+                .concurrency
+                .iter()
+                .filter(|(at, _)| *at > now - seconds)
+                .map(|(_, calls)| calls);
             recent.clone().sum::<f64>() / recent.count().max(1) as f64
         };
         if self.concurrency.is_empty() {
@@ -52,10 +59,17 @@ impl Autoscaler for Kpa {
         let burst = (mean(6.0) / target).ceil() as u32;
 
         let panicked = self.panic.filter(|panic| panic.since + 60.0 >= now);
-        let since = if burst >= 2 * ready { Some(now) } else { panicked.map(|panic| panic.since) };
+        let since = if burst >= 2 * ready {
+            Some(now)
+        } else {
+            panicked.map(|panic| panic.since)
+        };
         self.panic = since.map(|since| {
             let before = panicked.map_or(0, |panic| panic.replicas);
-            Panic { since, replicas: before.max(stable).max(within(burst)) }
+            Panic {
+                since,
+                replicas: before.max(stable).max(within(burst)),
+            }
         });
         let replicas = self.panic.map_or(stable, |panic| panic.replicas);
         let floor = u32::from(seen.since_call < 90.0);
@@ -72,8 +86,8 @@ pub enum Metric {
     Cpu,
 }
 
-/// Kubernetes' autoscaler: every 15 s, tolerance 10 %, up by 4 or by 100 % in 15 s, down after 300 s,
-/// `pkg/controller/podautoscaler/horizontal.go`.
+/// Kubernetes' autoscaler: every 15 s, tolerance 10 %, up by 4 or by 100 % in 15 s, down after 300
+/// s, `pkg/controller/podautoscaler/horizontal.go`.
 #[derive(Debug)]
 pub struct Hpa {
     metric: Metric,
@@ -84,7 +98,11 @@ pub struct Hpa {
 
 impl Hpa {
     pub fn new(metric: Metric) -> Self {
-        Self { metric, recommended: VecDeque::new(), cpu: VecDeque::from([(0.0, 0.0)]) }
+        Self {
+            metric,
+            recommended: VecDeque::new(),
+            cpu: VecDeque::from([(0.0, 0.0)]),
+        }
     }
 
     /// The value for all replicas, and the target for each.
@@ -92,7 +110,9 @@ impl Hpa {
         if self.metric == Metric::Calls {
             return (
                 seen.calls(),
-                seen.setup.limit.map_or(f64::from(LIMIT_UNKNOWN), |limit| TARGET * f64::from(limit)),
+                seen.setup
+                    .limit
+                    .map_or(f64::from(LIMIT_UNKNOWN), |limit| TARGET * f64::from(limit)),
             );
         }
         self.cpu.push_back((seen.now, seen.cpu_seconds));
@@ -101,7 +121,14 @@ impl Hpa {
         }
         let ((from, before), (to, after)) = (self.cpu[0], self.cpu[1]);
         let used = (after - before) / (to - from) / seen.setup.cores.min(64.0);
-        (if to > from { used } else { 0.8 * f64::from(seen.replicas_requested) }, 0.8)
+        (
+            if to > from {
+                used
+            } else {
+                0.8 * f64::from(seen.replicas_requested)
+            },
+            0.8,
+        )
     }
 }
 
@@ -117,12 +144,25 @@ impl Autoscaler for Hpa {
             return None;
         }
         let is_near = (1.0 - value / (target * f64::from(current))).abs() <= 0.1;
-        let wanted = if is_near { current } else { ((value / target).ceil() as u32).max(1) };
+        let wanted = if is_near {
+            current
+        } else {
+            ((value / target).ceil() as u32).max(1)
+        };
         self.recommended.push_back((seen.now, wanted));
         self.recommended.retain(|(at, _)| *at >= seen.now - 300.0);
-        let highest = self.recommended.iter().map(|(_, replicas)| *replicas).max().unwrap_or(wanted);
+        let highest = self
+            .recommended
+            .iter()
+            .map(|(_, replicas)| *replicas)
+            .max()
+            .unwrap_or(wanted);
         // Steps up are 15 s apart, so each may use the whole allowance.
-        let replicas = if wanted < current { highest.min(current) } else { wanted.min((current + 4).max(2 * current)) };
+        let replicas = if wanted < current {
+            highest.min(current)
+        } else {
+            wanted.min((current + 4).max(2 * current))
+        };
         let is_idle = seen.calls() == 0.0 && seen.since_call > 300.0;
         Some(if is_idle { 0 } else { replicas }.max(seen.setup.replicas_min))
     }

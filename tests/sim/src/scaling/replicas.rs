@@ -1,7 +1,8 @@
 //! A discrete-event simulation of one function with its replicas, its calls and an autoscaler.
 //!
-//! Calls share the CPU of their replica: up to `cores` of them run at full speed, more get equal shares. Calls beyond
-//! the concurrency limit wait in a FIFO queue. With several gateways, each counts its own calls; the queue is shared.
+//! Calls share the CPU of their replica: up to `cores` of them run at full speed, more get equal
+//! shares. Calls beyond the concurrency limit wait in a FIFO queue. With several gateways, each
+//! counts its own calls; the queue is shared.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -26,7 +27,14 @@ pub struct Setup {
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { start_up: 4.0, cores: f64::INFINITY, limit: None, replicas_min: 1, database: None, gateways: 1 }
+        Self {
+            start_up: 4.0,
+            cores: f64::INFINITY,
+            limit: None,
+            replicas_min: 1,
+            database: None,
+            gateways: 1,
+        }
     }
 }
 
@@ -62,7 +70,10 @@ pub struct Observation<'a> {
 impl Observation<'_> {
     /// Calls at the gateways and in replicas.
     pub fn calls(&self) -> f64 {
-        self.gateways.iter().map(|counts| f64::from(counts.in_flight + counts.waiting)).sum()
+        self.gateways
+            .iter()
+            .map(|counts| f64::from(counts.in_flight + counts.waiting))
+            .sum()
     }
 }
 
@@ -86,7 +97,12 @@ pub struct Service {
 }
 
 /// Simulates all `arrivals` and two more minutes.
-pub fn simulate(setup: Setup, arrivals: &[Arrival], autoscaler: &mut dyn Autoscaler, seed: u64) -> Service {
+pub fn simulate(
+    setup: Setup,
+    arrivals: &[Arrival],
+    autoscaler: &mut dyn Autoscaler,
+    seed: u64,
+) -> Service {
     let end = arrivals.last().map_or(0.0, |last| last.at) + 120.0;
     let mut model = FunctionModel::new(setup, seed);
     model.scale(setup.replicas_min);
@@ -105,7 +121,11 @@ pub fn simulate(setup: Setup, arrivals: &[Arrival], autoscaler: &mut dyn Autosca
             continue;
         }
         match model.events.pop().map(|event| event.what) {
-            Some(Occurrence::End { worker, version }) if version == model.replicas[worker].version => model.end(worker),
+            Some(Occurrence::End { worker, version })
+                if version == model.replicas[worker].version =>
+            {
+                model.end(worker)
+            }
             Some(Occurrence::Ready(replica)) => model.ready(replica),
             Some(Occurrence::Decision) => {
                 if let Some(replicas) = model.ask(autoscaler) {
@@ -215,7 +235,10 @@ struct Timed<T> {
 
 impl<T> Ord for Timed<T> {
     fn cmp(&self, other: &Self) -> Ordering {
-        other.at.total_cmp(&self.at).then(other.order.cmp(&self.order))
+        other
+            .at
+            .total_cmp(&self.at)
+            .then(other.order.cmp(&self.order))
     }
 }
 
@@ -259,7 +282,11 @@ impl FunctionModel {
 
     fn schedule(&mut self, at: f64, what: Occurrence) {
         self.scheduled += 1;
-        self.events.push(Timed { at, order: self.scheduled, what });
+        self.events.push(Timed {
+            at,
+            order: self.scheduled,
+            what,
+        });
     }
 
     fn advance(&mut self, now: f64) {
@@ -277,7 +304,10 @@ impl FunctionModel {
         }
         let mut start_ups = self.start_ups[self.start_ups.len().saturating_sub(20)..].to_vec();
         start_ups.sort_by(f64::total_cmp);
-        let ready = self.current.iter().filter(|replica| self.replicas[**replica].is_ready);
+        let ready = self
+            .current
+            .iter()
+            .filter(|replica| self.replicas[**replica].is_ready);
         autoscaler.decide(&Observation {
             now: self.now,
             setup: &self.setup,
@@ -301,9 +331,11 @@ impl FunctionModel {
             self.replicas.push(Worker::new(self.setup.cores, self.now));
         }
         if self.current.len() > replicas {
-            // As a ReplicaSet does: those that are not ready first, then the youngest. Their calls may end.
+            // As a ReplicaSet does: those that are not ready first, then the youngest. Their calls
+            // may end.
             let all = &self.replicas;
-            self.current.sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
+            self.current
+                .sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
             for replica in self.current.drain(..self.current.len() - replicas) {
                 self.replicas[replica].is_gone = true;
                 if self.replicas[replica].in_flight == 0 {
@@ -314,12 +346,19 @@ impl FunctionModel {
     }
 
     fn arrive(&mut self, work: f64) {
-        let gateway =
-            if self.gateways.len() > 1 { self.rng.within(1..=self.gateways.len() as u64) as usize - 1 } else { 0 };
+        let gateway = if self.gateways.len() > 1 {
+            self.rng.within(1..=self.gateways.len() as u64) as usize - 1
+        } else {
+            0
+        };
         self.gateways[gateway].arrived += 1;
         self.last_call = self.now;
         self.gateways[gateway].waiting += 1;
-        self.queue.push_back(Waiting { arrived: self.now, work, gateway });
+        self.queue.push_back(Waiting {
+            arrived: self.now,
+            work,
+            gateway,
+        });
         self.send();
         if !self.queue.is_empty() && self.current.is_empty() {
             self.scale(1);
@@ -329,9 +368,20 @@ impl FunctionModel {
     /// Dispatches waiting calls to the replicas with the fewest calls.
     fn send(&mut self) {
         while !self.queue.is_empty() {
-            let ready = self.current.iter().copied().filter(|replica| self.replicas[*replica].is_ready);
-            let Some(replica) = ready.min_by_key(|replica| self.replicas[*replica].in_flight) else { return };
-            if self.setup.limit.is_some_and(|limit| self.replicas[replica].in_flight >= limit) {
+            let ready = self
+                .current
+                .iter()
+                .copied()
+                .filter(|replica| self.replicas[*replica].is_ready);
+            let Some(replica) = ready.min_by_key(|replica| self.replicas[*replica].in_flight)
+            else {
+                return;
+            };
+            if self
+                .setup
+                .limit
+                .is_some_and(|limit| self.replicas[replica].in_flight >= limit)
+            {
                 return;
             }
             if let Some(call) = self.queue.pop_front() {
@@ -341,7 +391,11 @@ impl FunctionModel {
     }
 
     fn begin(&mut self, call: Waiting, replica: usize) {
-        let worker = if self.setup.database.is_some() { DATABASE } else { replica };
+        let worker = if self.setup.database.is_some() {
+            DATABASE
+        } else {
+            replica
+        };
         self.gateways[call.gateway].waiting -= 1;
         self.gateways[call.gateway].in_flight += 1;
         self.cpu_seconds += self.replicas[worker].work(self.now);
@@ -351,7 +405,11 @@ impl FunctionModel {
         }
         let at = self.replicas[worker].progress + call.work;
         self.scheduled += 1;
-        self.replicas[worker].running.push(Timed { at, order: self.scheduled, what: Running { call, replica } });
+        self.replicas[worker].running.push(Timed {
+            at,
+            order: self.scheduled,
+            what: Running { call, replica },
+        });
         self.schedule_end(worker);
     }
 
@@ -367,7 +425,13 @@ impl FunctionModel {
 
     fn end(&mut self, worker: usize) {
         self.cpu_seconds += self.replicas[worker].work(self.now);
-        let Some(Timed { what: Running { call, replica }, .. }) = self.replicas[worker].running.pop() else { return };
+        let Some(Timed {
+            what: Running { call, replica },
+            ..
+        }) = self.replicas[worker].running.pop()
+        else {
+            return;
+        };
         self.replicas[worker].in_flight -= 1;
         if worker != replica {
             self.replicas[replica].in_flight -= 1;
@@ -375,7 +439,8 @@ impl FunctionModel {
         self.gateways[call.gateway].in_flight -= 1;
         self.gateways[call.gateway].ended += 1;
         self.last_call = self.now;
-        self.losses.push((self.now - call.arrived - call.work).max(0.0));
+        self.losses
+            .push((self.now - call.arrived - call.work).max(0.0));
         self.schedule_end(worker);
         let replica = &self.replicas[replica];
         if replica.is_gone && replica.in_flight == 0 {
@@ -394,16 +459,24 @@ impl FunctionModel {
     }
 
     fn result(mut self, end: f64) -> Service {
-        let left = self.current.iter().map(|replica| end - self.replicas[*replica].requested_at);
+        let left = self
+            .current
+            .iter()
+            .map(|replica| end - self.replicas[*replica].requested_at);
         self.replica_seconds += left.sum::<f64>();
         // Calls that never got a replica have lost all the time until the end.
-        self.losses.extend(self.queue.iter().map(|call| end - call.arrived));
+        self.losses
+            .extend(self.queue.iter().map(|call| end - call.arrived));
         self.losses.sort_by(f64::total_cmp);
         let calls = self.losses.len();
         let late = calls - self.losses.partition_point(|lost| *lost <= 1.0);
         Service {
             late: late as f64 / calls.max(1) as f64,
-            p99: self.losses.get(calls * 99 / 100).copied().unwrap_or_default(),
+            p99: self
+                .losses
+                .get(calls * 99 / 100)
+                .copied()
+                .unwrap_or_default(),
             replica_hours: self.replica_seconds / 3600.0,
             changes: f64::from(self.changes),
         }

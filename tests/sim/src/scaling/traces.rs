@@ -17,9 +17,16 @@ pub struct Arrival {
 }
 
 /// Calls for `until` seconds: `rate(t)` per second on average, independent of each other.
-pub fn poisson(seed: u64, until: f64, rate: impl Fn(f64) -> f64, work: impl Fn(&SharedRng) -> f64) -> Vec<Arrival> {
+pub fn poisson(
+    seed: u64,
+    until: f64,
+    rate: impl Fn(f64) -> f64,
+    work: impl Fn(&SharedRng) -> f64,
+) -> Vec<Arrival> {
     let rng = SharedRng::new(seed);
-    let highest = (0..=until as u32).map(|second| rate(f64::from(second))).fold(0.0, f64::max);
+    let highest = (0..=until as u32)
+        .map(|second| rate(f64::from(second)))
+        .fold(0.0, f64::max);
     let (mut arrivals, mut at) = (Vec::new(), 0.0);
     loop {
         at += exponential(&rng, 1.0 / highest);
@@ -27,7 +34,10 @@ pub fn poisson(seed: u64, until: f64, rate: impl Fn(f64) -> f64, work: impl Fn(&
             return arrivals;
         }
         if uniform(&rng) * highest <= rate(at) {
-            arrivals.push(Arrival { at, work: work(&rng) });
+            arrivals.push(Arrival {
+                at,
+                work: work(&rng),
+            });
         }
     }
 }
@@ -38,14 +48,30 @@ pub fn step(low: f64, high: f64, when: Range<f64>) -> impl Fn(f64) -> f64 {
 }
 
 /// Bursts of `length` seconds, after gaps of random lengths.
-pub fn bursts(seed: u64, low: f64, high: f64, mean_gap: f64, length: f64, until: f64) -> impl Fn(f64) -> f64 {
+pub fn bursts(
+    seed: u64,
+    low: f64,
+    high: f64,
+    mean_gap: f64,
+    length: f64,
+    until: f64,
+) -> impl Fn(f64) -> f64 {
     let rng = SharedRng::new(seed);
     let (mut begins, mut at) = (Vec::new(), 0.0);
     while at < until {
         at += exponential(&rng, mean_gap) + length;
         begins.push(at);
     }
-    move |t| if begins.iter().any(|begin| (*begin..begin + length).contains(&t)) { high } else { low }
+    move |t| {
+        if begins
+            .iter()
+            .any(|begin| (*begin..begin + length).contains(&t))
+        {
+            high
+        } else {
+            low
+        }
+    }
 }
 
 /// A wave, as the rate of a day.
@@ -53,7 +79,8 @@ pub fn wave(low: f64, high: f64, period: f64) -> impl Fn(f64) -> f64 {
     move |t| low + (high - low) * (1.0 - (2.0 * PI * t / period).cos()) / 2.0
 }
 
-/// Each minute has a rate of its own, lognormal and correlated. Counts by the minute of public traces are as uneven.
+/// Each minute has a rate of its own, lognormal and correlated. Counts by the minute of public
+/// traces are as uneven.
 pub fn uneven(seed: u64, mean: f64, sigma: f64, until: f64) -> impl Fn(f64) -> f64 {
     let rng = SharedRng::new(seed);
     let mut level = 0.0;

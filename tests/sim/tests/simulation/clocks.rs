@@ -11,7 +11,8 @@ const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
 const DAY: i64 = 24 * 60 * 60 * 1000;
 
-/// Step of an idle cluster in milliseconds: ten times fewer steps, and still far below the election timeout.
+/// Step of an idle cluster in milliseconds: ten times fewer steps, and still far below the election
+/// timeout.
 const IDLE_STEP: u64 = 10;
 
 /// Milliseconds for the schedule `* * * * *` to fire and for its run to be stored.
@@ -31,9 +32,15 @@ fn cluster(size: usize, skew_ms: i64) -> World {
 
 #[track_caller]
 fn pass(world: &mut World, millis: u64) {
-    let step = if world.workload.rate > 0.0 { 1 } else { IDLE_STEP };
+    let step = if world.workload.rate > 0.0 {
+        1
+    } else {
+        IDLE_STEP
+    };
     for _ in 0..millis / step {
-        world.step_by(step).unwrap_or_else(|violation| panic!("{}: {}", violation.invariant, violation.problem));
+        world
+            .step_by(step)
+            .unwrap_or_else(|violation| panic!("{}: {}", violation.invariant, violation.problem));
     }
 }
 
@@ -61,15 +68,24 @@ fn dead_letters(world: &World) -> u64 {
 fn fired_ago_ms(world: &World, skew_ms: i64) -> i64 {
     let node = world.node(&leader(world)).expect("it runs");
     let schedules = node.store.jobs().expect("a readable state").schedules;
-    let last = schedules.values().map(|schedule| schedule.last_ms).max().expect("the job has a schedule");
-    let now = wall_clock_origin().timestamp_millis() + i64::try_from(world.now_ms).expect("minutes") + skew_ms;
+    let last = schedules
+        .values()
+        .map(|schedule| schedule.last_ms)
+        .max()
+        .expect("the job has a schedule");
+    let now = wall_clock_origin().timestamp_millis()
+        + i64::try_from(world.now_ms).expect("minutes")
+        + skew_ms;
     now - i64::try_from(last).expect("a date")
 }
 
 #[track_caller]
 fn check_schedule(world: &World, skew_ms: i64) {
     let ago = fired_ago_ms(world, skew_ms);
-    assert!((0..i64::try_from(FIRES_WITHIN).expect("minutes")).contains(&ago), "the schedule fired {ago} ms ago");
+    assert!(
+        (0..i64::try_from(FIRES_WITHIN).expect("minutes")).contains(&ago),
+        "the schedule fired {ago} ms ago"
+    );
 }
 
 #[test]
@@ -89,7 +105,11 @@ fn a_leader_whose_clock_is_a_month_ahead_for_a_minute_changes_nothing() {
         world.pods.get_mut(&name).expect("the pod exists").skew_ms = 0;
         pass(&mut world, FIRES_WITHIN);
         check_schedule(&world, 0);
-        assert_eq!(dead_letters(&world), dead, "{size} nodes: dead letters are kept for a week");
+        assert_eq!(
+            dead_letters(&world),
+            dead,
+            "{size} nodes: dead letters are kept for a week"
+        );
     }
 }
 
@@ -112,7 +132,11 @@ fn schedules_fire_on_time_after_a_week_without_any_gateway() {
         check_schedule(&world, 0);
         for ordinal in 0..size {
             world.crash(&name_of(ordinal), Crash::Process, false);
-            world.pods.get_mut(&name_of(ordinal)).expect("the pod exists").skew_ms = 7 * DAY;
+            world
+                .pods
+                .get_mut(&name_of(ordinal))
+                .expect("the pod exists")
+                .skew_ms = 7 * DAY;
         }
         for ordinal in 0..size {
             world.start(&name_of(ordinal));

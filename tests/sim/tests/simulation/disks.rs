@@ -1,4 +1,5 @@
-//! Progress while disks are slow, hanging or full. Random seeds require progress only after their faults have ended.
+//! Progress while disks are slow, hanging or full. Random seeds require progress only after their
+//! faults have ended.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -39,7 +40,11 @@ impl LoadedCluster {
         let mut world = World::new(seed, None, Trace::default());
         world.size = 3;
         world.end_faults();
-        let mut cluster = Self { names: world.running(), world, case: format!("seed {seed}, case {case:?}") };
+        let mut cluster = Self {
+            names: world.running(),
+            world,
+            case: format!("seed {seed}, case {case:?}"),
+        };
         cluster.until_stored();
         cluster.until("an idle cluster", |world, _| world.is_quiet());
         let leader = cluster.world.leader().expect("a node leads");
@@ -47,7 +52,8 @@ impl LoadedCluster {
         cluster
     }
 
-    /// Sends requests until a state is reached. `reached` gets the ids of those that this call has sent.
+    /// Sends requests until a state is reached. `reached` gets the ids of those that this call has
+    /// sent.
     #[track_caller]
     fn until(&mut self, what: &str, reached: impl Fn(&World, &[RequestId]) -> bool) {
         let (Self { world, case, .. }, mut sent) = (self, Vec::new());
@@ -56,7 +62,10 @@ impl LoadedCluster {
                 return;
             }
             if (step * STEP_MS).is_multiple_of(REQUEST_EVERY_MS) {
-                let mut operation = Operation { timeout: Duration::from_secs(10), ..world.workload.enqueue() };
+                let mut operation = Operation {
+                    timeout: Duration::from_secs(10),
+                    ..world.workload.enqueue()
+                };
                 if let Command::Enqueue(enqueue) = &mut operation.command {
                     // No attempt is reassigned merely because it has timed out.
                     enqueue.policy.timeout_ms = 100 * DEADLINE_MS;
@@ -66,30 +75,58 @@ impl LoadedCluster {
             }
             assert_eq!(world.step_by(STEP_MS), Ok(()), "{case}");
         }
-        panic!("{case}: timed out waiting for {what}: {}", world.situation());
+        panic!(
+            "{case}: timed out waiting for {what}: {}",
+            world.situation()
+        );
     }
 
     #[track_caller]
     fn until_stored(&mut self) {
-        self.until("a stored request", |world, sent| sent.iter().any(|id| world.oracle.histories[id].is_acknowledged));
+        self.until("a stored request", |world, sent| {
+            sent.iter()
+                .any(|id| world.oracle.histories[id].is_acknowledged)
+        });
     }
 
-    /// Waits until a node reports a problem, and its peers have delivered the requests that it was assigned.
+    /// Waits until a node reports a problem, and its peers have delivered the requests that it was
+    /// assigned.
     fn until_taken_over(&mut self, node: usize, problem: ProblemKind) {
         let (impaired, peer) = (self.store(node), self.store((node + 1) % self.names.len()));
         let run = impaired.me();
         let is_held = |id: &RequestId| {
-            let phase = peer.queued_request(*id).expect("a readable state").map(|found| found.queued.phase);
+            let phase = peer
+                .queued_request(*id)
+                .expect("a readable state")
+                .map(|found| found.queued.phase);
             matches!(phase, Some(RequestPhase::Running { by, .. }) if by == run)
         };
-        self.until("a delivery for the impaired node", |_, sent| sent.iter().any(is_held));
-        let held: Vec<RequestId> = self.world.oracle.histories.keys().copied().filter(is_held).collect();
-        self.until("its reassignment", |world, _| held.iter().all(|id| world.oracle.histories[id].has_succeeded));
-        self.until(problem.as_str(), |_, _| impaired.status().has(problem) && !impaired.role().borrow().leads);
+        self.until("a delivery for the impaired node", |_, sent| {
+            sent.iter().any(is_held)
+        });
+        let held: Vec<RequestId> = self
+            .world
+            .oracle
+            .histories
+            .keys()
+            .copied()
+            .filter(is_held)
+            .collect();
+        self.until("its reassignment", |world, _| {
+            held.iter()
+                .all(|id| world.oracle.histories[id].has_succeeded)
+        });
+        self.until(problem.as_str(), |_, _| {
+            impaired.status().has(problem) && !impaired.role().borrow().leads
+        });
     }
 
     fn store(&self, node: usize) -> Store {
-        self.world.node(&self.names[node]).expect("the node runs").store.clone()
+        self.world
+            .node(&self.names[node])
+            .expect("the node runs")
+            .store
+            .clone()
     }
 }
 
@@ -99,11 +136,15 @@ fn a_new_leader_stores_within_15_seconds_with_syncs_of_500_ms() {
         for slow in [0..3, 1..3, 0..2, 2..3] {
             let mut cluster = LoadedCluster::start(seed, &slow);
             for name in &cluster.names[slow] {
-                cluster.world.change_disk(name, |disk| disk.sync_ms = 500..=500);
+                cluster
+                    .world
+                    .change_disk(name, |disk| disk.sync_ms = 500..=500);
             }
             // The logs of the followers differ, and they may not have completed a slow sync yet.
             let killed_at = cluster.world.now_ms + cluster.world.rng.within(0..=2000);
-            cluster.until("a leader", |world, _| world.now_ms >= killed_at && world.leader().is_some());
+            cluster.until("a leader", |world, _| {
+                world.now_ms >= killed_at && world.leader().is_some()
+            });
             let leader = cluster.world.leader().expect("a node leads");
             cluster.world.crash(&leader, Crash::Process, false);
             cluster.until_stored();
@@ -116,9 +157,15 @@ fn deliveries_of_a_node_with_a_hanging_disk_are_reassigned() {
     for (seed, node) in SEEDS.zip([0, 1].into_iter().cycle()) {
         let mut cluster = LoadedCluster::start(seed, node);
         let until = cluster.world.now_ms + DEADLINE_MS;
-        cluster.world.change_disk(&cluster.names[node], |disk| disk.hangs_until_ms = until);
+        cluster
+            .world
+            .change_disk(&cluster.names[node], |disk| disk.hangs_until_ms = until);
         cluster.until_taken_over(node, ProblemKind::DiskStalled);
-        assert!(cluster.world.now_ms < until, "{}: the peers waited for the disk", cluster.case);
+        assert!(
+            cluster.world.now_ms < until,
+            "{}: the peers waited for the disk",
+            cluster.case
+        );
         cluster.until("the recovery", |world, _| world.is_healthy());
     }
 }
@@ -127,11 +174,15 @@ fn deliveries_of_a_node_with_a_hanging_disk_are_reassigned() {
 fn a_node_with_a_full_disk_recovers_without_a_restart() {
     for (seed, node) in SEEDS.zip([0, 1].into_iter().cycle()) {
         let mut cluster = LoadedCluster::start(seed, node);
-        cluster.world.change_disk(&cluster.names[node], |disk| disk.is_full = true);
+        cluster
+            .world
+            .change_disk(&cluster.names[node], |disk| disk.is_full = true);
         cluster.until_taken_over(node, ProblemKind::DiskFull);
         cluster.world.heal();
         // The recovered node is needed for a majority.
-        cluster.world.crash(&cluster.names[2], Crash::Process, false);
+        cluster
+            .world
+            .crash(&cluster.names[2], Crash::Process, false);
         cluster.until_stored();
     }
 }

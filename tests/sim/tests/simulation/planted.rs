@@ -1,4 +1,5 @@
-//! Planted bugs are found within a few seeds. This shows that the simulation can find anything at all.
+//! Planted bugs are found within a few seeds. This shows that the simulation can find anything at
+//! all.
 
 use slimfaas_sim::faults::{Fault, Scenario};
 use slimfaas_sim::planted::Planted;
@@ -16,30 +17,67 @@ fn check(planted: Planted, kinds: &[Fault], expected: &[&str]) {
 #[track_caller]
 fn check_with(keyed: usize, planted: Planted, kinds: &[Fault], expected: &[&str]) {
     let found = (1..=SEEDS).find_map(|seed| {
-        let scenario = Scenario { size: 3, kinds: kinds.to_vec(), every_ms: 400 };
-        let options = |planted| Options { steps: 8000, keyed, planted, scenario: Some(scenario.clone()), shown: None };
+        let scenario = Scenario {
+            size: 3,
+            kinds: kinds.to_vec(),
+            every_ms: 400,
+        };
+        let options = |planted| Options {
+            steps: 8000,
+            keyed,
+            planted,
+            scenario: Some(scenario.clone()),
+            shown: None,
+        };
         let (invariant, problem) = run(seed, options(Some(planted))).violation?;
-        assert_eq!(run(seed, options(None)).violation, None, "seed {seed} is sound without the bug");
+        assert_eq!(
+            run(seed, options(None)).violation,
+            None,
+            "seed {seed} is sound without the bug"
+        );
         Some((seed, invariant, problem))
     });
-    let (seed, invariant, problem) = found.unwrap_or_else(|| panic!("{SEEDS} seeds did not find {planted:?}"));
-    assert!(expected.contains(&invariant), "seed {seed}: {invariant}: {problem}");
+    let (seed, invariant, problem) =
+        found.unwrap_or_else(|| panic!("{SEEDS} seeds did not find {planted:?}"));
+    assert!(
+        expected.contains(&invariant),
+        "seed {seed}: {invariant}: {problem}"
+    );
 }
 
 #[test]
 fn disks_that_acknowledge_syncs_without_keeping_anything_are_found() {
-    check(Planted::LyingDisks, &[Fault::Kill], &["lost", "leaders", "logs", "progress", "completed", "problems"]);
+    check(
+        Planted::LyingDisks,
+        &[Fault::Kill],
+        &[
+            "lost",
+            "leaders",
+            "logs",
+            "progress",
+            "completed",
+            "problems",
+        ],
+    );
 }
 
 #[test]
 fn disks_that_go_back_in_time_are_found() {
-    check(Planted::OldDisks, &[Fault::Kill, Fault::KillLeader], &["lost", "leaders", "logs", "completed", "problems"]);
+    check(
+        Planted::OldDisks,
+        &[Fault::Kill, Fault::KillLeader],
+        &["lost", "leaders", "logs", "completed", "problems"],
+    );
 }
 
 #[test]
 fn a_network_that_invents_answers_is_found() {
     let kinds = [Fault::FlakyNetwork, Fault::KillLeader];
-    check(Planted::InventedAnswers, &kinds, &["lost", "logs", "completed", "progress", "problems"]);
+    check(
+        Planted::InventedAnswers,
+        &kinds,
+        &["lost", "logs", "completed", "progress", "problems"],
+    );
 }
 
 #[test]
@@ -54,7 +92,11 @@ fn runs_that_are_started_twice_are_found() {
 
 #[test]
 fn voters_that_shrink_with_an_orderly_stop_are_found() {
-    check(Planted::LeavingStops, &[Fault::StopAll], &["lost", "progress", "problems"]);
+    check(
+        Planted::LeavingStops,
+        &[Fault::StopAll],
+        &["lost", "progress", "problems"],
+    );
 }
 
 #[test]

@@ -10,11 +10,21 @@ fn no_load_is_served_worse_than_its_baseline() {
     let loads: Vec<&ScalingLoad> = LOADS.iter().collect();
     let mut worse = Vec::new();
     for (load, services) in loads.iter().zip(serve_all(&loads, &[ONE_GATEWAY], 1)) {
-        let Service { late, p99, replica_hours, .. } = services[0];
+        let Service {
+            late,
+            p99,
+            replica_hours,
+            ..
+        } = services[0];
         let numbers = [
             ("% late", 100.0 * late, load.baseline.late_percent, 0.5),
             ("s of delay at p99", p99, load.baseline.p99, 0.5),
-            ("replica-hours", replica_hours, load.baseline.replica_hours, 0.05),
+            (
+                "replica-hours",
+                replica_hours,
+                load.baseline.replica_hours,
+                0.05,
+            ),
         ];
         for (what, now, baseline, rounding) in numbers {
             if now > baseline * 1.2 + rounding {

@@ -16,9 +16,17 @@ fn check(seeds: RangeInclusive<u64>) {
     for seed in seeds {
         let first = run(seed, Options::default());
         // The second run uses another thread, so that leftover thread-local state would show.
-        let again = std::thread::spawn(move || run(seed, Options::default())).join().expect("the run does not panic");
-        assert_eq!(first.fingerprint, again.fingerprint, "seed {seed} is not deterministic");
-        assert!(hashes.insert(first.fingerprint.hash), "seed {seed} has the trace of an earlier seed");
+        let again = std::thread::spawn(move || run(seed, Options::default()))
+            .join()
+            .expect("the run does not panic");
+        assert_eq!(
+            first.fingerprint, again.fingerprint,
+            "seed {seed} is not deterministic"
+        );
+        assert!(
+            hashes.insert(first.fingerprint.hash),
+            "seed {seed} has the trace of an earlier seed"
+        );
     }
 }
 

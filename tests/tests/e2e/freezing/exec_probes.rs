@@ -1,6 +1,6 @@
-//! The kubelet's `exec` probes of a frozen container, on an emulated node with only cgroup v2: the runtime rejects
-//! them, and the kubelet ignores the result. With cgroup v1 controllers, which this machine may have, each probe thaws
-//! the pod briefly; `soak` covers that case.
+//! The kubelet's `exec` probes of a frozen container, on an emulated node with only cgroup v2: the
+//! runtime rejects them, and the kubelet ignores the result. With cgroup v1 controllers, which this
+//! machine may have, each probe thaws the pod briefly; `soak` covers that case.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use slimfaas_tests::emulator::{self, Machine};
 use slimfaas_tests::report;
 use slimfaas_tests::require::skip_or_fail;
 
-/// Script that starts a static pod, freezes one of its containers, and prints the pod's status periodically.
+/// Script that starts a static pod, freezes one of its containers, and prints the pod's status
+/// periodically.
 const NODE: &str = include_str!("exec_probes/node.sh");
 const NODE_MIB: u32 = 3072;
 /// Maximum time to boot and to start the pod.
@@ -25,29 +26,60 @@ fn exec_probes_leave_a_frozen_container_alone() -> Result<()> {
     let (binaries, kernel) = match found {
         Ok(found) => found,
         Err(reason) => {
-            skip_or_fail("e2e", "exec_probes_leave_a_frozen_container_alone", format!("{reason:#}"));
+            skip_or_fail(
+                "e2e",
+                "exec_probes_leave_a_frozen_container_alone",
+                format!("{reason:#}"),
+            );
             return Ok(());
         }
     };
-    let minutes: u32 = std::env::var("SLIMFAAS_FREEZE_MINUTES").map_or(Ok(1), |text| text.parse())?;
+    let minutes: u32 =
+        std::env::var("SLIMFAAS_FREEZE_MINUTES").map_or(Ok(1), |text| text.parse())?;
     let machine = Machine::new()?.with(NODE_MIB, START + minutes * Duration::from_secs(66));
     for (name, path) in &binaries {
         machine.add_binary(path, name)?;
     }
     let console = machine.boot(&kernel, &NODE.replace("$MINUTES", &minutes.to_string()))?;
-    let values = |name: &str| console.lines().filter_map(|line| line.trim().strip_prefix(name)).collect::<Vec<_>>();
-    let number = |name| values(name).first().and_then(|text| text.parse::<u64>().ok());
-    let (used, refused) = number("used_usec=").zip(number("refused=")).with_context(|| console.clone())?;
+    let values = |name: &str| {
+        console
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix(name))
+            .collect::<Vec<_>>()
+    };
+    let number = |name| {
+        values(name)
+            .first()
+            .and_then(|text| text.parse::<u64>().ok())
+    };
+    let (used, refused) = number("used_usec=")
+        .zip(number("refused="))
+        .with_context(|| console.clone())?;
     let mut failing_restarts = 0;
     for pods in values("pods=") {
         let pods: Value = serde_json::from_str(pods).with_context(|| pods.to_owned())?;
-        let containers = pods["items"][0]["status"]["containerStatuses"].as_array().context("there is no pod")?;
-        let of = |name| containers.iter().find(|container| container["name"] == name).context("a container is missing");
+        let containers = pods["items"][0]["status"]["containerStatuses"]
+            .as_array()
+            .context("there is no pod")?;
+        let of = |name| {
+            containers
+                .iter()
+                .find(|container| container["name"] == name)
+                .context("a container is missing")
+        };
         let frozen = of("frozen")?;
-        ensure!(frozen["restartCount"] == 0 && frozen["ready"] == true, "{frozen}\n{console}");
-        failing_restarts = of("failing")?["restartCount"].as_u64().context("no count")?;
+        ensure!(
+            frozen["restartCount"] == 0 && frozen["ready"] == true,
+            "{frozen}\n{console}"
+        );
+        failing_restarts = of("failing")?["restartCount"]
+            .as_u64()
+            .context("no count")?;
     }
-    ensure!(failing_restarts > 0, "the kubelet restarts nothing, so this test shows nothing: {console}");
+    ensure!(
+        failing_restarts > 0,
+        "the kubelet restarts nothing, so this test shows nothing: {console}"
+    );
     ensure!(refused > 0, "no probe was made: {console}");
     report::line(format_args!(
         "{minutes} minutes frozen, probes: exec; no restart, always ready, {} ms of CPU time",
@@ -63,7 +95,9 @@ fn find_binaries() -> Result<Vec<(&'static str, PathBuf)>> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let mut binaries = vec![("kubelet", kubelet)];
     for name in BINARIES {
-        let found = std::env::split_paths(&paths).map(|dir| dir.join(name)).find(|path| path.is_file());
+        let found = std::env::split_paths(&paths)
+            .map(|dir| dir.join(name))
+            .find(|path| path.is_file());
         binaries.push((name, found.with_context(|| format!("{name} is missing"))?));
     }
     Ok(binaries)

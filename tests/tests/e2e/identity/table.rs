@@ -44,11 +44,16 @@ const TABLE: &[(&str, Route, [&str; CALLERS.len()])] = &[
     ("closed",  Pod,     [NO,        NO,      NO,       NO,       NO,      NO,      "200",   NO]),
 ];
 
-/// Checks every cell and reports all mismatches. `forwarded` is the origin that the requests claim in their headers.
+/// Checks every cell and reports all mismatches. `forwarded` is the origin that the requests claim
+/// in their headers.
 pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
     let mut wrong = Vec::new();
     for (target, route, expected) in TABLE {
-        let path = if *route == Gateway { format!("/function/{target}{PATH}") } else { PATH.to_owned() };
+        let path = if *route == Gateway {
+            format!("/function/{target}{PATH}")
+        } else {
+            PATH.to_owned()
+        };
         // Pods are addressed on each node; a Service picks its own endpoint.
         for node in 0..if *route == Pod { 2 } else { 1 } {
             let inside = match route {
@@ -72,7 +77,11 @@ pub(super) fn check(topology: &mut Topology, forwarded: &str) -> Result<()> {
             )?;
         }
     }
-    ensure!(wrong.is_empty(), "with {forwarded} as its origin:\n{}", wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "with {forwarded} as its origin:\n{}",
+        wrong.join("\n")
+    );
     Ok(())
 }
 
@@ -82,7 +91,15 @@ pub(super) fn check_peer_ports(topology: &mut Topology) -> Result<()> {
     for node in 0..2 {
         let peer_port = topology.gateway_pod(node)?.at(3262);
         let name = format!("peer port {node}");
-        column(topology, &name, &[NO; CALLERS.len()], peer_port, [peer_port; 2], "/ -", &mut wrong)?;
+        column(
+            topology,
+            &name,
+            &[NO; CALLERS.len()],
+            peer_port,
+            [peer_port; 2],
+            "/ -",
+            &mut wrong,
+        )?;
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
@@ -99,15 +116,25 @@ fn column(
     wrong: &mut Vec<String>,
 ) -> Result<()> {
     for caller in &mut topology.callers {
-        let address = if caller.kind == "outside" { outside[caller.node] } else { inside };
+        let address = if caller.kind == "outside" {
+            outside[caller.node]
+        } else {
+            inside
+        };
         caller.actor.begin(&format!("get {address} {request}"))?;
     }
     for caller in &mut topology.callers {
         let got = caller.actor.read()?;
-        let index = CALLERS.iter().position(|kind| *kind == caller.kind).expect("every caller is of a kind");
+        let index = CALLERS
+            .iter()
+            .position(|kind| *kind == caller.kind)
+            .expect("every caller is of a kind");
         if got != expected[index] {
             let (kind, node) = (caller.kind, caller.node);
-            wrong.push(format!("{name}: {kind} of node {node} gets {got}, not {}", expected[index]));
+            wrong.push(format!(
+                "{name}: {kind} of node {node} gets {got}, not {}",
+                expected[index]
+            ));
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Two nodes, each with a gateway, an agent, and every kind of caller and function. Callers are processes in the
-//! cgroups and network namespaces of real pods.
+//! Two nodes, each with a gateway, an agent, and every kind of caller and function. Callers are
+//! processes in the cgroups and network namespaces of real pods.
 
 use std::fs;
 use std::io::Write;
@@ -18,10 +18,19 @@ use crate::e2e::cluster::{ClusterAccess, TIMEOUT, wait};
 use crate::e2e::fixture::{Fixture, Install};
 use crate::e2e::pods::PodInfo;
 
-/// Kinds of callers. `watched` and `foreign` are pods of other namespaces, of which the gateway watches the first;
-/// `node` is a process of a node outside every pod, and `outside` a process of another machine.
-pub(super) const CALLERS: [&str; 8] =
-    ["neighbour", "excluded", "untrusted", "host-network", "watched", "foreign", "node", "outside"];
+/// Kinds of callers. `watched` and `foreign` are pods of other namespaces, of which the gateway
+/// watches the first; `node` is a process of a node outside every pod, and `outside` a process of
+/// another machine.
+pub(super) const CALLERS: [&str; 8] = [
+    "neighbour",
+    "excluded",
+    "untrusted",
+    "host-network",
+    "watched",
+    "foreign",
+    "node",
+    "outside",
+];
 /// Path that all callers request; it is private in the function `mixed`.
 pub(super) const PATH: &str = "/hello/secret";
 /// The bridge between the cluster's nodes, to which the external host is connected.
@@ -31,16 +40,42 @@ const OUTSIDE: &str = "10.245.0.200/24";
 const FUNCTION: (&str, &str) = ("SlimFaas/Function", "true");
 const TWO: (&str, &str) = ("SlimFaas/ReplicasMin", "2");
 const PRIVATE: (&str, &str) = ("SlimFaas/DefaultVisibility", "Private");
-const EXCLUDES: (&str, &str) = ("SlimFaas/ExcludeDeploymentsFromVisibilityPrivate", "excluded");
+const EXCLUDES: (&str, &str) = (
+    "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate",
+    "excluded",
+);
 
 /// Names and annotations of the functions in the access table.
 const FUNCTIONS: &[(&str, &[(&str, &str)])] = &[
     ("public", &[FUNCTION, TWO]),
     ("private", &[FUNCTION, TWO, PRIVATE, EXCLUDES]),
-    ("mixed", &[FUNCTION, TWO, EXCLUDES, ("SlimFaas/PathsStartWithVisibility", "Private:/hello/secret")]),
-    ("open", &[FUNCTION, TWO, PRIVATE, EXCLUDES, ("SlimFaas/DirectAccess", "Open")]),
-    ("closed", &[FUNCTION, TWO, ("SlimFaas/DirectAccess", "Guarded")]),
-    ("untrusted", &[FUNCTION, TWO, ("SlimFaas/DefaultTrust", "Untrusted")]),
+    (
+        "mixed",
+        &[
+            FUNCTION,
+            TWO,
+            EXCLUDES,
+            ("SlimFaas/PathsStartWithVisibility", "Private:/hello/secret"),
+        ],
+    ),
+    (
+        "open",
+        &[
+            FUNCTION,
+            TWO,
+            PRIVATE,
+            EXCLUDES,
+            ("SlimFaas/DirectAccess", "Open"),
+        ],
+    ),
+    (
+        "closed",
+        &[FUNCTION, TWO, ("SlimFaas/DirectAccess", "Guarded")],
+    ),
+    (
+        "untrusted",
+        &[FUNCTION, TWO, ("SlimFaas/DefaultTrust", "Untrusted")],
+    ),
 ];
 
 pub(super) struct Topology {
@@ -68,20 +103,48 @@ pub(super) struct ServiceAddresses {
 }
 
 impl Topology {
-    /// Deploys everything and waits until the policy is enforced. Returns `None` if the test is skipped.
+    /// Deploys everything and waits until the policy is enforced. Returns `None` if the test is
+    /// skipped.
     pub(super) fn deploy(test: &str) -> Result<Option<Self>> {
-        let Some(fixture) = Fixture::with_agents(test, &[])? else { return Ok(None) };
-        let other = |name: &str| Fixture::empty(name, ClusterAccess::Shared)?.context("the cluster is unavailable");
+        let Some(fixture) = Fixture::with_agents(test, &[])? else {
+            return Ok(None);
+        };
+        let other = |name: &str| {
+            Fixture::empty(name, ClusterAccess::Shared)?.context("the cluster is unavailable")
+        };
         let (watched, foreign) = (other("watched")?, other("foreign")?);
-        // RBAC comes first: the gateway is not ready until it has listed all namespaces that it watches.
-        let rbac = fs::read_to_string(deploy().join("kustomize/components/namespaces/functions/rbac.yaml"))?;
-        watched.apply(&rbac.replace("namespace: default", &format!("namespace: {}", fixture.namespace)))?;
+        // RBAC comes first: the gateway is not ready until it has listed all namespaces that it
+        // watches.
+        let rbac = fs::read_to_string(
+            deploy().join("kustomize/components/namespaces/functions/rbac.yaml"),
+        )?;
+        watched.apply(&rbac.replace(
+            "namespace: default",
+            &format!("namespace: {}", fixture.namespace),
+        ))?;
         let env = &[("SlimFaas__Namespaces", watched.namespace.as_str())];
-        let fixture = fixture.with_gateway(&Install { replicas: 2, env, ..Install::default() })?;
-        let (nodes, cgroup) = (fixture.cluster.two_nodes()?, fixture.agents().cgroup.clone());
+        let fixture = fixture.with_gateway(&Install {
+            replicas: 2,
+            env,
+            ..Install::default()
+        })?;
+        let (nodes, cgroup) = (
+            fixture.cluster.two_nodes()?,
+            fixture.agents().cgroup.clone(),
+        );
         let host = ExternalHost::connect()?;
-        let mut topology = Self { callers: Vec::new(), watched, foreign, fixture, nodes, cgroup, _external_host: host };
-        topology.populate().with_context(|| topology.fixture.logs())?;
+        let mut topology = Self {
+            callers: Vec::new(),
+            watched,
+            foreign,
+            fixture,
+            nodes,
+            cgroup,
+            _external_host: host,
+        };
+        topology
+            .populate()
+            .with_context(|| topology.fixture.logs())?;
         Ok(Some(topology))
     }
 
@@ -94,10 +157,13 @@ impl Topology {
         }
         self.apply_workload("host-network", &[], true)?;
         let node_port = r#"{"spec": {"type": "NodePort"}}"#;
-        self.fixture.kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
+        self.fixture
+            .kubectl(&["patch", "service", "slimfaas", "--patch", node_port])?;
         for node in 0..2 {
             for kind in CALLERS {
-                let actor = self.caller_of(kind, node).with_context(|| format!("{kind} of node {node}"))?;
+                let actor = self
+                    .caller_of(kind, node)
+                    .with_context(|| format!("{kind} of node {node}"))?;
                 self.callers.push(CallerActor { kind, node, actor });
             }
         }
@@ -112,7 +178,10 @@ impl Topology {
                 Actor::start_at(&network, &self.cgroup.join("system"))
             }
             // No process of the cluster.
-            "outside" => Actor::start(ExternalHost::NAME, self.cgroup.parent().context("the root is above it")?),
+            "outside" => Actor::start(
+                ExternalHost::NAME,
+                self.cgroup.parent().context("the root is above it")?,
+            ),
             _ => self.enter(&self.pod(kind, node)?),
         }
     }
@@ -122,14 +191,21 @@ impl Topology {
         pod.enter(&self.cgroup)
     }
 
-    /// Starts an actor for raw packets in a pod, and drops the resets with which its kernel would abort them.
+    /// Starts an actor for raw packets in a pod, and drops the resets with which its kernel would
+    /// abort them.
     pub(super) fn attacker(&self, pod: &PodInfo) -> Result<Actor> {
         let (_, network) = pod.container(&self.cgroup)?;
-        let rules =
-            "table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}";
+        let rules = "table inet raw { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }\n}";
         let network = format!("--net={}", network.display());
-        let mut child = Command::new("nsenter").args([&network, "nft", "-f", "-"]).stdin(Stdio::piped()).spawn()?;
-        child.stdin.take().context("stdin is piped")?.write_all(rules.as_bytes())?;
+        let mut child = Command::new("nsenter")
+            .args([&network, "nft", "-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()?;
+        child
+            .stdin
+            .take()
+            .context("stdin is piped")?
+            .write_all(rules.as_bytes())?;
         ensure!(child.wait()?.success(), "nft rejected the rules");
         self.enter(pod)
     }
@@ -153,7 +229,11 @@ impl Topology {
         let port = if host_network { 10_080 } else { 8080 };
         let probe = json!({"httpGet": {"path": "/health", "port": port}, "periodSeconds": 1});
         // Forging needs raw sockets.
-        let added = if name == "foreign" { json!({"add": ["NET_RAW"]}) } else { json!({}) };
+        let added = if name == "foreign" {
+            json!({"add": ["NET_RAW"]})
+        } else {
+            json!({})
+        };
         let container = json!({
             "name": "main", "image": "slimfaas-example:dev", "imagePullPolicy": "Never",
             "env": [{"name": "PORT", "value": port.to_string()}, {"name": "FUNCTION_NAME", "value": name}],
@@ -163,8 +243,10 @@ impl Topology {
             "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": {"matchLabels": labels},
         });
-        let annotations: serde_json::Map<_, _> =
-            annotations.iter().map(|(key, value)| ((*key).to_owned(), json!(value))).collect();
+        let annotations: serde_json::Map<_, _> = annotations
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), json!(value)))
+            .collect();
         let pod = json!({
             "metadata": {"labels": labels, "annotations": annotations},
             "spec": {
@@ -184,15 +266,26 @@ impl Topology {
     }
 
     fn list(&self, workload: &str, selector: &str) -> Result<Vec<PodInfo>> {
-        Ok(self.namespace_of(workload).list("pods", selector)?.iter().filter_map(PodInfo::of).collect())
+        Ok(self
+            .namespace_of(workload)
+            .list("pods", selector)?
+            .iter()
+            .filter_map(PodInfo::of)
+            .collect())
     }
 
     /// Waits for the workload's ready pod on a node.
     fn ready_pod(&self, workload: &str, selector: &str, node: usize) -> Result<PodInfo> {
-        wait(&format!("{workload} is ready on {}", self.nodes[node]), TIMEOUT, || {
-            let pods = self.list(workload, selector)?;
-            Ok(pods.into_iter().find(|pod| pod.ready && pod.node == self.nodes[node]))
-        })
+        wait(
+            &format!("{workload} is ready on {}", self.nodes[node]),
+            TIMEOUT,
+            || {
+                let pods = self.list(workload, selector)?;
+                Ok(pods
+                    .into_iter()
+                    .find(|pod| pod.ready && pod.node == self.nodes[node]))
+            },
+        )
     }
 
     pub(super) fn pod(&self, workload: &str, node: usize) -> Result<PodInfo> {
@@ -206,9 +299,16 @@ impl Topology {
     /// Waits until the agents enforce the policy, and report to both gateways.
     fn wait_guarded(&mut self) -> Result<()> {
         for node in 0..2 {
-            wait("the kernel identifies the gateway's callers", TIMEOUT, || {
-                Ok(self.ask(self.gateway_pod(node)?.at(5000), "/ready")?.contains("by the kernel").then_some(()))
-            })?;
+            wait(
+                "the kernel identifies the gateway's callers",
+                TIMEOUT,
+                || {
+                    Ok(self
+                        .ask(self.gateway_pod(node)?.at(5000), "/ready")?
+                        .contains("by the kernel")
+                        .then_some(()))
+                },
+            )?;
             let command = format!("get {} {PATH} -", self.pod("private", node)?.at(8080));
             let by_gateway = format!("get {} /function/private{PATH} -", self.fixture.address);
             for (kind, command, expected) in [
@@ -227,19 +327,36 @@ impl Topology {
     }
 
     pub(super) fn caller(&mut self, kind: &str, node: usize) -> &mut CallerActor {
-        let found = self.callers.iter_mut().find(|caller| caller.kind == kind && caller.node == node);
+        let found = self
+            .callers
+            .iter_mut()
+            .find(|caller| caller.kind == kind && caller.node == node);
         found.expect("there is one of every kind on every node")
     }
 
     pub(super) fn service(&self, name: &str) -> Result<ServiceAddresses> {
         let service = self.fixture.get("service", name)?;
         let ports = &service["spec"]["ports"][0];
-        let number = |value: &Value| value.as_u64().and_then(|port| u16::try_from(port).ok()).context("a port");
-        let inside = service["spec"]["clusterIP"].as_str().context("an address")?.parse()?;
-        let on = |node: u8| {
-            Ok::<_, anyhow::Error>(SocketAddr::from((Ipv4Addr::new(10, 245, 0, node), number(&ports["nodePort"])?)))
+        let number = |value: &Value| {
+            value
+                .as_u64()
+                .and_then(|port| u16::try_from(port).ok())
+                .context("a port")
         };
-        Ok(ServiceAddresses { inside: SocketAddr::new(inside, number(&ports["port"])?), outside: [on(1)?, on(2)?] })
+        let inside = service["spec"]["clusterIP"]
+            .as_str()
+            .context("an address")?
+            .parse()?;
+        let on = |node: u8| {
+            Ok::<_, anyhow::Error>(SocketAddr::from((
+                Ipv4Addr::new(10, 245, 0, node),
+                number(&ports["nodePort"])?,
+            )))
+        };
+        Ok(ServiceAddresses {
+            inside: SocketAddr::new(inside, number(&ports["port"])?),
+            outside: [on(1)?, on(2)?],
+        })
     }
 
     /// Unauthorized callers on both nodes connect to the private pods of both; returns the callers.
@@ -248,7 +365,9 @@ impl Topology {
         for node in 0..2 {
             let address = self.pod("private", node)?.at(8080);
             for kind in ["foreign", "outside", "neighbour"] {
-                self.caller(kind, node).actor.begin(&format!("knock {address} {millis}"))?;
+                self.caller(kind, node)
+                    .actor
+                    .begin(&format!("knock {address} {millis}"))?;
                 connecting.push((kind.to_owned(), node));
             }
         }
@@ -261,10 +380,20 @@ impl Topology {
             let answer = self.caller(&kind, node).actor.read()?;
             let (tried, answered) = answer.split_once(' ').with_context(|| answer.clone())?;
             let (tried, answered): (u32, u32) = (tried.parse()?, answered.parse()?);
-            ensure!(tried > 100, "{kind} of node {node} made only {tried} attempts");
+            ensure!(
+                tried > 100,
+                "{kind} of node {node} made only {tried} attempts"
+            );
             // On a busy machine, some attempts of an authorized caller may time out.
-            let fine = if kind == "neighbour" { answered > tried / 2 } else { answered == 0 };
-            ensure!(fine, "{kind} of node {node} connected {answered} times of {tried}");
+            let fine = if kind == "neighbour" {
+                answered > tried / 2
+            } else {
+                answered == 0
+            };
+            ensure!(
+                fine,
+                "{kind} of node {node} connected {answered} times of {tried}"
+            );
         }
         Ok(())
     }
@@ -272,7 +401,9 @@ impl Topology {
     /// Sends a request from this machine, to which the status ports are open.
     pub(super) fn ask(&self, address: SocketAddr, path: &str) -> Result<String> {
         let mut connection = Connection::open_within(address, Duration::from_secs(5))?;
-        connection.send(format!("GET {path} HTTP/1.1\r\nhost: identity\r\nconnection: close\r\n\r\n"))?;
+        connection.send(format!(
+            "GET {path} HTTP/1.1\r\nhost: identity\r\nconnection: close\r\n\r\n"
+        ))?;
         Ok(connection.answer()?.text())
     }
 }
@@ -288,7 +419,9 @@ impl ExternalHost {
         let (name, veth) = (Self::NAME, Self::VETH);
         ip(&format!("netns add {name}"))?;
         let host = Self;
-        ip(&format!("link add {veth} type veth peer name eth0 netns {name}"))?;
+        ip(&format!(
+            "link add {veth} type veth peer name eth0 netns {name}"
+        ))?;
         ip(&format!("link set {veth} master {NODE_BRIDGE} up"))?;
         ip(&format!("-n {name} address add {OUTSIDE} dev eth0"))?;
         ip(&format!("-n {name} link set eth0 up"))?;
@@ -306,7 +439,14 @@ impl Drop for ExternalHost {
 }
 
 fn ip(arguments: &str) -> Result<()> {
-    let output = Command::new("ip").args(arguments.split(' ')).output().context("cannot run ip")?;
-    ensure!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("ip")
+        .args(arguments.split(' '))
+        .output()
+        .context("cannot run ip")?;
+    ensure!(
+        output.status.success(),
+        "ip {arguments}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }

@@ -12,7 +12,8 @@ use crate::e2e::cluster::{TIMEOUT, wait};
 /// Pause after an attempt that did not time out.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The results that a probe may get. Each tenant has one gateway, so calls through it fail while it restarts.
+/// The results that a probe may get. Each tenant has one gateway, so calls through it fail while it
+/// restarts.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Expected {
     /// An outsider's SYN never gets an answer.
@@ -62,41 +63,69 @@ impl AccessProbe {
         std::thread::spawn(move || {
             loop {
                 let result = actor.send(&line).unwrap_or_else(|error| error.to_string());
-                let pause = if result == "ignored" { Duration::ZERO } else { PAUSE };
+                let pause = if result == "ignored" {
+                    Duration::ZERO
+                } else {
+                    PAUSE
+                };
                 if sender.send(result).is_err() {
                     return;
                 }
                 std::thread::sleep(pause);
             }
         });
-        Self { command, expected, results, attempts: 0 }
+        Self {
+            command,
+            expected,
+            results,
+            attempts: 0,
+        }
     }
 
     /// Returns the number of checked attempts if the caller is an outsider, and otherwise zero.
     pub(super) fn outsider_attempts(&self) -> u64 {
-        if matches!(self.expected, Expected::Dropped | Expected::Rejected) { self.attempts } else { 0 }
+        if matches!(self.expected, Expected::Dropped | Expected::Rejected) {
+            self.attempts
+        } else {
+            0
+        }
     }
 }
 
-/// Waits until each probe gets its usual result again, and checks all results since the previous call.
+/// Waits until each probe gets its usual result again, and checks all results since the previous
+/// call.
 pub(super) fn check(probes: &mut [AccessProbe]) -> Result<()> {
     let mut problems = Vec::new();
     for probe in probes {
         let mut results: Vec<String> = probe.results.try_iter().collect();
         let (earlier, expected) = (results.len(), probe.expected);
-        let is_violated = |results: &[String]| results.iter().any(|result| !expected.allows(result));
-        let recovery = wait("the usual result", if problems.is_empty() { TIMEOUT } else { TIMEOUT / 20 }, || {
-            results.extend(probe.results.try_iter());
-            let has_recovered = results[earlier..].iter().any(|result| result == expected.usual());
-            Ok((has_recovered || is_violated(&results)).then_some(()))
-        });
+        let is_violated =
+            |results: &[String]| results.iter().any(|result| !expected.allows(result));
+        let recovery = wait(
+            "the usual result",
+            if problems.is_empty() {
+                TIMEOUT
+            } else {
+                TIMEOUT / 20
+            },
+            || {
+                results.extend(probe.results.try_iter());
+                let has_recovered = results[earlier..]
+                    .iter()
+                    .any(|result| result == expected.usual());
+                Ok((has_recovered || is_violated(&results)).then_some(()))
+            },
+        );
         probe.attempts += results.len() as u64;
         if recovery.is_err() || is_violated(&results) {
             let mut counts = BTreeMap::<String, u64>::new();
             for result in results {
                 *counts.entry(result).or_default() += 1;
             }
-            problems.push(format!("{}: expected {expected:?}, got {counts:?}", probe.command));
+            problems.push(format!(
+                "{}: expected {expected:?}, got {counts:?}",
+                probe.command
+            ));
         }
     }
     ensure!(problems.is_empty(), "\n{}", problems.join("\n"));

@@ -1,7 +1,7 @@
 //! Measures the time between a new private pod's `listen()` and its guard.
 //!
-//! An outsider sends a SYN about every millisecond. It is refused until the pod listens, and ignored once the pod is
-//! guarded. Any connection in between is a gap.
+//! An outsider sends a SYN about every millisecond. It is refused until the pod listens, and
+//! ignored once the pod is guarded. Any connection in between is a gap.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -29,17 +29,33 @@ struct ObservedStart {
 }
 
 pub(super) fn new_pods_are_guarded_before_they_listen(tenants: &Tenants) -> Result<()> {
-    let Tenants { shop, rival, nodes, .. } = tenants;
+    let Tenants {
+        shop, rival, nodes, ..
+    } = tenants;
     let wanted = std::env::var(STARTS).map_or(Ok(4), |text| text.parse::<usize>())?;
-    let (mut outsider, mut insider) = (tenants.enter(rival, "client")?, tenants.enter(shop, "client")?);
+    let (mut outsider, mut insider) = (
+        tenants.enter(rival, "client")?,
+        tenants.enter(shop, "client")?,
+    );
     let (mut started, mut complete, mut connections, mut longest) = (0, 0, 0, Duration::ZERO);
     while complete < wanted {
-        ensure!(started < wanted * 2 + 20, "only {complete} of {started} pods were found before they listened");
+        ensure!(
+            started < wanted * 2 + 20,
+            "only {complete} of {started} pods were found before they listened"
+        );
         // Each start is a workload that no agent has seen.
         let (name, node) = (format!("new-{started}"), &nodes[started % 2]);
-        shop.apply(&function(&name, node, json!({"SlimFaas/DefaultVisibility": "Private"})).to_string())?;
+        shop.apply(
+            &function(
+                &name,
+                node,
+                json!({"SlimFaas/DefaultVisibility": "Private"}),
+            )
+            .to_string(),
+        )?;
         let address = SocketAddr::new(sandbox_address(tenants, &name, node)?, 8080);
-        let start = observe(address, &mut outsider, &mut insider).with_context(|| format!("{name} at {address}"))?;
+        let start = observe(address, &mut outsider, &mut insider)
+            .with_context(|| format!("{name} at {address}"))?;
         shop.kubectl(&["delete", "deployment", &name, "--wait=false"])?;
         started += 1;
         complete += usize::from(start.is_complete);
@@ -51,34 +67,66 @@ pub(super) fn new_pods_are_guarded_before_they_listen(tenants: &Tenants) -> Resu
     report::line(format_args!(
         "{complete} of {started} starts seen before listen(): {connections} connections, longest gap {longest:?}"
     ));
-    ensure!(connections == 0, "an outsider connected to new private pods");
+    ensure!(
+        connections == 0,
+        "an outsider connected to new private pods"
+    );
     Ok(())
 }
 
-/// Reads the pod's address from its network namespace, because the API server has it only after the container's start.
+/// Reads the pod's address from its network namespace, because the API server has it only after the
+/// container's start.
 fn sandbox_address(tenants: &Tenants, name: &str, node: &str) -> Result<IpAddr> {
-    let pod = wait("the pod is created", TIMEOUT, || Ok(tenants.shop.list("pods", &format!("app={name}"))?.pop()))?;
-    let uid = pod["metadata"]["uid"].as_str().context("the pod has no UID")?;
-    let cgroup = tenants.shop.agents().cgroup.join(format!("{node}/kubepods/burstable/pod{uid}"));
+    let pod = wait("the pod is created", TIMEOUT, || {
+        Ok(tenants.shop.list("pods", &format!("app={name}"))?.pop())
+    })?;
+    let uid = pod["metadata"]["uid"]
+        .as_str()
+        .context("the pod has no UID")?;
+    let cgroup = tenants
+        .shop
+        .agents()
+        .cgroup
+        .join(format!("{node}/kubepods/burstable/pod{uid}"));
     let began = Instant::now();
     loop {
-        if let Some(address) = pod_processes(&cgroup).into_iter().find_map(|(_, id)| pause_address(id)) {
+        if let Some(address) = pod_processes(&cgroup)
+            .into_iter()
+            .find_map(|(_, id)| pause_address(id))
+        {
             return Ok(address);
         }
-        ensure!(began.elapsed() < TIMEOUT, "no sandbox started in {}", cgroup.display());
+        ensure!(
+            began.elapsed() < TIMEOUT,
+            "no sandbox started in {}",
+            cgroup.display()
+        );
         std::thread::sleep(INTERVAL * 5);
     }
 }
 
-/// Returns the address of a pause container. Other processes may not have entered the pod's network yet.
+/// Returns the address of a pause container. Other processes may not have entered the pod's network
+/// yet.
 fn pause_address(id: i32) -> Option<IpAddr> {
-    fs::read_to_string(format!("/proc/{id}/comm")).ok().filter(|name| name.trim() == "pause")?;
+    fs::read_to_string(format!("/proc/{id}/comm"))
+        .ok()
+        .filter(|name| name.trim() == "pause")?;
     let routes = fs::read_to_string(format!("/proc/{id}/net/fib_trie")).ok()?;
-    routes.split_once("/32 host LOCAL")?.0.split_whitespace().next_back()?.parse().ok()
+    routes
+        .split_once("/32 host LOCAL")?
+        .0
+        .split_whitespace()
+        .next_back()?
+        .parse()
+        .ok()
 }
 
 /// Connects until the outsider is ignored although the pod accepts the insider.
-fn observe(address: SocketAddr, outsider: &mut Actor, insider: &mut Actor) -> Result<ObservedStart> {
+fn observe(
+    address: SocketAddr,
+    outsider: &mut Actor,
+    insider: &mut Actor,
+) -> Result<ObservedStart> {
     let (began, mut start, mut accepts) = (Instant::now(), ObservedStart::default(), false);
     let syn = format!("syn {address} {}", INTERVAL.as_millis());
     loop {
@@ -89,7 +137,10 @@ fn observe(address: SocketAddr, outsider: &mut Actor, insider: &mut Actor) -> Re
             _ if accepts => return Ok(start),
             _ => accepts = insider.send(&syn)? == "connected",
         }
-        ensure!(began.elapsed() < TIMEOUT, "the outsider is {result}; insider accepted: {accepts}");
+        ensure!(
+            began.elapsed() < TIMEOUT,
+            "the outsider is {result}; insider accepted: {accepts}"
+        );
         std::thread::sleep(INTERVAL);
     }
 }

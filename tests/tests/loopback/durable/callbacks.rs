@@ -8,16 +8,31 @@ fn callback(url: impl std::fmt::Display) -> String {
 
 #[test]
 fn callback_has_the_response_and_outlives_a_restart_and_an_outage() -> Result<()> {
-    let (backend, dir, is_up) = (Backend::start(sized)?, Scratch::new("store")?, Latch::default());
+    let (backend, dir, is_up) = (
+        Backend::start(sized)?,
+        Scratch::new("store")?,
+        Latch::default(),
+    );
     let opened = is_up.clone();
-    let receiver = Backend::start(move |_| (opened.wait(), keep("HTTP/1.1 202 So\r\ncontent-length: 0\r\n\r\n")).1)?;
+    let receiver = Backend::start(move |_| {
+        (
+            opened.wait(),
+            keep("HTTP/1.1 202 So\r\ncontent-length: 0\r\n\r\n"),
+        )
+            .1
+    })?;
     let url = format!("http://localhost:{}/done", receiver.address.port());
     let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": url}))?;
-    let mut gateway = gateway.set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1").start_ready()?;
+    let mut gateway = gateway
+        .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
+        .start_ready()?;
     let cases = [(200, 5, "Succeeded"), (404, 200_000, "Failed")];
     let mut calls = Vec::new();
     for ((status, bytes, _), path) in cases.into_iter().zip(BOTH_PATHS) {
-        let headers = format!("{path}Authorization: Bearer caller\r\n{}", callback(format!("{url}/7?a=b")));
+        let headers = format!(
+            "{path}Authorization: Bearer caller\r\n{}",
+            callback(format!("{url}/7?a=b"))
+        );
         calls.push(store(&gateway, &format!("/{status}/{bytes}"), &headers)?);
     }
     receiver.wait_for_requests(2)?;
@@ -25,12 +40,30 @@ fn callback_has_the_response_and_outlives_a_restart_and_an_outage() -> Result<()
     is_up.open();
     let received = receiver.wait_for_requests(4)?;
     for (call, (status, bytes, state)) in calls.iter().zip(cases) {
-        let request =
-            received[2..].iter().find(|it| it.header("x-call-id") == Some(id_of(call))).context("a callback")?;
-        assert_eq!((request.line(), request.body.len()), ("POST /done/7?a=b HTTP/1.1", bytes));
-        let headers = ["x-function-status", "slimfaas-call-state", "content-type", "authorization"]
-            .map(|name| request.header(name));
-        assert_eq!(headers, [Some(&*status.to_string()), Some(state), Some("text/x-test"), None]);
+        let request = received[2..]
+            .iter()
+            .find(|it| it.header("x-call-id") == Some(id_of(call)))
+            .context("a callback")?;
+        assert_eq!(
+            (request.line(), request.body.len()),
+            ("POST /done/7?a=b HTTP/1.1", bytes)
+        );
+        let headers = [
+            "x-function-status",
+            "slimfaas-call-state",
+            "content-type",
+            "authorization",
+        ]
+        .map(|name| request.header(name));
+        assert_eq!(
+            headers,
+            [
+                Some(&*status.to_string()),
+                Some(state),
+                Some("text/x-test"),
+                None
+            ]
+        );
         assert_eq!(gateway.get(format!("{call}/result"))?.body.len(), bytes);
     }
     gateway.wait_for_metric("slimfaas_function_queue_in_flight_items", &[], 0)?;
@@ -40,18 +73,35 @@ fn callback_has_the_response_and_outlives_a_restart_and_an_outage() -> Result<()
 
 #[test]
 fn dead_letters_show_neither_a_result_nor_the_secret_of_its_callback() -> Result<()> {
-    let (backend, receiver, dir) = (Backend::start(sized)?, Backend::start(sized)?, Scratch::new("store")?);
+    let (backend, receiver, dir) = (
+        Backend::start(sized)?,
+        Backend::start(sized)?,
+        Scratch::new("store")?,
+    );
     let url = format!("http://{}/400", receiver.address);
     let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": url}))?;
-    let gateway = gateway.set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1").start_ready()?;
+    let gateway = gateway
+        .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
+        .start_ready()?;
     store(&gateway, "/404/8", &callback(format!("{url}/hush?k=hush")))?;
     let get = |target: String| send(gateway.address, "GET", &target, ADMIN, "");
     for (name, download) in [("f~callbacks", 409), ("f", 200)] {
-        eventually("a dead letter", LIMIT, || Ok((queue(&gateway, name)?["Dead"] == 1).then_some(())))?;
-        let (own, dotnet) =
-            (format!("/async-functions/{name}/dead-letters"), format!("/data/dead-letters/{name}/messages"));
-        let id = json(&get(own.clone())?)?["DeadLetters"][0]["Id"].as_str().context("an id")?.to_owned();
-        for target in [format!("{own}/{id}"), format!("{dotnet}/{id}"), dotnet.clone()] {
+        eventually("a dead letter", LIMIT, || {
+            Ok((queue(&gateway, name)?["Dead"] == 1).then_some(()))
+        })?;
+        let (own, dotnet) = (
+            format!("/async-functions/{name}/dead-letters"),
+            format!("/data/dead-letters/{name}/messages"),
+        );
+        let id = json(&get(own.clone())?)?["DeadLetters"][0]["Id"]
+            .as_str()
+            .context("an id")?
+            .to_owned();
+        for target in [
+            format!("{own}/{id}"),
+            format!("{dotnet}/{id}"),
+            dotnet.clone(),
+        ] {
             let shown = get(target)?;
             let is_hidden = !shown.text().contains("hush") && !shown.text().contains("rrrrrrrr");
             assert!(shown.status == 200 && is_hidden, "{}", shown.text());
@@ -63,32 +113,60 @@ fn dead_letters_show_neither_a_result_nor_the_secret_of_its_callback() -> Result
 
 #[test]
 fn callback_to_a_function_has_the_permissions_of_the_caller() -> Result<()> {
-    let (backend, receiver, dir) = (Backend::start(sized)?, Backend::start(sized)?, Scratch::new("store")?);
-    let gateway =
-        configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": "/function/g,/function/private,/function/none"}))?
-            .function(
-                "g",
-                format!("http://{}", receiver.address),
-                &json!({"SlimFaas/PathsStartWithVisibility": "Private:/admin"}),
-            )
-            .function(
-                "private",
-                format!("http://{}", receiver.address),
-                &json!({"SlimFaas/DefaultVisibility": "Private"}),
-            )
-            .start_ready()?;
+    let (backend, receiver, dir) = (
+        Backend::start(sized)?,
+        Backend::start(sized)?,
+        Scratch::new("store")?,
+    );
+    let gateway = configured(
+        &backend,
+        &dir,
+        json!({"SlimFaas/CallbackUrls": "/function/g,/function/private,/function/none"}),
+    )?
+    .function(
+        "g",
+        format!("http://{}", receiver.address),
+        &json!({"SlimFaas/PathsStartWithVisibility": "Private:/admin"}),
+    )
+    .function(
+        "private",
+        format!("http://{}", receiver.address),
+        &json!({"SlimFaas/DefaultVisibility": "Private"}),
+    )
+    .start_ready()?;
     let unknown = post(&gateway, "/", &callback("/function/none"))?;
-    for url in ["/function/private", "http://h/function/private/x", "/function/g/admin", "/function/g/%61dmin"] {
+    for url in [
+        "/function/private",
+        "http://h/function/private/x",
+        "/function/g/admin",
+        "/function/g/%61dmin",
+    ] {
         let answer = post(&gateway, "/", &callback(url))?;
-        assert_eq!((answer.status, answer.text()), (400, unknown.text()), "{url}");
+        assert_eq!(
+            (answer.status, answer.text()),
+            (400, unknown.text()),
+            "{url}"
+        );
     }
-    for url in ["/function/g/../private", "/function/f", "/async-functions/f/pause"] {
+    for url in [
+        "/function/g/../private",
+        "/function/f",
+        "/async-functions/f/pause",
+    ] {
         assert_eq!(post(&gateway, "/", &callback(url))?.status, 400, "{url}");
     }
-    for (path, url) in BOTH_PATHS.into_iter().zip(["/function/g/done", "http://h/function/g/done"]) {
+    for (path, url) in BOTH_PATHS
+        .into_iter()
+        .zip(["/function/g/done", "http://h/function/g/done"])
+    {
         store(&gateway, "/200/3", &format!("{path}{}", callback(url)))?;
     }
-    assert!(receiver.wait_for_requests(2)?.iter().all(|request| request.target() == "/done" && request.body == b"rrr"));
+    assert!(
+        receiver
+            .wait_for_requests(2)?
+            .iter()
+            .all(|request| request.target() == "/done" && request.body == b"rrr")
+    );
     Ok(())
 }
 
@@ -101,10 +179,26 @@ fn callback_reaches_no_forbidden_address_by_literal_or_by_name() -> Result<()> {
         ("0.0.0.0/0,::/0", "169.254.169.254".to_owned(), None),
         ("0.0.0.0/0,::/0", "[::ffff:a9fe:a9fe]".to_owned(), None),
         ("0.0.0.0/0,::/0", format!("0.0.0.0:{port}"), None),
-        ("public", format!("localhost:{port}"), Some("the address is not allowed")),
-        ("0.0.0.0/0,::/0", "2852039166".to_owned(), Some("the address is not allowed")),
-        ("0.0.0.0/0,::/0", format!("localhost:{port}"), Some("that of a private function")),
-        ("0.0.0.0/0,::/0", format!("127.0.0.2:{port}"), Some("that of a private function")),
+        (
+            "public",
+            format!("localhost:{port}"),
+            Some("the address is not allowed"),
+        ),
+        (
+            "0.0.0.0/0,::/0",
+            "2852039166".to_owned(),
+            Some("the address is not allowed"),
+        ),
+        (
+            "0.0.0.0/0,::/0",
+            format!("localhost:{port}"),
+            Some("that of a private function"),
+        ),
+        (
+            "0.0.0.0/0,::/0",
+            format!("127.0.0.2:{port}"),
+            Some("that of a private function"),
+        ),
     ] {
         let (dir, url) = (Scratch::new("store")?, format!("http://{host}/"));
         let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": url}))?
@@ -116,7 +210,11 @@ fn callback_reaches_no_forbidden_address_by_literal_or_by_name() -> Result<()> {
             .set("SlimFaas__Queue__CallbackNetworks", networks)
             .start_ready()?;
         let answer = post(&gateway, "/", &callback(&url))?;
-        assert_eq!(answer.status, if expected.is_some() { 202 } else { 400 }, "{url}");
+        assert_eq!(
+            answer.status,
+            if expected.is_some() { 202 } else { 400 },
+            "{url}"
+        );
         if let Some(expected) = expected {
             gateway.wait_for_log(expected).context(url)?;
         }
@@ -128,23 +226,53 @@ fn callback_reaches_no_forbidden_address_by_literal_or_by_name() -> Result<()> {
 #[test]
 fn callback_follows_no_redirect_and_is_external_to_gateways() -> Result<()> {
     let (backend, dir) = (Backend::start(sized)?, Scratch::new("store")?);
-    let to = format!("HTTP/1.1 307 So\r\nlocation: http://{}/stolen\r\ncontent-length: 0\r\n\r\n", backend.address);
+    let to = format!(
+        "HTTP/1.1 307 So\r\nlocation: http://{}/stolen\r\ncontent-length: 0\r\n\r\n",
+        backend.address
+    );
     let redirecting = Backend::start(move |_| keep(&to))?;
     let other = Gateway::local_manifest(guide::MANIFEST, &[])?;
     let prefixes = format!("http://{},http://{}", redirecting.address, other.address);
     let gateway = configured(&backend, &dir, json!({"SlimFaas/CallbackUrls": prefixes}))?;
-    let gateway = gateway.set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1").start_ready()?;
-    store(&gateway, "/", &callback(format!("http://{}/", redirecting.address)))?;
-    for path in
-        ["/function/fibonacci2/echo", "/wake-function/fibonacci1", "/job/report", "/async-functions/fibonacci1/pause"]
-    {
-        store(&gateway, "/", &callback(format!("http://{}{path}", other.address)))?;
+    let gateway = gateway
+        .set("SlimFaas__Queue__CallbackNetworks", "127.0.0.1")
+        .start_ready()?;
+    store(
+        &gateway,
+        "/",
+        &callback(format!("http://{}/", redirecting.address)),
+    )?;
+    for path in [
+        "/function/fibonacci2/echo",
+        "/wake-function/fibonacci1",
+        "/job/report",
+        "/async-functions/fibonacci1/pause",
+    ] {
+        store(
+            &gateway,
+            "/",
+            &callback(format!("http://{}{path}", other.address)),
+        )?;
     }
-    eventually("five dead letters", LIMIT, || Ok((queue(&gateway, "f~callbacks")?["Dead"] == 5).then_some(())))?;
-    let letters = json(&send(gateway.address, "GET", "/async-functions/f~callbacks/dead-letters", ADMIN, "")?)?;
+    eventually("five dead letters", LIMIT, || {
+        Ok((queue(&gateway, "f~callbacks")?["Dead"] == 5).then_some(()))
+    })?;
+    let letters = json(&send(
+        gateway.address,
+        "GET",
+        "/async-functions/f~callbacks/dead-letters",
+        ADMIN,
+        "",
+    )?)?;
     let letters = letters["DeadLetters"].as_array().context("a list")?;
-    let mut statuses: Vec<_> = letters.iter().filter_map(|letter| letter["Attempts"][0]["Status"].as_u64()).collect();
+    let mut statuses: Vec<_> = letters
+        .iter()
+        .filter_map(|letter| letter["Attempts"][0]["Status"].as_u64())
+        .collect();
     statuses.sort_unstable();
-    assert_eq!((statuses, targets(&backend)), (vec![307, 404, 404, 404, 404], vec!["/".to_owned(); 5]));
+    assert_eq!(
+        (statuses, targets(&backend)),
+        (vec![307, 404, 404, 404, 404], vec!["/".to_owned(); 5])
+    );
     Ok(())
 }

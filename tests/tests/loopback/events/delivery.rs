@@ -15,9 +15,17 @@ use super::{LIMIT, annotations, counted, deliveries, gateway, outcomes, publish,
 
 #[test]
 fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
-    let (function, url) = (Backend::start(|_| ok("done"))?, Backend::start(|_| ok("done"))?);
-    let targets = format!("reload=>http://{}/in/;http://{}/in", url.address, url.address);
-    let gateway = gateway(function.address, &subscriber()).set("SLIMFAAS_SUBSCRIBE_EVENTS", targets).start()?;
+    let (function, url) = (
+        Backend::start(|_| ok("done"))?,
+        Backend::start(|_| ok("done"))?,
+    );
+    let targets = format!(
+        "reload=>http://{}/in/;http://{}/in",
+        url.address, url.address
+    );
+    let gateway = gateway(function.address, &subscriber())
+        .set("SLIMFAAS_SUBSCRIBE_EVENTS", targets)
+        .start()?;
     let mut connection = Connection::open(gateway.address)?;
     connection.send(
         "PUT /publish-event/reload/a%2Fb//c/?x=1&y HTTP/1.1\r\nHost: api.example.com\r\nX-One: 1\r\nX-One: 2\r\n\
@@ -27,7 +35,9 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
     )?;
     assert_eq!(connection.answer()?.status, 204);
     for (backend, base) in [(&function, ""), (&url, "/in")] {
-        let [got] = &backend.requests()[..] else { panic!("one request, not {:?}", backend.requests()) };
+        let [got] = &backend.requests()[..] else {
+            panic!("one request, not {:?}", backend.requests())
+        };
         assert_eq!(got.line(), format!("PUT {base}/a%2Fb//c/?x=1&y HTTP/1.1"));
         assert_eq!(got.body, b"abcde");
         for (name, value) in [
@@ -51,13 +61,31 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
         backend.forget();
     }
     // Without a body SlimFaas (.NET) sends no headers at all.
-    let bare = client::request(gateway.address, "GET /publish-event/reload HTTP/1.1\r\nHost: h\r\nX-One: 1\r\n\r\n")?;
+    let bare = client::request(
+        gateway.address,
+        "GET /publish-event/reload HTTP/1.1\r\nHost: h\r\nX-One: 1\r\n\r\n",
+    )?;
     assert_eq!(bare.status, 204);
-    let [got] = &function.requests()[..] else { panic!("one request") };
-    assert_eq!((got.line(), got.header("x-one"), got.header("content-length")), ("GET / HTTP/1.1", Some("1"), None));
+    let [got] = &function.requests()[..] else {
+        panic!("one request")
+    };
+    assert_eq!(
+        (
+            got.line(),
+            got.header("x-one"),
+            got.header("content-length")
+        ),
+        ("GET / HTTP/1.1", Some("1"), None)
+    );
     let reports = deliveries(&gateway, "/publish-event/reload", "", b"")?;
-    assert_eq!((&reports[0]["Function"], &reports[0]["Outcome"]), (&Value::Null, &json!("delivered")));
-    assert_eq!((&reports[1]["Function"], &reports[1]["Namespace"]), (&json!("f"), &json!("default")));
+    assert_eq!(
+        (&reports[0]["Function"], &reports[0]["Outcome"]),
+        (&Value::Null, &json!("delivered"))
+    );
+    assert_eq!(
+        (&reports[1]["Function"], &reports[1]["Namespace"]),
+        (&json!("f"), &json!("default"))
+    );
     Ok(())
 }
 
@@ -65,13 +93,25 @@ fn functions_and_urls_get_the_request_as_it_came() -> Result<()> {
 fn a_large_body_arrives_whole_everywhere() -> Result<()> {
     let backends = [Backend::start(|_| ok(""))?, Backend::start(|_| ok(""))?];
     let mut fixed = gateway(backends[0].address, &subscriber());
-    fixed = fixed.function("g", format!("http://{}", backends[1].address), &subscriber());
+    fixed = fixed.function(
+        "g",
+        format!("http://{}", backends[1].address),
+        &subscriber(),
+    );
     let gateway = fixed.start()?;
     for length in [0, 65_536, 65_537, 3_000_000] {
-        let body: Vec<u8> = (0..length).map(|n: u32| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
-        assert_eq!(publish(&gateway, "/publish-event/reload", "", &body)?.status, 204, "{length}");
+        let body: Vec<u8> = (0..length)
+            .map(|n: u32| n.to_le_bytes()[0] ^ n.to_le_bytes()[1])
+            .collect();
+        assert_eq!(
+            publish(&gateway, "/publish-event/reload", "", &body)?.status,
+            204,
+            "{length}"
+        );
         for backend in &backends {
-            let [got] = &backend.requests()[..] else { panic!("one request") };
+            let [got] = &backend.requests()[..] else {
+                panic!("one request")
+            };
             assert!(got.body == body, "{length} bytes were changed");
             backend.forget();
         }
@@ -84,14 +124,18 @@ fn answering(statuses: &'static [u16]) -> Result<Backend> {
     let next = AtomicUsize::new(0);
     Backend::start(move |_| {
         let status = statuses[next.fetch_add(1, Ordering::SeqCst).min(statuses.len() - 1)];
-        keep(&format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n"))
+        keep(&format!(
+            "HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n"
+        ))
     })
 }
 
 #[test]
 fn retries_configured_statuses() -> Result<()> {
-    let retries =
-        annotations("reload", &json!({"HttpTimeout": 3600, "TimeoutRetries": [0, 0], "HttpStatusRetries": [500, 503]}));
+    let retries = annotations(
+        "reload",
+        &json!({"HttpTimeout": 3600, "TimeoutRetries": [0, 0], "HttpStatusRetries": [500, 503]}),
+    );
     for (statuses, outcome, status, attempts) in [
         (&[200][..], "delivered", 200, 1),
         (&[202], "delivered", 202, 1),
@@ -105,11 +149,21 @@ fn retries_configured_statuses() -> Result<()> {
     ] {
         let backend = answering(statuses)?;
         let gateway = gateway(backend.address, &retries).start()?;
-        let [report] = &deliveries(&gateway, "/publish-event/reload", "", b"body")?[..] else { panic!("one delivery") };
+        let [report] = &deliveries(&gateway, "/publish-event/reload", "", b"body")?[..] else {
+            panic!("one delivery")
+        };
         let found = (&report["Outcome"], &report["Status"], &report["Attempts"]);
-        assert_eq!(found, (&json!(outcome), &json!(status), &json!(attempts)), "{statuses:?}");
+        assert_eq!(
+            found,
+            (&json!(outcome), &json!(status), &json!(attempts)),
+            "{statuses:?}"
+        );
         let got = backend.requests();
-        assert_eq!((got.len(), got.iter().all(|request| request.body == b"body")), (attempts, true), "{statuses:?}");
+        assert_eq!(
+            (got.len(), got.iter().all(|request| request.body == b"body")),
+            (attempts, true),
+            "{statuses:?}"
+        );
         assert_eq!(counted(&gateway, outcome)?, 1);
         gateway.wait_for_metric("slimfaas_event_retries_total", &[], attempts as u64 - 1)?;
     }
@@ -119,25 +173,39 @@ fn retries_configured_statuses() -> Result<()> {
 #[test]
 fn reports_failed_subscribers_and_delivers_to_the_rest() -> Result<()> {
     let tried_twice = |timeout: u32| {
-        annotations("reload", &json!({"HttpTimeout": timeout, "TimeoutRetries": [0], "HttpStatusRetries": [500]}))
+        annotations(
+            "reload",
+            &json!({"HttpTimeout": timeout, "TimeoutRetries": [0], "HttpStatusRetries": [500]}),
+        )
     };
     let good = Backend::start(|_| ok("done"))?;
     let hanging = Backend::raw(|_stream, _| std::thread::sleep(LIMIT))?;
     let broken = Backend::raw(|stream, _| drop(stream.shutdown(Shutdown::Both)))?;
     let closed = loopback(slimfaas_tests::gateway::claim_ports(1)?);
     let mut fixed = gateway(good.address, &tried_twice(3600));
-    for (name, address, timeout) in
-        [("hanging", hanging.address, 1), ("broken", broken.address, 3600), ("closed", closed, 3600)]
-    {
+    for (name, address, timeout) in [
+        ("hanging", hanging.address, 1),
+        ("broken", broken.address, 3600),
+        ("closed", closed, 3600),
+    ] {
         fixed = fixed.function(name, format!("http://{address}"), &tried_twice(timeout));
     }
     let gateway = fixed.start()?;
     // Without `Prefer`, the status is 204 whatever the outcome, as in SlimFaas (.NET).
-    assert_eq!(publish(&gateway, "/publish-event/reload", "", b"x")?.status, 204);
+    assert_eq!(
+        publish(&gateway, "/publish-event/reload", "", b"x")?.status,
+        204
+    );
     let reports = deliveries(&gateway, "/publish-event/reload", "", b"x")?;
     let of = |name: &str| {
-        let report = reports.iter().find(|report| report["Function"] == name).expect("a report");
-        (report["Outcome"].as_str().unwrap_or_default(), report["Attempts"].as_u64().unwrap_or_default())
+        let report = reports
+            .iter()
+            .find(|report| report["Function"] == name)
+            .expect("a report");
+        (
+            report["Outcome"].as_str().unwrap_or_default(),
+            report["Attempts"].as_u64().unwrap_or_default(),
+        )
     };
     assert_eq!(of("f"), ("delivered", 1));
     assert_eq!(of("hanging"), ("timed-out", 2));
@@ -154,21 +222,48 @@ fn prefer_header_bounds_the_wait() -> Result<()> {
         .function("quick", format!("http://{}", quick.address), &subscriber())
         .start()?;
 
-    let answer = publish(&gateway, "/publish-event/reload", "Prefer: respond-async\r\n", b"x")?;
+    let answer = publish(
+        &gateway,
+        "/publish-event/reload",
+        "Prefer: respond-async\r\n",
+        b"x",
+    )?;
     assert_eq!((answer.status, answer.body.len()), (202, 0));
     let partial = eventually("a report with a finished delivery", LIMIT, || {
-        let answer = publish(&gateway, "/publish-event/reload", "Prefer: return=representation, wait=1\r\n", b"x")?;
+        let answer = publish(
+            &gateway,
+            "/publish-event/reload",
+            "Prefer: return=representation, wait=1\r\n",
+            b"x",
+        )?;
         let report: Value = serde_json::from_slice(&answer.body)?;
         assert_eq!((answer.status, &report["Complete"]), (202, &json!(false)));
-        Ok(report["Deliveries"].as_array().filter(|deliveries| !deliveries.is_empty()).cloned())
+        Ok(report["Deliveries"]
+            .as_array()
+            .filter(|deliveries| !deliveries.is_empty())
+            .cloned())
     })?;
-    let names: Vec<&Value> = partial.iter().map(|delivery| &delivery["Function"]).collect();
+    let names: Vec<&Value> = partial
+        .iter()
+        .map(|delivery| &delivery["Function"])
+        .collect();
     assert_eq!(names, ["quick"]);
     latch.open();
-    assert_eq!(publish(&gateway, "/publish-event/reload", "Prefer: wait=60\r\n", b"x")?.status, 204);
+    assert_eq!(
+        publish(
+            &gateway,
+            "/publish-event/reload",
+            "Prefer: wait=60\r\n",
+            b"x"
+        )?
+        .status,
+        204
+    );
     // Deliveries finish even if their publisher did not wait.
     let published = gateway.metric("slimfaas_events_published_total", &[])?;
-    eventually("all are delivered", LIMIT, || Ok((counted(&gateway, "delivered")? == 2 * published).then_some(())))
+    eventually("all are delivered", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == 2 * published).then_some(()))
+    })
 }
 
 #[test]
@@ -181,15 +276,22 @@ fn deliveries_survive_disconnect_and_drain() -> Result<()> {
     let count = Arc::clone(&failing);
     let flaky = Backend::start(move |_| {
         let first = count.fetch_add(1, Ordering::SeqCst) == 0;
-        if first { keep("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n") } else { ok("done") }
+        if first {
+            keep("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n")
+        } else {
+            ok("done")
+        }
     })?;
-    let retried =
-        annotations("reload", &json!({"HttpTimeout": 3600, "TimeoutRetries": [1], "HttpStatusRetries": [500]}));
+    let retried = annotations(
+        "reload",
+        &json!({"HttpTimeout": 3600, "TimeoutRetries": [1], "HttpStatusRetries": [500]}),
+    );
     let mut gateway = gateway(slow.address, &subscriber())
         .function("flaky", format!("http://{}", flaky.address), &retried)
         .start()?;
     let mut connection = Connection::open(gateway.address)?;
-    connection.send("POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nx")?;
+    connection
+        .send("POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nx")?;
     flaky.wait_for_requests(1)?;
     drop(connection);
     assert_eq!(gateway.terminate()?.code(), Some(0), "{}", gateway.log());
@@ -202,14 +304,22 @@ fn synchronous_concurrency_limit_applies_to_events() -> Result<()> {
     let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (inner_running, inner_most) = (Arc::clone(&running), Arc::clone(&most));
     let backend = Backend::start(move |_| {
-        inner_most.fetch_max(inner_running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-        eventually("two concurrent requests", LIMIT, || Ok((inner_most.load(Ordering::SeqCst) >= 2).then_some(())))
-            .expect("the limit is reached");
+        inner_most.fetch_max(
+            inner_running.fetch_add(1, Ordering::SeqCst) + 1,
+            Ordering::SeqCst,
+        );
+        eventually("two concurrent requests", LIMIT, || {
+            Ok((inner_most.load(Ordering::SeqCst) >= 2).then_some(()))
+        })
+        .expect("the limit is reached");
         std::thread::sleep(Duration::from_millis(20));
         inner_running.fetch_sub(1, Ordering::SeqCst);
         ok("done")
     })?;
-    for limit in ["SlimFaas/NumberParallelRequest", "SlimFaas/NumberParallelRequestPerPod"] {
+    for limit in [
+        "SlimFaas/NumberParallelRequest",
+        "SlimFaas/NumberParallelRequestPerPod",
+    ] {
         most.store(0, Ordering::SeqCst);
         let mut annotations = subscriber();
         annotations[limit] = json!("2");
@@ -220,7 +330,11 @@ fn synchronous_concurrency_limit_applies_to_events() -> Result<()> {
                 let gateway = &gateway;
                 scope.spawn(move || -> Result<()> {
                     for _ in 0..5 {
-                        let target = if event { "/publish-event/reload" } else { "/function/f/" };
+                        let target = if event {
+                            "/publish-event/reload"
+                        } else {
+                            "/function/f/"
+                        };
                         let expected = if event { 204 } else { 200 };
                         assert_eq!(publish(gateway, target, "", b"x")?.status, expected);
                     }
@@ -228,7 +342,8 @@ fn synchronous_concurrency_limit_applies_to_events() -> Result<()> {
                 })
             };
             let all: Vec<_> = (0..8).map(|number| calls(number % 2 == 0)).collect();
-            all.into_iter().try_for_each(|call| call.join().expect("no call panics"))
+            all.into_iter()
+                .try_for_each(|call| call.join().expect("no call panics"))
         })?;
         assert_eq!(most.load(Ordering::SeqCst), 2, "{limit}");
         assert_eq!(counted(&gateway, "delivered")?, 20, "{limit}");
@@ -243,8 +358,17 @@ fn a_function_that_speaks_http_2_gets_events_too() -> Result<()> {
     annotations["SlimFaas/AppProtocol"] = json!("h2c");
     let gateway = gateway(function.address, &annotations).start()?;
     for length in [0, 1000, 1_000_000] {
-        let reports = deliveries(&gateway, "/publish-event/reload/upload", "", &vec![b'x'; length])?;
-        assert_eq!((outcomes(&reports), &reports[0]["Status"]), (vec!["delivered"], &json!(200)), "{length}");
+        let reports = deliveries(
+            &gateway,
+            "/publish-event/reload/upload",
+            "",
+            &vec![b'x'; length],
+        )?;
+        assert_eq!(
+            (outcomes(&reports), &reports[0]["Status"]),
+            (vec!["delivered"], &json!(200)),
+            "{length}"
+        );
     }
     Ok(())
 }

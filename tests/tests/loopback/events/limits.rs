@@ -9,7 +9,13 @@ use super::super::gateway::Gateway;
 use super::{CLOUD_EVENT, LIMIT, counted, deliveries, gateway, outcomes, publish, subscriber};
 
 fn publish_async(gateway: &Gateway, body: &[u8]) -> Result<u16> {
-    Ok(publish(gateway, "/publish-event/reload", "Prefer: respond-async\r\n", body)?.status)
+    Ok(publish(
+        gateway,
+        "/publish-event/reload",
+        "Prefer: respond-async\r\n",
+        body,
+    )?
+    .status)
 }
 
 #[test]
@@ -24,7 +30,9 @@ fn limits_body_size() -> Result<()> {
         assert_eq!(answer.status, status, "{length}");
         let mut connection = Connection::open(gateway.address)?;
         let chunk = "x".repeat(length);
-        connection.send("POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n")?;
+        connection.send(
+            "POST /publish-event/reload HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n",
+        )?;
         // The refusal may come before the last byte.
         let _sent = connection.send(format!("{length:x}\r\n{chunk}\r\n0\r\n\r\n"));
         assert_eq!(connection.answer()?.status, status, "{length} in chunks");
@@ -35,28 +43,48 @@ fn limits_body_size() -> Result<()> {
         format!("{head}{}\"}}", "x".repeat(length - head.len() - 2))
     };
     for (length, status) in [(2000, 204), (2001, 413)] {
-        assert_eq!(publish(&gateway, "/events", structured, event(length).as_bytes())?.status, status, "{length}");
+        assert_eq!(
+            publish(&gateway, "/events", structured, event(length).as_bytes())?.status,
+            status,
+            "{length}"
+        );
     }
-    gateway.wait_for_metric("slimfaas_rejections_total", &[r#"reason="body-too-large""#], 3)?;
+    gateway.wait_for_metric(
+        "slimfaas_rejections_total",
+        &[r#"reason="body-too-large""#],
+        3,
+    )?;
     Ok(())
 }
 
 #[test]
 fn limits_concurrent_events() -> Result<()> {
     let (backend, latch) = Backend::blocked()?;
-    let gateway = gateway(backend.address, &subscriber()).set("SlimFaas__Events__AtOnce", 3).start()?;
+    let gateway = gateway(backend.address, &subscriber())
+        .set("SlimFaas__Events__AtOnce", 3)
+        .start()?;
     for _ in 0..3 {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
     gateway.wait_for_metric("slimfaas_events_in_progress", &[], 3)?;
     for (target, headers) in [("/publish-event/reload", ""), ("/events", CLOUD_EVENT)] {
         let refused = publish(&gateway, target, headers, b"x")?;
-        assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
-        assert!(refused.text().contains("urn:slimfaas:problem:events-full"), "{}", refused.text());
+        assert_eq!(
+            (refused.status, refused.header("retry-after")),
+            (429, Some("1"))
+        );
+        assert!(
+            refused.text().contains("urn:slimfaas:problem:events-full"),
+            "{}",
+            refused.text()
+        );
     }
     latch.open();
     gateway.wait_for_metric("slimfaas_events_in_progress", &[], 0)?;
-    assert_eq!(publish(&gateway, "/publish-event/reload", "", b"x")?.status, 204);
+    assert_eq!(
+        publish(&gateway, "/publish-event/reload", "", b"x")?.status,
+        204
+    );
     assert_eq!(counted(&gateway, "delivered")?, 4);
     Ok(())
 }
@@ -76,7 +104,11 @@ fn limits_bytes_in_body_files() -> Result<()> {
     assert_eq!(std::fs::read_dir(dir.path().join("events"))?.count(), 2);
     let refused = publish(&gateway, "/publish-event/reload", "", &[b'x'; 1001])?;
     assert_eq!(refused.status, 429);
-    assert!(refused.text().contains("bytes of bodies in files"), "{}", refused.text());
+    assert!(
+        refused.text().contains("bytes of bodies in files"),
+        "{}",
+        refused.text()
+    );
     // A small one needs no file.
     assert_eq!(publish_async(&gateway, &[b'x'; 1000])?, 202);
     latch.open();
@@ -89,10 +121,17 @@ fn limits_bytes_in_body_files() -> Result<()> {
 #[test]
 fn rejects_large_events_on_a_full_disk() -> Result<()> {
     let backend = Backend::start(|_| ok("done"))?;
-    let gateway =
-        gateway(backend.address, &subscriber()).set("SlimFaas__Queue__DiskReserveBytes", "1024TiB").start()?;
-    assert_eq!(publish(&gateway, "/publish-event/reload", "", &[b'x'; 65_536])?.status, 204);
-    assert_eq!(publish(&gateway, "/publish-event/reload", "", &[b'x'; 65_537])?.status, 507);
+    let gateway = gateway(backend.address, &subscriber())
+        .set("SlimFaas__Queue__DiskReserveBytes", "1024TiB")
+        .start()?;
+    assert_eq!(
+        publish(&gateway, "/publish-event/reload", "", &[b'x'; 65_536])?.status,
+        204
+    );
+    assert_eq!(
+        publish(&gateway, "/publish-event/reload", "", &[b'x'; 65_537])?.status,
+        507
+    );
     Ok(())
 }
 
@@ -108,10 +147,15 @@ fn limits_deliveries_per_replica() -> Result<()> {
         assert_eq!(publish_async(&gateway, number.to_string().as_bytes())?, 202);
     }
     // Events are delivered in order, so the other subscriber receives them all.
-    eventually("the other subscriber", LIMIT, || Ok((counted(&gateway, "delivered")? == 272).then_some(())))?;
+    eventually("the other subscriber", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == 272).then_some(()))
+    })?;
     assert_eq!(blocked.wait_for_requests(16)?.len(), 16);
     gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 272)?;
-    assert_eq!(outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?), ["overloaded", "delivered"]);
+    assert_eq!(
+        outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?),
+        ["overloaded", "delivered"]
+    );
     // Event deliveries do not delay synchronous calls of the function.
     let call = std::thread::scope(|scope| {
         let call = scope.spawn(|| client::get(gateway.address, "/function/f/direct"));
@@ -121,27 +165,48 @@ fn limits_deliveries_per_replica() -> Result<()> {
         call.join().expect("the call does not panic")
     })?;
     assert_eq!(call.status, 200);
-    eventually("all are delivered", LIMIT, || Ok((counted(&gateway, "delivered")? == 273 + 272).then_some(())))?;
-    assert_eq!((counted(&gateway, "overloaded")?, blocked.requests().len()), (1, 273));
+    eventually("all are delivered", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == 273 + 272).then_some(()))
+    })?;
+    assert_eq!(
+        (counted(&gateway, "overloaded")?, blocked.requests().len()),
+        (1, 273)
+    );
     Ok(())
 }
 
 #[test]
 fn limits_concurrent_deliveries() -> Result<()> {
-    let subscribers = (0..4).map(|_| Backend::blocked()).collect::<Result<Vec<_>>>()?;
+    let subscribers = (0..4)
+        .map(|_| Backend::blocked())
+        .collect::<Result<Vec<_>>>()?;
     let mut fixed = gateway(subscribers[0].0.address, &subscriber());
     for (number, (backend, _)) in subscribers.iter().enumerate().skip(1) {
-        fixed = fixed.function(&format!("f{number}"), format!("http://{}", backend.address), &subscriber());
+        fixed = fixed.function(
+            &format!("f{number}"),
+            format!("http://{}", backend.address),
+            &subscriber(),
+        );
     }
     let gateway = fixed.set("SlimFaas__Events__Deliveries", 3).start()?;
     assert_eq!(publish_async(&gateway, b"x")?, 202);
-    let arrived = || subscribers.iter().map(|(backend, _)| backend.requests().len()).sum::<usize>();
-    eventually("three deliveries", LIMIT, || Ok((arrived() == 3).then_some(())))?;
-    // A fourth delivery would have started together with the others; a slow machine cannot fail this check.
+    let arrived = || {
+        subscribers
+            .iter()
+            .map(|(backend, _)| backend.requests().len())
+            .sum::<usize>()
+    };
+    eventually("three deliveries", LIMIT, || {
+        Ok((arrived() == 3).then_some(()))
+    })?;
+    // A fourth delivery would have started together with the others; a slow machine cannot fail
+    // this check.
     std::thread::sleep(std::time::Duration::from_millis(200));
     assert_eq!(arrived(), 3);
     subscribers.iter().for_each(|(_, latch)| latch.open());
-    eventually("the fourth", LIMIT, || Ok((counted(&gateway, "delivered")? == 4).then_some(())))
+    eventually("the fourth", LIMIT, || {
+        Ok((counted(&gateway, "delivered")? == 4).then_some(()))
+    })
 }
 
 /// Starts a gateway with a subscriber that never becomes ready; events wait `timeout_secs` for it.
@@ -159,16 +224,22 @@ fn never_ready(timeout_secs: u32) -> Result<Gateway> {
     ))
 }
 
-/// At most 256 events wait for one function, so that it cannot exhaust the limit that all events share.
+/// At most 256 events wait for one function, so that it cannot exhaust the limit that all events
+/// share.
 #[test]
 fn limits_events_that_wait_for_a_start() -> Result<()> {
     let gateway = never_ready(3600)?;
     for _ in 0..256 + 1 {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
-    eventually("one rejected delivery", LIMIT, || Ok((counted(&gateway, "overloaded")? == 1).then_some(())))?;
+    eventually("one rejected delivery", LIMIT, || {
+        Ok((counted(&gateway, "overloaded")? == 1).then_some(()))
+    })?;
     gateway.wait_for_metric("slimfaas_event_deliveries_in_progress", &[], 256)?;
-    assert_eq!(outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?), ["overloaded"]);
+    assert_eq!(
+        outcomes(&deliveries(&gateway, "/publish-event/reload", "", b"x")?),
+        ["overloaded"]
+    );
     Ok(())
 }
 
@@ -178,5 +249,7 @@ fn events_that_wait_for_a_start_time_out() -> Result<()> {
     for _ in 0..256 {
         assert_eq!(publish_async(&gateway, b"x")?, 202);
     }
-    eventually("all have timed out", LIMIT, || Ok((counted(&gateway, "not-woken")? == 256).then_some(())))
+    eventually("all have timed out", LIMIT, || {
+        Ok((counted(&gateway, "not-woken")? == 256).then_some(()))
+    })
 }

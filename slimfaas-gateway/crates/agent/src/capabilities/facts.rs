@@ -45,8 +45,12 @@ impl Facts {
         Self {
             kernel_release: read_text(root, KERNEL_RELEASE).map(|text| text.trim().to_owned()),
             effective_capabilities: read_form(root, STATUS, parse_effective_capabilities),
-            is_initial_user_namespace: read_text(root, UID_MAP).map(|text| is_initial_uid_map(&text)),
-            cgroup_roots: mounts.as_deref().map(|mounts| cgroup_roots(root, mounts)).unwrap_or_default(),
+            is_initial_user_namespace: read_text(root, UID_MAP)
+                .map(|text| is_initial_uid_map(&text)),
+            cgroup_roots: mounts
+                .as_deref()
+                .map(|mounts| cgroup_roots(root, mounts))
+                .unwrap_or_default(),
             mounts,
             has_kernel_btf: exists(root.join(KERNEL_BTF)),
             unprivileged_bpf_disabled: read_unprivileged_bpf(root),
@@ -64,14 +68,22 @@ fn read_text(root: &Path, path: &str) -> Result<String, FactError> {
     }
 }
 
-fn read_form<T>(root: &Path, path: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T, FactError> {
+fn read_form<T>(
+    root: &Path,
+    path: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<T, FactError> {
     let text = read_text(root, path)?;
     // Bounds the length of the error message.
-    parse(&text).ok_or_else(|| FactError::Malformed { path: root.join(path), found: text.chars().take(80).collect() })
+    parse(&text).ok_or_else(|| FactError::Malformed {
+        path: root.join(path),
+        found: text.chars().take(80).collect(),
+    })
 }
 
 fn exists(path: PathBuf) -> Result<bool, FactError> {
-    path.try_exists().map_err(|source| FactError::Read { path, source })
+    path.try_exists()
+        .map_err(|source| FactError::Read { path, source })
 }
 
 fn read_unprivileged_bpf(root: &Path) -> Result<Option<u32>, FactError> {
@@ -84,11 +96,17 @@ fn read_unprivileged_bpf(root: &Path) -> Result<Option<u32>, FactError> {
 
 /// Returns the first word of each line after the header.
 fn parse_swaps(text: &str) -> Vec<String> {
-    text.lines().skip(1).filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+    text.lines()
+        .skip(1)
+        .filter_map(|line| line.split_whitespace().next())
+        .map(str::to_owned)
+        .collect()
 }
 
 fn parse_effective_capabilities(status: &str) -> Option<u64> {
-    let hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
+    let hex = status
+        .lines()
+        .find_map(|line| line.strip_prefix("CapEff:"))?;
     u64::from_str_radix(hex.trim(), 16).ok()
 }
 
@@ -97,15 +115,20 @@ fn is_initial_uid_map(text: &str) -> bool {
     text.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Every cgroup except the root of the hierarchy has `cgroup.type`. The root in mountinfo does not help, since it is
-/// relative to the reader's cgroup namespace.
+/// Every cgroup except the root of the hierarchy has `cgroup.type`. The root in mountinfo does not
+/// help, since it is relative to the reader's cgroup namespace.
 fn cgroup_roots(root: &Path, mounts: &[Mount]) -> Vec<PathBuf> {
     let is_whole = |mount: &&Mount| {
         let directory = root.join(mount.point.strip_prefix("/").unwrap_or(&mount.point));
         let has = |file: &str| directory.join(file).try_exists().unwrap_or(false);
         has("cgroup.controllers") && !has("cgroup.type")
     };
-    mounts.iter().filter(|mount| mount.is_cgroup2()).filter(is_whole).map(|mount| mount.point.clone()).collect()
+    mounts
+        .iter()
+        .filter(|mount| mount.is_cgroup2())
+        .filter(is_whole)
+        .map(|mount| mount.point.clone())
+        .collect()
 }
 
 #[cfg(test)]
@@ -127,10 +150,14 @@ mod tests {
 
     #[test]
     fn only_the_full_identity_map_is_the_initial_namespace() {
-        let check = |text: &str, expected: bool| assert_eq!(is_initial_uid_map(text), expected, "{text:?}");
+        let check =
+            |text: &str, expected: bool| assert_eq!(is_initial_uid_map(text), expected, "{text:?}");
         check("         0          0 4294967295\n", true);
         check("         0     100000      65536\n", false);
-        check("         0       1000          1\n         1     100000      65536\n", false);
+        check(
+            "         0       1000          1\n         1     100000      65536\n",
+            false,
+        );
         check("         0          0      65536\n", false);
         check("", false);
     }

@@ -1,5 +1,5 @@
-//! The kernel versions that introduced what the programs use: the upstream release that first had the hook together
-//! with the helpers that its program calls.
+//! The kernel versions that introduced what the programs use: the upstream release that first had
+//! the hook together with the helpers that its program calls.
 
 use std::fmt;
 
@@ -15,14 +15,23 @@ impl KernelVersion {
     /// Parses a release such as `6.1.0-28-amd64`.
     pub(crate) fn parse(release: &str) -> Option<Self> {
         let (major, rest) = release.split_once('.')?;
-        let minor_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-        Some(Self { major: parse_digits(major)?, minor: parse_digits(&rest[..minor_end])? })
+        let minor_end = rest
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(rest.len());
+        Some(Self {
+            major: parse_digits(major)?,
+            minor: parse_digits(&rest[..minor_end])?,
+        })
     }
 }
 
 /// Parses decimal digits; unlike `str::parse`, rejects a sign.
 fn parse_digits(digits: &str) -> Option<u32> {
-    if digits.bytes().all(|byte| byte.is_ascii_digit()) { digits.parse().ok() } else { None }
+    if digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        digits.parse().ok()
+    } else {
+        None
+    }
 }
 
 impl fmt::Display for KernelVersion {
@@ -45,21 +54,68 @@ pub(crate) struct Hook {
 }
 
 const fn hook(name: &'static str, major: u32, minor: u32, purpose: &'static str) -> Hook {
-    Hook { name, since: KernelVersion { major, minor }, purpose }
+    Hook {
+        name,
+        since: KernelVersion { major, minor },
+        purpose,
+    }
 }
 
 pub(crate) const HOOKS: [Hook; 8] = [
-    hook("cgroup/connect4 and connect6", 4, 17, "run when a process connects"),
-    hook("socket storage in connect and sock_ops", 5, 3, "store identity and verdict with the socket"),
-    hook("cgroup/getsockopt", 5, 3, "report the caller's identity to the gateway"),
-    hook("bpf_link on cgroups", 5, 7, "keep programs attached while the agent is replaced"),
-    hook("bpf_get_current_ancestor_cgroup_id in connect", 5, 7, "find the pod of the process that connects"),
-    hook("bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress", 5, 8, "guard the ports of private functions"),
-    hook("detaching a link", 5, 9, "remove the programs, including those of an earlier agent"),
-    hook("TCP header options in sock_ops", 5, 10, "write the tag into the SYN, and read it"),
+    hook(
+        "cgroup/connect4 and connect6",
+        4,
+        17,
+        "run when a process connects",
+    ),
+    hook(
+        "socket storage in connect and sock_ops",
+        5,
+        3,
+        "store identity and verdict with the socket",
+    ),
+    hook(
+        "cgroup/getsockopt",
+        5,
+        3,
+        "report the caller's identity to the gateway",
+    ),
+    hook(
+        "bpf_link on cgroups",
+        5,
+        7,
+        "keep programs attached while the agent is replaced",
+    ),
+    hook(
+        "bpf_get_current_ancestor_cgroup_id in connect",
+        5,
+        7,
+        "find the pod of the process that connects",
+    ),
+    hook(
+        "bpf_skb_ancestor_cgroup_id in cgroup_skb/ingress",
+        5,
+        8,
+        "guard the ports of private functions",
+    ),
+    hook(
+        "detaching a link",
+        5,
+        9,
+        "remove the programs, including those of an earlier agent",
+    ),
+    hook(
+        "TCP header options in sock_ops",
+        5,
+        10,
+        "write the tag into the SYN, and read it",
+    ),
 ];
 
-pub(crate) const LOWEST_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 10 };
+pub(crate) const LOWEST_KERNEL: KernelVersion = KernelVersion {
+    major: 5,
+    minor: 10,
+};
 
 #[cfg(test)]
 mod tests {

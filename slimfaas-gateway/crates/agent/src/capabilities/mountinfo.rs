@@ -28,12 +28,32 @@ pub(crate) fn parse(text: &str) -> Vec<Mount> {
 }
 
 fn parse_line(line: &str) -> Option<Mount> {
-    let MountInfo { mount_point, fs_type, mount_options, super_options, .. } = MountInfo::from_line(line).ok()?;
-    // procfs-core keeps the kernel's escapes. The backslash is last, so that it starts no further escape.
-    let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
-    let point = escapes.iter().fold(mount_point.to_str()?.to_owned(), |point, (from, to)| point.replace(from, to));
+    let MountInfo {
+        mount_point,
+        fs_type,
+        mount_options,
+        super_options,
+        ..
+    } = MountInfo::from_line(line).ok()?;
+    // procfs-core keeps the kernel's escapes. The backslash is last, so that it starts no further
+    // escape.
+    let escapes = [
+        (r"\040", " "),
+        (r"\011", "\t"),
+        (r"\012", "\n"),
+        (r"\134", r"\"),
+    ];
+    let point = escapes
+        .iter()
+        .fold(mount_point.to_str()?.to_owned(), |point, (from, to)| {
+            point.replace(from, to)
+        });
     let read_only = mount_options.contains_key("ro") || super_options.contains_key("ro");
-    Some(Mount { point: point.into(), fs_type, read_only })
+    Some(Mount {
+        point: point.into(),
+        fs_type,
+        read_only,
+    })
 }
 
 #[cfg(test)]
@@ -41,7 +61,11 @@ mod tests {
     use super::*;
 
     fn mount(point: &str, fs_type: &str, read_only: bool) -> Mount {
-        Mount { point: point.into(), fs_type: fs_type.into(), read_only }
+        Mount {
+            point: point.into(),
+            fs_type: fs_type.into(),
+            read_only,
+        }
     }
 
     #[test]
@@ -78,7 +102,10 @@ mod tests {
 701 690 0:26 / /sys/fs/cgroup ro,nosuid,nodev,noexec,relatime - cgroup2 cgroup rw,nsdelegate
 733 690 0:26 /../../../.. /host/cgroup rw,relatime master:4 propagate_from:2 - cgroup2 cgroup2 rw
 ";
-        let expected = [mount("/sys/fs/cgroup", "cgroup2", true), mount("/host/cgroup", "cgroup2", false)];
+        let expected = [
+            mount("/sys/fs/cgroup", "cgroup2", true),
+            mount("/host/cgroup", "cgroup2", false),
+        ];
         assert_eq!(parse(text), expected);
     }
 
@@ -93,7 +120,10 @@ mod tests {
     #[test]
     fn escapes() {
         let text = r"41 31 0:38 /a\040b /mnt/c\040group\134040v2 rw - cgroup2 none rw";
-        assert_eq!(parse(text), [mount(r"/mnt/c group\040v2", "cgroup2", false)]);
+        assert_eq!(
+            parse(text),
+            [mount(r"/mnt/c group\040v2", "cgroup2", false)]
+        );
     }
 
     #[test]

@@ -20,7 +20,10 @@ fn good_machine() -> Facts {
 }
 
 fn unreadable<T>() -> Result<T, FactError> {
-    Err(FactError::Read { path: "/x".into(), source: io::Error::from(io::ErrorKind::PermissionDenied) })
+    Err(FactError::Read {
+        path: "/x".into(),
+        source: io::Error::from(io::ErrorKind::PermissionDenied),
+    })
 }
 
 /// Returns the unmet requirements as (topic, state, found).
@@ -32,9 +35,19 @@ fn complaints(facts: &Facts) -> Vec<(&'static str, FindingState, String)> {
         .filter(|finding| finding.state != FindingState::Ok)
         .map(|finding| (finding.topic, finding.state, finding.found.clone()))
         .collect();
-    assert_eq!(report.identity_can_run, complaints.iter().all(|(_, state, _)| *state != FindingState::Missing));
+    assert_eq!(
+        report.identity_can_run,
+        complaints
+            .iter()
+            .all(|(_, state, _)| *state != FindingState::Missing)
+    );
     for finding in &report.findings {
-        assert_eq!(finding.next_step.is_some(), finding.state != FindingState::Ok, "{}", finding.topic);
+        assert_eq!(
+            finding.next_step.is_some(),
+            finding.state != FindingState::Ok,
+            "{}",
+            finding.topic
+        );
     }
     complaints
 }
@@ -47,23 +60,59 @@ fn good_machine_has_no_findings() {
 
 #[test]
 fn names_each_missing_requirement() {
-    let check = |spoil: &dyn Fn(&mut Facts), topic: &'static str, state: FindingState, found: &str| {
-        let mut facts = good_machine();
-        spoil(&mut facts);
-        assert_eq!(complaints(&facts), [(topic, state, found.to_owned())]);
-    };
+    let check =
+        |spoil: &dyn Fn(&mut Facts), topic: &'static str, state: FindingState, found: &str| {
+            let mut facts = good_machine();
+            spoil(&mut facts);
+            assert_eq!(complaints(&facts), [(topic, state, found.to_owned())]);
+        };
     let missing = FindingState::Missing;
     let limited = FindingState::Limited;
     let odd = "\"odd\", which does not start with a version";
-    check(&|f| f.kernel_release = Ok("odd".into()), "kernel version", missing, odd);
-    check(&|f| f.effective_capabilities = Ok(1 << 12 | 1 << 38), "CAP_BPF", missing, "not effective");
-    check(&|f| f.effective_capabilities = Ok(1 << 39 | 1 << 38), "CAP_NET_ADMIN", missing, "not effective");
-    check(&|f| f.effective_capabilities = Ok(1 << 39 | 1 << 12), "CAP_PERFMON", missing, "not effective");
-    check(&|f| f.is_initial_user_namespace = Ok(false), "user namespace", missing, "a nested one");
+    check(
+        &|f| f.kernel_release = Ok("odd".into()),
+        "kernel version",
+        missing,
+        odd,
+    );
+    check(
+        &|f| f.effective_capabilities = Ok(1 << 12 | 1 << 38),
+        "CAP_BPF",
+        missing,
+        "not effective",
+    );
+    check(
+        &|f| f.effective_capabilities = Ok(1 << 39 | 1 << 38),
+        "CAP_NET_ADMIN",
+        missing,
+        "not effective",
+    );
+    check(
+        &|f| f.effective_capabilities = Ok(1 << 39 | 1 << 12),
+        "CAP_PERFMON",
+        missing,
+        "not effective",
+    );
+    check(
+        &|f| f.is_initial_user_namespace = Ok(false),
+        "user namespace",
+        missing,
+        "a nested one",
+    );
     let part = "only a part of the hierarchy at /sys/fs/cgroup";
     check(&|f| f.cgroup_roots.clear(), "cgroup v2", missing, part);
-    check(&|f| f.unprivileged_bpf_disabled = Ok(None), "bpf system call", missing, "absent");
-    check(&|f| f.unprivileged_bpf_disabled = Ok(Some(0)), "unprivileged BPF", limited, "allowed for every process");
+    check(
+        &|f| f.unprivileged_bpf_disabled = Ok(None),
+        "bpf system call",
+        missing,
+        "absent",
+    );
+    check(
+        &|f| f.unprivileged_bpf_disabled = Ok(Some(0)),
+        "unprivileged BPF",
+        limited,
+        "allowed for every process",
+    );
     check(
         &|f| f.kernel_release = unreadable(),
         "kernel version",
@@ -82,7 +131,12 @@ fn lowest_kernel_is_sufficient() {
     let mut facts = good_machine();
     facts.kernel_release = Ok("5.10.0".into());
     assert_eq!(complaints(&facts), []);
-    assert!(CapabilityReport::of(&facts).hooks.iter().all(|state| state.available == Some(true)));
+    assert!(
+        CapabilityReport::of(&facts)
+            .hooks
+            .iter()
+            .all(|state| state.available == Some(true))
+    );
 }
 
 /// Each version that introduced something, and the one before it.
@@ -92,10 +146,16 @@ fn older_kernels_are_rejected_with_what_they_lack() {
         let mut facts = good_machine();
         facts.kernel_release = Ok(release.into());
         let report = CapabilityReport::of(&facts);
-        let hooks = report.hooks.iter().filter(|state| state.available == Some(false));
+        let hooks = report
+            .hooks
+            .iter()
+            .filter(|state| state.available == Some(false));
         let names: Vec<&str> = hooks.map(|state| state.hook.name).collect();
         let found = format!("{release}, which lacks {}", names.join(", "));
-        assert_eq!(complaints(&facts), [("kernel version", FindingState::Missing, found)]);
+        assert_eq!(
+            complaints(&facts),
+            [("kernel version", FindingState::Missing, found)]
+        );
         names
     };
     let options = "TCP header options in sock_ops";
@@ -110,7 +170,10 @@ fn older_kernels_are_rejected_with_what_they_lack() {
     assert_eq!(lacks("5.7.19"), [skb, detaching, options]);
     assert_eq!(lacks("5.6.19"), [links, process, skb, detaching, options]);
     assert_eq!(lacks("5.3.18"), [links, process, skb, detaching, options]);
-    assert_eq!(lacks("4.18.0-553.el8"), [storage, answer, links, process, skb, detaching, options]);
+    assert_eq!(
+        lacks("4.18.0-553.el8"),
+        [storage, answer, links, process, skb, detaching, options]
+    );
     assert_eq!(lacks("4.16.18").len(), HOOKS.len());
 }
 
@@ -133,7 +196,10 @@ fn reports_all_problems_at_once() {
         unprivileged_bpf_disabled: unreadable(),
         swaps: unreadable(),
     };
-    let found: Vec<_> = complaints(&facts).into_iter().map(|(topic, state, _)| (topic, state)).collect();
+    let found: Vec<_> = complaints(&facts)
+        .into_iter()
+        .map(|(topic, state, _)| (topic, state))
+        .collect();
     let expected = [
         ("kernel version", FindingState::Missing),
         ("bpf system call", FindingState::Missing),
@@ -145,7 +211,12 @@ fn reports_all_problems_at_once() {
         ("bpffs", FindingState::Limited),
     ];
     assert_eq!(found, expected);
-    assert!(CapabilityReport::of(&facts).hooks.iter().all(|state| state.available.is_none()));
+    assert!(
+        CapabilityReport::of(&facts)
+            .hooks
+            .iter()
+            .all(|state| state.available.is_none())
+    );
 }
 
 #[test]
@@ -160,14 +231,23 @@ fn text_names_what_is_missing_and_the_next_step() {
     );
     assert_eq!(lines[2], "ok       kernel version   6.1.0-28-amd64");
     assert_eq!(lines[4], "missing  CAP_BPF          not effective");
-    assert_eq!(lines[5], "         why: to load programs and to create maps");
-    assert_eq!(lines[6], "         next: add BPF to the container's securityContext.capabilities.add");
-    assert!(text.contains("\n5.10  TCP header options in sock_ops (here): write the tag into the SYN, and read it\n"));
+    assert_eq!(
+        lines[5],
+        "         why: to load programs and to create maps"
+    );
+    assert_eq!(
+        lines[6],
+        "         next: add BPF to the container's securityContext.capabilities.add"
+    );
+    assert!(text.contains(
+        "\n5.10  TCP header options in sock_ops (here): write the tag into the SYN, and read it\n"
+    ));
 }
 
 #[test]
 fn json_field_names_are_stable() {
-    let json = serde_json::to_value(CapabilityReport::of(&good_machine())).expect("a report is serializable");
+    let json = serde_json::to_value(CapabilityReport::of(&good_machine()))
+        .expect("a report is serializable");
     assert_eq!(json["identity_can_run"], true);
     let kernel = serde_json::json!({
         "topic": "kernel version",
@@ -207,12 +287,17 @@ impl FakeRoot {
 impl Drop for FakeRoot {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            assert!(std::thread::panicking(), "cannot remove {}: {error}", self.0.display());
+            assert!(
+                std::thread::panicking(),
+                "cannot remove {}: {error}",
+                self.0.display()
+            );
         }
     }
 }
 
-/// A container's first cgroup2 mount is its own subtree; the node's whole hierarchy is a separate mount.
+/// A container's first cgroup2 mount is its own subtree; the node's whole hierarchy is a separate
+/// mount.
 #[test]
 fn reads_facts_from_files() {
     let machine = FakeRoot::for_test("facts");
@@ -227,24 +312,48 @@ fn reads_facts_from_files() {
         .file("proc/self/uid_map", "         0          0 4294967295\n")
         .file("proc/self/mountinfo", mountinfo)
         .file("proc/sys/kernel/unprivileged_bpf_disabled", "2\n")
-        .file("proc/swaps", "Filename Type Size Used Priority\n/dev/zram0 partition 9 0 100\n")
+        .file(
+            "proc/swaps",
+            "Filename Type Size Used Priority\n/dev/zram0 partition 9 0 100\n",
+        )
         .file("sys/fs/cgroup/cgroup.controllers", "")
         .file("sys/fs/cgroup/cgroup.type", "domain\n")
         .file("host/c group/cgroup.controllers", "");
     let facts = Facts::read(&machine.0);
-    assert_eq!(facts.kernel_release.as_deref().ok(), Some("6.8.0-49-generic"));
-    assert_eq!(facts.effective_capabilities.as_ref().ok(), Some(&(1 << 12 | 1 << 38 | 1 << 39)));
+    assert_eq!(
+        facts.kernel_release.as_deref().ok(),
+        Some("6.8.0-49-generic")
+    );
+    assert_eq!(
+        facts.effective_capabilities.as_ref().ok(),
+        Some(&(1 << 12 | 1 << 38 | 1 << 39))
+    );
     assert_eq!(facts.cgroup_roots, [Path::new("/host/c group")]);
     assert_eq!(facts.has_kernel_btf.as_ref().ok(), Some(&false));
-    assert_eq!(facts.swaps.as_deref().ok(), Some(&["/dev/zram0".to_owned()][..]));
-    assert_eq!(complaints(&facts), [("bpffs", FindingState::Limited, "not mounted".to_owned())]);
+    assert_eq!(
+        facts.swaps.as_deref().ok(),
+        Some(&["/dev/zram0".to_owned()][..])
+    );
+    assert_eq!(
+        complaints(&facts),
+        [("bpffs", FindingState::Limited, "not mounted".to_owned())]
+    );
 }
 
 #[test]
 fn missing_setting_differs_from_an_unreadable_one() {
     let machine = FakeRoot::for_test("setting");
-    assert!(matches!(Facts::read(&machine.0).unprivileged_bpf_disabled, Ok(None)));
+    assert!(matches!(
+        Facts::read(&machine.0).unprivileged_bpf_disabled,
+        Ok(None)
+    ));
     machine.file("proc/sys/kernel/unprivileged_bpf_disabled", "what\n");
-    let error = Facts::read(&machine.0).unprivileged_bpf_disabled.expect_err("it is no number").to_string();
-    assert!(error.ends_with("unprivileged_bpf_disabled: \"what\\n\""), "{error}");
+    let error = Facts::read(&machine.0)
+        .unprivileged_bpf_disabled
+        .expect_err("it is no number")
+        .to_string();
+    assert!(
+        error.ends_with("unprivileged_bpf_disabled: \"what\\n\""),
+        "{error}"
+    );
 }

@@ -1,8 +1,9 @@
-//! Detects open client connections to a pod, from the kernel's count. Connections for scrapes do not count, since
-//! collectors never close them.
+//! Detects open client connections to a pod, from the kernel's count. Connections for scrapes do
+//! not count, since collectors never close them.
 //!
-//! The count lacks connections that are older than the node's first agent. So it is trusted only once the pod's table of
-//! sockets has shown no others. Reading that takes milliseconds, which must not delay a thaw, so another thread does.
+//! The count lacks connections that are older than the node's first agent. So it is trusted only
+//! once the pod's table of sockets has shown no others. Reading that takes milliseconds, which must
+//! not delay a thaw, so another thread does.
 
 use std::io;
 use std::path::Path;
@@ -22,8 +23,8 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Returns whether clients are connected, or `None` while the table of sockets is read. `process` is any PID in the
-    /// pod, and `proc` is the node's procfs.
+    /// Returns whether clients are connected, or `None` while the table of sockets is read.
+    /// `process` is any PID in the pod, and `proc` is the node's procfs.
     pub(super) fn are_connected(
         &mut self,
         proc: &Path,
@@ -38,10 +39,14 @@ impl Clients {
         }
         let Some(search) = &mut self.search else {
             let proc = proc.to_owned();
-            self.search = Some(tokio::task::spawn_blocking(move || to_servers_of(&proc, process)));
+            self.search = Some(tokio::task::spawn_blocking(move || {
+                to_servers_of(&proc, process)
+            }));
             return Ok(None);
         };
-        let Some(found) = search.now_or_never() else { return Ok(None) };
+        let Some(found) = search.now_or_never() else {
+            return Ok(None);
+        };
         self.search = None;
         let ports = found.map_err(io::Error::other)??;
         self.is_count_complete = are_all_scrapes(&ports, open(counts.scrapes), only_serves_metrics);
@@ -49,8 +54,9 @@ impl Clients {
     }
 }
 
-/// Returns whether the connections to these local `ports` are certain to be scrapes, of which the kernel has `counted`
-/// some. One to a port that only serves metrics is a scrape even if it is older than the count.
+/// Returns whether the connections to these local `ports` are certain to be scrapes, of which the
+/// kernel has `counted` some. One to a port that only serves metrics is a scrape even if it is
+/// older than the count.
 fn are_all_scrapes(ports: &[u16], counted: u32, only_serves_metrics: impl Fn(u16) -> bool) -> bool {
     ports.iter().copied().all(only_serves_metrics) || ports.len() <= counted as usize
 }
@@ -71,7 +77,11 @@ mod tests {
             (&[8080, 9090], 1, false),
             (&[8080, 9090], 2, true),
         ] {
-            assert_eq!(are_all_scrapes(ports, counted, |port| port == 9090), expected, "{ports:?}, {counted}");
+            assert_eq!(
+                are_all_scrapes(ports, counted, |port| port == 9090),
+                expected,
+                "{ports:?}, {counted}"
+            );
         }
     }
 
@@ -79,8 +89,12 @@ mod tests {
     async fn finds_connections_that_are_older_than_the_count() {
         let mut clients = Clients::default();
         let mut answer = async || loop {
-            let found =
-                clients.are_connected(Path::new("/proc"), std::process::id(), Connections::default(), |_| false);
+            let found = clients.are_connected(
+                Path::new("/proc"),
+                std::process::id(),
+                Connections::default(),
+                |_| false,
+            );
             if let Some(are) = found.expect("readable") {
                 return are;
             }

@@ -1,6 +1,7 @@
 //! Freezes the containers of a pod and pages out their memory, through the cgroup interface files.
 //!
-//! Each container's own cgroup is frozen, and not the pod's: a container that is restarted has a new cgroup, and runs.
+//! Each container's own cgroup is frozen, and not the pod's: a container that is restarted has a
+//! new cgroup, and runs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +13,8 @@ use std::time::Duration;
 
 use slimfaas_runtime::clock;
 
-/// Maximum wait for all processes to stop. One that is blocked on a device can take longer; then the pod is thawed.
+/// Maximum wait for all processes to stop. One that is blocked on a device can take longer; then
+/// the pod is thawed.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// Bytes that are paged out per step. A thaw can cancel the page-out between steps.
@@ -44,18 +46,30 @@ impl Containers {
             }
         }
         if ids.is_empty() || cgroups.len() != ids.len() {
-            return Err(io::Error::other(format!("{} of {} containers have a cgroup", cgroups.len(), ids.len())));
+            return Err(io::Error::other(format!(
+                "{} of {} containers have a cgroup",
+                cgroups.len(),
+                ids.len()
+            )));
         }
-        Ok(Self { pod: pod.to_owned(), cgroups })
+        Ok(Self {
+            pod: pod.to_owned(),
+            cgroups,
+        })
     }
 
     /// Freezes all processes, and returns whether all of them stopped in time.
     ///
     /// # Errors
     /// Fails if `cgroup.freeze` cannot be written.
-    #[expect(clippy::disallowed_methods, reason = "on the freezer's own thread, for a moment")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "on the freezer's own thread, for a moment"
+    )]
     pub fn freeze(&self) -> io::Result<bool> {
-        self.cgroups.iter().try_for_each(|cgroup| fs::write(cgroup.join(FREEZE), "1"))?;
+        self.cgroups
+            .iter()
+            .try_for_each(|cgroup| fs::write(cgroup.join(FREEZE), "1"))?;
         let deadline = clock::now() + FREEZE_TIMEOUT;
         loop {
             if self.cgroups.iter().all(|cgroup| is_frozen(cgroup)) {
@@ -83,68 +97,104 @@ impl Containers {
     /// CPU time of all processes so far.
     pub(super) fn cpu_time(&self) -> io::Result<Duration> {
         let text = fs::read_to_string(self.pod.join("cpu.stat"))?;
-        let micros = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
-        micros.map(Duration::from_micros).ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
+        let micros = text
+            .lines()
+            .find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+        micros
+            .map(Duration::from_micros)
+            .ok_or_else(|| io::Error::other("cpu.stat has no usage_usec"))
     }
 
-    /// Returns the pod's working set as the kubelet defines it: memory usage without inactive file pages. In bytes, and
-    /// rounded up to MiB, so that it rarely changes.
+    /// Returns the pod's working set as the kubelet defines it: memory usage without inactive file
+    /// pages. In bytes, and rounded up to MiB, so that it rarely changes.
     pub(super) fn working_set(&self) -> Option<u64> {
         let read = |usage: PathBuf, inactive: &str| {
             let stat = fs::read_to_string(usage.with_file_name("memory.stat")).ok()?;
-            let inactive: u64 = stat.lines().find_map(|line| line.strip_prefix(inactive)?.parse().ok())?;
+            let inactive: u64 = stat
+                .lines()
+                .find_map(|line| line.strip_prefix(inactive)?.parse().ok())?;
             let usage: u64 = fs::read_to_string(usage).ok()?.trim().parse().ok()?;
-            usage.saturating_sub(inactive).checked_next_multiple_of(1 << 20)
+            usage
+                .saturating_sub(inactive)
+                .checked_next_multiple_of(1 << 20)
         };
-        read(self.pod.join("memory.current"), "inactive_file ")
-            .or_else(|| read(memory_file_v1(&self.pod, "memory.usage_in_bytes")?, "total_inactive_file "))
+        read(self.pod.join("memory.current"), "inactive_file ").or_else(|| {
+            read(
+                memory_file_v1(&self.pod, "memory.usage_in_bytes")?,
+                "total_inactive_file ",
+            )
+        })
     }
 
     /// Returns the first process of each container that is visible in this PID namespace.
     pub(super) fn first_processes(&self) -> Vec<u32> {
-        let first = |cgroup: &PathBuf| processes_below(cgroup).into_iter().find(|process| *process > 0);
+        let first = |cgroup: &PathBuf| {
+            processes_below(cgroup)
+                .into_iter()
+                .find(|process| *process > 0)
+        };
         self.cgroups.iter().filter_map(first).collect()
     }
 
     /// All processes of the containers.
     pub(super) fn processes(&self) -> Vec<u32> {
-        self.cgroups.iter().flat_map(|cgroup| processes_below(cgroup)).collect()
+        self.cgroups
+            .iter()
+            .flat_map(|cgroup| processes_below(cgroup))
+            .collect()
     }
 
-    /// Returns whether the runtime has started more of these processes than the containers' own first ones: `kubectl
-    /// exec`, a probe or a hook. The parent of such a process is not in the pod.
+    /// Returns whether the runtime has started more of these processes than the containers' own
+    /// first ones: `kubectl exec`, a probe or a hook. The parent of such a process is not in the
+    /// pod.
     pub(super) fn has_command(&self, proc: &Path, processes: &[u32]) -> bool {
-        // Processes without a parent go to the sandbox if the containers share its process namespace.
-        let sandboxes = fs::read_dir(&self.pod).into_iter().flatten().flatten().map(|entry| entry.path());
+        // Processes without a parent go to the sandbox if the containers share its process
+        // namespace.
+        let sandboxes = fs::read_dir(&self.pod)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
         // CRI-O's monitors are parents like a runtime outside the pod.
         let is_monitor = |path: &Path| path.to_string_lossy().contains("conmon");
-        let others = sandboxes.filter(|path| path.is_dir() && !self.cgroups.contains(path) && !is_monitor(path));
-        let pod: BTreeSet<u32> =
-            others.flat_map(|cgroup| processes_below(&cgroup)).chain(processes.iter().copied()).collect();
-        let is_started_outside = |process: &&u32| parent(proc, **process).is_some_and(|parent| !pod.contains(&parent));
+        let others = sandboxes
+            .filter(|path| path.is_dir() && !self.cgroups.contains(path) && !is_monitor(path));
+        let pod: BTreeSet<u32> = others
+            .flat_map(|cgroup| processes_below(&cgroup))
+            .chain(processes.iter().copied())
+            .collect();
+        let is_started_outside =
+            |process: &&u32| parent(proc, **process).is_some_and(|parent| !pod.contains(&parent));
         processes.iter().filter(is_started_outside).count() > self.cgroups.len()
     }
 
-    /// Pages out the memory of the frozen containers until `end` is set. Returns whether all reclaimable memory was
-    /// paged out. `proc` is the node's procfs.
+    /// Pages out the memory of the frozen containers until `end` is set. Returns whether all
+    /// reclaimable memory was paged out. `proc` is the node's procfs.
     ///
     /// # Errors
     /// Fails if the memory controller's files are missing or cannot be read or written.
     pub fn page_out(&self, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
-        self.cgroups.iter().try_fold(true, |all, cgroup| Ok(page_out(cgroup, proc, end)? && all))
+        self.cgroups
+            .iter()
+            .try_fold(true, |all, cgroup| Ok(page_out(cgroup, proc, end)? && all))
     }
 }
 
 const FREEZE: &str = "cgroup.freeze";
 
-/// Thaws the containers of all pods below `root`, and returns their number. Also resets their swap limit to zero, since
-/// an interrupted page-out may have raised it.
+/// Thaws the containers of all pods below `root`, and returns their number. Also resets their swap
+/// limit to zero, since an interrupted page-out may have raised it.
 pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
     let mut thawed = 0;
     for pod in crate::cgroups::find(root)?.pods.values() {
-        let containers = fs::read_dir(&pod.path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let containers = fs::read_dir(&pod.path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
         for cgroup in containers {
-            let should_be_frozen = fs::read_to_string(cgroup.join(FREEZE)).is_ok_and(|text| text.trim() == "1");
+            let should_be_frozen =
+                fs::read_to_string(cgroup.join(FREEZE)).is_ok_and(|text| text.trim() == "1");
             if should_be_frozen {
                 reset_swap_limit(&cgroup);
                 thaw(&cgroup)?;
@@ -157,7 +207,10 @@ pub(super) fn thaw_all(root: &Path) -> io::Result<usize> {
 
 fn thaw(cgroup: &Path) -> io::Result<()> {
     match fs::write(cgroup.join(FREEZE), "0") {
-        Err(error) if error.kind() != io::ErrorKind::NotFound && error.raw_os_error() != Some(libc::ENODEV) => {
+        Err(error)
+            if error.kind() != io::ErrorKind::NotFound
+                && error.raw_os_error() != Some(libc::ENODEV) =>
+        {
             Err(error)
         }
         _ => Ok(()),
@@ -175,14 +228,18 @@ fn reset_swap_limit(cgroup: &Path) {
 }
 
 fn is_frozen(cgroup: &Path) -> bool {
-    fs::read_to_string(cgroup.join("cgroup.events")).is_ok_and(|text| text.lines().any(|line| line == "frozen 1"))
+    fs::read_to_string(cgroup.join("cgroup.events"))
+        .is_ok_and(|text| text.lines().any(|line| line == "frozen 1"))
 }
 
-/// Matches a container's cgroup name: its ID, or `cri-containerd-<id>.scope` and similar with systemd. Excludes the
-/// cgroup of CRI-O's monitor, which must keep running.
+/// Matches a container's cgroup name: its ID, or `cri-containerd-<id>.scope` and similar with
+/// systemd. Excludes the cgroup of CRI-O's monitor, which must keep running.
 fn is_container(name: &str, id: &str) -> bool {
     let plain = name.strip_suffix(".scope").unwrap_or(name);
-    plain == id || plain.strip_suffix(id).is_some_and(|runtime| runtime.ends_with('-') && !runtime.contains("conmon"))
+    plain == id
+        || plain
+            .strip_suffix(id)
+            .is_some_and(|runtime| runtime.ends_with('-') && !runtime.contains("conmon"))
 }
 
 /// Returns the PIDs in a cgroup, or in its children, where some runtimes put the processes.
@@ -191,14 +248,26 @@ fn processes_below(cgroup: &Path) -> Vec<u32> {
     if !text.is_empty() {
         return text.lines().filter_map(|line| line.parse().ok()).collect();
     }
-    let below = fs::read_dir(cgroup).into_iter().flatten().flatten().map(|entry| entry.path());
-    below.filter(|path| path.is_dir()).flat_map(|path| processes_below(&path)).collect()
+    let below = fs::read_dir(cgroup)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    below
+        .filter(|path| path.is_dir())
+        .flat_map(|path| processes_below(&path))
+        .collect()
 }
 
 fn parent(proc: &Path, process: u32) -> Option<u32> {
     let text = fs::read_to_string(proc.join(format!("{process}/stat"))).ok()?;
     // The name before it may contain anything.
-    text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+    text.rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 /// Returns whether a process has a pending stop signal, which it can handle only after a thaw.
@@ -206,8 +275,12 @@ pub(super) fn has_pending_stop_signal(proc: &Path, process: u32) -> bool {
     /// Mask of common stop signals: SIGINT, SIGQUIT, SIGTERM, SIGWINCH and systemd's SIGRTMIN+3.
     const STOP_SIGNALS: u64 = 1 << 1 | 1 << 2 | 1 << 14 | 1 << 27 | 1 << 36;
     let text = fs::read_to_string(proc.join(format!("{process}/status"))).unwrap_or_default();
-    let sets = text.lines().filter_map(|line| line.strip_prefix("ShdPnd:").or_else(|| line.strip_prefix("SigPnd:")));
-    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok()).any(|set| set & STOP_SIGNALS != 0)
+    let sets = text.lines().filter_map(|line| {
+        line.strip_prefix("ShdPnd:")
+            .or_else(|| line.strip_prefix("SigPnd:"))
+    });
+    sets.filter_map(|set| u64::from_str_radix(set.trim(), 16).ok())
+        .any(|set| set & STOP_SIGNALS != 0)
 }
 
 fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
@@ -215,12 +288,15 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
     if !reclaim.try_exists()? {
         return page_out_v1(cgroup);
     }
-    // The kubelet usually allows containers no swap. Pages stay swapped out after the limit is restored.
+    // The kubelet usually allows containers no swap. Pages stay swapped out after the limit is
+    // restored.
     let mut former = Vec::new();
     for limit in swap_limits(cgroup) {
         former.push((fs::read_to_string(&limit)?, limit));
     }
-    let result = former.iter().try_for_each(|(_, limit)| fs::write(limit, "max"));
+    let result = former
+        .iter()
+        .try_for_each(|(_, limit)| fs::write(limit, "max"));
     let result = result.and_then(|()| reclaim_all(&reclaim, proc, end));
     for (limit, path) in former {
         fs::write(path, limit.trim())?;
@@ -230,13 +306,21 @@ fn page_out(cgroup: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
 
 /// Returns the `memory.swap.max` files of a container's cgroup and of its children.
 fn swap_limits(cgroup: &Path) -> Vec<PathBuf> {
-    let below = fs::read_dir(cgroup).into_iter().flatten().flatten().map(|entry| entry.path());
-    let limits = [cgroup.to_owned()].into_iter().chain(below).map(|group| group.join("memory.swap.max"));
+    let below = fs::read_dir(cgroup)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let limits = [cgroup.to_owned()]
+        .into_iter()
+        .chain(below)
+        .map(|group| group.join("memory.swap.max"));
     limits.filter(|limit| limit.is_file()).collect()
 }
 
 fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool> {
-    // Reclaim anonymous memory only (Linux 6.16 and later): evicted binaries would have to be read again.
+    // Reclaim anonymous memory only (Linux 6.16 and later): evicted binaries would have to be read
+    // again.
     let mut option = " swappiness=max";
     let mut step = STEP_MAX;
     while step >= STEP_MIN {
@@ -246,7 +330,9 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
         match fs::write(reclaim, format!("{step}{option}")) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => step /= 2,
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput && !option.is_empty() => option = "",
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && !option.is_empty() => {
+                option = ""
+            }
             Err(error) => return Err(error),
         }
     }
@@ -255,16 +341,32 @@ fn reclaim_all(reclaim: &Path, proc: &Path, end: &AtomicBool) -> io::Result<bool
 
 /// Pages out all memory at once, on hybrid nodes whose memory controller is in cgroup v1.
 fn page_out_v1(cgroup: &Path) -> io::Result<bool> {
-    let missing = || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
-    fs::write(memory_file_v1(cgroup, "memory.force_empty").ok_or_else(missing)?, "0").map(|()| true)
+    let missing =
+        || io::Error::other("the kernel has neither memory.reclaim nor memory.force_empty for it");
+    fs::write(
+        memory_file_v1(cgroup, "memory.force_empty").ok_or_else(missing)?,
+        "0",
+    )
+    .map(|()| true)
 }
 
 /// Finds a file of the cgroup v1 memory controller for a cgroup v2 directory.
 fn memory_file_v1(cgroup: &Path, name: &str) -> Option<PathBuf> {
-    let below = |root: &Path| Some(root.parent()?.join("memory").join(cgroup.strip_prefix(root).ok()?));
+    let below = |root: &Path| {
+        Some(
+            root.parent()?
+                .join("memory")
+                .join(cgroup.strip_prefix(root).ok()?),
+        )
+    };
     let is_there = |file: &PathBuf| file.try_exists().unwrap_or(false);
-    let roots = cgroup.ancestors().filter(|dir| !is_there(&dir.join("cgroup.type")));
-    roots.filter_map(below).map(|twin| twin.join(name)).find(is_there)
+    let roots = cgroup
+        .ancestors()
+        .filter(|dir| !is_there(&dir.join("cgroup.type")));
+    roots
+        .filter_map(below)
+        .map(|twin| twin.join(name))
+        .find(is_there)
 }
 
 /// Returns whether the node has free swap space above the reserve. `proc` is the node's procfs.
@@ -274,7 +376,10 @@ pub(super) fn has_swap_space(proc: &Path) -> io::Result<bool> {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.trim().split(' ').next()?.parse::<u64>().ok()
     };
-    let (total, free) = (kib("SwapTotal:").unwrap_or(0), kib("SwapFree:").unwrap_or(0));
+    let (total, free) = (
+        kib("SwapTotal:").unwrap_or(0),
+        kib("SwapFree:").unwrap_or(0),
+    );
     Ok(free > total / SWAP_RESERVE_DIVISOR)
 }
 
@@ -304,16 +409,24 @@ mod tests {
             fs::create_dir_all(path.parent().expect("in a directory")).expect("a directory");
             fs::write(path, text).expect("written");
         };
-        for (cgroup, processes) in [("sandbox", "10\n"), ("main", "20\n21\n22\n"), ("side", "30\n")] {
+        for (cgroup, processes) in [
+            ("sandbox", "10\n"),
+            ("main", "20\n21\n22\n"),
+            ("side", "30\n"),
+        ] {
             write(&format!("pod/{cgroup}/cgroup.procs"), processes);
         }
         // A child, and one whose parent has ended.
         for (process, parent) in [(10, 5), (20, 5), (21, 20), (22, 10), (30, 5)] {
-            write(&format!("proc/{process}/stat"), &format!("{process} (a ) b) S {parent} 1 1"));
+            write(
+                &format!("proc/{process}/stat"),
+                &format!("{process} (a ) b) S {parent} 1 1"),
+            );
         }
         let pod = dir.path().join("pod");
         let containers = Containers::find(&pod, &["main".into(), "side".into()]).expect("found");
-        let has_command = || containers.has_command(&dir.path().join("proc"), &containers.processes());
+        let has_command =
+            || containers.has_command(&dir.path().join("proc"), &containers.processes());
         assert!(!has_command());
         write("pod/main/cgroup.procs", "20\n21\n22\n23\n");
         write("proc/23/stat", "23 (runc:[2:INIT]) S 6 1 1");
@@ -326,10 +439,17 @@ mod tests {
     #[test]
     fn the_working_set_excludes_inactive_file_pages() {
         let dir = tempfile::tempdir().expect("a directory");
-        let containers = Containers { pod: dir.path().to_owned(), cgroups: Vec::new() };
+        let containers = Containers {
+            pod: dir.path().to_owned(),
+            cgroups: Vec::new(),
+        };
         assert_eq!(containers.working_set(), None);
         fs::write(dir.path().join("memory.current"), "9000000\n").expect("written");
-        fs::write(dir.path().join("memory.stat"), "anon 1\ninactive_file 6000000\nactive_file 2\n").expect("written");
+        fs::write(
+            dir.path().join("memory.stat"),
+            "anon 1\ninactive_file 6000000\nactive_file 2\n",
+        )
+        .expect("written");
         assert_eq!(containers.working_set(), Some(3 << 20));
     }
 
@@ -337,8 +457,11 @@ mod tests {
     fn pending_signals_are_seen() {
         let proc = tempfile::tempdir().expect("a directory");
         fs::create_dir(proc.path().join("7")).expect("a directory");
-        for (pending, expected) in [("0000000000004000", true), ("0000000000000004", true), ("0000000000010000", false)]
-        {
+        for (pending, expected) in [
+            ("0000000000004000", true),
+            ("0000000000000004", true),
+            ("0000000000010000", false),
+        ] {
             let text = format!("Name:\tjava\nSigPnd:\t0000000000000000\nShdPnd:\t{pending}\n");
             fs::write(proc.path().join("7/status"), text).expect("written");
             assert_eq!(has_pending_stop_signal(proc.path(), 7), expected);
@@ -352,7 +475,11 @@ mod tests {
         for (total, free, expected) in [(0, 0, false), (1000, 101, true), (1000, 100, false)] {
             let text = format!("MemTotal: 9 kB\nSwapTotal:   {total} kB\nSwapFree:    {free} kB\n");
             fs::write(proc.path().join("meminfo"), text).expect("written");
-            assert_eq!(has_swap_space(proc.path()).expect("readable"), expected, "{free} of {total}");
+            assert_eq!(
+                has_swap_space(proc.path()).expect("readable"),
+                expected,
+                "{free} of {total}"
+            );
         }
     }
 }

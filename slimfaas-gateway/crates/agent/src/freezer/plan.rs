@@ -1,7 +1,8 @@
 //! Decides when one pod is frozen and thawed. Pure.
 //!
-//! A pod is frozen after a quiet period. A request thaws it until the next quiet period. A visit (a scrape, or
-//! traffic from the node's own processes, such as a kubelet probe) thaws it only briefly.
+//! A pod is frozen after a quiet period. A request thaws it until the next quiet period. A visit (a
+//! scrape, or traffic from the node's own processes, such as a kubelet probe) thaws it only
+//! briefly.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use slimfaas_runtime::clock::Instant;
 /// The configurable idle periods.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FreezeTimes {
-    /// Idle time before a pod is frozen. It exceeds the heartbeat intervals of brokers, leases and registries, so that
-    /// pods with heartbeats are not frozen.
+    /// Idle time before a pod is frozen. It exceeds the heartbeat intervals of brokers, leases and
+    /// registries, so that pods with heartbeats are not frozen.
     pub(crate) quiet: Duration,
     /// Time before a frozen pod's memory is paged out.
     pub(crate) page_out: Duration,
@@ -105,13 +106,22 @@ impl FreezePlan {
 
     /// Returns whether the pod is or should be frozen, apart from a visit.
     pub(crate) fn is_frozen(&self) -> bool {
-        matches!(self.phase, FreezePhase::Frozen { .. } | FreezePhase::Visited { .. })
+        matches!(
+            self.phase,
+            FreezePhase::Frozen { .. } | FreezePhase::Visited { .. }
+        )
     }
 
     pub(crate) fn state(&self) -> FreezeState {
         match &self.phase {
-            FreezePhase::Frozen { memory: PodMemory::PagedOut, .. }
-            | FreezePhase::Visited { memory: PodMemory::PagedOut, .. } => FreezeState::PagedOut,
+            FreezePhase::Frozen {
+                memory: PodMemory::PagedOut,
+                ..
+            }
+            | FreezePhase::Visited {
+                memory: PodMemory::PagedOut,
+                ..
+            } => FreezeState::PagedOut,
             FreezePhase::Frozen { .. } | FreezePhase::Visited { .. } => FreezeState::Frozen,
             FreezePhase::Unfit { reason, .. } => FreezeState::Unfit((*reason).to_owned()),
             FreezePhase::Awake | FreezePhase::Quieting { .. } => FreezeState::Awake,
@@ -119,7 +129,12 @@ impl FreezePlan {
     }
 
     /// Decides the next step. Call it again after [`FreezeStep::Thaw`] and [`FreezeStep::PageOut`].
-    pub(crate) fn step(&mut self, sample: ActivitySample, may_freeze: bool, times: FreezeTimes) -> FreezeStep {
+    pub(crate) fn step(
+        &mut self,
+        sample: ActivitySample,
+        may_freeze: bool,
+        times: FreezeTimes,
+    ) -> FreezeStep {
         let now = sample.at;
         match &mut self.phase {
             FreezePhase::Unfit { until, .. } if now < *until => FreezeStep::Wait(*until - now),
@@ -128,19 +143,30 @@ impl FreezePlan {
                 FreezeStep::Wait(Duration::ZERO)
             }
             FreezePhase::Awake if may_freeze => {
-                self.phase = FreezePhase::Quieting { quiet: sample, since: now };
+                self.phase = FreezePhase::Quieting {
+                    quiet: sample,
+                    since: now,
+                };
                 FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet))
             }
             FreezePhase::Awake => FreezeStep::Wait(SAMPLE_INTERVAL),
             _ if !may_freeze => {
                 let was_frozen = matches!(self.phase, FreezePhase::Frozen { .. });
                 self.phase = FreezePhase::Awake;
-                if was_frozen { FreezeStep::Thaw } else { FreezeStep::Wait(SAMPLE_INTERVAL) }
+                if was_frozen {
+                    FreezeStep::Thaw
+                } else {
+                    FreezeStep::Wait(SAMPLE_INTERVAL)
+                }
             }
             FreezePhase::Quieting { quiet, .. } => {
                 if is_used(quiet.arrivals, sample.arrivals) {
                     *quiet = sample;
-                    return FreezeStep::Wait(self.postpone(now, times, "it receives traffic continuously"));
+                    return FreezeStep::Wait(self.postpone(
+                        now,
+                        times,
+                        "it receives traffic continuously",
+                    ));
                 }
                 let lasts = now - quiet.at;
                 if lasts < times.quiet {
@@ -148,10 +174,18 @@ impl FreezePlan {
                 }
                 if sample.cpu_time.saturating_sub(quiet.cpu_time) > lasts / IDLE_CPU_DIVISOR {
                     *quiet = sample;
-                    return FreezeStep::Wait(self.postpone(now, times, "it uses CPU without receiving requests"));
+                    return FreezeStep::Wait(self.postpone(
+                        now,
+                        times,
+                        "it uses CPU without receiving requests",
+                    ));
                 }
                 if sample.has_command {
-                    return FreezeStep::Wait(self.postpone(now, times, "an exec command is running in it"));
+                    return FreezeStep::Wait(self.postpone(
+                        now,
+                        times,
+                        "an exec command is running in it",
+                    ));
                 }
                 FreezeStep::Freeze
             }
@@ -164,14 +198,24 @@ impl FreezePlan {
                 match memory {
                     PodMemory::Resident { until } if until <= now => {
                         // Schedules a retry in case the page-out fails.
-                        let memory = PodMemory::Resident { until: now + times.page_out.max(PAGE_OUT_RETRY_DELAY) };
-                        self.phase = FreezePhase::Frozen { arrivals: seen, memory };
+                        let memory = PodMemory::Resident {
+                            until: now + times.page_out.max(PAGE_OUT_RETRY_DELAY),
+                        };
+                        self.phase = FreezePhase::Frozen {
+                            arrivals: seen,
+                            memory,
+                        };
                         FreezeStep::PageOut
                     }
                     _ => FreezeStep::Wait(SAMPLE_INTERVAL_FROZEN),
                 }
             }
-            FreezePhase::Visited { arrivals, began, last, memory } => {
+            FreezePhase::Visited {
+                arrivals,
+                began,
+                last,
+                memory,
+            } => {
                 if is_used(*arrivals, sample.arrivals) {
                     let (seen, memory) = (*arrivals, *memory);
                     self.arrived(seen, sample, memory);
@@ -181,11 +225,18 @@ impl FreezePlan {
                     (*arrivals, *last) = (sample.arrivals, now);
                 }
                 if now - *began > VISIT_MAX {
-                    self.phase = FreezePhase::Quieting { quiet: sample, since: now };
+                    self.phase = FreezePhase::Quieting {
+                        quiet: sample,
+                        since: now,
+                    };
                     return FreezeStep::Wait(SAMPLE_INTERVAL.min(times.quiet));
                 }
                 let lasts = now - *last;
-                if lasts < VISIT { FreezeStep::Wait(VISIT - lasts) } else { FreezeStep::Freeze }
+                if lasts < VISIT {
+                    FreezeStep::Wait(VISIT - lasts)
+                } else {
+                    FreezeStep::Freeze
+                }
             }
         }
     }
@@ -194,20 +245,24 @@ impl FreezePlan {
     pub(crate) fn frozen(&mut self, now: Instant, arrivals: Arrivals, times: FreezeTimes) {
         let memory = match self.phase {
             FreezePhase::Visited { memory, .. } => memory,
-            _ => PodMemory::Resident { until: now + times.page_out },
+            _ => PodMemory::Resident {
+                until: now + times.page_out,
+            },
         };
         self.phase = FreezePhase::Frozen { arrivals, memory };
     }
 
     /// Records that the frozen pod's memory is paged out.
     pub(crate) fn paged_out(&mut self) {
-        if let FreezePhase::Frozen { memory, .. } | FreezePhase::Visited { memory, .. } = &mut self.phase {
+        if let FreezePhase::Frozen { memory, .. } | FreezePhase::Visited { memory, .. } =
+            &mut self.phase
+        {
             *memory = PodMemory::PagedOut;
         }
     }
 
-    /// Records that a freeze was aborted, by an arrival or for a transient `reason`. Returns the delay until the next
-    /// sample.
+    /// Records that a freeze was aborted, by an arrival or for a transient `reason`. Returns the
+    /// delay until the next sample.
     pub(crate) fn aborted(
         &mut self,
         sample: ActivitySample,
@@ -229,9 +284,17 @@ impl FreezePlan {
     /// Records an arrival for a pod that is frozen or was thawed for a visit.
     fn arrived(&mut self, seen: Arrivals, sample: ActivitySample, memory: PodMemory) {
         self.phase = if is_used(seen, sample.arrivals) {
-            FreezePhase::Quieting { quiet: sample, since: sample.at }
+            FreezePhase::Quieting {
+                quiet: sample,
+                since: sample.at,
+            }
         } else {
-            FreezePhase::Visited { arrivals: sample.arrivals, began: sample.at, last: sample.at, memory }
+            FreezePhase::Visited {
+                arrivals: sample.arrivals,
+                began: sample.at,
+                last: sample.at,
+                memory,
+            }
         };
     }
 
@@ -239,7 +302,10 @@ impl FreezePlan {
         if let FreezePhase::Quieting { since, .. } = self.phase
             && now - since > times.quiet + UNFIT_AFTER
         {
-            self.phase = FreezePhase::Unfit { reason, until: now + UNFIT_BACKOFF };
+            self.phase = FreezePhase::Unfit {
+                reason,
+                until: now + UNFIT_BACKOFF,
+            };
         }
         SAMPLE_INTERVAL.min(times.quiet)
     }

@@ -1,7 +1,8 @@
 //! Thaws all pods when the agent exits, even if it crashes.
 //!
-//! The agent and its watchdog are two containers of a pod. Each holds the lock of a file for as long as it lives, and
-//! the kernel releases it. The watchdog waits for the agent's lock; the agent checks whether the watchdog's is held.
+//! The agent and its watchdog are two containers of a pod. Each holds the lock of a file for as
+//! long as it lives, and the kernel releases it. The watchdog waits for the agent's lock; the agent
+//! checks whether the watchdog's is held.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,22 +16,26 @@ use super::containers;
 const AGENT: &str = "agent.lock";
 const WATCHDOG: &str = "watchdog.lock";
 
-/// Poll interval while no agent is running. An agent that exited before this watchdog started may have frozen
-/// containers.
+/// Poll interval while no agent is running. An agent that exited before this watchdog started may
+/// have frozen containers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Acquires the agent's lock, which is held while the file is open. The watchdog holds it only briefly.
+/// Acquires the agent's lock, which is held while the file is open. The watchdog holds it only
+/// briefly.
 pub(super) fn lock_as_agent(dir: &Path) -> io::Result<File> {
     lock(&dir.join(AGENT), FlockOperation::LockExclusive)
 }
 
 pub(super) fn is_running(dir: &Path) -> bool {
-    let free = lock(&dir.join(WATCHDOG), FlockOperation::NonBlockingLockExclusive);
+    let free = lock(
+        &dir.join(WATCHDOG),
+        FlockOperation::NonBlockingLockExclusive,
+    );
     free.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Runs the watchdog until the process is killed. `dir` is shared with the agent, and `root` is the root of the cgroup
-/// v2 hierarchy.
+/// Runs the watchdog until the process is killed. `dir` is shared with the agent, and `root` is the
+/// root of the cgroup v2 hierarchy.
 ///
 /// # Errors
 /// Fails if the lock files in `dir` cannot be created or locked.
@@ -41,7 +46,10 @@ pub fn watch(dir: &Path, root: &Path) -> io::Result<()> {
         let agent = lock_as_agent(dir)?;
         match containers::thaw_all(root) {
             Ok(0) => {}
-            Ok(containers) => tracing::warn!(containers, "thawed frozen containers because no agent is running"),
+            Ok(containers) => tracing::warn!(
+                containers,
+                "thawed frozen containers because no agent is running"
+            ),
             Err(error) => tracing::error!(%error, "failed to thaw containers; will retry"),
         }
         drop(agent);
@@ -53,7 +61,11 @@ fn lock(path: &Path, operation: FlockOperation) -> io::Result<File> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(path)?;
     rustix::fs::flock(&file, operation)?;
     Ok(file)
 }
@@ -66,7 +78,8 @@ mod tests {
     fn lock_shows_whether_the_watchdog_is_running() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(!is_running(dir.path()));
-        let watchdog = lock(&dir.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");
+        let watchdog =
+            lock(&dir.path().join(WATCHDOG), FlockOperation::LockExclusive).expect("free");
         assert!(is_running(dir.path()));
         drop(watchdog);
         assert!(!is_running(dir.path()));

@@ -28,17 +28,31 @@ pub(crate) struct ArrivalCounters {
 pub(crate) type ThawReports = RingBuf<MapData>;
 
 impl ArrivalCounters {
-    pub(super) fn take(ebpf: &mut Ebpf, connections: ConnectionCounts) -> Result<(Self, ThawReports), KernelError> {
+    pub(super) fn take(
+        ebpf: &mut Ebpf,
+        connections: ConnectionCounts,
+    ) -> Result<(Self, ThawReports), KernelError> {
         let reports = RingBuf::try_from(take(ebpf, map_names::THAWS)?);
-        let fail = |source| KernelError::Link { name: ARRIVALS.0, operation: "copy", source };
+        let fail = |source| KernelError::Link {
+            name: ARRIVALS.0,
+            operation: "copy",
+            source,
+        };
         let counters = Self {
-            arrivals: PerCpuHashMap::try_from(take(ebpf, map_names::ARRIVALS)?).map_err(fail_to_use)?,
+            arrivals: PerCpuHashMap::try_from(take(ebpf, map_names::ARRIVALS)?)
+                .map_err(fail_to_use)?,
             frozen: KernelMap::take(ebpf, map_names::FROZEN)?,
             connections,
-            program: attachable(ebpf, ARRIVALS)?.program.try_clone_to_owned().map_err(fail)?,
+            program: attachable(ebpf, ARRIVALS)?
+                .program
+                .try_clone_to_owned()
+                .map_err(fail)?,
             links: BTreeMap::new(),
         };
-        Ok((counters, reports.map_err(|error| KernelError::map(map_names::THAWS, error))?))
+        Ok((
+            counters,
+            reports.map_err(|error| KernelError::map(map_names::THAWS, error))?,
+        ))
     }
 
     /// Starts counting a pod's incoming traffic.
@@ -46,9 +60,16 @@ impl ArrivalCounters {
         let none = vec![Arrivals::default().to_bytes(); cpu_count()?];
         let none = PerCpuValues::try_from(none).map_err(KernelError::CpuCount)?;
         self.arrivals.insert(pod, none, 0).map_err(fail_to_use)?;
-        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup { path: cgroup.to_owned(), source })?;
+        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup {
+            path: cgroup.to_owned(),
+            source,
+        })?;
         let link = bpf::create_link(self.program.as_fd(), file.as_fd(), ARRIVALS.1);
-        let link = link.map_err(|source| KernelError::Link { name: ARRIVALS.0, operation: "attach", source })?;
+        let link = link.map_err(|source| KernelError::Link {
+            name: ARRIVALS.0,
+            operation: "attach",
+            source,
+        })?;
         self.links.insert(pod, link);
         Ok(())
     }
@@ -64,11 +85,14 @@ impl ArrivalCounters {
 
     pub(crate) fn read(&self, pod: u64) -> Result<Arrivals, KernelError> {
         let parts = self.arrivals.get(&pod, 0).map_err(fail_to_use)?;
-        Ok(parts.iter().map(Arrivals::from_bytes).fold(Arrivals::default(), |sum, part| Arrivals {
-            calls: sum.calls + part.calls,
-            visits: sum.visits + part.visits,
-            data: sum.data + part.data,
-        }))
+        Ok(parts
+            .iter()
+            .map(Arrivals::from_bytes)
+            .fold(Arrivals::default(), |sum, part| Arrivals {
+                calls: sum.calls + part.calls,
+                visits: sum.visits + part.visits,
+                data: sum.data + part.data,
+            }))
     }
 
     /// Requests a thaw report for the pod's next arrival.

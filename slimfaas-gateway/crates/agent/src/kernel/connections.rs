@@ -10,7 +10,8 @@ use slimfaas_ebpf::contract::{CALLERS_MAX, ConnectionOrigin, Connections, Identi
 use super::KernelError;
 use super::maps::KernelMap;
 
-/// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer share a clone.
+/// The open connections of pods, by the inode number of their cgroup. The main loop and the freezer
+/// share a clone.
 #[derive(Clone)]
 pub(crate) struct ConnectionCounts(Arc<CountMaps>);
 
@@ -25,10 +26,14 @@ pub(crate) type CallerCounts = BTreeMap<u64, Vec<(Identity, Connections)>>;
 impl ConnectionCounts {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
         let pods = Mutex::new(KernelMap::take(ebpf, map_names::CONNECTIONS)?);
-        Ok(Self(Arc::new(CountMaps { pods, callers: Mutex::new(KernelMap::take(ebpf, map_names::CALLERS)?) })))
+        Ok(Self(Arc::new(CountMaps {
+            pods,
+            callers: Mutex::new(KernelMap::take(ebpf, map_names::CALLERS)?),
+        })))
     }
 
-    /// Starts to count `pods`. A count lasts while its cgroup `exists`, since a new one would miss open connections.
+    /// Starts to count `pods`. A count lasts while its cgroup `exists`, since a new one would miss
+    /// open connections.
     pub(crate) fn follow(
         &self,
         pods: impl Iterator<Item = u64>,
@@ -36,7 +41,10 @@ impl ConnectionCounts {
     ) -> Result<(), KernelError> {
         let mut map = self.0.pods.lock();
         let counted = map.read(|pod, _| (pod, ()))?;
-        counted.keys().filter(|pod| !exists(**pod)).try_for_each(|pod| map.remove(pod))?;
+        counted
+            .keys()
+            .filter(|pod| !exists(**pod))
+            .try_for_each(|pod| map.remove(pod))?;
         pods.filter(|pod| !counted.contains_key(pod))
             .try_for_each(|pod| map.insert(&pod, &Connections::default().to_bytes()))
     }
@@ -52,7 +60,10 @@ impl ConnectionCounts {
         for (key, counts) in map.sample(CALLERS_MAX)? {
             let ConnectionOrigin { pod, caller, .. } = ConnectionOrigin::from_bytes(&key);
             if callers.contains_key(&pod) || self.read(pod).is_ok() {
-                callers.entry(pod).or_default().push((caller, Connections::from_bytes(&counts)));
+                callers
+                    .entry(pod)
+                    .or_default()
+                    .push((caller, Connections::from_bytes(&counts)));
             } else {
                 map.remove(&key)?;
             }

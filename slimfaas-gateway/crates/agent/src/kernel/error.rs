@@ -88,15 +88,27 @@ impl KernelError {
         Self::Load(Box::new(source))
     }
 
-    pub(super) fn program(name: &'static str, operation: &'static str, source: ProgramError) -> Self {
-        Self::Program { name, operation, source: Box::new(source) }
+    pub(super) fn program(
+        name: &'static str,
+        operation: &'static str,
+        source: ProgramError,
+    ) -> Self {
+        Self::Program {
+            name,
+            operation,
+            source: Box::new(source),
+        }
     }
 
     pub(super) fn map(name: &'static str, source: MapError) -> Self {
         const E2BIG: i32 = 7;
         let full = os_error(&source) == Some(E2BIG);
         let source = Box::new(source);
-        if full { Self::Full { name, source } } else { Self::Map { name, source } }
+        if full {
+            Self::Full { name, source }
+        } else {
+            Self::Map { name, source }
+        }
     }
 }
 
@@ -111,9 +123,15 @@ fn hint(error: &(dyn Error + 'static)) -> &'static str {
     const EACCES: i32 = 13;
     const EINVAL: i32 = 22;
     match os_error(error) {
-        Some(EPERM) => " (check CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, a seccomp profile and kernel lockdown)",
-        Some(EACCES) => " (rejected by the verifier: check CAP_PERFMON, then report this kernel's version)",
-        Some(EINVAL) => " (the kernel lacks a feature that the programs use: see `slimfaas-agent check`)",
+        Some(EPERM) => {
+            " (check CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, a seccomp profile and kernel lockdown)"
+        }
+        Some(EACCES) => {
+            " (rejected by the verifier: check CAP_PERFMON, then report this kernel's version)"
+        }
+        Some(EINVAL) => {
+            " (the kernel lacks a feature that the programs use: see `slimfaas-agent check`)"
+        }
         _ => "",
     }
 }

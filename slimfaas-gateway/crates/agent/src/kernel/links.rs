@@ -29,13 +29,32 @@ pub(super) struct CgroupLinks {
 
 impl CgroupLinks {
     pub(super) const fn new(pins: Option<Pins>) -> Self {
-        Self { pins, dir: None, links: BTreeMap::new() }
+        Self {
+            pins,
+            dir: None,
+            links: BTreeMap::new(),
+        }
     }
 
-    pub(super) fn add(&mut self, link: String, what: Attachable<'_>, cgroup: &Path) -> Result<(), KernelError> {
-        let fail = |operation| move |source| KernelError::Link { name: what.name, operation, source };
-        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup { path: cgroup.to_owned(), source })?;
-        let open = bpf::create_link(what.program, file.as_fd(), what.attach_type).map_err(fail("attach"))?;
+    pub(super) fn add(
+        &mut self,
+        link: String,
+        what: Attachable<'_>,
+        cgroup: &Path,
+    ) -> Result<(), KernelError> {
+        let fail = |operation| {
+            move |source| KernelError::Link {
+                name: what.name,
+                operation,
+                source,
+            }
+        };
+        let file = File::open(cgroup).map_err(|source| KernelError::Cgroup {
+            path: cgroup.to_owned(),
+            source,
+        })?;
+        let open = bpf::create_link(what.program, file.as_fd(), what.attach_type)
+            .map_err(fail("attach"))?;
         if let (Some(pins), None) = (&self.pins, &self.dir) {
             self.dir = Some(pins.new_links()?);
         }
@@ -65,7 +84,11 @@ impl CgroupLinks {
     }
 
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<String> {
-        self.links.keys().filter(|link| link.starts_with(prefix)).cloned().collect()
+        self.links
+            .keys()
+            .filter(|link| link.starts_with(prefix))
+            .cloned()
+            .collect()
     }
 
     /// Detaches the links of earlier starts.

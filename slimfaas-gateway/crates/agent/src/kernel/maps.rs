@@ -8,8 +8,8 @@ use aya::Ebpf;
 use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray};
 use rustix::time::{ClockId, clock_gettime};
 use slimfaas_ebpf::contract::{
-    Counter, DENIALS_MAX, DenialEntry, DenialKey, FORGERS_MAX, GuardEntry, Identity, IdentityEntry, KernelSetting,
-    PortFlags, PortKey, RuleFlags, RuleKey, TagKeys, map_names,
+    Counter, DENIALS_MAX, DenialEntry, DenialKey, FORGERS_MAX, GuardEntry, Identity, IdentityEntry,
+    KernelSetting, PortFlags, PortKey, RuleFlags, RuleKey, TagKeys, map_names,
 };
 use slimfaas_ebpf::policy::GuardOutcome;
 
@@ -24,12 +24,15 @@ pub(super) struct KernelMap<K: aya::Pod, V: aya::Pod> {
 
 impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
     pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Self, KernelError> {
-        let map = HashMap::try_from(take(ebpf, name)?).map_err(|error| KernelError::map(name, error))?;
+        let map =
+            HashMap::try_from(take(ebpf, name)?).map_err(|error| KernelError::map(name, error))?;
         Ok(Self { name, map })
     }
 
     pub(super) fn insert(&mut self, key: &K, value: &V) -> Result<(), KernelError> {
-        self.map.insert(key, value, 0).map_err(|error| KernelError::map(self.name, error))
+        self.map
+            .insert(key, value, 0)
+            .map_err(|error| KernelError::map(self.name, error))
     }
 
     /// Removes an entry; a missing key is not an error.
@@ -41,19 +44,28 @@ impl<K: aya::Pod, V: aya::Pod> KernelMap<K, V> {
     }
 
     fn entries(&self) -> impl Iterator<Item = Result<(K, V), KernelError>> {
-        self.map.iter().map(|entry| entry.map_err(|error| KernelError::map(self.name, error)))
+        self.map
+            .iter()
+            .map(|entry| entry.map_err(|error| KernelError::map(self.name, error)))
     }
 
     pub(super) fn get(&self, key: &K) -> Result<V, KernelError> {
-        self.map.get(key, 0).map_err(|error| KernelError::map(self.name, error))
+        self.map
+            .get(key, 0)
+            .map_err(|error| KernelError::map(self.name, error))
     }
 
-    pub(super) fn read<A: Ord, B>(&self, decode: fn(K, V) -> (A, B)) -> Result<BTreeMap<A, B>, KernelError> {
-        self.entries().map(|entry| entry.map(|(key, value)| decode(key, value))).collect()
+    pub(super) fn read<A: Ord, B>(
+        &self,
+        decode: fn(K, V) -> (A, B),
+    ) -> Result<BTreeMap<A, B>, KernelError> {
+        self.entries()
+            .map(|entry| entry.map(|(key, value)| decode(key, value)))
+            .collect()
     }
 
-    /// Reads a map that the programs write. Iteration restarts when its current key is evicted, so it can repeat
-    /// entries, and needs a `limit` to end during a flood.
+    /// Reads a map that the programs write. Iteration restarts when its current key is evicted, so
+    /// it can repeat entries, and needs a `limit` to end during a flood.
     pub(super) fn sample(&self, limit: u32) -> Result<BTreeMap<K, V>, KernelError>
     where
         K: Ord,
@@ -114,12 +126,26 @@ impl Maps {
 
     pub(super) fn read(&self) -> Result<MapContents, KernelError> {
         Ok(MapContents {
-            cgroups: self.cgroups.read(|cgroup, identity| (cgroup, Identity(identity)))?,
-            known: self.known.read(|identity, entry| (Identity(identity), IdentityEntry::from_bytes(&entry)))?,
-            guards: self.guards.read(|pod, guard| (pod, GuardEntry::from_bytes(&guard)))?,
-            ports: self.ports.read(|key, flags| (PortKey::from_bytes(&key), PortFlags(flags)))?,
-            rules: self.rules.read(|key, flags| (RuleKey::from_bytes(&key), RuleFlags(flags)))?,
-            keys: self.keys.read(|index, keys| (index, TagKeys::from_bytes(&keys)))?.remove(&0).unwrap_or_default(),
+            cgroups: self
+                .cgroups
+                .read(|cgroup, identity| (cgroup, Identity(identity)))?,
+            known: self
+                .known
+                .read(|identity, entry| (Identity(identity), IdentityEntry::from_bytes(&entry)))?,
+            guards: self
+                .guards
+                .read(|pod, guard| (pod, GuardEntry::from_bytes(&guard)))?,
+            ports: self
+                .ports
+                .read(|key, flags| (PortKey::from_bytes(&key), PortFlags(flags)))?,
+            rules: self
+                .rules
+                .read(|key, flags| (RuleKey::from_bytes(&key), RuleFlags(flags)))?,
+            keys: self
+                .keys
+                .read(|index, keys| (index, TagKeys::from_bytes(&keys)))?
+                .remove(&0)
+                .unwrap_or_default(),
         })
     }
 
@@ -132,7 +158,9 @@ impl Maps {
             MapChange::RemovePort(key) => self.ports.remove(&key.to_bytes()),
             MapChange::SetRule(key, flags) => self.rules.insert(&key.to_bytes(), &flags.0),
             MapChange::RemoveRule(key) => self.rules.remove(&key.to_bytes()),
-            MapChange::SetWorkload(identity, entry) => self.known.insert(&identity.0, &entry.to_bytes()),
+            MapChange::SetWorkload(identity, entry) => {
+                self.known.insert(&identity.0, &entry.to_bytes())
+            }
             MapChange::RemoveWorkload(identity) => self.known.remove(&identity.0),
             MapChange::SetCgroup(cgroup, identity) => self.cgroups.insert(&cgroup, &identity.0),
             MapChange::RemoveCgroup(cgroup) => self.cgroups.remove(&cgroup),
@@ -142,7 +170,10 @@ impl Maps {
     pub(super) fn counters(&self) -> Result<KernelCounters, KernelError> {
         let count = |index: usize| {
             let index = u32::try_from(index).expect("there are few counters");
-            let values = self.counters.get(&index, 0).map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
+            let values = self
+                .counters
+                .get(&index, 0)
+                .map_err(|error| KernelError::map(map_names::COUNTERS, error))?;
             Ok::<u64, KernelError>(values.iter().sum())
         };
         let mut counters = KernelCounters::default();
@@ -150,32 +181,62 @@ impl Maps {
             counters.outcomes.insert(outcome, count(outcome as usize)?);
         }
         for counter in Counter::ALL {
-            counters.counted.insert(counter, count(GuardOutcome::ALL.len() + counter as usize)?);
+            counters
+                .counted
+                .insert(counter, count(GuardOutcome::ALL.len() + counter as usize)?);
         }
         Ok(counters)
     }
 
     pub(super) fn forgers(&self) -> Result<Vec<Forger>, KernelError> {
-        let forger = |(source, count)| Forger { address: address(source), count };
-        Ok(self.forgers.sample(FORGERS_MAX)?.into_iter().map(forger).collect())
+        let forger = |(source, count)| Forger {
+            address: address(source),
+            count,
+        };
+        Ok(self
+            .forgers
+            .sample(FORGERS_MAX)?
+            .into_iter()
+            .map(forger)
+            .collect())
     }
 
     pub(super) fn denials(&self) -> Result<Vec<KernelDenial>, KernelError> {
         let now = now();
         let denial = |(key, entry)| {
-            let DenialKey { function, caller, port, outcome } = DenialKey::from_bytes(key);
+            let DenialKey {
+                function,
+                caller,
+                port,
+                outcome,
+            } = DenialKey::from_bytes(key);
             let DenialEntry { count, at, source } = DenialEntry::from_bytes(entry);
             let outcome = *GuardOutcome::ALL.get(usize::from(outcome))?;
             let age = now.saturating_sub(Duration::from_nanos(at));
-            Some(KernelDenial { function, caller, port, outcome, count, source: address(source.to_bytes()), age })
+            Some(KernelDenial {
+                function,
+                caller,
+                port,
+                outcome,
+                count,
+                source: address(source.to_bytes()),
+                age,
+            })
         };
-        let mut denials: Vec<_> = self.denials.sample(DENIALS_MAX)?.iter().filter_map(denial).collect();
+        let mut denials: Vec<_> = self
+            .denials
+            .sample(DENIALS_MAX)?
+            .iter()
+            .filter_map(denial)
+            .collect();
         denials.sort_unstable();
         Ok(denials)
     }
 
     pub(super) fn set(&mut self, setting: KernelSetting, value: u64) -> Result<(), KernelError> {
-        self.settings.set(setting as u32, value, 0).map_err(|error| KernelError::map(map_names::SETTINGS, error))
+        self.settings
+            .set(setting as u32, value, 0)
+            .map_err(|error| KernelError::map(map_names::SETTINGS, error))
     }
 }
 
@@ -185,7 +246,8 @@ fn address(bytes: [u8; 16]) -> IpAddr {
 
 /// Reads the clock of the eBPF programs.
 pub(crate) fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Monotonic)).expect("the monotonic clock is not negative")
+    Duration::try_from(clock_gettime(ClockId::Monotonic))
+        .expect("the monotonic clock is not negative")
 }
 
 pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Map, KernelError> {

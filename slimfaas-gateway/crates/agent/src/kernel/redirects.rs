@@ -1,4 +1,5 @@
-//! The map of redirects. Its entries expire unless they are renewed, and an agent starts with an empty one.
+//! The map of redirects. Its entries expire unless they are renewed, and an agent starts with an
+//! empty one.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,20 +30,39 @@ impl Redirects {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, KernelError> {
         let redirected = PerCpuArray::try_from(take(ebpf, map_names::REDIRECTED)?)
             .map_err(|error| KernelError::map(map_names::REDIRECTED, error))?;
-        Ok(Self { map: KernelMap::take(ebpf, map_names::REDIRECTS)?, redirected, held: BTreeMap::new() })
+        Ok(Self {
+            map: KernelMap::take(ebpf, map_names::REDIRECTS)?,
+            redirected,
+            held: BTreeMap::new(),
+        })
     }
 
     /// Makes the map contain exactly these redirects. Call it at least every few seconds.
-    pub(crate) fn set(&mut self, wanted: &BTreeMap<SocketAddr, Redirect>) -> Result<(), KernelError> {
-        for (from, _) in self.held.extract_if(.., |from, _| !wanted.contains_key(from)) {
+    pub(crate) fn set(
+        &mut self,
+        wanted: &BTreeMap<SocketAddr, Redirect>,
+    ) -> Result<(), KernelError> {
+        for (from, _) in self
+            .held
+            .extract_if(.., |from, _| !wanted.contains_key(from))
+        {
             self.map.remove(&destination(from).to_bytes())?;
         }
         let now = now();
         for (from, redirect @ (to, function)) in wanted {
-            if self.held.get(from).is_none_or(|(held, at)| held != redirect || now >= *at + RENEW_AFTER) {
+            if self
+                .held
+                .get(from)
+                .is_none_or(|(held, at)| held != redirect || now >= *at + RENEW_AFTER)
+            {
                 let until = (now + TTL).as_nanos().try_into().unwrap_or(u64::MAX);
-                let entry = RedirectEntry { until, to: destination(*to), function: *function };
-                self.map.insert(&destination(*from).to_bytes(), &entry.to_bytes())?;
+                let entry = RedirectEntry {
+                    until,
+                    to: destination(*to),
+                    function: *function,
+                };
+                self.map
+                    .insert(&destination(*from).to_bytes(), &entry.to_bytes())?;
                 self.held.insert(*from, (*redirect, now));
             }
         }
@@ -51,7 +71,12 @@ impl Redirects {
 
     /// Returns the number of entries, and of the connections that were redirected so far.
     pub(crate) fn counts(&self) -> (usize, u64) {
-        (self.held.len(), self.redirected.get(&0, 0).map_or(0, |parts| parts.iter().sum()))
+        (
+            self.held.len(),
+            self.redirected
+                .get(&0, 0)
+                .map_or(0, |parts| parts.iter().sum()),
+        )
     }
 }
 
@@ -60,5 +85,8 @@ fn destination(address: SocketAddr) -> Destination {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
     };
-    Destination { address: SourceAddress::from_bytes(&ip.octets()), port: address.port().into() }
+    Destination {
+        address: SourceAddress::from_bytes(&ip.octets()),
+        port: address.port().into(),
+    }
 }

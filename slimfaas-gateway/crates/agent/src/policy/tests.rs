@@ -14,8 +14,13 @@ fn node() -> ObservedState {
     secret.set("salt", Some("1".repeat(32)));
     secret.set("current", Some("2".repeat(32)));
     observed.apply(NodeChange::Secret("s".into(), secret));
-    observed
-        .apply(NodeChange::Installation("i".into(), Installation { namespace: "shop".into(), name: "faas".into() }));
+    observed.apply(NodeChange::Installation(
+        "i".into(),
+        Installation {
+            namespace: "shop".into(),
+            name: "faas".into(),
+        },
+    ));
     observed.apply(NodeChange::Listed(AgentWatch::Pods));
     observed.apply(NodeChange::Listed(AgentWatch::Installations));
     observed
@@ -26,7 +31,12 @@ fn uid(id: CgroupId) -> Arc<str> {
 }
 
 /// Adds a ready pod that runs as the ServiceAccount `name`. On `n1` it gets the cgroup `id`.
-fn add(observed: &mut ObservedState, id: CgroupId, [node, namespace, name]: [&str; 3], annotations: Value) {
+fn add(
+    observed: &mut ObservedState,
+    id: CgroupId,
+    [node, namespace, name]: [&str; 3],
+    annotations: Value,
+) {
     let object = json!({
         "metadata": {"uid": &*uid(id), "namespace": namespace, "name": name, "annotations": annotations},
         "spec": {
@@ -34,10 +44,20 @@ fn add(observed: &mut ObservedState, id: CgroupId, [node, namespace, name]: [&st
             "containers": [{"name": "c", "ports": [{"name": "peer", "containerPort": 3262}]}],
         },
     });
-    let pod = NodePod::of(&serde_json::from_value(object).expect("a Pod"), "n1").expect("it is scheduled");
-    observed.apply(NodeChange::Pod(Box::new(NodePod { is_ready: true, ..pod })));
+    let pod = NodePod::of(&serde_json::from_value(object).expect("a Pod"), "n1")
+        .expect("it is scheduled");
+    observed.apply(NodeChange::Pod(Box::new(NodePod {
+        is_ready: true,
+        ..pod
+    })));
     if node == "n1" {
-        observed.found.pods.insert(uid(id), PodCgroup { id, path: name.into() });
+        observed.found.pods.insert(
+            uid(id),
+            PodCgroup {
+                id,
+                path: name.into(),
+            },
+        );
     }
 }
 
@@ -47,7 +67,10 @@ fn private() -> Value {
 
 fn plan(observed: &mut ObservedState) -> NodePolicy {
     observed.track_authority(&MapContents::default(), clock::now());
-    let settings = PolicySettings { namespace: "system".to_owned(), monitors: Vec::new() };
+    let settings = PolicySettings {
+        namespace: "system".to_owned(),
+        monitors: Vec::new(),
+    };
     NodePolicy::plan(observed, &settings, TagKeys::default()).expect("the Secret is known")
 }
 
@@ -56,7 +79,10 @@ fn guard_lasts_as_long_as_the_cgroup() {
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", "orders"], private());
     observed.apply(NodeChange::Gone(AgentWatch::Pods, uid(10)));
-    assert_eq!(plan(&mut observed).maps.guards[&10].flags, GuardFlags::default());
+    assert_eq!(
+        plan(&mut observed).maps.guards[&10].flags,
+        GuardFlags::default()
+    );
     observed.set_found(Default::default());
     assert!(plan(&mut observed).maps.known.is_empty());
 }
@@ -66,12 +92,32 @@ fn static_pods_are_open_but_forged_mirror_pods_open_nothing() {
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", "orders"], private());
     for (uid, id) in [(uid(11), 11), ("a".repeat(32).into(), 12), (uid(13), 13)] {
-        observed.found.pods.insert(uid, PodCgroup { id, path: "pod".into() });
+        observed.found.pods.insert(
+            uid,
+            PodCgroup {
+                id,
+                path: "pod".into(),
+            },
+        );
     }
-    add(&mut observed, 20, ["n1", "evil", "mirror"], json!({"kubernetes.io/config.mirror": &*uid(10)}));
-    add(&mut observed, 21, ["n1", "kube-system", "etcd"], json!({"kubernetes.io/config.mirror": &*uid(11)}));
+    add(
+        &mut observed,
+        20,
+        ["n1", "evil", "mirror"],
+        json!({"kubernetes.io/config.mirror": &*uid(10)}),
+    );
+    add(
+        &mut observed,
+        21,
+        ["n1", "kube-system", "etcd"],
+        json!({"kubernetes.io/config.mirror": &*uid(11)}),
+    );
     let guards = plan(&mut observed).maps.guards;
-    let is_open = [10, 11, 12, 13].map(|id| guards.get(&id).map(|guard| guard.flags.has(GuardFlags::OPEN)));
+    let is_open = [10, 11, 12, 13].map(|id| {
+        guards
+            .get(&id)
+            .map(|guard| guard.flags.has(GuardFlags::OPEN))
+    });
     assert_eq!(is_open, [Some(false), Some(true), Some(true), None]);
 }
 
@@ -80,24 +126,48 @@ fn a_flood_of_pods_displaces_only_its_own_namespace() {
     let mut observed = node();
     add(&mut observed, 10, ["n2", "shop", "early"], json!({}));
     for id in (100..).take(2 * PODS_MAX) {
-        add(&mut observed, id, ["n2", "evil", &format!("flood-{id}")], json!({}));
+        add(
+            &mut observed,
+            id,
+            ["n2", "evil", &format!("flood-{id}")],
+            json!({}),
+        );
     }
     add(&mut observed, 11, ["n2", "shop", "late"], json!({}));
     let workloads = plan(&mut observed).workloads;
     assert_eq!(workloads.len(), PODS_MAX);
-    assert_eq!(workloads.values().filter(|owner| &*owner.namespace == "shop").count(), 2);
+    assert_eq!(
+        workloads
+            .values()
+            .filter(|owner| &*owner.namespace == "shop")
+            .count(),
+        2
+    );
 }
 
 #[test]
 fn colliding_workloads_lose_their_identity_but_not_their_guards() {
     let mut seen = BTreeMap::new();
-    let collides = |name: String| Some((seen.insert(identity_of(SALT, "shop", "Pod", &name), name.clone())?, name));
-    let (one, other) = (0..1_000_000).map(|number| format!("f{number}")).find_map(collides).expect("32 bits collide");
+    let collides = |name: String| {
+        Some((
+            seen.insert(identity_of(SALT, "shop", "Pod", &name), name.clone())?,
+            name,
+        ))
+    };
+    let (one, other) = (0..1_000_000)
+        .map(|number| format!("f{number}"))
+        .find_map(collides)
+        .expect("32 bits collide");
     let mut observed = node();
     add(&mut observed, 10, ["n1", "shop", &one], private());
     add(&mut observed, 11, ["n2", "shop", &other], json!({}));
-    let NodePolicy { maps, contested, .. } = plan(&mut observed);
-    assert_eq!((contested.len(), maps.known.len(), maps.cgroups[&10]), (2, 0, Identity::NONE));
+    let NodePolicy {
+        maps, contested, ..
+    } = plan(&mut observed);
+    assert_eq!(
+        (contested.len(), maps.known.len(), maps.cgroups[&10]),
+        (2, 0, Identity::NONE)
+    );
     assert_eq!(maps.guards[&10].flags, GuardFlags::default());
 }
 
@@ -110,5 +180,8 @@ fn peer_port_is_guarded_once_all_gateways_have_a_real_agent() {
     add(&mut observed, 13, ["n2", "evil", AGENT_NAME], json!({}));
     assert!(plan(&mut observed).maps.ports.is_empty());
     add(&mut observed, 14, ["n2", "system", AGENT_NAME], json!({}));
-    assert_eq!(plan(&mut observed).maps.ports, [(PortKey::new(10, 3262), PortFlags::PEER)].into());
+    assert_eq!(
+        plan(&mut observed).maps.ports,
+        [(PortKey::new(10, 3262), PortFlags::PEER)].into()
+    );
 }

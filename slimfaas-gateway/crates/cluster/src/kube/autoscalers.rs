@@ -18,7 +18,8 @@ pub(super) struct AutoscalerFacts {
 }
 
 impl AutoscalerFacts {
-    /// Extracts the facts, or returns `None` if the object is being deleted or lacks a required field.
+    /// Extracts the facts, or returns `None` if the object is being deleted or lacks a required
+    /// field.
     pub(super) fn of(object: HorizontalPodAutoscaler) -> Option<Self> {
         let (metadata, spec) = (object.metadata, object.spec?);
         if metadata.deletion_timestamp.is_some() {
@@ -36,7 +37,11 @@ impl AutoscalerFacts {
             kind: spec.scale_target_ref.kind.into(),
             name: spec.scale_target_ref.name.into(),
         };
-        Some(Self { uid: metadata.uid?.into(), target, autoscaler: Arc::new(autoscaler) })
+        Some(Self {
+            uid: metadata.uid?.into(),
+            target,
+            autoscaler: Arc::new(autoscaler),
+        })
     }
 }
 
@@ -56,10 +61,17 @@ impl Autoscalers {
     }
 
     pub(super) fn remove(&mut self, uid: &Uid) -> Vec<PodOwner> {
-        self.0.remove(uid).map(|former| former.target).into_iter().collect()
+        self.0
+            .remove(uid)
+            .map(|former| former.target)
+            .into_iter()
+            .collect()
     }
 
     pub(super) fn of(&self, workload: &PodOwner) -> Option<&Arc<Autoscaler>> {
-        self.0.values().find(|facts| facts.target == *workload).map(|facts| &facts.autoscaler)
+        self.0
+            .values()
+            .find(|facts| facts.target == *workload)
+            .map(|facts| &facts.autoscaler)
     }
 }

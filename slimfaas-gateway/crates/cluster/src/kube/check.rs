@@ -1,7 +1,7 @@
 //! Finds mistakes in the objects of a cluster, or in manifests. It does no I/O.
 //!
-//! `functions` passes the objects through the gateway's own index, so it reports what a gateway would. `installation`
-//! examines the gateways and agents, and `permissions` their RBAC.
+//! `functions` passes the objects through the gateway's own index, so it reports what a gateway
+//! would. `installation` examines the gateways and agents, and `permissions` their RBAC.
 
 mod functions;
 mod installation;
@@ -64,7 +64,8 @@ pub struct Examination {
     findings: Vec<Finding>,
 }
 
-/// Parses YAML or JSON documents, and unpacks lists. Documents that are no Kubernetes objects are skipped.
+/// Parses YAML or JSON documents, and unpacks lists. Documents that are no Kubernetes objects are
+/// skipped.
 ///
 /// # Errors
 /// Returns the parser's message, with the line.
@@ -73,7 +74,12 @@ pub fn parse(text: &str) -> Result<Vec<Value>, String> {
     let options = serde_saphyr::options! { legacy_octal_numbers: true };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
         .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
-    let unpack = |document: Value| document["items"].as_array().cloned().unwrap_or_else(|| vec![document]);
+    let unpack = |document: Value| {
+        document["items"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![document])
+    };
     Ok(documents
         .into_iter()
         .flat_map(unpack)
@@ -82,26 +88,45 @@ pub fn parse(text: &str) -> Result<Vec<Value>, String> {
 }
 
 impl Examination {
-    /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless they name one. On a
-    /// cluster, a `namespace` that is not empty excludes the gateways that do not serve it.
+    /// Prepares the objects of a cluster, or those of manifests, which are in `namespace` unless
+    /// they name one. On a cluster, a `namespace` that is not empty excludes the gateways that do
+    /// not serve it.
     pub fn new(mut objects: Vec<Value>, is_cluster: bool, namespace: &str) -> Self {
         let mut findings = Vec::new();
-        for (number, object) in objects.iter_mut().enumerate().filter(|(_, object)| object["metadata"].is_object()) {
+        for (number, object) in objects
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, object)| object["metadata"].is_object())
+        {
             if object["metadata"]["namespace"].is_null() {
                 object["metadata"]["namespace"] = json!(namespace);
             }
             object["metadata"]["uid"] = json!(number.to_string());
             let mut unquoted = Vec::new();
             stringify(object, &mut unquoted);
-            let message = |key| format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes");
-            findings.extend(unquoted.iter().map(|key| finding(Severity::Error, object, message(key))));
+            let message = |key| {
+                format!("{key}: Kubernetes rejects a value that is not a string; put it in quotes")
+            };
+            findings.extend(
+                unquoted
+                    .iter()
+                    .map(|key| finding(Severity::Error, object, message(key))),
+            );
         }
         if is_cluster && !namespace.is_empty() {
             let serves = |gateway: Gateway| gateway.namespaces().any(|served| served == namespace);
             objects.retain(|object| Gateway::of(object, &mut Vec::new()).is_none_or(serves));
         }
-        let gateways = objects.iter().filter_map(|object| Gateway::of(object, &mut findings)).collect();
-        Self { objects, is_cluster, gateways, findings }
+        let gateways = objects
+            .iter()
+            .filter_map(|object| Gateway::of(object, &mut findings))
+            .collect();
+        Self {
+            objects,
+            is_cluster,
+            gateways,
+            findings,
+        }
     }
 
     /// Returns the permissions that the gateways need.
@@ -131,21 +156,29 @@ impl Examination {
     }
 
     fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.objects.iter().filter(move |object| object["kind"] == kind)
+        self.objects
+            .iter()
+            .filter(move |object| object["kind"] == kind)
     }
 
     fn gateway_for(&self, namespace: &str) -> Option<&Gateway> {
-        self.gateways.iter().find(|gateway| gateway.namespaces().any(|served| served == namespace))
+        self.gateways
+            .iter()
+            .find(|gateway| gateway.namespaces().any(|served| served == namespace))
     }
 
     /// Returns the severity of a reference to an object that is not among these.
     fn missing(&self) -> Severity {
-        if self.is_cluster { Severity::Error } else { Severity::Warning }
+        if self.is_cluster {
+            Severity::Error
+        } else {
+            Severity::Warning
+        }
     }
 }
 
-/// Converts annotations and quantities to strings, as the typed objects expect. Collects the names of our annotations
-/// that were none.
+/// Converts annotations and quantities to strings, as the typed objects expect. Collects the names
+/// of our annotations that were none.
 fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| stringify(item, unquoted)),
@@ -154,8 +187,14 @@ fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
                 if matches!(&**name, "divisor" | "sizeLimit") && field.is_number() {
                     *field = json!(field.to_string());
                 }
-                let has_strings = matches!(&**name, "annotations" | "requests" | "limits" | "overhead");
-                for (key, entry) in field.as_object_mut().filter(|_| has_strings).into_iter().flatten() {
+                let has_strings =
+                    matches!(&**name, "annotations" | "requests" | "limits" | "overhead");
+                for (key, entry) in field
+                    .as_object_mut()
+                    .filter(|_| has_strings)
+                    .into_iter()
+                    .flatten()
+                {
                     if !entry.is_string() {
                         unquoted.extend(annotations::is_ours(key).then(|| key.clone()));
                         *entry = json!(entry.to_string());
@@ -169,8 +208,17 @@ fn stringify(value: &mut Value, unquoted: &mut Vec<String>) {
 }
 
 fn finding(severity: Severity, object: &Value, message: impl Into<String>) -> Finding {
-    let name = format!("{} {}/{}", text(&object["kind"]), namespace(object), text(&object["metadata"]["name"]));
-    Finding { severity, object: name, message: message.into() }
+    let name = format!(
+        "{} {}/{}",
+        text(&object["kind"]),
+        namespace(object),
+        text(&object["metadata"]["name"])
+    );
+    Finding {
+        severity,
+        object: name,
+        message: message.into(),
+    }
 }
 
 fn text(value: &Value) -> &str {
@@ -196,12 +244,22 @@ fn is_function(object: &Value) -> bool {
 
 /// Returns the `SlimFaas/…` annotations of an object or a template.
 fn ours(object: &Value) -> BTreeMap<String, String> {
-    let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
-    all.filter(|(key, _)| annotations::is_ours(key)).map(|(key, value)| (key.clone(), text(value).to_owned())).collect()
+    let all = object["metadata"]["annotations"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    all.filter(|(key, _)| annotations::is_ours(key))
+        .map(|(key, value)| (key.clone(), text(value).to_owned()))
+        .collect()
 }
 
 /// Returns the pod template of a Deployment, a StatefulSet or a DaemonSet.
 fn template(object: &Value) -> Option<PodTemplateSpec> {
-    let is_workload = matches!(text(&object["kind"]), "Deployment" | "StatefulSet" | "DaemonSet");
-    PodTemplateSpec::deserialize(&object["spec"]["template"]).ok().filter(|_| is_workload)
+    let is_workload = matches!(
+        text(&object["kind"]),
+        "Deployment" | "StatefulSet" | "DaemonSet"
+    );
+    PodTemplateSpec::deserialize(&object["spec"]["template"])
+        .ok()
+        .filter(|_| is_workload)
 }

@@ -39,46 +39,108 @@ impl EventSender {
         let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
         let note = format!("from {from} to {to} replicas: {why}");
         // The recorder merges events with the same action, so the action contains the numbers.
-        self.send(about, EventType::Normal, reason, format!("Scale{from}To{to}"), note);
+        self.send(
+            about,
+            EventType::Normal,
+            reason,
+            format!("Scale{from}To{to}"),
+            note,
+        );
     }
 
     pub(super) fn not_scaled(&self, about: ObjectReference, to: u32, error: &str) {
-        self.send(about, EventType::Warning, "NotScaled", format!("ScaleTo{to}"), error.to_owned());
+        self.send(
+            about,
+            EventType::Warning,
+            "NotScaled",
+            format!("ScaleTo{to}"),
+            error.to_owned(),
+        );
     }
 
-    /// Queues a warning that a function or a run needs its owner's attention; `text` is the explanation.
+    /// Queues a warning that a function or a run needs its owner's attention; `text` is the
+    /// explanation.
     pub(super) fn attention(&self, about: ObjectReference, text: &str) {
-        self.send(about, EventType::Warning, "NeedsAttention", text.to_owned(), text.to_owned());
+        self.send(
+            about,
+            EventType::Warning,
+            "NeedsAttention",
+            text.to_owned(),
+            text.to_owned(),
+        );
     }
 
     /// Queues an Event that the guard of a function's pods was restored (`is_guarded`) or lost.
     pub(super) fn protection(&self, about: ObjectReference, is_guarded: bool, text: &str) {
         match is_guarded {
-            true => self.send(about, EventType::Normal, "Protected", text.to_owned(), text.to_owned()),
-            false => self.send(about, EventType::Warning, "Unprotected", text.to_owned(), text.to_owned()),
+            true => self.send(
+                about,
+                EventType::Normal,
+                "Protected",
+                text.to_owned(),
+                text.to_owned(),
+            ),
+            false => self.send(
+                about,
+                EventType::Warning,
+                "Unprotected",
+                text.to_owned(),
+                text.to_owned(),
+            ),
         }
     }
 
     /// Queues a warning that the API server denied the creation of a Job with `message`.
     pub(super) fn not_created(&self, about: ObjectReference, message: &str) {
-        self.send(about, EventType::Warning, "FailedCreate", message.to_owned(), message.to_owned());
+        self.send(
+            about,
+            EventType::Warning,
+            "FailedCreate",
+            message.to_owned(),
+            message.to_owned(),
+        );
     }
 
     pub(super) fn not_resized(&self, about: ObjectReference, text: &str) {
-        self.send(about, EventType::Warning, "NotResized", text.to_owned(), text.to_owned());
+        self.send(
+            about,
+            EventType::Warning,
+            "NotResized",
+            text.to_owned(),
+            text.to_owned(),
+        );
     }
 
     pub(super) fn replaced(&self, about: ObjectReference, pod: &str) {
         let note = format!("evicted pod {pod}, which did not get its requests back after a thaw");
-        self.send(about, EventType::Normal, "Replaced", format!("Evict {pod}"), note);
+        self.send(
+            about,
+            EventType::Normal,
+            "Replaced",
+            format!("Evict {pod}"),
+            note,
+        );
     }
 
     pub(super) fn problem(&self, about: ObjectReference, problem: &Problem) {
         let action = format!("Read {} {}", problem.key, problem.message);
-        self.send(about, EventType::Warning, "InvalidConfiguration", action, problem.to_string());
+        self.send(
+            about,
+            EventType::Warning,
+            "InvalidConfiguration",
+            action,
+            problem.to_string(),
+        );
     }
 
-    fn send(&self, about: ObjectReference, type_: EventType, reason: &str, action: String, note: String) {
+    fn send(
+        &self,
+        about: ObjectReference,
+        type_: EventType,
+        reason: &str,
+        action: String,
+        note: String,
+    ) {
         let event = Event {
             type_,
             reason: reason.to_owned(),
@@ -101,7 +163,10 @@ impl EventQueue {
         permissions: MissingPermissions,
         mut end: drain::Watch,
     ) {
-        let reporter = Reporter { controller: "slimfaas".to_owned(), instance: Some(instance) };
+        let reporter = Reporter {
+            controller: "slimfaas".to_owned(),
+            instance: Some(instance),
+        };
         let recorder = Recorder::new(client, reporter);
         loop {
             let QueuedEvent { about, event } = tokio::select! {
@@ -145,7 +210,12 @@ mod tests {
     async fn drops_events_when_the_queue_is_full() {
         let (event_sender, mut event_queue) = channel();
         for number in 0..WAITING_MAX + 10 {
-            event_sender.scaled(ObjectReference::default(), 0, u32::try_from(number).unwrap(), "a test");
+            event_sender.scaled(
+                ObjectReference::default(),
+                0,
+                u32::try_from(number).unwrap(),
+                "a test",
+            );
         }
         drop(event_sender);
         let mut count = 0;

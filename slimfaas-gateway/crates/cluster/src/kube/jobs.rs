@@ -1,5 +1,5 @@
-//! Jobs as suspended CronJobs, and their runs as Jobs of `batch/v1`. They have watches of their own, so that functions
-//! work even if the gateway lacks the permissions for jobs.
+//! Jobs as suspended CronJobs, and their runs as Jobs of `batch/v1`. They have watches of their
+//! own, so that functions work even if the gateway lacks the permissions for jobs.
 
 pub(super) mod object;
 mod seen;
@@ -21,7 +21,9 @@ use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, RunState};
 use slimfaas_runtime::drain;
 use slimfaas_table::cluster::ClusterFuture;
-use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_table::cluster::jobs::{
+    ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart,
+};
 use slimfaas_table::cluster::logs::{self, LogError, LogStream, ReplicaLog};
 use slimfaas_table::cluster::seen_runs::SeenRuns;
 use tokio::sync::watch as channel;
@@ -49,7 +51,8 @@ pub(super) struct KubeJobs {
 struct JobsState {
     definitions: BTreeMap<Uid, JobDefinition>,
     runs: BTreeMap<Uid, seen::ObservedRun>,
-    /// Watches without a complete first list: the namespace's number, and whether it is the watch of runs.
+    /// Watches without a complete first list: the namespace's number, and whether it is the watch
+    /// of runs.
     unlisted: BTreeSet<(usize, bool)>,
 }
 
@@ -86,11 +89,17 @@ impl KubeJobs {
 
 fn follow(client: &kube::Client, namespace: &str) -> stream::BoxStream<'static, JobEvent> {
     let definitions = watches::into_changes(
-        watch(Api::<CronJob>::namespaced(client.clone(), namespace), watches::config()),
+        watch(
+            Api::<CronJob>::namespaced(client.clone(), namespace),
+            watches::config(),
+        ),
         |object: CronJob| {
             let uid: Uid = object.metadata.uid.as_deref()?.into();
             let (id, job, template) = object::definition(object)?;
-            Some(JobEvent::Definition(uid, Box::new(JobDefinition { id, job, template })))
+            Some(JobEvent::Definition(
+                uid,
+                Box::new(JobDefinition { id, job, template }),
+            ))
         },
         |notice| match notice {
             WatchNotice::Gone(uid) => JobEvent::Gone(uid),
@@ -99,7 +108,10 @@ fn follow(client: &kube::Client, namespace: &str) -> stream::BoxStream<'static, 
         },
     );
     let runs = watches::into_changes(
-        watch(Api::<Job>::namespaced(client.clone(), namespace), watches::config().labels(object::RUN_ID)),
+        watch(
+            Api::<Job>::namespaced(client.clone(), namespace),
+            watches::config().labels(object::RUN_ID),
+        ),
         |object: Job| {
             let uid: Uid = object.metadata.uid.as_deref()?.into();
             Some(JobEvent::Run(uid, seen::ObservedRun::of(&object)?))
@@ -117,10 +129,13 @@ impl KubeCluster {
     /// Watches the jobs of all namespaces until the drain.
     pub(super) async fn watch_jobs(self: Arc<Self>, mut end: drain::Watch) {
         let namespaces: Vec<&str> = self.namespaces().collect();
-        self.jobs.state.lock().unlisted =
-            (0..namespaces.len()).flat_map(|number| [(number, false), (number, true)]).collect();
+        self.jobs.state.lock().unlisted = (0..namespaces.len())
+            .flat_map(|number| [(number, false), (number, true)])
+            .collect();
         let numbered = |(number, namespace): (usize, &&str)| {
-            follow(&self.client, namespace).map(move |change| (number, change)).boxed()
+            follow(&self.client, namespace)
+                .map(move |change| (number, change))
+                .boxed()
         };
         let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
         let mut changes = changes.ready_chunks(BATCH);
@@ -168,8 +183,14 @@ impl KubeCluster {
             }
             if definitions_changed {
                 let listed = !state.unlisted.iter().any(|(_, is_of_runs)| !is_of_runs);
-                let jobs = state.definitions.values().map(|known| (known.id.clone(), known.job.clone())).collect();
-                self.jobs.definitions.send_replace(Arc::new(ClusterJobs { listed, jobs }));
+                let jobs = state
+                    .definitions
+                    .values()
+                    .map(|known| (known.id.clone(), known.job.clone()))
+                    .collect();
+                self.jobs
+                    .definitions
+                    .send_replace(Arc::new(ClusterJobs { listed, jobs }));
             }
         }
         self.publish_runs();
@@ -195,7 +216,9 @@ impl KubeCluster {
             })
             .collect();
         let shown = Some(Arc::new(shown));
-        self.jobs.runs.send_if_modified(|known| std::mem::replace(known, shown.clone()) != shown);
+        self.jobs
+            .runs
+            .send_if_modified(|known| std::mem::replace(known, shown.clone()) != shown);
     }
 
     fn jobs_of(&self, run: &RunName) -> Api<Job> {
@@ -204,11 +227,18 @@ impl KubeCluster {
 
     fn template(&self, job: &FunctionId) -> Option<KubeJobSpec> {
         let state = self.jobs.state.lock();
-        state.definitions.values().find(|known| known.id == *job).map(|known| known.template.clone())
+        state
+            .definitions
+            .values()
+            .find(|known| known.id == *job)
+            .map(|known| known.template.clone())
     }
 
     /// Sends a request with a timeout, and logs missing permissions.
-    async fn request<T>(&self, request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+    async fn request<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> Result<T, RequestError> {
         let (code, reason, message) = match timeout(RESPONSE_TIMEOUT, request).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(kube::Error::Api(status))) => {
@@ -216,23 +246,39 @@ impl KubeCluster {
                 (status.code, status.reason, status.message)
             }
             Ok(Err(error)) => (0, String::new(), error.to_string()),
-            Err(_elapsed) => (0, String::new(), format!("no response in {} s", RESPONSE_TIMEOUT.as_secs())),
+            Err(_elapsed) => (
+                0,
+                String::new(),
+                format!("no response in {} s", RESPONSE_TIMEOUT.as_secs()),
+            ),
         };
-        Err(RequestError { code, reason, message })
+        Err(RequestError {
+            code,
+            reason,
+            message,
+        })
     }
 
-    /// Returns the template that Pod Security admission requires for a job without a CronJob, if any.
+    /// Returns the template that Pod Security admission requires for a job without a CronJob, if
+    /// any.
     async fn required_template(&self, namespace: &str) -> Result<Option<KubeJobSpec>, JobError> {
-        match self.request(Api::<Namespace>::all(self.client.clone()).get(namespace)).await {
+        match self
+            .request(Api::<Namespace>::all(self.client.clone()).get(namespace))
+            .await
+        {
             // The gateway's own user id is known to be allowed in its namespace.
-            Ok(found) => Ok(object::restricted_template(&found.metadata, rustix::process::geteuid().as_raw())),
+            Ok(found) => Ok(object::restricted_template(
+                &found.metadata,
+                rustix::process::geteuid().as_raw(),
+            )),
             // The permission is optional.
             Err(error) if error.code == 403 => Ok(None),
             Err(error) => Err(error.unavailable()),
         }
     }
 
-    /// Returns the subject of Events about a run. Until its Job exists, the run's id stands in for the UID.
+    /// Returns the subject of Events about a run. Until its Job exists, the run's id stands in for
+    /// the UID.
     fn run_reference(&self, run: &RunName) -> ObjectReference {
         let state = self.jobs.state.lock();
         let job = state.runs.iter().find(|(_, known)| known.id == run.id);
@@ -248,46 +294,81 @@ impl KubeCluster {
 
     async fn create_run(&self, run: &RunToStart) -> Result<(), JobError> {
         let job = match self.template(&run.name.job) {
-            None => object::run(run, Box::pin(self.required_template(&run.name.job.namespace)).await?),
+            None => object::run(
+                run,
+                Box::pin(self.required_template(&run.name.job.namespace)).await?,
+            ),
             template => object::run(run, template),
         };
-        match self.request(self.jobs_of(&run.name).create(&PostParams::default(), &job)).await {
+        match self
+            .request(self.jobs_of(&run.name).create(&PostParams::default(), &job))
+            .await
+        {
             // An earlier leader created it.
             Err(error) if error.code == 409 && error.reason == "AlreadyExists" => Ok(()),
             Err(error) if error.code != 0 => {
                 // All gateways learn the message by watching this Event.
-                self.event_sender.not_created(self.run_reference(&run.name), &error.message);
+                self.event_sender
+                    .not_created(self.run_reference(&run.name), &error.message);
                 let is_final = matches!(error.code, 400 | 422);
-                Err(if is_final { JobError::Refused(error.message) } else { error.unavailable() })
+                Err(if is_final {
+                    JobError::Refused(error.message)
+                } else {
+                    error.unavailable()
+                })
             }
             done => done.map(drop).map_err(RequestError::unavailable),
         }
     }
 
     async fn unsuspend_run(&self, run: &RunName, held: &str) -> Result<(), JobError> {
-        let suspend = self.template(&run.job).and_then(|template| template.suspend).unwrap_or(false);
+        let suspend = self
+            .template(&run.job)
+            .and_then(|template| template.suspend)
+            .unwrap_or(false);
         let patch = object::unsuspend(held, suspend);
-        let done = self.request(self.jobs_of(run).patch(&run.text(), &PatchParams::default(), &patch)).await;
+        let done = self
+            .request(
+                self.jobs_of(run)
+                    .patch(&run.text(), &PatchParams::default(), &patch),
+            )
+            .await;
         done.map(drop).map_err(RequestError::unknown_or_unavailable)
     }
 
     async fn delete_run(&self, run: &RunName) -> Result<(), JobError> {
         // In the foreground, so that the run's slot is free only when its pods are gone.
-        let done = self.request(self.jobs_of(run).delete(&run.text(), &DeleteParams::foreground())).await;
+        let done = self
+            .request(
+                self.jobs_of(run)
+                    .delete(&run.text(), &DeleteParams::foreground()),
+            )
+            .await;
         done.map(drop).map_err(RequestError::unknown_or_unavailable)
     }
 
     async fn open_log(&self, run: &RunName, follow: bool) -> Result<LogStream, JobError> {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &run.job.namespace);
         let of_run = ListParams::default().labels(&format!("{}={}", object::RUN_ID, run.id));
-        let found = self.request(pods.list(&of_run)).await.map_err(RequestError::unavailable)?;
-        let last = found
-            .items
-            .into_iter()
-            .max_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|created| created.0.to_string()));
-        let name = last.and_then(|pod| pod.metadata.name).ok_or(JobError::Unknown)?;
+        let found = self
+            .request(pods.list(&of_run))
+            .await
+            .map_err(RequestError::unavailable)?;
+        let last = found.items.into_iter().max_by_key(|pod| {
+            pod.metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|created| created.0.to_string())
+        });
+        let name = last
+            .and_then(|pod| pod.metadata.name)
+            .ok_or(JobError::Unknown)?;
         let container = Some(object::container_name(&run.job));
-        let params = LogParams { container, follow, ..LogParams::default() };
+        let params = LogParams {
+            container,
+            follow,
+            ..LogParams::default()
+        };
         match self.request(pods.log_stream(&name, &params)).await {
             Ok(log) => Ok(in_chunks(log)),
             // The pod has no running container yet.
@@ -302,7 +383,12 @@ impl KubeCluster {
         function: &FunctionId,
         wanted: &ReplicaLog,
     ) -> Result<LogStream, LogError> {
-        let own = self.table.view().function(function).map(|function| function.pods.clone()).unwrap_or_default();
+        let own = self
+            .table
+            .view()
+            .function(function)
+            .map(|function| function.pods.clone())
+            .unwrap_or_default();
         let pod = match &wanted.pod {
             Some(name) => own.iter().find(|pod| *pod.name == **name),
             None => logs::most_relevant_pod(&own),
@@ -337,7 +423,9 @@ impl JobRunner for KubeCluster {
 
     fn check(&self, _job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
         if spec.image.is_empty() {
-            return Err("Image: this job has no default image, so the request must name one".to_owned());
+            return Err(
+                "Image: this job has no default image, so the request must name one".to_owned(),
+            );
         }
         Ok(())
     }
@@ -346,14 +434,20 @@ impl JobRunner for KubeCluster {
         Box::pin(self.create_run(run))
     }
 
-    fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn unsuspend<'a>(
+        &'a self,
+        run: &'a RunName,
+        held: &'a str,
+    ) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(self.unsuspend_run(run, held))
     }
 
     fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
         Box::pin(async move {
-            let found =
-                self.request(self.jobs_of(run).get_opt(&run.text())).await.map_err(RequestError::unavailable)?;
+            let found = self
+                .request(self.jobs_of(run).get_opt(&run.text()))
+                .await
+                .map_err(RequestError::unavailable)?;
             Ok(found.is_some())
         })
     }
@@ -362,12 +456,19 @@ impl JobRunner for KubeCluster {
         Box::pin(self.delete_run(run))
     }
 
-    fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+    fn logs<'a>(
+        &'a self,
+        run: &'a RunName,
+        follow: bool,
+    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
         Box::pin(self.open_log(run, follow))
     }
 
     fn creation_failure(&self, run: RunId) -> Option<String> {
-        self.index().events.about(&run.to_string()).map(ToString::to_string)
+        self.index()
+            .events
+            .about(&run.to_string())
+            .map(ToString::to_string)
     }
 
     fn report_failure(&self, run: &RunName, reason: &str) {
@@ -401,6 +502,10 @@ impl RequestError {
     }
 
     fn unknown_or_unavailable(self) -> JobError {
-        if self.code == 404 { JobError::Unknown } else { self.unavailable() }
+        if self.code == 404 {
+            JobError::Unknown
+        } else {
+            self.unavailable()
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Leader election by a `coordination.k8s.io` Lease. The leader scales down and creates Events.
 //!
-//! A holder counts as gone once its lease has not changed for its duration *on the local clock*: clocks of different
-//! gateways are never compared. Gateways with lower ordinals take a free lease sooner.
+//! A holder counts as gone once its lease has not changed for its duration *on the local clock*:
+//! clocks of different gateways are never compared. Gateways with lower ordinals take a free lease
+//! sooner.
 
 use std::time::Duration;
 
@@ -55,7 +56,11 @@ enum LeaseStep {
 
 /// Returns the earliest time at which `me` may acquire a lease that it does not hold.
 fn free_at(seen: &ObservedLease, me: &LeaseCandidate) -> Instant {
-    let held = if seen.holder.is_empty() { Duration::ZERO } else { DURATION };
+    let held = if seen.holder.is_empty() {
+        Duration::ZERO
+    } else {
+        DURATION
+    };
     seen.since + held + PER_ORDINAL * me.ordinal
 }
 
@@ -75,8 +80,8 @@ fn next_check(seen: Option<&ObservedLease>, me: &LeaseCandidate, now: Instant) -
     }
 }
 
-/// Holds the lease whenever possible, and releases it at the drain. `leads` is true only while the lease is certainly
-/// held.
+/// Holds the lease whenever possible, and releases it at the drain. `leads` is true only while the
+/// lease is certainly held.
 pub(super) async fn run(
     client: Client,
     me: LeaseCandidate,
@@ -89,7 +94,10 @@ pub(super) async fn run(
     let mut held_until: Option<Instant> = None;
     loop {
         let began = clock::now();
-        match timeout(RESPONSE_TIMEOUT, renew(&api, &me, &mut seen)).await.unwrap_or(Err(LeaseError::Timeout)) {
+        match timeout(RESPONSE_TIMEOUT, renew(&api, &me, &mut seen))
+            .await
+            .unwrap_or(Err(LeaseError::Timeout))
+        {
             // Counted from before the write, while others count from after it.
             Ok(true) => held_until = Some(began + DURATION),
             Ok(false) => held_until = None,
@@ -141,16 +149,28 @@ async fn renew(
 ) -> Result<bool, LeaseError> {
     let object = api.get_opt(&me.lease).await?;
     let now = clock::now();
-    *seen = object.as_ref().map(|object| observe(object, seen.take(), now));
+    *seen = object
+        .as_ref()
+        .map(|object| observe(object, seen.take(), now));
     match step(seen.as_ref(), me, now) {
         LeaseStep::Wait => Ok(false),
         LeaseStep::Create => {
-            api.create(&PostParams::default(), &lease(me, &me.name, None)).await?;
+            api.create(&PostParams::default(), &lease(me, &me.name, None))
+                .await?;
             Ok(true)
         }
         LeaseStep::Take => {
-            let Some(object) = object else { return Ok(false) };
-            match api.replace(&me.lease, &PostParams::default(), &lease(me, &me.name, Some(&object))).await {
+            let Some(object) = object else {
+                return Ok(false);
+            };
+            match api
+                .replace(
+                    &me.lease,
+                    &PostParams::default(),
+                    &lease(me, &me.name, Some(&object)),
+                )
+                .await
+            {
                 Ok(_) => Ok(true),
                 // Another gateway was faster.
                 Err(Error::Api(status)) if status.code == 409 => Ok(false),
@@ -161,17 +181,30 @@ async fn renew(
 }
 
 fn observe(object: &LeaseObject, former: Option<ObservedLease>, now: Instant) -> ObservedLease {
-    let holder = object.spec.as_ref().and_then(|spec| spec.holder_identity.clone()).unwrap_or_default();
+    let holder = object
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.holder_identity.clone())
+        .unwrap_or_default();
     let version = object.metadata.resource_version.clone();
     match former.filter(|former| former.version == version) {
         Some(former) => former,
-        None => ObservedLease { holder, version, since: now },
+        None => ObservedLease {
+            holder,
+            version,
+            since: now,
+        },
     }
 }
 
 async fn release(api: &Api<LeaseObject>, me: &LeaseCandidate) -> Result<(), Error> {
     if let Some(object) = api.get_opt(&me.lease).await? {
-        api.replace(&me.lease, &PostParams::default(), &lease(me, "", Some(&object))).await?;
+        api.replace(
+            &me.lease,
+            &PostParams::default(),
+            &lease(me, "", Some(&object)),
+        )
+        .await?;
     }
     Ok(())
 }
@@ -180,7 +213,9 @@ async fn release(api: &Api<LeaseObject>, me: &LeaseCandidate) -> Result<(), Erro
 fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> LeaseObject {
     let now = MicroTime(Timestamp::now());
     let former_spec = former.and_then(|former| former.spec.as_ref());
-    let transitions = former_spec.and_then(|spec| spec.lease_transitions).unwrap_or(0);
+    let transitions = former_spec
+        .and_then(|spec| spec.lease_transitions)
+        .unwrap_or(0);
     let acquired = former_spec.and_then(|spec| spec.acquire_time.clone());
     let former_holder = former_spec.and_then(|spec| spec.holder_identity.as_deref());
     // A release is no transition.
@@ -198,7 +233,11 @@ fn lease(me: &LeaseCandidate, holder: &str, former: Option<&LeaseObject>) -> Lea
             lease_duration_seconds: Some(DURATION_SECONDS),
             acquire_time: acquired.filter(|_| is_same).or_else(|| Some(now.clone())),
             renew_time: Some(now),
-            lease_transitions: Some(if is_same { transitions } else { transitions.saturating_add(1) }),
+            lease_transitions: Some(if is_same {
+                transitions
+            } else {
+                transitions.saturating_add(1)
+            }),
             ..LeaseSpec::default()
         }),
     }
@@ -209,38 +248,69 @@ mod tests {
     use super::*;
 
     fn candidate(name: &str, ordinal: u32) -> LeaseCandidate {
-        LeaseCandidate { namespace: "demo".to_owned(), lease: "slimfaas".to_owned(), name: name.to_owned(), ordinal }
+        LeaseCandidate {
+            namespace: "demo".to_owned(),
+            lease: "slimfaas".to_owned(),
+            name: name.to_owned(),
+            ordinal,
+        }
     }
 
     #[test]
     fn lowest_ordinal_takes_a_free_lease_first() {
         let start = clock::now();
-        let seen = |holder: &str| ObservedLease { holder: holder.to_owned(), version: None, since: start };
-        let check = |seen: Option<&ObservedLease>, ordinal, after: Duration, expected: LeaseStep| {
-            let me = candidate("me", ordinal);
-            assert_eq!(step(seen, &me, start + after), expected, "{seen:?} {ordinal} {after:?}");
+        let seen = |holder: &str| ObservedLease {
+            holder: holder.to_owned(),
+            version: None,
+            since: start,
         };
+        let check =
+            |seen: Option<&ObservedLease>, ordinal, after: Duration, expected: LeaseStep| {
+                let me = candidate("me", ordinal);
+                assert_eq!(
+                    step(seen, &me, start + after),
+                    expected,
+                    "{seen:?} {ordinal} {after:?}"
+                );
+            };
         let none = Duration::ZERO;
         check(None, 3, none, LeaseStep::Create);
         check(Some(&seen("me")), 3, none, LeaseStep::Take);
         check(Some(&seen("")), 0, none, LeaseStep::Take);
         check(Some(&seen("")), 1, none, LeaseStep::Wait);
         check(Some(&seen("")), 1, PER_ORDINAL, LeaseStep::Take);
-        check(Some(&seen("other")), 0, DURATION - Duration::from_millis(1), LeaseStep::Wait);
+        check(
+            Some(&seen("other")),
+            0,
+            DURATION - Duration::from_millis(1),
+            LeaseStep::Wait,
+        );
         check(Some(&seen("other")), 0, DURATION, LeaseStep::Take);
         check(Some(&seen("other")), 2, DURATION, LeaseStep::Wait);
-        check(Some(&seen("other")), 2, DURATION + PER_ORDINAL * 2, LeaseStep::Take);
+        check(
+            Some(&seen("other")),
+            2,
+            DURATION + PER_ORDINAL * 2,
+            LeaseStep::Take,
+        );
     }
 
     #[test]
     fn checks_again_when_the_lease_may_become_free() {
         let start = clock::now();
         let me = candidate("me", 1);
-        let other = ObservedLease { holder: "other".to_owned(), version: None, since: start };
+        let other = ObservedLease {
+            holder: "other".to_owned(),
+            version: None,
+            since: start,
+        };
         assert_eq!(next_check(Some(&other), &me, start), start + PERIOD);
         let late = start + DURATION;
         assert_eq!(next_check(Some(&other), &me, late), late + PER_ORDINAL);
-        let free = ObservedLease { holder: String::new(), ..other };
+        let free = ObservedLease {
+            holder: String::new(),
+            ..other
+        };
         assert_eq!(next_check(Some(&free), &me, start), start + PER_ORDINAL);
     }
 
@@ -248,8 +318,14 @@ mod tests {
     fn only_writes_extend_a_lease() {
         let start = clock::now();
         let object = |version: &str| LeaseObject {
-            metadata: ObjectMeta { resource_version: Some(version.to_owned()), ..ObjectMeta::default() },
-            spec: Some(LeaseSpec { holder_identity: Some("other".to_owned()), ..LeaseSpec::default() }),
+            metadata: ObjectMeta {
+                resource_version: Some(version.to_owned()),
+                ..ObjectMeta::default()
+            },
+            spec: Some(LeaseSpec {
+                holder_identity: Some("other".to_owned()),
+                ..LeaseSpec::default()
+            }),
         };
         let first = observe(&object("1"), None, start);
         let later = start + Duration::from_secs(3);

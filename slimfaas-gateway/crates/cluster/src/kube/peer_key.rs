@@ -1,7 +1,7 @@
 //! Creates and shares the peer key in a Secret.
 //!
-//! The API server creates an object of one name only once: of several gateways that start together one succeeds, and
-//! the others read its key.
+//! The API server creates an object of one name only once: of several gateways that start together
+//! one succeeds, and the others read its key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +37,16 @@ enum PeerSecretError {
     Timeout,
     #[error("rejected by the API server: {0}")]
     Api(#[from] Error),
-    #[error("the entry `{ENTRY}` is missing or not text: delete the Secret, and the gateways create a new one")]
+    #[error(
+        "the entry `{ENTRY}` is missing or not text: delete the Secret, and the gateways create a new one"
+    )]
     NoEntry,
     #[error("invalid entry `{ENTRY}`: {0}")]
     Key(#[from] KeyError),
 }
 
-/// Keeps `keys` up to date until the drain. If the Secret becomes invalid, the last keys stay in use.
+/// Keeps `keys` up to date until the drain. If the Secret becomes invalid, the last keys stay in
+/// use.
 pub(super) async fn share(
     client: Client,
     namespace: String,
@@ -52,7 +55,8 @@ pub(super) async fn share(
     mut end: drain::Watch,
 ) {
     let api: Api<Secret> = Api::namespaced(client, &namespace);
-    // If the Secret is deleted, the same key is written again and connections between gateways continue.
+    // If the Secret is deleted, the same key is written again and connections between gateways
+    // continue.
     let mut text = key::generate();
     let mut reported = String::new();
     loop {
@@ -61,14 +65,20 @@ pub(super) async fn share(
             Ok(found) => {
                 reported.clear();
                 let found = Arc::new(found);
-                keys.send_if_modified(|known| std::mem::replace(known, Arc::clone(&found)) != found);
+                keys.send_if_modified(|known| {
+                    std::mem::replace(known, Arc::clone(&found)) != found
+                });
                 POLL_INTERVAL
             }
             Err(PeerSecretError::Api(error)) if permissions.explain(&error) => RETRY_AFTER,
             Err(error) => {
                 let error = error.to_string();
                 if error != reported {
-                    tracing::warn!(error, secret = NAME, "failed to read the peer key; will retry");
+                    tracing::warn!(
+                        error,
+                        secret = NAME,
+                        "failed to read the peer key; will retry"
+                    );
                     reported = error;
                 }
                 RETRY_AFTER
@@ -82,19 +92,28 @@ pub(super) async fn share(
     }
 }
 
-/// Reads the keys from the Secret; if it does not exist, creates it with `text`. Sets `text` to the Secret's content.
+/// Reads the keys from the Secret; if it does not exist, creates it with `text`. Sets `text` to the
+/// Secret's content.
 async fn read_or_create(api: &Api<Secret>, text: &mut String) -> Result<Keys, PeerSecretError> {
     loop {
         if let Some(secret) = api.get_opt(NAME).await? {
             let entry = secret.data.and_then(|mut data| data.remove(ENTRY));
-            let found = entry.and_then(|entry| String::from_utf8(entry.0).ok()).ok_or(PeerSecretError::NoEntry)?;
+            let found = entry
+                .and_then(|entry| String::from_utf8(entry.0).ok())
+                .ok_or(PeerSecretError::NoEntry)?;
             let keys = Keys::parse(&found)?;
             *text = found;
             return Ok(keys);
         }
         let secret = Secret {
-            metadata: ObjectMeta { name: Some(NAME.to_owned()), ..ObjectMeta::default() },
-            data: Some(BTreeMap::from([(ENTRY.to_owned(), ByteString(text.clone().into_bytes()))])),
+            metadata: ObjectMeta {
+                name: Some(NAME.to_owned()),
+                ..ObjectMeta::default()
+            },
+            data: Some(BTreeMap::from([(
+                ENTRY.to_owned(),
+                ByteString(text.clone().into_bytes()),
+            )])),
             ..Secret::default()
         };
         match api.create(&PostParams::default(), &secret).await {

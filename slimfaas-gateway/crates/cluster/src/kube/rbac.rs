@@ -1,4 +1,5 @@
-//! Reports each RBAC permission that the gateway's service account lacks once, with the rule that its Role needs.
+//! Reports each RBAC permission that the gateway's service account lacks once, with the rule that
+//! its Role needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use kube::runtime::watcher;
 use parking_lot::Mutex;
 use slimfaas_runtime::clock::{self, Instant};
 
-/// Time without a denial after which a permission counts as granted, so that the next denial is reported again. It is
-/// longer than any retry delay.
+/// Time without a denial after which a permission counts as granted, so that the next denial is
+/// reported again. It is longer than any retry delay.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
 /// The reported permissions, with the time of their last denial.
@@ -41,7 +42,9 @@ impl MissingPermissions {
     }
 
     pub(super) fn explain_status(&self, status: &Status) -> bool {
-        let Some(missing) = MissingPermission::of(status) else { return false };
+        let Some(missing) = MissingPermission::of(status) else {
+            return false;
+        };
         if self.should_report(&missing, clock::now()) {
             let MissingPermission { namespace, rule } = missing;
             tracing::error!(
@@ -62,21 +65,37 @@ impl MissingPermissions {
 }
 
 impl MissingPermission {
-    /// Parses the API server's message: `… cannot list resource "pods" in API group "" in the namespace "demo"`. Other
-    /// requests are forbidden too, for example by quotas.
+    /// Parses the API server's message:
+    /// `… cannot list resource "pods" in API group "" in the namespace "demo"`. Other requests are
+    /// forbidden too, for example by quotas.
     fn of(status: &Status) -> Option<Self> {
-        let (_, denied) = status.message.split_once(" cannot ").filter(|_| status.code == 403)?;
+        let (_, denied) = status
+            .message
+            .split_once(" cannot ")
+            .filter(|_| status.code == 403)?;
         let (verb, denied) = denied.split_once(" resource \"")?;
         let (resource, denied) = denied.split_once("\" in API group \"")?;
         let (group, denied) = denied.split_once('"')?;
-        let namespace = denied.split_once(" in the namespace \"").and_then(|(_, rest)| rest.split_once('"'));
+        let namespace = denied
+            .split_once(" in the namespace \"")
+            .and_then(|(_, rest)| rest.split_once('"'));
         // A watch follows each list.
-        let verbs = if matches!(verb, "list" | "watch") { "list, watch" } else { verb };
+        let verbs = if matches!(verb, "list" | "watch") {
+            "list, watch"
+        } else {
+            verb
+        };
         let name = status.details.as_ref().map_or("", |details| &details.name);
-        let names = if name.is_empty() { String::new() } else { format!(", resourceNames: [{name}]") };
+        let names = if name.is_empty() {
+            String::new()
+        } else {
+            format!(", resourceNames: [{name}]")
+        };
         Some(Self {
             namespace: namespace.map_or("", |(namespace, _)| namespace).to_owned(),
-            rule: format!("{{apiGroups: [\"{group}\"], resources: [{resource}]{names}, verbs: [{verbs}]}}"),
+            rule: format!(
+                "{{apiGroups: [\"{group}\"], resources: [{resource}]{names}, verbs: [{verbs}]}}"
+            ),
         })
     }
 }
@@ -99,9 +118,17 @@ mod tests {
     #[test]
     fn names_the_missing_rule() {
         let check = |name: &str, denied: &str, expected: Option<&str>| {
-            let found = MissingPermission::of(&forbidden(name, &format!("forbidden: {USER} {denied}")));
-            assert_eq!(found.as_ref().map(|permission| &*permission.rule), expected, "{denied}");
-            assert!(found.is_none_or(|permission| permission.namespace == "demo"), "{denied}");
+            let found =
+                MissingPermission::of(&forbidden(name, &format!("forbidden: {USER} {denied}")));
+            assert_eq!(
+                found.as_ref().map(|permission| &*permission.rule),
+                expected,
+                "{denied}"
+            );
+            assert!(
+                found.is_none_or(|permission| permission.namespace == "demo"),
+                "{denied}"
+            );
         };
         check(
             "",
@@ -111,7 +138,9 @@ mod tests {
         check(
             "slimfaas-peer",
             r#"cannot get resource "secrets" in API group "" in the namespace "demo": RBAC: role not found"#,
-            Some(r#"{apiGroups: [""], resources: [secrets], resourceNames: [slimfaas-peer], verbs: [get]}"#),
+            Some(
+                r#"{apiGroups: [""], resources: [secrets], resourceNames: [slimfaas-peer], verbs: [get]}"#,
+            ),
         );
         check("x", "exceeded quota: pods, used: pods=10", None);
     }
@@ -119,7 +148,10 @@ mod tests {
     #[test]
     fn reports_a_missing_permission_once_until_it_is_granted() {
         let permissions = MissingPermissions::default();
-        let permission = |rule: &str| MissingPermission { namespace: "demo".to_owned(), rule: rule.to_owned() };
+        let permission = |rule: &str| MissingPermission {
+            namespace: "demo".to_owned(),
+            rule: rule.to_owned(),
+        };
         let start = clock::now();
         assert!(permissions.should_report(&permission("a"), start));
         assert!(permissions.should_report(&permission("b"), start));

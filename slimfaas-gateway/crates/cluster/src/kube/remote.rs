@@ -57,7 +57,11 @@ pub enum RemoteError {
 
 impl From<kube::Error> for RemoteError {
     fn from(error: kube::Error) -> Self {
-        Self::Api(if let kube::Error::Api(status) = error { status.message } else { error.to_string() })
+        Self::Api(if let kube::Error::Api(status) = error {
+            status.message
+        } else {
+            error.to_string()
+        })
     }
 }
 
@@ -79,52 +83,86 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// Fails if there is no kubeconfig, or it lacks the context.
-    pub async fn connect(context: Option<String>, namespace: Option<String>) -> Result<Self, RemoteError> {
-        let config =
-            kube::Config::from_kubeconfig(&KubeConfigOptions { context, ..KubeConfigOptions::default() }).await;
+    pub async fn connect(
+        context: Option<String>,
+        namespace: Option<String>,
+    ) -> Result<Self, RemoteError> {
+        let config = kube::Config::from_kubeconfig(&KubeConfigOptions {
+            context,
+            ..KubeConfigOptions::default()
+        })
+        .await;
         let config = config.map_err(|error| RemoteError::Config(error.to_string()))?;
-        Ok(Self { client: Client::try_from(config)?, namespace })
+        Ok(Self {
+            client: Client::try_from(config)?,
+            namespace,
+        })
     }
 
     fn namespace(&self) -> &str {
-        self.namespace.as_deref().unwrap_or(self.client.default_namespace())
+        self.namespace
+            .as_deref()
+            .unwrap_or(self.client.default_namespace())
     }
 
-    /// Finds a running gateway, preferably a ready one: in the selected namespace, or else in the only one that has any.
+    /// Finds a running gateway, preferably a ready one: in the selected namespace, or else in the
+    /// only one that has any.
     ///
     /// # Errors
     /// Fails if there is none, or pods cannot be listed.
     pub async fn gateway(&self) -> Result<RemoteGateway, RemoteError> {
-        let running = ListParams::default().labels(GATEWAYS).fields("status.phase=Running");
-        let mut pods = Api::<Pod>::namespaced(self.client.clone(), self.namespace()).list(&running).await?.items;
+        let running = ListParams::default()
+            .labels(GATEWAYS)
+            .fields("status.phase=Running");
+        let mut pods = Api::<Pod>::namespaced(self.client.clone(), self.namespace())
+            .list(&running)
+            .await?
+            .items;
         let is_elsewhere = pods.is_empty();
         if is_elsewhere {
-            pods = Api::<Pod>::all(self.client.clone()).list(&running).await.map(|all| all.items).unwrap_or_default();
+            pods = Api::<Pod>::all(self.client.clone())
+                .list(&running)
+                .await
+                .map(|all| all.items)
+                .unwrap_or_default();
         }
         let mut namespaces: Vec<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
         namespaces.dedup();
         if is_elsewhere && namespaces.len() > usize::from(self.namespace.is_none()) {
             return Err(RemoteError::Elsewhere(namespaces.join(", ")));
         }
-        let pod = pods.into_iter().min_by_key(|pod| !PodFacts::of(pod).is_some_and(|it| it.ready && it.can_serve()));
+        let pod = pods
+            .into_iter()
+            .min_by_key(|pod| !PodFacts::of(pod).is_some_and(|it| it.ready && it.can_serve()));
         let pod = pod.ok_or_else(|| RemoteError::NoGateway(self.namespace().to_owned()))?;
-        Ok(RemoteGateway { client: self.client.clone(), pod })
+        Ok(RemoteGateway {
+            client: self.client.clone(),
+            pod,
+        })
     }
 
-    /// Lists what [`check`](super::check) examines: in the selected namespace, or else in all that the user may read.
-    /// Also returns the kinds that the user may not list.
+    /// Lists what [`check`](super::check) examines: in the selected namespace, or else in all that
+    /// the user may read. Also returns the kinds that the user may not list.
     ///
     /// # Errors
     /// Fails if the API server does not respond, or the selected namespace does not exist.
     pub async fn objects(&self) -> Result<(Vec<Value>, Vec<&'static str>), RemoteError> {
         if let Some(name) = &self.namespace
-            && unless_forbidden(Api::<Namespace>::all(self.client.clone()).get_opt(name).await)? == Some(None)
+            && unless_forbidden(
+                Api::<Namespace>::all(self.client.clone())
+                    .get_opt(name)
+                    .await,
+            )? == Some(None)
         {
             return Err(RemoteError::NoNamespace(name.clone()));
         }
         let (mut objects, mut forbidden) = (Vec::new(), Vec::new());
         for kind in NAMESPACED {
-            let everywhere = if self.namespace.is_none() { self.list(kind, None, "").await? } else { None };
+            let everywhere = if self.namespace.is_none() {
+                self.list(kind, None, "").await?
+            } else {
+                None
+            };
             let listed = match everywhere {
                 Some(listed) => Some(listed),
                 None => self.list(kind, Some(self.namespace()), "").await?,
@@ -133,11 +171,25 @@ impl RemoteCluster {
             objects.extend(listed.into_iter().flatten());
         }
         // Gateways and agents serve other namespaces than their own.
-        for (kind, labels) in [(NAMESPACED[1], GATEWAYS), (NAMESPACED[2], AGENTS), (("", "v1", "Node"), "")] {
+        for (kind, labels) in [
+            (NAMESPACED[1], GATEWAYS),
+            (NAMESPACED[2], AGENTS),
+            (("", "v1", "Node"), ""),
+        ] {
             let listed = self.list(kind, None, labels).await?;
             forbidden.extend(listed.is_none().then_some(kind.2));
-            let is_new = |new: &Value| objects.iter().all(|known| known["metadata"]["uid"] != new["metadata"]["uid"]);
-            objects.extend(listed.into_iter().flatten().filter(is_new).collect::<Vec<_>>());
+            let is_new = |new: &Value| {
+                objects
+                    .iter()
+                    .all(|known| known["metadata"]["uid"] != new["metadata"]["uid"])
+            };
+            objects.extend(
+                listed
+                    .into_iter()
+                    .flatten()
+                    .filter(is_new)
+                    .collect::<Vec<_>>(),
+            );
         }
         forbidden.sort_unstable();
         forbidden.dedup();
@@ -151,8 +203,10 @@ impl RemoteCluster {
         namespace: Option<&str>,
         labels: &str,
     ) -> kube::Result<Option<Vec<Value>>> {
-        let (client, resource) =
-            (self.client.clone(), ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind)));
+        let (client, resource) = (
+            self.client.clone(),
+            ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind)),
+        );
         let api: Api<DynamicObject> = match namespace {
             Some(namespace) => Api::namespaced_with(client, namespace, &resource),
             None => Api::all_with(client, &resource),
@@ -166,12 +220,20 @@ impl RemoteCluster {
         Ok(listed.map(|list| list.into_iter().map(typed).collect()))
     }
 
-    /// Asks the API server whether a gateway has a permission. Returns `None` if the user may not ask that.
+    /// Asks the API server whether a gateway has a permission. Returns `None` if the user may not
+    /// ask that.
     ///
     /// # Errors
     /// Fails if the API server does not respond.
     pub async fn is_granted(&self, permission: &Permission) -> Result<Option<bool>, RemoteError> {
-        let Permission { account: (home, account), namespace, group, resource, verb, name } = permission;
+        let Permission {
+            account: (home, account),
+            namespace,
+            group,
+            resource,
+            verb,
+            name,
+        } = permission;
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let review = serde_json::from_value(json!({"spec": {
             "user": format!("system:serviceaccount:{home}:{account}"),
@@ -182,7 +244,12 @@ impl RemoteCluster {
             },
         }}));
         let reviews = Api::<SubjectAccessReview>::all(self.client.clone());
-        let reviewed = reviews.create(&PostParams::default(), &review.expect("a SubjectAccessReview")).await;
+        let reviewed = reviews
+            .create(
+                &PostParams::default(),
+                &review.expect("a SubjectAccessReview"),
+            )
+            .await;
         Ok(unless_forbidden(reviewed)?.and_then(|review| Some(review.status?.allowed)))
     }
 }
@@ -200,34 +267,66 @@ impl RemoteGateway {
         self.pod.namespace().unwrap_or_default()
     }
 
-    /// Returns the administrator's token, or else the viewer's, if the user may read the pod's Secret with them.
+    /// Returns the administrator's token, or else the viewer's, if the user may read the pod's
+    /// Secret with them.
     pub async fn token(&self) -> Option<String> {
-        let volume = self.pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == "admin-token")?;
+        let volume = self
+            .pod
+            .spec
+            .as_ref()?
+            .volumes
+            .iter()
+            .flatten()
+            .find(|volume| volume.name == "admin-token")?;
         let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace());
-        let mut data = secrets.get(volume.secret.as_ref()?.secret_name.as_ref()?).await.ok()?.data?;
-        let token = data.remove("token").or_else(|| data.remove("viewer-token"))?;
+        let mut data = secrets
+            .get(volume.secret.as_ref()?.secret_name.as_ref()?)
+            .await
+            .ok()?
+            .data?;
+        let token = data
+            .remove("token")
+            .or_else(|| data.remove("viewer-token"))?;
         Some(String::from_utf8(token.0).ok()?.lines().next()?.to_owned())
     }
 
-    /// Forwards the connections of `listener` to the pod's port of this name, as `kubectl port-forward` does. Reports
-    /// failures to `failed`.
-    pub async fn forward(self, name: &str, listener: TcpListener, failed: fn(io::Error)) -> Infallible {
+    /// Forwards the connections of `listener` to the pod's port of this name, as
+    /// `kubectl port-forward` does. Reports failures to `failed`.
+    pub async fn forward(
+        self,
+        name: &str,
+        listener: TcpListener,
+        failed: fn(io::Error),
+    ) -> Infallible {
         let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
-        let port = containers.flat_map(|it| it.ports.iter().flatten()).find(|port| port.name.as_deref() == Some(name));
+        let port = containers
+            .flat_map(|it| it.ports.iter().flatten())
+            .find(|port| port.name.as_deref() == Some(name));
         let port = port.and_then(|port| u16::try_from(port.container_port).ok());
         let mut tunnels = JoinSet::new();
         loop {
             let accepted = listener.accept().await;
             while tunnels.try_join_next().is_some() {}
-            let (pods, pod) = (Api::namespaced(self.client.clone(), &self.namespace()), self.pod.name_any());
-            let port = port.ok_or_else(|| io::Error::other(format!("pod {pod} has no port named {name}")));
-            tunnels.spawn(async move { async { tunnel(&pods, &pod, port?, accepted?.0).await }.await.map_err(failed) });
+            let (pods, pod) = (
+                Api::namespaced(self.client.clone(), &self.namespace()),
+                self.pod.name_any(),
+            );
+            let port =
+                port.ok_or_else(|| io::Error::other(format!("pod {pod} has no port named {name}")));
+            tunnels.spawn(async move {
+                async { tunnel(&pods, &pod, port?, accepted?.0).await }
+                    .await
+                    .map_err(failed)
+            });
         }
     }
 }
 
 async fn tunnel(pods: &Api<Pod>, pod: &str, port: u16, mut client: TcpStream) -> io::Result<()> {
-    let mut forwarder = pods.portforward(pod, &[port]).await.map_err(io::Error::other)?;
+    let mut forwarder = pods
+        .portforward(pod, &[port])
+        .await
+        .map_err(io::Error::other)?;
     let mut stream = forwarder.take_stream(port).expect("the port was requested");
     let _ended = tokio::io::copy_bidirectional(&mut client, &mut stream).await;
     forwarder.abort();

@@ -18,19 +18,38 @@ use super::{KubeCluster, Uid};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl KubeCluster {
-    /// Sets the replicas if they are still those that the decision was based on, so that concurrent changes by users or
-    /// autoscalers are kept.
+    /// Sets the replicas if they are still those that the decision was based on, so that concurrent
+    /// changes by users or autoscalers are kept.
     pub(super) async fn patch_scale(&self, scaling: &Scaling) -> Result<(), ScaleError> {
-        let Scaling { function, from, to, reason } = scaling;
-        let has_switch = self.table.view().function(function).is_some_and(|function| function.spec.wakes_on_service);
-        let _permit = if *to == 0 && has_switch { Some(self.switches.close(function).await?) } else { None };
+        let Scaling {
+            function,
+            from,
+            to,
+            reason,
+        } = scaling;
+        let has_switch = self
+            .table
+            .view()
+            .function(function)
+            .is_some_and(|function| function.spec.wakes_on_service);
+        let _permit = if *to == 0 && has_switch {
+            Some(self.switches.close(function).await?)
+        } else {
+            None
+        };
         let found = {
             let index = self.index();
-            index
-                .function_workload(function)
-                .map(|workload| (Uid::clone(&workload.uid), workload.generation, workload.kind, workload.reference()))
+            index.function_workload(function).map(|workload| {
+                (
+                    Uid::clone(&workload.uid),
+                    workload.generation,
+                    workload.kind,
+                    workload.reference(),
+                )
+            })
         };
-        let (uid, generation, kind, about) = found.ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+        let (uid, generation, kind, about) =
+            found.ok_or_else(|| ScaleError::Unknown(function.clone()))?;
         // A Scale object omits zero, which the patch's test sees as null.
         let expected = if *from == 0 { json!(null) } else { json!(from) };
         let patch = serde_json::from_value(json!([
@@ -38,17 +57,23 @@ impl KubeCluster {
             {"op": "add", "path": "/spec/replicas", "value": to},
         ]));
         let patch: Patch<()> = Patch::Json(patch.expect("a JSON patch"));
-        self.table.note_start(function, StartPhase::Requested, clock::now());
+        self.table
+            .note_start(function, StartPhase::Requested, clock::now());
         let answer = timeout(RESPONSE_TIMEOUT, self.send(kind, scaling, &patch)).await;
         match answer {
             Ok(Ok(())) => {}
-            // Admission control chooses its own status code; a policy's default is that of a failed test.
-            Ok(Err(kube::Error::Api(status))) if status.code == 403 || status.message.contains(" denied ") => {
+            // Admission control chooses its own status code; a policy's default is that of a failed
+            // test.
+            Ok(Err(kube::Error::Api(status)))
+                if status.code == 403 || status.message.contains(" denied ") =>
+            {
                 self.permissions.explain_status(&status);
                 self.event_sender.not_scaled(about, *to, &status.message);
                 return Err(ScaleError::Denied(status.message));
             }
-            Ok(Err(kube::Error::Api(status))) if is_outdated(status.code) => return Err(ScaleError::Outdated),
+            Ok(Err(kube::Error::Api(status))) if is_outdated(status.code) => {
+                return Err(ScaleError::Outdated);
+            }
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => {
                 return Err(ScaleError::Unknown(function.clone()));
             }
@@ -61,7 +86,8 @@ impl KubeCluster {
                 return Err(ScaleError::Refused(error));
             }
         }
-        self.table.note_start(function, StartPhase::Accepted, clock::now());
+        self.table
+            .note_start(function, StartPhase::Accepted, clock::now());
         let report = {
             let mut index = self.index();
             index.set_requested(&uid, generation, *to);
@@ -74,17 +100,27 @@ impl KubeCluster {
         Ok(())
     }
 
-    async fn send(&self, kind: WorkloadKind, scaling: &Scaling, patch: &Patch<()>) -> kube::Result<()> {
+    async fn send(
+        &self,
+        kind: WorkloadKind,
+        scaling: &Scaling,
+        patch: &Patch<()>,
+    ) -> kube::Result<()> {
         let (namespace, name) = (&*scaling.function.namespace, &*scaling.function.name);
         let client = self.client.clone();
-        let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+        let params = PatchParams {
+            field_manager: Some(FIELD_MANAGER.to_owned()),
+            ..PatchParams::default()
+        };
         match kind {
-            WorkloadKind::Deployment => {
-                Api::<Deployment>::namespaced(client, namespace).patch_scale(name, &params, patch).await.map(drop)
-            }
-            WorkloadKind::StatefulSet => {
-                Api::<StatefulSet>::namespaced(client, namespace).patch_scale(name, &params, patch).await.map(drop)
-            }
+            WorkloadKind::Deployment => Api::<Deployment>::namespaced(client, namespace)
+                .patch_scale(name, &params, patch)
+                .await
+                .map(drop),
+            WorkloadKind::StatefulSet => Api::<StatefulSet>::namespaced(client, namespace)
+                .patch_scale(name, &params, patch)
+                .await
+                .map(drop),
         }
     }
 }

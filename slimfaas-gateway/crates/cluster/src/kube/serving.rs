@@ -1,4 +1,5 @@
-//! Finds the container that runs a pod's application, and those of its probes that the gateway can run. Pure.
+//! Finds the container that runs a pod's application, and those of its probes that the gateway can
+//! run. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,9 +30,16 @@ pub(super) struct ReadinessCheck {
 impl Serving {
     /// Reads the probes of `container`, which is part of `spec`.
     pub(super) fn of(spec: &PodSpec, container: &Container) -> Self {
-        let probes = [&container.startup_probe, &container.readiness_probe].into_iter().flatten();
-        let checks: Option<Vec<ReadinessCheck>> = probes.map(|probe| readiness_check(probe, container)).collect();
-        let over_http = container.readiness_probe.as_ref().filter(|probe| probe.http_get.is_some());
+        let probes = [&container.startup_probe, &container.readiness_probe]
+            .into_iter()
+            .flatten();
+        let checks: Option<Vec<ReadinessCheck>> = probes
+            .map(|probe| readiness_check(probe, container))
+            .collect();
+        let over_http = container
+            .readiness_probe
+            .as_ref()
+            .filter(|probe| probe.http_get.is_some());
         Self {
             // On the node's network, another process may answer the probes.
             checks: checks.filter(|_| spec.host_network != Some(true)),
@@ -41,36 +49,61 @@ impl Serving {
     }
 }
 
-/// Returns the serving container: the first main container that declares a port, or else the first. Readiness does not
-/// depend on this guess, since the kubelet must report all other containers as ready.
-pub(super) fn container<'a>(spec: &'a PodSpec, annotations: &BTreeMap<String, String>) -> Option<&'a Container> {
+/// Returns the serving container: the first main container that declares a port, or else the first.
+/// Readiness does not depend on this guess, since the kubelet must report all other containers as
+/// ready.
+pub(super) fn container<'a>(
+    spec: &'a PodSpec,
+    annotations: &BTreeMap<String, String>,
+) -> Option<&'a Container> {
     main_containers(spec, annotations)
         .into_iter()
         .min_by_key(|container| container.ports.as_ref().is_none_or(Vec::is_empty))
 }
 
-/// Returns the containers that may run the application: the default container, else those not named like a sidecar.
-pub(super) fn main_containers<'a>(spec: &'a PodSpec, annotations: &BTreeMap<String, String>) -> Vec<&'a Container> {
+/// Returns the containers that may run the application: the default container, else those not named
+/// like a sidecar.
+pub(super) fn main_containers<'a>(
+    spec: &'a PodSpec,
+    annotations: &BTreeMap<String, String>,
+) -> Vec<&'a Container> {
     let default = annotations.get("kubectl.kubernetes.io/default-container");
     let rank = |container: &Container| {
         let mut words = container.name.split('-');
-        let is_sidecar = words.any(|word| matches!(word, "exporter" | "metrics" | "reloader" | "istio" | "linkerd"));
+        let is_sidecar = words.any(|word| {
+            matches!(
+                word,
+                "exporter" | "metrics" | "reloader" | "istio" | "linkerd"
+            )
+        });
         (default == Some(&container.name), !is_sidecar)
     };
     let best = spec.containers.iter().map(rank).max();
-    spec.containers.iter().filter(|container| Some(rank(container)) == best).collect()
+    spec.containers
+        .iter()
+        .filter(|container| Some(rank(container)) == best)
+        .collect()
 }
 
 /// Returns the containers that run for the pod's lifetime, including native sidecars (KEP-753).
 pub(super) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     let init = spec.init_containers.iter().flatten();
-    spec.containers.iter().chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
+    spec.containers
+        .iter()
+        .chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
 }
 
 /// Returns the ports of a container's probes, starting with the readiness probe.
 pub(super) fn probed_ports(container: &Container) -> impl Iterator<Item = u16> {
-    let probes = [&container.readiness_probe, &container.startup_probe, &container.liveness_probe];
-    probes.into_iter().flatten().filter_map(move |probe| probed_port(probe, container))
+    let probes = [
+        &container.readiness_probe,
+        &container.startup_probe,
+        &container.liveness_probe,
+    ];
+    probes
+        .into_iter()
+        .flatten()
+        .filter_map(move |probe| probed_port(probe, container))
 }
 
 /// Converts a port number of the Kubernetes API, or returns `None` if it is not from 1 to 65535.
@@ -82,7 +115,8 @@ pub(super) fn valid_port(number: i32) -> Option<u16> {
 fn readiness_check(probe: &ProbeObject, container: &Container) -> Option<ReadinessCheck> {
     let get = probe.http_get.as_ref();
     let is_plain_http = get.is_some_and(|get| {
-        get.scheme.as_deref() != Some("HTTPS") && get.http_headers.as_ref().is_none_or(Vec::is_empty)
+        get.scheme.as_deref() != Some("HTTPS")
+            && get.http_headers.as_ref().is_none_or(Vec::is_empty)
     });
     if !(is_plain_http || probe.tcp_socket.is_some()) || probe.success_threshold > Some(1) {
         return None;
@@ -91,11 +125,14 @@ fn readiness_check(probe: &ProbeObject, container: &Container) -> Option<Readine
     Some(ReadinessCheck {
         port: probed_port(probe, container)?,
         path: path.map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path))),
-        initial_delay: Duration::from_secs(u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?),
+        initial_delay: Duration::from_secs(
+            u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?,
+        ),
     })
 }
 
-/// Returns the port of a probe that connects to the pod's address. Names refer to ports of the same container.
+/// Returns the port of a probe that connects to the pod's address. Names refer to ports of the same
+/// container.
 fn probed_port(probe: &ProbeObject, container: &Container) -> Option<u16> {
     let (host, port) = match (&probe.http_get, &probe.tcp_socket) {
         (Some(get), _) => (&get.host, &get.port),
@@ -106,7 +143,11 @@ fn probed_port(probe: &ProbeObject, container: &Container) -> Option<u16> {
         _ if host.is_some() => None,
         IntOrString::Int(number) => valid_port(*number),
         IntOrString::String(name) => {
-            let named = container.ports.iter().flatten().find(|port| port.name.as_ref() == Some(name))?;
+            let named = container
+                .ports
+                .iter()
+                .flatten()
+                .find(|port| port.name.as_ref() == Some(name))?;
             valid_port(named.container_port)
         }
     }
@@ -118,7 +159,11 @@ mod tests {
 
     use super::*;
 
-    fn checks(startup: &Value, readiness: &Value, host_network: bool) -> Option<Vec<ReadinessCheck>> {
+    fn checks(
+        startup: &Value,
+        readiness: &Value,
+        host_network: bool,
+    ) -> Option<Vec<ReadinessCheck>> {
         let spec = json!({"hostNetwork": host_network, "containers": [{
             "name": "main", "ports": [{"name": "web", "containerPort": 5000}],
             "startupProbe": startup, "readinessProbe": readiness,
@@ -130,10 +175,19 @@ mod tests {
     #[test]
     fn startup_probe_precedes_readiness_probe() {
         let startup = json!({"httpGet": {"path": "started", "port": "web", "scheme": "HTTP"}});
-        let readiness = json!({"tcpSocket": {"port": 81}, "initialDelaySeconds": 15, "successThreshold": 1});
+        let readiness =
+            json!({"tcpSocket": {"port": 81}, "initialDelaySeconds": 15, "successThreshold": 1});
         let expected = vec![
-            ReadinessCheck { port: 5000, path: Some("/started".to_owned()), initial_delay: Duration::ZERO },
-            ReadinessCheck { port: 81, path: None, initial_delay: Duration::from_secs(15) },
+            ReadinessCheck {
+                port: 5000,
+                path: Some("/started".to_owned()),
+                initial_delay: Duration::ZERO,
+            },
+            ReadinessCheck {
+                port: 81,
+                path: None,
+                initial_delay: Duration::from_secs(15),
+            },
         ];
         assert_eq!(checks(&startup, &readiness, false), Some(expected));
         assert_eq!(checks(&Value::Null, &Value::Null, false), Some(Vec::new()));
@@ -153,7 +207,14 @@ mod tests {
             json!({"httpGet": {"port": "nowhere"}}),
             json!({"httpGet": {"port": 5000}, "successThreshold": 2}),
         ] {
-            assert_eq!((checks(&opaque, &plain, false), checks(&plain, &opaque, false)), (None, None), "{opaque}");
+            assert_eq!(
+                (
+                    checks(&opaque, &plain, false),
+                    checks(&plain, &opaque, false)
+                ),
+                (None, None),
+                "{opaque}"
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The EndpointSlice that makes the gateways a further endpoint of a function's Service. It is the only record of the
-//! function's port on the gateways and of the state of its switch; gateways and node agents read it. Pure.
+//! The EndpointSlice that makes the gateways a further endpoint of a function's Service. It is the
+//! only record of the function's port on the gateways and of the state of its switch; gateways and
+//! node agents read it. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +14,8 @@ use slimfaas_model::switch::SliceMode;
 
 /// Selects these slices. The EndpointSlice controller leaves those of other managers alone.
 pub(super) const SELECTOR: &str = "endpointslice.kubernetes.io/managed-by=slimfaas";
-/// Name of the RoleBinding that allows the slices of a namespace. It owns them, so uninstalling removes them.
+/// Name of the RoleBinding that allows the slices of a namespace. It owns them, so uninstalling
+/// removes them.
 pub(super) const OWNER: &str = "slimfaas-services";
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -33,11 +35,13 @@ pub struct ServiceSlice {
     pub function: FunctionId,
     /// Name of the Service.
     pub service: String,
-    /// Names of the Service's ports that lead to the function's port. A Service's only port may have an empty name.
+    /// Names of the Service's ports that lead to the function's port. A Service's only port may
+    /// have an empty name.
     pub port_names: Vec<String>,
     /// The function's port on the gateways.
     pub gateway_port: u16,
-    /// The port of the function's pods; `None` if the Service has no selector, so that nothing is redirected.
+    /// The port of the function's pods; `None` if the Service has no selector, so that nothing is
+    /// redirected.
     pub pod_port: Option<u16>,
     /// The slice has the address type IPv6.
     pub is_ipv6: bool,
@@ -50,15 +54,32 @@ pub struct ServiceSlice {
 impl ServiceSlice {
     /// Reads a slice, or returns `None` if it lacks a part.
     pub(super) fn of(object: &EndpointSlice) -> Option<Self> {
-        let annotation = |key: &str| object.annotations().get(key).filter(|text| text.len() <= NAME_MAX);
+        let annotation = |key: &str| {
+            object
+                .annotations()
+                .get(key)
+                .filter(|text| text.len() <= NAME_MAX)
+        };
         let port = object.ports.as_ref()?.first()?;
         let endpoints = || object.endpoints.iter().take(GATEWAYS_MAX);
-        let is_active = endpoints().any(|it| it.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
-        let gateways = endpoints()
-            .filter_map(|it| Some((it.addresses.first()?.parse().ok()?, it.node_name.as_deref().map(Arc::from))));
+        let is_active = endpoints().any(|it| {
+            it.conditions
+                .as_ref()
+                .is_some_and(|it| it.ready == Some(true))
+        });
+        let gateways = endpoints().filter_map(|it| {
+            Some((
+                it.addresses.first()?.parse().ok()?,
+                it.node_name.as_deref().map(Arc::from),
+            ))
+        });
         Some(Self {
             function: FunctionId::new(&object.namespace()?, annotation(FUNCTION)?),
-            service: object.labels().get(SERVICE_NAME).filter(|name| object.name_any() == name_for(name))?.clone(),
+            service: object
+                .labels()
+                .get(SERVICE_NAME)
+                .filter(|name| object.name_any() == name_for(name))?
+                .clone(),
             port_names: object
                 .ports
                 .iter()
@@ -80,8 +101,8 @@ impl ServiceSlice {
 
     /// Returns the object for server-side apply, given the UID of the RoleBinding [`OWNER`].
     pub(super) fn manifest(&self, owner: &str) -> Value {
-        // Proxies use a serving, terminating endpoint only if no other one is ready (KEP-1669). They disagree on what
-        // a missing condition means.
+        // Proxies use a serving, terminating endpoint only if no other one is ready (KEP-1669).
+        // They disagree on what a missing condition means.
         let is_active = self.mode != SliceMode::Standby;
         let conditions = json!({"ready": is_active, "serving": true, "terminating": !is_active});
         let endpoint = |(address, node): &(IpAddr, Option<Arc<str>>)| json!({"addresses": [address], "nodeName": node.as_deref(), "conditions": conditions});
@@ -113,18 +134,24 @@ impl ServiceSlice {
     }
 }
 
-/// Returns the function of each port in the slices. A port that several functions claim stays with its `known` owner;
-/// without one, none gets it, since a tenant may have forged its slice to receive the connections of another.
+/// Returns the function of each port in the slices. A port that several functions claim stays with
+/// its `known` owner; without one, none gets it, since a tenant may have forged its slice to
+/// receive the connections of another.
 pub(super) fn ports<'a>(
     slices: impl Iterator<Item = &'a ServiceSlice>,
     known: &BTreeMap<u16, FunctionId>,
 ) -> BTreeMap<u16, FunctionId> {
     let mut claims = BTreeMap::<u16, BTreeSet<&FunctionId>>::new();
     for slice in slices {
-        claims.entry(slice.gateway_port).or_default().insert(&slice.function);
+        claims
+            .entry(slice.gateway_port)
+            .or_default()
+            .insert(&slice.function);
     }
     let owner = |(port, claims): (u16, BTreeSet<&FunctionId>)| {
-        let owner = claims.iter().find(|id| claims.len() == 1 || known.get(&port) == Some(id))?;
+        let owner = claims
+            .iter()
+            .find(|id| claims.len() == 1 || known.get(&port) == Some(id))?;
         Some((port, (*owner).clone()))
     };
     claims.into_iter().filter_map(owner).collect()
@@ -163,12 +190,18 @@ mod tests {
 
     #[test]
     fn slices_are_read_as_they_were_written() {
-        for (mode, ready) in [(SliceMode::Standby, false), (SliceMode::Active, true), (SliceMode::Closing(7), true)] {
+        for (mode, ready) in [
+            (SliceMode::Standby, false),
+            (SliceMode::Active, true),
+            (SliceMode::Closing(7), true),
+        ] {
             let slice = slice("shop", mode);
             let mut manifest = slice.manifest("uid");
             let conditions = json!({"ready": ready, "serving": true, "terminating": !ready});
             assert_eq!(manifest["endpoints"][0]["conditions"], conditions);
-            let read = |manifest: &Value| ServiceSlice::of(&serde_json::from_value(manifest.clone()).unwrap());
+            let read = |manifest: &Value| {
+                ServiceSlice::of(&serde_json::from_value(manifest.clone()).unwrap())
+            };
             assert_eq!(read(&manifest), Some(slice));
             manifest["metadata"]["name"] = json!("a-copy");
             assert_eq!(read(&manifest), None);

@@ -1,5 +1,5 @@
-//! Keeps the [`StoreRecord`] in the annotations of a Lease. The Lease has no owner, so it outlives the StatefulSet as
-//! the volumes do.
+//! Keeps the [`StoreRecord`] in the annotations of a Lease. The Lease has no owner, so it outlives
+//! the StatefulSet as the volumes do.
 
 use std::time::Duration;
 
@@ -66,14 +66,26 @@ impl StoreLease {
     async fn reconcile(&self) -> Result<(), Error> {
         let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
         let recorded = parse(&lease);
-        let changed = self.led.borrow().clone().filter(|led| Some(led) != recorded.as_ref());
+        let changed = self
+            .led
+            .borrow()
+            .clone()
+            .filter(|led| Some(led) != recorded.as_ref());
         self.publish(recorded);
-        let Some(StoreRecord { cluster, voters }) = changed else { return Ok(()) };
+        let Some(StoreRecord { cluster, voters }) = changed else {
+            return Ok(());
+        };
         lease.metadata.name = Some(self.name.clone());
-        lease.annotations_mut().insert(CLUSTER.to_owned(), format!("{cluster:016x}"));
-        lease.annotations_mut().insert(VOTERS.to_owned(), Vec::from_iter(voters).join(","));
+        lease
+            .annotations_mut()
+            .insert(CLUSTER.to_owned(), format!("{cluster:016x}"));
+        lease
+            .annotations_mut()
+            .insert(VOTERS.to_owned(), Vec::from_iter(voters).join(","));
         if lease.metadata.resource_version.is_some() {
-            self.api.replace(&self.name, &PostParams::default(), &lease).await?;
+            self.api
+                .replace(&self.name, &PostParams::default(), &lease)
+                .await?;
         } else {
             self.api.create(&PostParams::default(), &lease).await?;
         }
@@ -82,7 +94,8 @@ impl StoreLease {
 
     fn publish(&self, record: Option<StoreRecord>) {
         let store = record.map_or(RecordedStore::Absent, RecordedStore::Found);
-        self.desired.send_if_modified(|known| std::mem::replace(&mut known.store, store) != known.store);
+        self.desired
+            .send_if_modified(|known| std::mem::replace(&mut known.store, store) != known.store);
     }
 }
 
@@ -90,6 +103,10 @@ fn parse(lease: &Lease) -> Option<StoreRecord> {
     let annotations = lease.annotations();
     Some(StoreRecord {
         cluster: u64::from_str_radix(annotations.get(CLUSTER)?, 16).ok()?,
-        voters: annotations.get(VOTERS)?.split(',').map(str::to_owned).collect(),
+        voters: annotations
+            .get(VOTERS)?
+            .split(',')
+            .map(str::to_owned)
+            .collect(),
     })
 }

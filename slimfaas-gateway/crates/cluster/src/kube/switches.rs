@@ -1,7 +1,8 @@
 //! Lets Services wake their functions; `docs/services.md` describes the behaviour.
 //!
-//! Every gateway follows the EndpointSlices, and publishes their ports and states in the table. The leader also writes
-//! them, as each function's [`Switch`] decides, and lets the scaler stop the last pod only after a closing.
+//! Every gateway follows the EndpointSlices, and publishes their ports and states in the table. The
+//! leader also writes them, as each function's [`Switch`] decides, and lets the scaler stop the
+//! last pod only after a closing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +35,8 @@ use super::{KubeCluster, Uid};
 
 /// Interval at which a function is checked during a switch.
 const SWITCH_PERIOD: Duration = Duration::from_millis(50);
-/// Interval at which all functions with Services are checked, for changes of the agents and of other workloads.
+/// Interval at which all functions with Services are checked, for changes of the agents and of
+/// other workloads.
 const REST_PERIOD: Duration = Duration::from_secs(2);
 /// Time before the same write is repeated, in which the watch shows its result.
 const REWRITE_DELAY: Duration = Duration::from_secs(2);
@@ -42,9 +44,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of functions whose slices are written at once.
 const WRITES_MAX: usize = 8;
 
-const DISABLED: &str =
-    "Services are not enabled; set the chart's value services.enabled, or add the component services";
-const NO_PORT: &str = "no port of SlimFaas__Services__Ports is free for this namespace; enlarge the range";
+const DISABLED: &str = "Services are not enabled; set the chart's value services.enabled, or add the component services";
+const NO_PORT: &str =
+    "no port of SlimFaas__Services__Ports is free for this namespace; enlarge the range";
 
 /// The requests of other tasks to the worker.
 #[derive(Default)]
@@ -61,7 +63,8 @@ struct StopRequest {
     answer: Option<oneshot::Sender<Result<(), ScaleError>>>,
 }
 
-/// The permission to stop a function's last pod. Its requests wait until this is dropped, and the pods terminate.
+/// The permission to stop a function's last pod. Its requests wait until this is dropped, and the
+/// pods terminate.
 pub(super) struct StopPermit<'a>(&'a SwitchInbox, &'a FunctionId);
 
 impl Drop for StopPermit<'_> {
@@ -78,20 +81,41 @@ impl SwitchInbox {
         self.notify.notify_one();
     }
 
-    /// Switches a function's Services to the gateways, which takes seconds. Fails if the function is used meanwhile.
-    pub(super) async fn close<'a>(&'a self, function: &'a FunctionId) -> Result<StopPermit<'a>, ScaleError> {
+    /// Switches a function's Services to the gateways, which takes seconds. Fails if the function
+    /// is used meanwhile.
+    pub(super) async fn close<'a>(
+        &'a self,
+        function: &'a FunctionId,
+    ) -> Result<StopPermit<'a>, ScaleError> {
         let (answer, answered) = oneshot::channel();
-        let id = stable_hash(&[function.to_string().as_bytes(), &clock::unix_millis().to_be_bytes()]);
-        self.stops.lock().insert(function.clone(), StopRequest { id, answer: Some(answer) });
+        let id = stable_hash(&[
+            function.to_string().as_bytes(),
+            &clock::unix_millis().to_be_bytes(),
+        ]);
+        self.stops.lock().insert(
+            function.clone(),
+            StopRequest {
+                id,
+                answer: Some(answer),
+            },
+        );
         let permit = StopPermit(self, function);
         self.changed([function.clone()]);
-        answered.await.unwrap_or(Err(ScaleError::Outdated)).map(|()| permit)
+        answered
+            .await
+            .unwrap_or(Err(ScaleError::Outdated))
+            .map(|()| permit)
     }
 
     /// Answers a function's request, and withdraws it unless it is granted.
     fn answer(&self, function: &FunctionId, result: Result<(), ScaleError>) {
         let mut stops = self.stops.lock();
-        let Some(answer) = stops.get_mut(function).and_then(|request| request.answer.take()) else { return };
+        let Some(answer) = stops
+            .get_mut(function)
+            .and_then(|request| request.answer.take())
+        else {
+            return;
+        };
         if result.is_err() {
             stops.remove(function);
         }
@@ -135,27 +159,54 @@ struct SliceWrite {
 }
 
 impl KubeCluster {
-    /// Follows and writes the slices until `end`. `listed` is dropped once the gateway knows their ports.
-    pub(super) async fn run_switches(self: Arc<Self>, listed: ReadinessBlocker, mut end: drain::Watch) {
+    /// Follows and writes the slices until `end`. `listed` is dropped once the gateway knows their
+    /// ports.
+    pub(super) async fn run_switches(
+        self: Arc<Self>,
+        listed: ReadinessBlocker,
+        mut end: drain::Watch,
+    ) {
         let watch = |(number, namespace)| {
             let api = Api::<EndpointSlice>::namespaced(self.client.clone(), namespace);
-            let read = |object: EndpointSlice| Some(Ok((Uid::from(object.uid()?), ServiceSlice::of(&object)?)));
+            let read = |object: EndpointSlice| {
+                Some(Ok((Uid::from(object.uid()?), ServiceSlice::of(&object)?)))
+            };
             let events = watcher(api, watches::config().labels(slice::SELECTOR));
             watches::into_changes(events, read, move |notice| Err((number, notice)))
         };
-        let namespaces = || self.namespaces().filter(|_| self.options.service_ports.is_some()).enumerate();
+        let namespaces = || {
+            self.namespaces()
+                .filter(|_| self.options.service_ports.is_some())
+                .enumerate()
+        };
         let mut awaited: BTreeSet<usize> = namespaces().map(|(number, _)| number).collect();
         let mut changes = stream::select_all(namespaces().map(watch)).ready_chunks(512);
         let (functions, owners, gateways, due, switching) = Default::default();
-        let mut worker = SwitchWorker { cluster: Arc::clone(&self), functions, owners, gateways, due, switching };
-        let (mut writes, mut listed, mut rested) = (FuturesUnordered::new(), Some(listed), clock::now());
+        let mut worker = SwitchWorker {
+            cluster: Arc::clone(&self),
+            functions,
+            owners,
+            gateways,
+            due,
+            switching,
+        };
+        let (mut writes, mut listed, mut rested) =
+            (FuturesUnordered::new(), Some(listed), clock::now());
         loop {
             if awaited.is_empty() {
                 let planned = worker.pass(WRITES_MAX - writes.len());
-                writes.extend(planned.into_iter().map(|write| write.send(self.client.clone())));
+                writes.extend(
+                    planned
+                        .into_iter()
+                        .map(|write| write.send(self.client.clone())),
+                );
                 drop(listed.take());
             }
-            let tick = if worker.switching.is_empty() { rested + REST_PERIOD } else { clock::now() + SWITCH_PERIOD };
+            let tick = if worker.switching.is_empty() {
+                rested + REST_PERIOD
+            } else {
+                clock::now() + SWITCH_PERIOD
+            };
             tokio::select! {
                 biased; // news before timers
                 () = end.signaled() => return,
@@ -183,7 +234,9 @@ impl SwitchWorker {
                 Err((namespace, notice)) => {
                     // Functions are served even without permission to list slices.
                     match notice {
-                        WatchNotice::Failed(error) if !self.cluster.permissions.explain_watch(&error) => {
+                        WatchNotice::Failed(error)
+                            if !self.cluster.permissions.explain_watch(&error) =>
+                        {
                             tracing::warn!(kind = "endpointslices", %error, "a watch failed; will retry");
                         }
                         _ => _ = awaited.remove(&namespace),
@@ -192,32 +245,50 @@ impl SwitchWorker {
                 }
             };
             if let Some(former) = self.owners.remove(&uid) {
-                self.functions.entry(former.clone()).or_default().slices.remove(&uid);
+                self.functions
+                    .entry(former.clone())
+                    .or_default()
+                    .slices
+                    .remove(&uid);
                 self.due.insert(former);
             }
             if let Some(slice) = slice {
                 self.due.insert(slice.function.clone());
                 self.owners.insert(Uid::clone(&uid), slice.function.clone());
-                self.functions.entry(slice.function.clone()).or_default().slices.insert(uid, slice);
+                self.functions
+                    .entry(slice.function.clone())
+                    .or_default()
+                    .slices
+                    .insert(uid, slice);
             }
         }
         self.publish_ports();
     }
 
     fn slices(&self) -> impl Iterator<Item = &ServiceSlice> {
-        self.functions.values().flat_map(|function| function.slices.values())
+        self.functions
+            .values()
+            .flat_map(|function| function.slices.values())
     }
 
     fn publish_ports(&self) {
-        let Some(range) = &self.cluster.options.service_ports else { return };
+        let Some(range) = &self.cluster.options.service_ports else {
+            return;
+        };
         self.cluster.table.service_ports.send_if_modified(|known| {
-            let ports = slice::ports(self.slices().filter(|slice| range.contains(&slice.gateway_port)), known);
+            let ports = slice::ports(
+                self.slices()
+                    .filter(|slice| range.contains(&slice.gateway_port)),
+                known,
+            );
             std::mem::replace(known, ports) != *known
         });
     }
 
     fn wrote(&mut self, id: FunctionId, result: kube::Result<()>) {
-        let Some(function) = self.functions.get_mut(&id) else { return };
+        let Some(function) = self.functions.get_mut(&id) else {
+            return;
+        };
         if let Some((_, ended)) = &mut function.written {
             *ended = Some(clock::now());
         }
@@ -234,7 +305,9 @@ impl SwitchWorker {
     /// Checks the functions that are due, and returns up to `writes_max` writes.
     fn pass(&mut self, writes_max: usize) -> Vec<SliceWrite> {
         let own = self.cluster.own_workload().clone();
-        let gateways = own.map(|own| self.cluster.index().ready_gateways(&own)).unwrap_or_default();
+        let gateways = own
+            .map(|own| self.cluster.index().ready_gateways(&own))
+            .unwrap_or_default();
         if std::mem::replace(&mut self.gateways, gateways) != self.gateways {
             self.due.extend(self.functions.keys().cloned());
         }
@@ -254,18 +327,29 @@ impl SwitchWorker {
         let cluster = Arc::clone(&self.cluster);
         let function = cluster.table.view().function(id).cloned();
         let mut routes = cluster.index().routes(id, self.gateways.1);
-        let is_wanted = !routes.is_empty() || function.as_ref().is_some_and(|function| function.spec.wakes_on_service);
-        let mut state = self.functions.remove(id).or_else(|| is_wanted.then(SwitchedFunction::default));
+        let is_wanted = !routes.is_empty()
+            || function
+                .as_ref()
+                .is_some_and(|function| function.spec.wakes_on_service);
+        let mut state = self
+            .functions
+            .remove(id)
+            .or_else(|| is_wanted.then(SwitchedFunction::default));
         let Some(tracked) = &mut state else {
             cluster.switches.answer(id, Ok(()));
             return None;
         };
         let leads = *cluster.leads.borrow();
         let is_routed = routes.iter().any(|route| route.port.is_ok());
-        tracked.port = (leads && is_routed).then(|| self.port_for(id, tracked)).flatten();
+        tracked.port = (leads && is_routed)
+            .then(|| self.port_for(id, tracked))
+            .flatten();
         let lack = cluster.options.service_ports.is_none().then_some(DISABLED);
         if let Some(lack) = lack.or((leads && tracked.port.is_none()).then_some(NO_PORT)) {
-            routes.iter_mut().filter(|route| route.port.is_ok()).for_each(|route| route.port = Err(lack));
+            routes
+                .iter_mut()
+                .filter(|route| route.port.is_ok())
+                .for_each(|route| route.port = Err(lack));
         }
         if let Some(function) = &function {
             let services = tracked.shown(function, &routes, self.lack_of_agents());
@@ -277,8 +361,11 @@ impl SwitchWorker {
         let mut write = None;
         if leads {
             let wanted = tracked.wanted(id, &routes, &self.gateways);
-            let is_settled = tracked.has(&wanted) || cluster.switches.unlisted.lock().contains(&*id.namespace);
-            write = (!is_settled && may_write).then(|| tracked.write(id, wanted)).flatten();
+            let is_settled =
+                tracked.has(&wanted) || cluster.switches.unlisted.lock().contains(&*id.namespace);
+            write = (!is_settled && may_write)
+                .then(|| tracked.write(id, wanted))
+                .flatten();
             let is_waiting = !is_settled && tracked.write_error.is_none();
             if is_waiting || tracked.switch.is_some_and(|switch| !switch.is_at_rest()) {
                 self.switching.insert(id.clone());
@@ -288,40 +375,65 @@ impl SwitchWorker {
             tracked.switch = None;
             cluster.switches.answer(id, Err(ScaleError::Outdated));
         }
-        self.functions
-            .extend(state.filter(|state| is_wanted || !state.slices.is_empty()).map(|state| (id.clone(), state)));
+        self.functions.extend(
+            state
+                .filter(|state| is_wanted || !state.slices.is_empty())
+                .map(|state| (id.clone(), state)),
+        );
         write
     }
 
-    /// Returns a function's port, or chooses a free one. `state` is not in [`Self::functions`] meanwhile.
+    /// Returns a function's port, or chooses a free one. `state` is not in [`Self::functions`]
+    /// meanwhile.
     fn port_for(&self, id: &FunctionId, state: &SwitchedFunction) -> Option<u16> {
         let range = self.cluster.options.service_ports.clone()?;
         let recorded = self.cluster.table.service_ports.borrow();
-        let chosen = state.port.filter(|port| recorded.get(port).is_none_or(|owner| owner == id));
+        let chosen = state
+            .port
+            .filter(|port| recorded.get(port).is_none_or(|owner| owner == id));
         let mut written = state.slices.values().map(|slice| slice.gateway_port);
         if let Some(port) = chosen.or_else(|| written.find(|port| recorded.get(port) == Some(id))) {
             return Some(port);
         }
-        let chosen = self.functions.iter().filter_map(|(owner, function)| Some((function.port?, owner)));
-        let written = self.slices().map(|slice| (slice.gateway_port, &slice.function));
-        let taken: BTreeMap<u16, &FunctionId> =
-            written.chain(chosen).filter(|(port, _)| range.contains(port)).collect();
+        let chosen = self
+            .functions
+            .iter()
+            .filter_map(|(owner, function)| Some((function.port?, owner)));
+        let written = self
+            .slices()
+            .map(|slice| (slice.gateway_port, &slice.function));
+        let taken: BTreeMap<u16, &FunctionId> = written
+            .chain(chosen)
+            .filter(|(port, _)| range.contains(port))
+            .collect();
         // A namespace never takes more than it leaves free for others.
-        let used = taken.values().filter(|owner| owner.namespace == id.namespace).count();
+        let used = taken
+            .values()
+            .filter(|owner| owner.namespace == id.namespace)
+            .count();
         if self.cluster.namespaces().count() > 1 && used >= range.len() - taken.len() {
             return None;
         }
-        // By a hash, so that a port which a slow proxy still uses is rarely given to another function.
-        let first = usize::try_from(stable_hash(&[id.to_string().as_bytes()]) % range.len() as u64).ok()?;
-        range.clone().cycle().skip(first).take(range.len()).find(|port| !taken.contains_key(port))
+        // By a hash, so that a port which a slow proxy still uses is rarely given to another
+        // function.
+        let first =
+            usize::try_from(stable_hash(&[id.to_string().as_bytes()]) % range.len() as u64).ok()?;
+        range
+            .clone()
+            .cycle()
+            .skip(first)
+            .take(range.len())
+            .find(|port| !taken.contains_key(port))
     }
 
     fn lack_of_agents(&self) -> Option<String> {
         match self.cluster.table.agents.coverage(Tick::of(clock::now())) {
-            (0, _) => Some("no node agent reports; install the agents, or use a Service without a selector".to_owned()),
-            (reporting, expected) => {
-                (reporting < expected).then(|| format!("only {reporting} of {expected} node agents report"))
-            }
+            (0, _) => Some(
+                "no node agent reports; install the agents, or use a Service without a selector"
+                    .to_owned(),
+            ),
+            (reporting, expected) => (reporting < expected)
+                .then(|| format!("only {reporting} of {expected} node agents report")),
         }
     }
 }
@@ -335,16 +447,35 @@ impl SwitchedFunction {
         lack_of_agents: Option<String>,
     ) -> FunctionServices {
         let now = clock::now();
-        let closing =
-            self.slices.values().find_map(|it| if let SliceMode::Closing(id) = it.mode { Some(id) } else { None });
-        self.closing = closing.map(|id| self.closing.filter(|(known, _)| *known == id).unwrap_or((id, now)));
+        let closing = self.slices.values().find_map(|it| {
+            if let SliceMode::Closing(id) = it.mode {
+                Some(id)
+            } else {
+                None
+            }
+        });
+        self.closing = closing.map(|id| {
+            self.closing
+                .filter(|(known, _)| *known == id)
+                .unwrap_or((id, now))
+        });
         let status = |route: &ServiceRoute| {
-            let slice = self.slices.values().find(|slice| slice.service == route.service);
+            let slice = self
+                .slices
+                .values()
+                .find(|slice| slice.service == route.service);
             let (state, reason) = match (&route.port, slice) {
                 (Err(reason), _) => (ServiceState::NotUsed, (*reason).to_owned()),
                 (Ok(_), None) => {
-                    let error = self.write_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-                    (ServiceState::NotUsed, format!("its EndpointSlice is not written yet{error}"))
+                    let error = self
+                        .write_error
+                        .as_ref()
+                        .map(|error| format!(": {error}"))
+                        .unwrap_or_default();
+                    (
+                        ServiceState::NotUsed,
+                        format!("its EndpointSlice is not written yet{error}"),
+                    )
                 }
                 (Ok(_), Some(slice)) => (state_of(slice, function), route.describe_other_ports()),
             };
@@ -356,27 +487,55 @@ impl SwitchedFunction {
             }
         };
         let all: Vec<_> = routes.iter().map(status).collect();
-        let selecting = || routes.iter().zip(&all).filter(|(route, _)| route.pod_port.is_some());
-        let describe =
-            |(_, status): (_, &ServiceStatus)| format!("the Service {} is not used: {}", status.name, status.reason);
-        let unusable = selecting().next().filter(|_| selecting().all(|(route, _)| route.port.is_err())).map(describe);
-        let unwritten =
-            selecting().find(|(route, it)| route.port.is_ok() && it.state == ServiceState::NotUsed).map(describe);
-        let no_service = routes.is_empty().then(|| "no Service selects the function's pods".to_owned());
-        let uncounted = function.live.direct.counted_until(&function.pods, Tick::of(now)).err().map(not_counted);
-        let unobserved = lack_of_agents.or(uncounted).filter(|_| selecting().next().is_some());
+        let selecting = || {
+            routes
+                .iter()
+                .zip(&all)
+                .filter(|(route, _)| route.pod_port.is_some())
+        };
+        let describe = |(_, status): (_, &ServiceStatus)| {
+            format!("the Service {} is not used: {}", status.name, status.reason)
+        };
+        let unusable = selecting()
+            .next()
+            .filter(|_| selecting().all(|(route, _)| route.port.is_err()))
+            .map(describe);
+        let unwritten = selecting()
+            .find(|(route, it)| route.port.is_ok() && it.state == ServiceState::NotUsed)
+            .map(describe);
+        let no_service = routes
+            .is_empty()
+            .then(|| "no Service selects the function's pods".to_owned());
+        let uncounted = function
+            .live
+            .direct
+            .counted_until(&function.pods, Tick::of(now))
+            .err()
+            .map(not_counted);
+        let unobserved = lack_of_agents
+            .or(uncounted)
+            .filter(|_| selecting().next().is_some());
         let cannot_wake = unusable.is_some();
-        let problem = unusable.or(no_service).filter(|_| function.spec.wakes_on_service);
+        let problem = unusable
+            .or(no_service)
+            .filter(|_| function.spec.wakes_on_service);
         FunctionServices {
-            obstacle: problem.is_some().then(|| "no Service can wake it".to_owned()).or(unwritten).or(unobserved),
+            obstacle: problem
+                .is_some()
+                .then(|| "no Service can wake it".to_owned())
+                .or(unwritten)
+                .or(unobserved),
             problem,
             cannot_wake,
-            holds_requests: self.closing.is_some_and(|(_, since)| now < since + HOLD_MAX),
+            holds_requests: self
+                .closing
+                .is_some_and(|(_, since)| now < since + HOLD_MAX),
             all,
         }
     }
 
-    /// Steps the switch, and answers the scaler's request to stop the last pod once that is decided.
+    /// Steps the switch, and answers the scaler's request to stop the last pod once that is
+    /// decided.
     fn advance(&mut self, cluster: &KubeCluster, function: &Function, services: &FunctionServices) {
         let (id, live, tick) = (&function.id, &function.live, Tick::of(clock::now()));
         let time = |tick: Tick| Duration::from_millis(tick.0);
@@ -385,12 +544,26 @@ impl SwitchedFunction {
         } else if !services.is_switched() {
             cluster.switches.answer(id, Ok(()));
         }
-        let switched = || self.slices.values().filter(|slice| slice.pod_port.is_some());
-        let stop = cluster.switches.stops.lock().get(id).map(|request| request.id).filter(|_| services.is_switched());
+        let switched = || {
+            self.slices
+                .values()
+                .filter(|slice| slice.pod_port.is_some())
+        };
+        let stop = cluster
+            .switches
+            .stops
+            .lock()
+            .get(id)
+            .map(|request| request.id)
+            .filter(|_| services.is_switched());
         let reported_at = stop.map(|closing| {
-            let confirmed = cluster.table.agents.confirmation(closing, switched().count(), tick);
-            let confirmed =
-                confirmed.map_err(|node| format!("the agent of node {node} has not confirmed the redirect"))?;
+            let confirmed = cluster
+                .table
+                .agents
+                .confirmation(closing, switched().count(), tick);
+            let confirmed = confirmed.map_err(|node| {
+                format!("the agent of node {node} has not confirmed the redirect")
+            })?;
             let counted = live.direct.counted_until(&function.pods, tick);
             Ok::<_, String>(confirmed.min(counted.map_err(not_counted)?))
         });
@@ -399,18 +572,31 @@ impl SwitchedFunction {
             has_replicas: function.replicas_requested > 0,
             has_ready_pod: cluster.index().has_service_endpoint(id),
             stop,
-            used_at: time(if live.is_busy() || live.is_needed.load(Ordering::Relaxed) {
-                tick
-            } else {
-                live.last_call()
-            }),
+            used_at: time(
+                if live.is_busy() || live.is_needed.load(Ordering::Relaxed) {
+                    tick
+                } else {
+                    live.last_call()
+                },
+            ),
             reported_at: reported_at.clone().and_then(Result::ok).map(time),
         };
-        let recorded = switched().next().map_or(SliceMode::Standby, |slice| slice.mode);
-        let Some(outcome) = self.switch.get_or_insert(Switch::resume(recorded, input.now)).step(&input) else { return };
+        let recorded = switched()
+            .next()
+            .map_or(SliceMode::Standby, |slice| slice.mode);
+        let Some(outcome) = self
+            .switch
+            .get_or_insert(Switch::resume(recorded, input.now))
+            .step(&input)
+        else {
+            return;
+        };
         live.direct.closings[outcome as usize].fetch_add(1, Ordering::Relaxed);
-        let missing =
-            || reported_at.and_then(Result::err).unwrap_or_else(|| "a node agent reports too late".to_owned());
+        let missing = || {
+            reported_at
+                .and_then(Result::err)
+                .unwrap_or_else(|| "a node agent reports too late".to_owned())
+        };
         let answer = match outcome {
             ClosingOutcome::Done => Ok(()),
             ClosingOutcome::Called => Err(ScaleError::Outdated),
@@ -427,7 +613,11 @@ impl SwitchedFunction {
         (gateways, is_ipv6): &ReadyGateways,
     ) -> Vec<ServiceSlice> {
         let slice = |route: &ServiceRoute| {
-            let mode = if route.pod_port.is_some() { self.switch?.mode() } else { SliceMode::Active };
+            let mode = if route.pod_port.is_some() {
+                self.switch?.mode()
+            } else {
+                SliceMode::Active
+            };
             Some(ServiceSlice {
                 function: id.clone(),
                 service: route.service.clone(),
@@ -437,27 +627,44 @@ impl SwitchedFunction {
                 is_ipv6: *is_ipv6,
                 gateways: gateways.clone(),
                 // Only endpoints record that a slice is active.
-                mode: if gateways.is_empty() { SliceMode::Standby } else { mode },
+                mode: if gateways.is_empty() {
+                    SliceMode::Standby
+                } else {
+                    mode
+                },
             })
         };
         routes.iter().filter_map(slice).collect()
     }
 
     fn has(&self, wanted: &[ServiceSlice]) -> bool {
-        wanted.len() == self.slices.len() && self.slices.values().all(|slice| wanted.contains(slice))
+        wanted.len() == self.slices.len()
+            && self.slices.values().all(|slice| wanted.contains(slice))
     }
 
     /// Starts a write, unless one is in flight or the same one has just ended.
     fn write(&mut self, id: &FunctionId, wanted: Vec<ServiceSlice>) -> Option<SliceWrite> {
         match &self.written {
             Some((_, None)) => return None,
-            Some((last, Some(at))) if *last == wanted && clock::now() < *at + REWRITE_DELAY => return None,
+            Some((last, Some(at))) if *last == wanted && clock::now() < *at + REWRITE_DELAY => {
+                return None;
+            }
             _ => {}
         }
-        let is_surplus = |slice: &&ServiceSlice| wanted.iter().all(|it| it.service != slice.service);
-        let delete = self.slices.values().filter(is_surplus).map(|slice| slice.service.clone()).collect();
+        let is_surplus =
+            |slice: &&ServiceSlice| wanted.iter().all(|it| it.service != slice.service);
+        let delete = self
+            .slices
+            .values()
+            .filter(is_surplus)
+            .map(|slice| slice.service.clone())
+            .collect();
         self.written = Some((wanted.clone(), None));
-        Some(SliceWrite { function: id.clone(), apply: wanted, delete })
+        Some(SliceWrite {
+            function: id.clone(),
+            apply: wanted,
+            delete,
+        })
     }
 }
 
@@ -482,22 +689,34 @@ impl SliceWrite {
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), namespace);
         let requests = async {
             for service in &self.delete {
-                slices.delete(&slice::name_for(service), &DeleteParams::default()).await?;
+                slices
+                    .delete(&slice::name_for(service), &DeleteParams::default())
+                    .await?;
             }
             if self.apply.is_empty() {
                 return Ok(());
             }
-            // Read each time: the garbage collector would delete a slice whose owner was created anew.
-            let owner = Api::<RoleBinding>::namespaced(client, namespace).get_metadata(slice::OWNER).await?;
+            // Read each time: the garbage collector would delete a slice whose owner was created
+            // anew.
+            let owner = Api::<RoleBinding>::namespaced(client, namespace)
+                .get_metadata(slice::OWNER)
+                .await?;
             for slice in &self.apply {
                 let patch = Patch::Apply(slice.manifest(&owner.uid().unwrap_or_default()));
                 slices
-                    .patch(&slice::name_for(&slice.service), &PatchParams::apply(FIELD_MANAGER).force(), &patch)
+                    .patch(
+                        &slice::name_for(&slice.service),
+                        &PatchParams::apply(FIELD_MANAGER).force(),
+                        &patch,
+                    )
                     .await?;
             }
             Ok(())
         };
         let result = tokio::time::timeout(WRITE_TIMEOUT, Box::pin(requests)).await;
-        (self.function.clone(), result.unwrap_or_else(|elapsed| Err(kube::Error::Service(elapsed.into()))))
+        (
+            self.function.clone(),
+            result.unwrap_or_else(|elapsed| Err(kube::Error::Service(elapsed.into()))),
+        )
     }
 }

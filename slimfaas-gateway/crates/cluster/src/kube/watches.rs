@@ -1,4 +1,5 @@
-//! The watches of one namespace as a stream of changes: lists once, then watches, with bookmarks and backoff.
+//! The watches of one namespace as a stream of changes: lists once, then watches, with bookmarks
+//! and backoff.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -21,11 +22,12 @@ use super::pod::PodFacts;
 use super::services::ServiceFacts;
 use super::workload::Workload;
 
-/// Objects per page of a list; bounds the memory of a list whose objects have 256 KiB of annotations each.
+/// Objects per page of a list; bounds the memory of a list whose objects have 256 KiB of
+/// annotations each.
 const PAGE_SIZE: u32 = 32;
 
-/// Seconds until the server ends a watch, which is then resumed. A connection that died silently is noticed after this
-/// time, so it is shorter than the usual 290.
+/// Seconds until the server ends a watch, which is then resumed. A connection that died silently is
+/// noticed after this time, so it is shorter than the usual 290.
 const WATCH_SECONDS: u32 = 90;
 
 /// A change of the cluster, or of a watch.
@@ -54,8 +56,13 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Deployments, Self::StatefulSets, Self::Pods, Self::Autoscalers, Self::Services];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Deployments,
+        Self::StatefulSets,
+        Self::Pods,
+        Self::Autoscalers,
+        Self::Services,
+    ];
 
     pub(super) fn as_str(self) -> &'static str {
         match self {
@@ -73,15 +80,25 @@ pub(super) type Changes = Pin<Box<dyn Stream<Item = Change> + Send>>;
 /// Returns an endless stream of the changes in a namespace.
 pub(super) fn of_namespace(client: &Client, namespace: &str) -> Changes {
     let deployments = follow(
-        watch(Api::<Deployment>::namespaced(client.clone(), namespace), config()),
+        watch(
+            Api::<Deployment>::namespaced(client.clone(), namespace),
+            config(),
+        ),
         Kind::Deployments,
-        |object| Workload::of_deployment(object).map(|workload| Change::Workload(Box::new(workload))),
+        |object| {
+            Workload::of_deployment(object).map(|workload| Change::Workload(Box::new(workload)))
+        },
         Change::WorkloadGone,
     );
     let stateful_sets = follow(
-        watch(Api::<StatefulSet>::namespaced(client.clone(), namespace), config()),
+        watch(
+            Api::<StatefulSet>::namespaced(client.clone(), namespace),
+            config(),
+        ),
         Kind::StatefulSets,
-        |object| Workload::of_stateful_set(object).map(|workload| Change::Workload(Box::new(workload))),
+        |object| {
+            Workload::of_stateful_set(object).map(|workload| Change::Workload(Box::new(workload)))
+        },
         Change::WorkloadGone,
     );
     let pods = follow(
@@ -91,13 +108,19 @@ pub(super) fn of_namespace(client: &Client, namespace: &str) -> Changes {
         Change::PodGone,
     );
     let autoscalers = follow(
-        watch(Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), namespace), config()),
+        watch(
+            Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), namespace),
+            config(),
+        ),
         Kind::Autoscalers,
         |object| AutoscalerFacts::of(object).map(|facts| Change::Autoscaler(Box::new(facts))),
         Change::AutoscalerGone,
     );
     let services = follow(
-        watch(Api::<Service>::namespaced(client.clone(), namespace), config()),
+        watch(
+            Api::<Service>::namespaced(client.clone(), namespace),
+            config(),
+        ),
         Kind::Services,
         |object| ServiceFacts::of(object).map(|facts| Change::Service(Box::new(facts))),
         Change::ServiceGone,
@@ -105,21 +128,26 @@ pub(super) fn of_namespace(client: &Client, namespace: &str) -> Changes {
     stream::select_all([deployments, stateful_sets, pods, autoscalers, services]).boxed()
 }
 
-/// Watches the Events of a namespace that explain failed starts. `Pulling` is the first sign that a pod's volumes and
-/// sandbox work, and supersedes warnings about them.
+/// Watches the Events of a namespace that explain failed starts. `Pulling` is the first sign that a
+/// pod's volumes and sandbox work, and supersedes warnings about them.
 pub(super) fn start_events(
     client: &Client,
     namespace: &str,
 ) -> stream::BoxStream<'static, Result<StartEvent, WatchNotice>> {
     let select = |fields: &str| {
-        let events = watch(Api::namespaced(client.clone(), namespace), config().fields(fields));
+        let events = watch(
+            Api::namespaced(client.clone(), namespace),
+            config().fields(fields),
+        );
         into_changes(events, |event| StartEvent::of(event).map(Ok), Err)
     };
     stream::select(select("type=Warning"), select("reason=Pulling")).boxed()
 }
 
 pub(super) fn config() -> watcher::Config {
-    watcher::Config::default().page_size(PAGE_SIZE).timeout(WATCH_SECONDS)
+    watcher::Config::default()
+        .page_size(PAGE_SIZE)
+        .timeout(WATCH_SECONDS)
 }
 
 /// A watch event that carries no object.
@@ -147,7 +175,8 @@ where
     })
 }
 
-/// Converts a watch to a stream of changes. Objects that are missing from a relist are reported as gone.
+/// Converts a watch to a stream of changes. Objects that are missing from a relist are reported as
+/// gone.
 pub(super) fn into_changes<K, C>(
     events: impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
     read: impl Fn(K) -> Option<C> + Send + 'static,
@@ -166,7 +195,9 @@ where
                 Vec::new()
             }
             Ok(Event::InitApply(object) | Event::Apply(object)) => {
-                let Some(uid) = object.uid().map(Uid::from) else { return stream::iter(Vec::new()) };
+                let Some(uid) = object.uid().map(Uid::from) else {
+                    return stream::iter(Vec::new());
+                };
                 match read(object) {
                     Some(change) => {
                         listing.has(uid);
@@ -178,7 +209,10 @@ where
             }
             Ok(Event::Delete(object)) => {
                 let uid = object.uid().map(Uid::from);
-                uid.and_then(|uid| listing.lost(&uid)).map(gone).into_iter().collect()
+                uid.and_then(|uid| listing.lost(&uid))
+                    .map(gone)
+                    .into_iter()
+                    .collect()
             }
             Ok(Event::InitDone) => {
                 let left = listing.end().into_iter().map(gone);

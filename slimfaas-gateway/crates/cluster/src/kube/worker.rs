@@ -1,4 +1,5 @@
-//! The task that applies what watches and probes report to the table, and reports dependencies and peers.
+//! The task that applies what watches and probes report to the table, and reports dependencies and
+//! peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,8 +27,8 @@ use super::store_record::StoreLease;
 use super::watches::{self, Change, Kind, WatchNotice};
 use super::{KubeCluster, Uid};
 
-/// Changes that are applied together, so that a first list costs a few views of the table instead of one for each
-/// object.
+/// Changes that are applied together, so that a first list costs a few views of the table instead
+/// of one for each object.
 const BATCH: usize = 512;
 
 /// The Lease's name where the gateway is not run by a workload.
@@ -59,11 +60,14 @@ struct RunningProbe {
 }
 
 impl KubeCluster {
-    /// Watches the cluster until `end`, and drops `listed` once the initial lists are complete. Call it only once.
+    /// Watches the cluster until `end`, and drops `listed` once the initial lists are complete.
+    /// Call it only once.
     pub async fn run(self: Arc<Self>, listed: ReadinessBlocker, end: drain::Watch) {
         let namespaces: Vec<&str> = self.namespaces().collect();
         let numbered = |(number, namespace): (usize, &&str)| {
-            watches::of_namespace(&self.client, namespace).map(move |change| (number, change)).boxed()
+            watches::of_namespace(&self.client, namespace)
+                .map(move |change| (number, change))
+                .boxed()
         };
         let changes = stream::select_all(namespaces.iter().enumerate().map(numbered));
         let mut changes = changes.ready_chunks(BATCH);
@@ -83,12 +87,22 @@ impl KubeCluster {
             resizer: Resizer::default(),
             end: end.clone(),
         };
-        worker.tasks.spawn(Arc::clone(&self).watch_jobs(end.clone()));
-        worker.tasks.spawn(Arc::clone(&self).watch_start_events(end.clone()));
+        worker
+            .tasks
+            .spawn(Arc::clone(&self).watch_jobs(end.clone()));
+        worker
+            .tasks
+            .spawn(Arc::clone(&self).watch_start_events(end.clone()));
         if self.options.shares_key {
             let (client, namespace) = (self.client.clone(), self.options.namespace.clone());
             let keys = self.peer_keys.clone();
-            worker.tasks.spawn(peer_key::share(client, namespace, self.permissions.clone(), keys, end.clone()));
+            worker.tasks.spawn(peer_key::share(
+                client,
+                namespace,
+                self.permissions.clone(),
+                keys,
+                end.clone(),
+            ));
         }
         let (mut end, mut leads) = (end, self.leads());
         let mut resize = tokio::time::interval(resizer::PERIOD);
@@ -116,9 +130,13 @@ impl KubeCluster {
         while worker.tasks.join_next().await.is_some() {}
     }
 
-    /// Keeps the Events in the index current until `end`. Functions are served even without permission to list them.
+    /// Keeps the Events in the index current until `end`. Functions are served even without
+    /// permission to list them.
     async fn watch_start_events(self: Arc<Self>, mut end: drain::Watch) {
-        let mut changes = stream::select_all(self.namespaces().map(|name| watches::start_events(&self.client, name)));
+        let mut changes = stream::select_all(
+            self.namespaces()
+                .map(|name| watches::start_events(&self.client, name)),
+        );
         loop {
             let change = tokio::select! {
                 biased;
@@ -140,8 +158,15 @@ impl KubeCluster {
     }
 
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
-        let others = self.options.other_namespaces.iter().filter(|other| **other != self.options.namespace);
-        [&self.options.namespace].into_iter().chain(others).map(String::as_str)
+        let others = self
+            .options
+            .other_namespaces
+            .iter()
+            .filter(|other| **other != self.options.namespace);
+        [&self.options.namespace]
+            .into_iter()
+            .chain(others)
+            .map(String::as_str)
     }
 }
 
@@ -165,18 +190,21 @@ impl KubeWorker {
                         );
                     }
                     if kind == Kind::Autoscalers || (kind == Kind::Services && is_denied) {
-                        // Functions are served even without permission to list autoscalers or Services.
+                        // Functions are served even without permission to list autoscalers or
+                        // Services.
                         self.awaited.remove(&(number, kind));
                         self.note_listing(number, kind, false);
                     }
                     Affected::default()
                 }
                 Change::Autoscaler(facts) => {
-                    self.unpublished.extend(self.cluster.index().put_autoscaler(*facts));
+                    self.unpublished
+                        .extend(self.cluster.index().put_autoscaler(*facts));
                     Affected::default()
                 }
                 Change::AutoscalerGone(uid) => {
-                    self.unpublished.extend(self.cluster.index().remove_autoscaler(&uid));
+                    self.unpublished
+                        .extend(self.cluster.index().remove_autoscaler(&uid));
                     Affected::default()
                 }
                 change => self.index(change),
@@ -197,14 +225,20 @@ impl KubeWorker {
             self.publish_desired();
         }
         if let Some(blocker) = self.blocker.take() {
-            tracing::info!(functions = self.cluster.table.view().iter().count(), "listed all workloads and pods");
+            tracing::info!(
+                functions = self.cluster.table.view().iter().count(),
+                "listed all workloads and pods"
+            );
             self.contend_for_lease();
             self.follow_store_record();
             self.cluster.listed.send_replace(true);
-            self.tasks.spawn(Arc::clone(&self.cluster).run_switches(blocker, self.end.clone()));
+            self.tasks
+                .spawn(Arc::clone(&self.cluster).run_switches(blocker, self.end.clone()));
         }
         if dependency {
-            self.cluster.dependencies.send_modify(|generation| *generation += 1);
+            self.cluster
+                .dependencies
+                .send_modify(|generation| *generation += 1);
         }
     }
 
@@ -216,16 +250,18 @@ impl KubeWorker {
             Change::Pod(facts) => index.put_pod(*facts),
             Change::PodGone(uid) => index.remove_pod(&uid),
             Change::Service(facts) => {
-                self.unpublished.extend(index.set_service(&Uid::clone(&facts.uid), Some(*facts)));
+                self.unpublished
+                    .extend(index.set_service(&Uid::clone(&facts.uid), Some(*facts)));
                 Affected::default()
             }
             Change::ServiceGone(uid) => {
                 self.unpublished.extend(index.set_service(&uid, None));
                 Affected::default()
             }
-            Change::Listed(_) | Change::Failed(..) | Change::Autoscaler(_) | Change::AutoscalerGone(_) => {
-                Affected::default()
-            }
+            Change::Listed(_)
+            | Change::Failed(..)
+            | Change::Autoscaler(_)
+            | Change::AutoscalerGone(_) => Affected::default(),
         }
     }
 
@@ -271,7 +307,10 @@ impl KubeWorker {
             self.reconcile_probes(id, wanted);
         }
         if *self.cluster.leads.borrow() {
-            functions.iter().chain(&contested).for_each(|id| self.announce_problems(id));
+            functions
+                .iter()
+                .chain(&contested)
+                .for_each(|id| self.announce_problems(id));
         }
     }
 
@@ -282,14 +321,21 @@ impl KubeWorker {
         for pod in wanted {
             let uid = Uid::clone(&pod.uid);
             let is_running = former.get(&uid).is_some_and(|former| former.target == pod);
-            let same = if is_running { former.remove(&uid) } else { None };
+            let same = if is_running {
+                former.remove(&uid)
+            } else {
+                None
+            };
             let entry = same.unwrap_or_else(|| {
                 let (probe_results, about) = (self.probe_results.clone(), Uid::clone(&uid));
                 let found = move |result| {
                     // An error means that the worker has ended.
                     let _sent = probe_results.send((Uid::clone(&about), result)).is_ok();
                 };
-                RunningProbe { target: pod.clone(), task: self.probes.spawn(readiness::probe_pod(pod, found)) }
+                RunningProbe {
+                    target: pod.clone(),
+                    task: self.probes.spawn(readiness::probe_pod(pod, found)),
+                }
             });
             probing.insert(uid, entry);
         }
@@ -301,16 +347,26 @@ impl KubeWorker {
 
     /// Tells the switches whether the Services of the namespace with this `number` are known.
     fn note_listing(&self, number: usize, kind: Kind, is_listed: bool) {
-        if let Some(namespace) = self.cluster.namespaces().nth(number).filter(|_| kind == Kind::Services) {
+        if let Some(namespace) = self
+            .cluster
+            .namespaces()
+            .nth(number)
+            .filter(|_| kind == Kind::Services)
+        {
             let mut unlisted = self.cluster.switches.unlisted.lock();
-            _ = if is_listed { unlisted.remove(namespace) } else { unlisted.insert(namespace.to_owned()) };
+            _ = if is_listed {
+                unlisted.remove(namespace)
+            } else {
+                unlisted.insert(namespace.to_owned())
+            };
         }
     }
 
     fn leadership_changed(&mut self) {
         self.cluster.switches.changed(self.cluster.index().ids());
         if *self.cluster.leads.borrow() {
-            // Also problems that the previous leader has announced: the API server keeps Events for an hour only.
+            // Also problems that the previous leader has announced: the API server keeps Events for
+            // an hour only.
             let ids = self.cluster.index().ids();
             ids.iter().for_each(|id| self.announce_problems(id));
         } else {
@@ -322,13 +378,21 @@ impl KubeWorker {
         let host_problems = self.cluster.table.host_problems(id);
         let index = self.cluster.index();
         for (workload, mut problems) in index.problems(id) {
-            if index.function_workload(id).is_some_and(|chosen| chosen.uid == workload.uid) {
+            if index
+                .function_workload(id)
+                .is_some_and(|chosen| chosen.uid == workload.uid)
+            {
                 problems.extend_from_slice(&host_problems);
             }
-            let former = self.announced.insert(Uid::clone(&workload.uid), problems.clone()).unwrap_or_default();
+            let former = self
+                .announced
+                .insert(Uid::clone(&workload.uid), problems.clone())
+                .unwrap_or_default();
             for problem in problems.iter().filter(|problem| !former.contains(problem)) {
                 tracing::warn!(function = %id, key = problem.key, "{}", problem.message);
-                self.cluster.event_sender.problem(workload.reference(), problem);
+                self.cluster
+                    .event_sender
+                    .problem(workload.reference(), problem);
             }
         }
     }
@@ -339,22 +403,34 @@ impl KubeWorker {
         let mut own = self.cluster.own_workload();
         if own.is_none() {
             // Cached, since the lookup scans all pods.
-            *own = index.owner_of_pod(&options.namespace, &options.pod_name).cloned();
+            *own = index
+                .owner_of_pod(&options.namespace, &options.pod_name)
+                .cloned();
         }
         let Some(workload) = own.clone() else { return };
         drop(own);
         // Also terminating pods: they still work on requests.
-        let others =
-            index.owned_by(&workload).filter(|pod| *pod.name != *options.pod_name && pod.stage != Stage::Ended);
+        let others = index
+            .owned_by(&workload)
+            .filter(|pod| *pod.name != *options.pod_name && pod.stage != Stage::Ended);
         let peer = |pod: &super::pod::PodFacts| {
             let runs = matches!(pod.stage, Stage::Running | Stage::Terminating);
-            let address = pod.ip.filter(|_| runs).map_or(NOWHERE, |ip| SocketAddr::new(ip, options.peer_port));
-            Peer { name: Arc::clone(&pod.name), address, ready: pod.ready && pod.can_serve() }
+            let address = pod
+                .ip
+                .filter(|_| runs)
+                .map_or(NOWHERE, |ip| SocketAddr::new(ip, options.peer_port));
+            Peer {
+                name: Arc::clone(&pod.name),
+                address,
+                ready: pod.ready && pod.can_serve(),
+            }
         };
         let mut peers: Vec<Peer> = others.map(peer).collect();
         peers.sort_by(|one, other| one.name.cmp(&other.name));
         let alone = peers.is_empty();
-        self.cluster.alone.send_if_modified(|known| std::mem::replace(known, alone) != alone);
+        self.cluster
+            .alone
+            .send_if_modified(|known| std::mem::replace(known, alone) != alone);
         self.cluster.peers.send_if_modified(|known| {
             let changed = **known != *peers;
             if changed {
@@ -364,9 +440,12 @@ impl KubeWorker {
         });
     }
 
-    /// Publishes which gateways should exist: only a scale-down of the gateway's own workload removes one.
+    /// Publishes which gateways should exist: only a scale-down of the gateway's own workload
+    /// removes one.
     fn publish_desired(&self) {
-        let Some(workload) = self.cluster.own_workload().clone() else { return };
+        let Some(workload) = self.cluster.own_workload().clone() else {
+            return;
+        };
         let mut desired = self.cluster.index().desired_pods(&workload);
         self.cluster.desired.send_if_modified(|known| {
             (desired.are_ephemeral, desired.store) = (known.are_ephemeral, known.store.clone());
@@ -376,24 +455,37 @@ impl KubeWorker {
         });
     }
 
-    /// Starts to read and write the record of the store. Only the pods of a StatefulSet return to their volumes.
+    /// Starts to read and write the record of the store. Only the pods of a StatefulSet return to
+    /// their volumes.
     fn follow_store_record(&mut self) {
         let cluster = &self.cluster;
-        let Some(own) = cluster.own_workload().clone().filter(|own| &*own.kind == "StatefulSet") else { return };
-        cluster.desired.send_modify(|desired| desired.store = RecordedStore::Unknown);
+        let Some(own) = cluster
+            .own_workload()
+            .clone()
+            .filter(|own| &*own.kind == "StatefulSet")
+        else {
+            return;
+        };
+        cluster
+            .desired
+            .send_modify(|desired| desired.store = RecordedStore::Unknown);
         let lease = StoreLease {
             api: kube::Api::namespaced(cluster.client.clone(), &own.namespace),
             name: format!("{}-store", own.name),
             led: cluster.led_store.subscribe(),
             desired: cluster.desired.clone(),
         };
-        self.tasks.spawn(lease.run(cluster.permissions.clone(), self.end.clone()));
+        self.tasks
+            .spawn(lease.run(cluster.permissions.clone(), self.end.clone()));
     }
 
     fn contend_for_lease(&mut self) {
         let cluster = &self.cluster;
         let options = &cluster.options;
-        let lease = cluster.own_workload().as_ref().map_or(LEASE.to_owned(), |own| own.name.to_string());
+        let lease = cluster
+            .own_workload()
+            .as_ref()
+            .map_or(LEASE.to_owned(), |own| own.name.to_string());
         let candidate = LeaseCandidate {
             namespace: options.namespace.clone(),
             lease,
@@ -402,19 +494,33 @@ impl KubeWorker {
         };
         let leads = cluster.leads.clone();
         let permissions = cluster.permissions.clone();
-        self.tasks.spawn(lease::run(cluster.client.clone(), candidate, permissions, leads, self.end.clone()));
+        self.tasks.spawn(lease::run(
+            cluster.client.clone(),
+            candidate,
+            permissions,
+            leads,
+            self.end.clone(),
+        ));
         let event_queue = cluster.event_queue.lock().take();
         if let Some(event_queue) = event_queue {
             let instance = options.pod_name.clone();
             let permissions = cluster.permissions.clone();
-            self.tasks.spawn(event_queue.run(cluster.client.clone(), instance, permissions, self.end.clone()));
+            self.tasks.spawn(event_queue.run(
+                cluster.client.clone(),
+                instance,
+                permissions,
+                self.end.clone(),
+            ));
         }
     }
 }
 
 /// The ordinal of a StatefulSet's pod; 0 for other pods.
 fn ordinal(pod_name: &str) -> u32 {
-    pod_name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
+    pod_name
+        .rsplit_once('-')
+        .and_then(|(_, number)| number.parse().ok())
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -423,6 +529,14 @@ mod tests {
 
     #[test]
     fn ordinals_of_pods() {
-        assert_eq!([ordinal("slimfaas-0"), ordinal("slimfaas-12"), ordinal("laptop"), ordinal("a-b")], [0, 12, 0, 0]);
+        assert_eq!(
+            [
+                ordinal("slimfaas-0"),
+                ordinal("slimfaas-12"),
+                ordinal("laptop"),
+                ordinal("a-b")
+            ],
+            [0, 12, 0, 0]
+        );
     }
 }

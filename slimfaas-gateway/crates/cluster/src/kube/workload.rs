@@ -44,7 +44,8 @@ pub(super) struct Workload {
     first_ordinal: u32,
     /// Labels of the pod template, by which Services select the workload.
     pub(super) labels: BTreeMap<String, String>,
-    /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a function.
+    /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a
+    /// function.
     pub(super) function: Option<FunctionParts>,
 }
 
@@ -66,16 +67,38 @@ impl Workload {
         let failure = deployment_failure(&object);
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
-        let workload = Self::new(object.metadata, WorkloadKind::Deployment, spec.replicas, ready, &spec.template)?;
-        Some(Self { failure, can_surge: spec.strategy.is_none_or(can_surge), ..workload })
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::Deployment,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        Some(Self {
+            failure,
+            can_surge: spec.strategy.is_none_or(can_surge),
+            ..workload
+        })
     }
 
     pub(super) fn of_stateful_set(object: StatefulSet) -> Option<Self> {
         let spec = object.spec?;
         let ready = object.status.and_then(|status| status.ready_replicas);
-        let workload = Self::new(object.metadata, WorkloadKind::StatefulSet, spec.replicas, ready, &spec.template)?;
-        let first_ordinal = spec.ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0);
-        Some(Self { first_ordinal: u32::try_from(first_ordinal).unwrap_or(0), ..workload })
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::StatefulSet,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        let first_ordinal = spec
+            .ordinals
+            .and_then(|ordinals| ordinals.start)
+            .unwrap_or(0);
+        Some(Self {
+            first_ordinal: u32::try_from(first_ordinal).unwrap_or(0),
+            ..workload
+        })
     }
 
     fn new(
@@ -93,23 +116,33 @@ impl Workload {
             uid: metadata.uid?.into(),
             id,
             kind,
-            created: metadata.creation_timestamp.map_or(0, |time| time.0.as_second()),
+            created: metadata
+                .creation_timestamp
+                .map_or(0, |time| time.0.as_second()),
             generation: metadata.generation,
-            replicas_manager: metadata.managed_fields.as_deref().and_then(replicas_manager),
+            replicas_manager: metadata
+                .managed_fields
+                .as_deref()
+                .and_then(replicas_manager),
             // The API server's default.
             replicas_requested: u32::try_from(replicas.unwrap_or(1)).unwrap_or(0),
             replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
             failure: None,
             can_surge: false,
             first_ordinal: 0,
-            labels: template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default(),
+            labels: template
+                .metadata
+                .as_ref()
+                .and_then(|metadata| metadata.labels.clone())
+                .unwrap_or_default(),
             function: function_parts(template),
         })
     }
 
     /// The names of the pods that a StatefulSet asks for.
     pub(super) fn pod_names(&self) -> impl Iterator<Item = Arc<str>> {
-        let ordinals = self.first_ordinal..self.first_ordinal.saturating_add(self.replicas_requested);
+        let ordinals =
+            self.first_ordinal..self.first_ordinal.saturating_add(self.replicas_requested);
         ordinals.map(|ordinal| format!("{}-{ordinal}", self.id.name).into())
     }
 
@@ -121,12 +154,20 @@ impl Workload {
     /// The owner that its pods refer to.
     pub(super) fn as_owner(&self) -> PodOwner {
         let FunctionId { namespace, name } = self.id.clone();
-        PodOwner { namespace, kind: self.kind.as_str().into(), name }
+        PodOwner {
+            namespace,
+            kind: self.kind.as_str().into(),
+            name,
+        }
     }
 
     /// Returns the sort key among workloads with the same name; the lowest one is the function.
     pub(super) fn precedence(&self) -> (i64, bool, &str) {
-        (self.created, self.kind == WorkloadKind::StatefulSet, &self.uid)
+        (
+            self.created,
+            self.kind == WorkloadKind::StatefulSet,
+            &self.uid,
+        )
     }
 
     /// Returns the object reference for Events about this workload.
@@ -151,7 +192,9 @@ fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
     let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
     Some(FunctionParts {
         annotations: annotations::relevant(annotations),
-        ports: spec.map(|spec| PodPorts::of(spec, annotations)).unwrap_or_default(),
+        ports: spec
+            .map(|spec| PodPorts::of(spec, annotations))
+            .unwrap_or_default(),
         image: image.map(Arc::from),
         resize_obstacle: spec.and_then(requests::template_obstacle),
         requests: spec.map(requests::of_template).unwrap_or_default(),
@@ -169,11 +212,21 @@ fn can_surge(strategy: DeploymentStrategy) -> bool {
 
 fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
     let owns = |entry: &&ManagedFieldsEntry| {
-        entry.fields_v1.as_ref().is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
+        entry
+            .fields_v1
+            .as_ref()
+            .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
     };
-    let owners: Vec<&str> = entries.iter().filter(owns).filter_map(|entry| entry.manager.as_deref()).collect();
+    let owners: Vec<&str> = entries
+        .iter()
+        .filter(owns)
+        .filter_map(|entry| entry.manager.as_deref())
+        .collect();
     // Clients that apply the current value share the ownership without having changed it.
-    owners.first().filter(|_| !owners.contains(&FIELD_MANAGER)).map(|owner| Arc::from(*owner))
+    owners
+        .first()
+        .filter(|_| !owners.contains(&FIELD_MANAGER))
+        .map(|owner| Arc::from(*owner))
 }
 
 #[cfg(test)]
@@ -185,7 +238,10 @@ mod tests {
     #[test]
     fn names_the_other_client_that_owns_the_replicas() {
         let entry = |manager: &str, part: &str| -> ManagedFieldsEntry {
-            serde_json::from_value(json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}})).unwrap()
+            serde_json::from_value(
+                json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}}),
+            )
+            .unwrap()
         };
         let mut entries = vec![entry("kube-controller-manager", "f:status")];
         assert_eq!(replicas_manager(&entries), None);
@@ -197,8 +253,9 @@ mod tests {
 
     #[test]
     fn a_function_is_annotated_on_its_pod_template() {
-        let read =
-            |object: serde_json::Value| Workload::of_deployment(serde_json::from_value(object).expect("a deployment"));
+        let read = |object: serde_json::Value| {
+            Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
+        };
         let template = json!({
             "metadata": {"annotations": {"SlimFaas/Function": "True", "SlimFaas/ReplicasMin": "1", "other": "x"}},
             "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
@@ -210,9 +267,22 @@ mod tests {
         });
         let workload = read(object.clone()).expect("a workload");
         assert_eq!(workload.id, FunctionId::new("demo", "fib"));
-        assert_eq!((workload.created, workload.replicas_requested, workload.replicas_ready), (9, 1, 3));
+        assert_eq!(
+            (
+                workload.created,
+                workload.replicas_requested,
+                workload.replicas_ready
+            ),
+            (9, 1, 3)
+        );
         let function = workload.function.expect("a function");
-        assert_eq!(function.annotations.get("SlimFaas/ReplicasMin").map(String::as_str), Some("1"));
+        assert_eq!(
+            function
+                .annotations
+                .get("SlimFaas/ReplicasMin")
+                .map(String::as_str),
+            Some("1")
+        );
         assert_eq!(function.ports.declared(), [5000]);
 
         // Annotations of the workload itself are ignored, as in SlimFaas (.NET).

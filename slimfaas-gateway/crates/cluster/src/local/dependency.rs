@@ -20,18 +20,25 @@ use super::output::OutputSource;
 use super::process::{SHUTDOWN_TIMEOUT, restart_backoff};
 use super::supervisor::LocalCluster;
 
-/// Startup timeout of a dependency. A database may take long to recover, and is not restarted meanwhile.
+/// Startup timeout of a dependency. A database may take long to recover, and is not restarted
+/// meanwhile.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// Time that a restarted process without a port must run to be ready, so that a crash loop starts no dependents.
+/// Time that a restarted process without a port must run to be ready, so that a crash loop starts
+/// no dependents.
 const RESTART_PROBATION: Duration = Duration::from_secs(1);
 
 enum DependencyEnd {
     Stopped,
-    Exited { ran: Duration, success: bool, status: String },
+    Exited {
+        ran: Duration,
+        success: bool,
+        status: String,
+    },
 }
 
-/// Runs the process, with restarts according to its policy, until `stopping` becomes true or is closed.
+/// Runs the process, with restarts according to its policy, until `stopping` becomes true or is
+/// closed.
 pub(super) async fn run(
     cluster: Arc<LocalCluster>,
     name: String,
@@ -44,9 +51,19 @@ pub(super) async fn run(
     loop {
         let ended = run_once(&cluster, &name, entry, &output, &stopping).await;
         cluster.set_process_ready(&name, false);
-        let DependencyEnd::Exited { ran, success, status } = ended else { return };
+        let DependencyEnd::Exited {
+            ran,
+            success,
+            status,
+        } = ended
+        else {
+            return;
+        };
         let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &status);
-        cluster.process_failures.lock().insert(name.clone(), failure);
+        cluster
+            .process_failures
+            .lock()
+            .insert(name.clone(), failure);
         let again = match entry.restart {
             ProcessRestart::Always => true,
             ProcessRestart::OnFailure => !success,
@@ -89,15 +106,30 @@ async fn run_once(
     let begin = clock::now();
     let fill = Placeholders { port, replica: 0 };
     // Like a pod of the namespace that is not a function.
-    let caller = Caller::Pod { workload: FunctionId::new(cluster.namespace(), name), trust: Trust::Trusted };
-    let mut process = match cluster.launcher.start(&entry.launch, fill, caller, output, Vec::new()) {
+    let caller = Caller::Pod {
+        workload: FunctionId::new(cluster.namespace(), name),
+        trust: Trust::Trusted,
+    };
+    let mut process = match cluster
+        .launcher
+        .start(&entry.launch, fill, caller, output, Vec::new())
+    {
         Ok(process) => process,
         Err(error) => {
             tracing::error!(process = name, program = entry.launch.command[0], %error, "failed to start process");
-            return DependencyEnd::Exited { ran: begin.elapsed(), success: false, status: error.to_string() };
+            return DependencyEnd::Exited {
+                ran: begin.elapsed(),
+                success: false,
+                status: error.to_string(),
+            };
         }
     };
-    tracing::info!(process = name, pid = process.pid().as_raw_nonzero(), port, "process started");
+    tracing::info!(
+        process = name,
+        pid = process.pid().as_raw_nonzero(),
+        port,
+        "process started"
+    );
     tokio::select! {
         biased;
         () = stopped(stopping) => {
@@ -115,7 +147,11 @@ async fn run_once(
 }
 
 /// A process is ready when its port accepts connections, or without a port, when it runs.
-async fn watch_readiness(cluster: &LocalCluster, name: &str, port: Option<u16>) -> std::convert::Infallible {
+async fn watch_readiness(
+    cluster: &LocalCluster,
+    name: &str,
+    port: Option<u16>,
+) -> std::convert::Infallible {
     let mut is_restart = false;
     if let Some(failure) = cluster.process_failures.lock().get_mut(name) {
         // This attempt may succeed.
@@ -124,7 +160,10 @@ async fn watch_readiness(cluster: &LocalCluster, name: &str, port: Option<u16>) 
     }
     if let Some(port) = port {
         let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let policy = StartPolicy { startup_timeout: STARTUP_TIMEOUT, answer_timeout: Duration::from_secs(1) };
+        let policy = StartPolicy {
+            startup_timeout: STARTUP_TIMEOUT,
+            answer_timeout: Duration::from_secs(1),
+        };
         while let Err(error) = probe::wait_ready(&address, &Probe::Tcp, policy).await {
             tracing::warn!(process = name, %error, "dependency is not ready yet");
         }

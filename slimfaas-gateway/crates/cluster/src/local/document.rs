@@ -1,7 +1,8 @@
-//! Parses a YAML file into a tree whose nodes know their file and line, and collects the problems of all files.
+//! Parses a YAML file into a tree whose nodes know their file and line, and collects the problems
+//! of all files.
 //!
-//! Scalars keep their text (`1.10` stays `1.10`), since most of them become environment variables, annotations and
-//! arguments.
+//! Scalars keep their text (`1.10` stays `1.10`), since most of them become environment variables,
+//! annotations and arguments.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +12,8 @@ use slimfaas_model::problem::Problem;
 
 /// Bounds the recursion over the tree; far deeper than the schema.
 const DEPTH_MAX: usize = 32;
-/// Maximum nodes per file, with aliases expanded: enough for thousands of functions, and a limit for alias bombs.
+/// Maximum nodes per file, with aliases expanded: enough for thousands of functions, and a limit
+/// for alias bombs.
 const NODES_MAX: usize = 50_000;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -46,7 +48,10 @@ pub(super) struct Text {
 
 impl YamlNode {
     pub(super) fn empty_map(at: SourcePosition) -> Self {
-        Self { at, value: YamlValue::Map(BTreeMap::new()) }
+        Self {
+            at,
+            value: YamlValue::Map(BTreeMap::new()),
+        }
     }
 }
 
@@ -60,7 +65,13 @@ pub(super) struct YamlError {
 /// Parses the only document of `source`; an empty file is an empty map.
 pub(super) fn parse(source: &str, file: usize) -> Result<YamlNode, YamlError> {
     let events = Parser::new_from_str(source);
-    let mut builder = Builder { events, file, anchors: BTreeMap::new(), nodes: 0, documents: 0 };
+    let mut builder = Builder {
+        events,
+        file,
+        anchors: BTreeMap::new(),
+        nodes: 0,
+        documents: 0,
+    };
     let root = builder.next_node(0)?;
     // Reads the rest of the file, which must not contain another document.
     builder.next_node(0)?;
@@ -68,11 +79,17 @@ pub(super) fn parse(source: &str, file: usize) -> Result<YamlNode, YamlError> {
 }
 
 fn syntax(error: &ScanError) -> YamlError {
-    YamlError { line: error.marker().line(), message: format!("not valid YAML: {}", error.info()) }
+    YamlError {
+        line: error.marker().line(),
+        message: format!("not valid YAML: {}", error.info()),
+    }
 }
 
 fn refuse<T>(line: usize, message: impl Into<String>) -> Result<T, YamlError> {
-    Err(YamlError { line, message: message.into() })
+    Err(YamlError {
+        line,
+        message: message.into(),
+    })
 }
 
 /// Builds nodes from the parser's events, by recursion of limited depth.
@@ -94,7 +111,10 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
                 Event::DocumentStart(..) => {
                     self.documents += 1;
                     if self.documents > 1 {
-                        return refuse(line, "a second YAML document; use one document per file, and -f for overlays");
+                        return refuse(
+                            line,
+                            "a second YAML document; use one document per file, and -f for overlays",
+                        );
                     }
                     continue;
                 }
@@ -108,10 +128,20 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
                     }
                     (YamlValue::List(nodes), anchor)
                 }
-                Event::MappingStart(_, anchor, _) => (YamlValue::Map(self.entries(depth + 1)?), anchor),
+                Event::MappingStart(_, anchor, _) => {
+                    (YamlValue::Map(self.entries(depth + 1)?), anchor)
+                }
                 Event::Scalar(text, style, anchor, _tag) => match &*text {
-                    "" | "~" | "null" | "Null" | "NULL" if style == ScalarStyle::Plain => (YamlValue::Null, anchor),
-                    _ => (YamlValue::Text(Text { value: text.to_string(), written: text.into_owned() }), anchor),
+                    "" | "~" | "null" | "Null" | "NULL" if style == ScalarStyle::Plain => {
+                        (YamlValue::Null, anchor)
+                    }
+                    _ => (
+                        YamlValue::Text(Text {
+                            value: text.to_string(),
+                            written: text.into_owned(),
+                        }),
+                        anchor,
+                    ),
                 },
                 Event::Alias(anchor) => {
                     let Some(node) = self.anchors.get(&anchor) else {
@@ -123,10 +153,19 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
                 Event::SequenceEnd | Event::MappingEnd => return Ok(None),
                 _ => continue,
             };
-            let node = YamlNode { at: SourcePosition { file: self.file, line }, value };
+            let node = YamlNode {
+                at: SourcePosition {
+                    file: self.file,
+                    line,
+                },
+                value,
+            };
             self.nodes += 1;
             if self.nodes > NODES_MAX {
-                return refuse(line, format!("more than {NODES_MAX} values (aliases count as what they stand for)"));
+                return refuse(
+                    line,
+                    format!("more than {NODES_MAX} values (aliases count as what they stand for)"),
+                );
             }
             if anchor != 0 {
                 self.nodes += count(&node);
@@ -146,10 +185,15 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
             if let Some(YamlNode { at: first, .. }) = entries.get(&key) {
                 return refuse(
                     at.line,
-                    format!("duplicate key {key:?}, first on line {}; keep one of them", first.line),
+                    format!(
+                        "duplicate key {key:?}, first on line {}; keep one of them",
+                        first.line
+                    ),
                 );
             }
-            let Some(node) = self.next_node(depth)? else { break };
+            let Some(node) = self.next_node(depth)? else {
+                break;
+            };
             // Messages should point to the key, not to the block below it.
             entries.insert(key, YamlNode { at, ..node });
         }
@@ -165,7 +209,8 @@ fn count(node: &YamlNode) -> usize {
     }
 }
 
-/// Collects the problems of all files. Readers continue after a problem, so that all of them are reported at once.
+/// Collects the problems of all files. Readers continue after a problem, so that all of them are
+/// reported at once.
 pub(super) struct ManifestReport {
     files: Vec<String>,
     problems: RefCell<Vec<Problem>>,
@@ -174,7 +219,11 @@ pub(super) struct ManifestReport {
 
 impl ManifestReport {
     pub(super) fn new(files: Vec<String>) -> Self {
-        Self { files, problems: RefCell::default(), warnings: RefCell::default() }
+        Self {
+            files,
+            problems: RefCell::default(),
+            warnings: RefCell::default(),
+        }
     }
 
     /// Records a problem that prevents the manifest from running.
@@ -189,7 +238,9 @@ impl ManifestReport {
 
     /// Records a warning: the manifest can run, but may not behave as expected.
     pub(super) fn warning(&self, at: SourcePosition, path: &str, message: impl Into<String>) {
-        self.warnings.borrow_mut().push(Problem::new(self.key(at, path), message));
+        self.warnings
+            .borrow_mut()
+            .push(Problem::new(self.key(at, path), message));
     }
 
     fn key(&self, at: SourcePosition, path: &str) -> String {
@@ -201,7 +252,11 @@ impl ManifestReport {
     /// Returns the problems, or else `value` with the warnings.
     pub(super) fn finish<T>(self, value: T) -> Result<(T, Vec<Problem>), Vec<Problem>> {
         let problems = self.problems.into_inner();
-        if problems.is_empty() { Ok((value, self.warnings.into_inner())) } else { Err(problems) }
+        if problems.is_empty() {
+            Ok((value, self.warnings.into_inner()))
+        } else {
+            Err(problems)
+        }
     }
 }
 
@@ -215,9 +270,15 @@ mod tests {
             YamlValue::Null => "null".into(),
             YamlValue::Bad => "bad".into(),
             YamlValue::Text(text) => format!("{:?}", text.value),
-            YamlValue::List(nodes) => format!("[{}]", nodes.iter().map(short).collect::<Vec<_>>().join(",")),
+            YamlValue::List(nodes) => format!(
+                "[{}]",
+                nodes.iter().map(short).collect::<Vec<_>>().join(",")
+            ),
             YamlValue::Map(entries) => {
-                let entries: Vec<String> = entries.iter().map(|(key, node)| format!("{key}:{}", short(node))).collect();
+                let entries: Vec<String> = entries
+                    .iter()
+                    .map(|(key, node)| format!("{key}:{}", short(node)))
+                    .collect();
                 format!("{{{}}}", entries.join(","))
             }
         }
@@ -225,10 +286,15 @@ mod tests {
 
     #[test]
     fn scalars_keep_their_text() {
-        let check = |source: &str, expected: &str| assert_eq!(short(&parse(source, 0).unwrap()), expected, "{source}");
+        let check = |source: &str, expected: &str| {
+            assert_eq!(short(&parse(source, 0).unwrap()), expected, "{source}")
+        };
         check("", "{}");
         check("a: 1.10", r#"{a:"1.10"}"#);
-        check("a: 0o17\nb: true\nc: '~'\nd: ~\ne:", r#"{a:"0o17",b:"true",c:"~",d:null,e:null}"#);
+        check(
+            "a: 0o17\nb: true\nc: '~'\nd: ~\ne:",
+            r#"{a:"0o17",b:"true",c:"~",d:null,e:null}"#,
+        );
         check("a: [x, 2]", r#"{a:["x","2"]}"#);
         check("a: &x {k: v}\nb: *x", r#"{a:{k:"v"},b:{k:"v"}}"#);
         check("12: x", r#"{12:"x"}"#);
@@ -245,7 +311,11 @@ mod tests {
         check("a: 1\na: 2", 2, "duplicate key \"a\", first on line 1");
         check("a: 1\n---\nb: 2", 2, "second YAML document");
         check("? [x]\n: y", 1, "not text");
-        check(&format!("{}{}", "[".repeat(100), "]".repeat(100)), 1, "nested deeper");
+        check(
+            &format!("{}{}", "[".repeat(100), "]".repeat(100)),
+            1,
+            "nested deeper",
+        );
     }
 
     #[test]
@@ -253,7 +323,10 @@ mod tests {
         let mut source = String::from("a0: &a0 [x,x,x,x,x,x,x,x,x,x]\n");
         for level in 1..9 {
             let previous = format!("*a{}", level - 1);
-            source.push_str(&format!("a{level}: &a{level} [{}]\n", vec![previous; 10].join(",")));
+            source.push_str(&format!(
+                "a{level}: &a{level} [{}]\n",
+                vec![previous; 10].join(",")
+            ));
         }
         assert!(parse(&source, 0).unwrap_err().message.contains("more than"));
     }
@@ -261,7 +334,9 @@ mod tests {
     #[test]
     fn nodes_know_their_lines() {
         let node = parse("a: 1\nb:\n  c: 2\n", 3).unwrap();
-        let YamlValue::Map(entries) = node.value else { panic!("a map") };
+        let YamlValue::Map(entries) = node.value else {
+            panic!("a map")
+        };
         assert_eq!(entries["a"].at, SourcePosition { file: 3, line: 1 });
         assert_eq!(entries["b"].at, SourcePosition { file: 3, line: 2 });
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::problem::Problem;
 
-/// Returns the variables and problems of a file. Messages omit the text of invalid lines, which may be a secret.
+/// Returns the variables and problems of a file. Messages omit the text of invalid lines, which may
+/// be a secret.
 pub(super) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<Problem>) {
     let mut variables = BTreeMap::new();
     let mut problems = Vec::new();
@@ -14,15 +15,23 @@ pub(super) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line);
-        match line.split_once('=').map(|(name, value)| (name.trim(), unquote(value.trim()))) {
+        match line
+            .split_once('=')
+            .map(|(name, value)| (name.trim(), unquote(value.trim())))
+        {
             Some((name, Some(value))) if is_name(name) => {
                 variables.insert(name.to_owned(), value);
             }
             Some((name, None)) if is_name(name) => {
-                problems
-                    .push(Problem::new(format!("{file}:{}", index + 1), format!("{name}: the quote is not closed")));
+                problems.push(Problem::new(
+                    format!("{file}:{}", index + 1),
+                    format!("{name}: the quote is not closed"),
+                ));
             }
-            _ => problems.push(Problem::new(format!("{file}:{}", index + 1), "not a line of the form NAME=value")),
+            _ => problems.push(Problem::new(
+                format!("{file}:{}", index + 1),
+                "not a line of the form NAME=value",
+            )),
         }
     }
     (variables, problems)
@@ -57,7 +66,9 @@ fn unquote(value: &str) -> Option<String> {
 /// Returns whether shells accept the name for a variable.
 pub(super) fn is_name(name: &str) -> bool {
     let mut bytes = name.bytes();
-    bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
+    bytes
+        .next()
+        .is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
         && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
 }
 
@@ -89,7 +100,10 @@ mod tests {
     fn messages_omit_the_text_of_invalid_lines() {
         let check = |source: &str, expected: &str| {
             let (_, problems) = parse(source, "x.env");
-            assert_eq!(problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [expected]);
+            assert_eq!(
+                problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
+                [expected]
+            );
         };
         check("A=1\nsecret", "x.env:2: not a line of the form NAME=value");
         check("1A=secret", "x.env:1: not a line of the form NAME=value");

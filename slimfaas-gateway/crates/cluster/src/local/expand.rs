@@ -1,4 +1,5 @@
-//! Expands `${VAR}` in the manifest when it is loaded, and `{port}` and `{replica}` at each start of a process.
+//! Expands `${VAR}` in the manifest when it is loaded, and `{port}` and `{replica}` at each start
+//! of a process.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,9 @@ fn expand(text: &str, layers: &[&BTreeMap<String, String>]) -> Result<String, St
                 return Err("${ without }; write $$ for a dollar sign".to_owned());
             };
             if !is_name(name) {
-                return Err(format!("${{{name}}} is not a variable's name; write $$ for a dollar sign"));
+                return Err(format!(
+                    "${{{name}}} is not a variable's name; write $$ for a dollar sign"
+                ));
             }
             let value = layers.iter().find_map(|layer| layer.get(name)).ok_or_else(|| {
                 format!("variable {name} is not set: set it in the environment or in a file given with --env-file")
@@ -91,12 +94,18 @@ mod tests {
     use super::*;
 
     fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn expands_variables() {
-        let (strong, weak) = (map(&[("A", "1"), ("E", "")]), map(&[("A", "2"), ("B", "${A}")]));
+        let (strong, weak) = (
+            map(&[("A", "1"), ("E", "")]),
+            map(&[("A", "2"), ("B", "${A}")]),
+        );
         let variables = [&strong, &weak];
         let check = |text: &str, expected: Result<&str, &str>| {
             let expected = expected.map(str::to_owned).map_err(str::to_owned);
@@ -111,17 +120,39 @@ mod tests {
         check("{port}", Ok("{port}"));
         check("é${A}é", Ok("é1é"));
         check("${A", Err("${ without }; write $$ for a dollar sign"));
-        check("${}", Err("${} is not a variable's name; write $$ for a dollar sign"));
-        check("${NO}", Err("variable NO is not set: set it in the environment or in a file given with --env-file"));
+        check(
+            "${}",
+            Err("${} is not a variable's name; write $$ for a dollar sign"),
+        );
+        check(
+            "${NO}",
+            Err(
+                "variable NO is not set: set it in the environment or in a file given with --env-file",
+            ),
+        );
     }
 
     #[test]
     fn fills_placeholders() {
         let check = |text: &str, expected: &str| {
-            assert_eq!(Placeholders { port: Some(5001), replica: 2 }.fill(text), expected);
+            assert_eq!(
+                Placeholders {
+                    port: Some(5001),
+                    replica: 2
+                }
+                .fill(text),
+                expected
+            );
         };
         check("--port={port} {replica}", "--port=5001 2");
         check("{\"a\":{}}", "{\"a\":{}}");
-        assert_eq!(Placeholders { port: None, replica: 0 }.fill("{port}"), "{port}");
+        assert_eq!(
+            Placeholders {
+                port: None,
+                replica: 0
+            }
+            .fill("{port}"),
+            "{port}"
+        );
     }
 }

@@ -19,7 +19,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval for connections to a stopped process that bypass the gateway.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Freezes the process while it is unused. The health probe `watch` runs only while the process is thawed.
+/// Freezes the process while it is unused. The health probe `watch` runs only while the process is
+/// thawed.
 pub(super) async fn while_unused<W: Future<Output = Infallible>>(
     cluster: &LocalCluster,
     replica: &Replica,
@@ -80,7 +81,8 @@ async fn used(cluster: &LocalCluster, replica: &Replica, port: u16) {
     while let Some(function) = cluster.table().view().function(&replica.function).cloned() {
         let mut changed = pin!(function.live.freezing.changed());
         changed.as_mut().enable();
-        if function.live.freezing.may_freeze() == MayFreeze::No || is_connected(port, &mut counted) {
+        if function.live.freezing.may_freeze() == MayFreeze::No || is_connected(port, &mut counted)
+        {
             return;
         }
         let _timed_out = timeout(POLL_INTERVAL, changed).await;
@@ -88,8 +90,8 @@ async fn used(cluster: &LocalCluster, replica: &Replica, port: u16) {
     }
 }
 
-/// Returns whether a client is connected to `port`. Counting takes milliseconds, so it happens only once per second
-/// while the machine's number of sockets, cached in `counted`, is unchanged.
+/// Returns whether a client is connected to `port`. Counting takes milliseconds, so it happens only
+/// once per second while the machine's number of sockets, cached in `counted`, is unchanged.
 fn is_connected(port: u16, counted: &mut Option<(u64, Instant)>) -> bool {
     let now = clock::now();
     let sockets = connections::sockets_of(Path::new("/proc"), std::process::id()).unwrap_or(0);
@@ -110,6 +112,9 @@ fn may_freeze(cluster: &LocalCluster, replica: &Replica) -> bool {
 
 fn report(cluster: &LocalCluster, replica: &Replica, state: FreezeState) {
     if let Some(function) = cluster.table().view().function(&replica.function) {
-        function.live.freezing.report(&replica.pod, state, Tick::of(clock::now()));
+        function
+            .live
+            .freezing
+            .report(&replica.pod, state, Tick::of(clock::now()));
     }
 }

@@ -42,10 +42,20 @@ impl JobRunner for LocalCluster {
 
     fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String> {
         if *job.namespace != *self.namespace() || !self.manifest().jobs.contains_key(&*job.name) {
-            return Err("the local mode only runs the jobs of its manifest: add this one under jobs".to_owned());
+            return Err(
+                "the local mode only runs the jobs of its manifest: add this one under jobs"
+                    .to_owned(),
+            );
         }
-        match spec.environments.iter().find(|variable| variable.is_reference()) {
-            Some(variable) => Err(format!("Environments: {:?}: the local mode only supports values", variable.name)),
+        match spec
+            .environments
+            .iter()
+            .find(|variable| variable.is_reference())
+        {
+            Some(variable) => Err(format!(
+                "Environments: {:?}: the local mode only supports values",
+                variable.name
+            )),
             None => Ok(()),
         }
     }
@@ -55,18 +65,31 @@ impl JobRunner for LocalCluster {
     }
 
     /// Local runs are never created suspended.
-    fn unsuspend<'a>(&'a self, _run: &'a RunName, _held: &'a str) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn unsuspend<'a>(
+        &'a self,
+        _run: &'a RunName,
+        _held: &'a str,
+    ) -> ClusterFuture<'a, Result<(), JobError>> {
         Box::pin(std::future::ready(Err(JobError::Unknown)))
     }
 
     fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
-        let exists = self.local_jobs.runs.borrow().as_ref().is_some_and(|runs| runs.contains_key(&run.id));
+        let exists = self
+            .local_jobs
+            .runs
+            .borrow()
+            .as_ref()
+            .is_some_and(|runs| runs.contains_key(&run.id));
         Box::pin(std::future::ready(Ok(exists)))
     }
 
     fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>> {
         let jobs = &self.local_jobs;
-        let is_over = jobs.runs.borrow().as_ref().and_then(|runs| Some(runs.get(&run.id)?.state.is_over()));
+        let is_over = jobs
+            .runs
+            .borrow()
+            .as_ref()
+            .and_then(|runs| Some(runs.get(&run.id)?.state.is_over()));
         let done = match is_over {
             None => Err(JobError::Unknown),
             Some(true) => {
@@ -88,9 +111,22 @@ impl JobRunner for LocalCluster {
         Box::pin(std::future::ready(done))
     }
 
-    fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>> {
-        let output = self.local_jobs.details.lock().get(&run.id).map(|details| Arc::clone(&details.output));
-        Box::pin(std::future::ready(output.ok_or(JobError::Unknown).map(|output| output.stream(0, follow))))
+    fn logs<'a>(
+        &'a self,
+        run: &'a RunName,
+        follow: bool,
+    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+        let output = self
+            .local_jobs
+            .details
+            .lock()
+            .get(&run.id)
+            .map(|details| Arc::clone(&details.output));
+        Box::pin(std::future::ready(
+            output
+                .ok_or(JobError::Unknown)
+                .map(|output| output.stream(0, follow)),
+        ))
     }
 }
 
@@ -100,8 +136,12 @@ impl LocalCluster {
         self.check(&name.job, spec).map_err(JobError::Refused)?;
         let output = Arc::new(OutputTail::new(LOG_BYTES));
         let stop = watch::Sender::new(false);
-        let local =
-            LocalRun { name: name.clone(), spec: spec.clone(), output: Arc::clone(&output), stop: stop.subscribe() };
+        let local = LocalRun {
+            name: name.clone(),
+            spec: spec.clone(),
+            output: Arc::clone(&output),
+            stop: stop.subscribe(),
+        };
         let mut is_new = false;
         jobs.change(|runs| {
             is_new = !runs.contains_key(&name.id);
@@ -119,7 +159,9 @@ impl LocalCluster {
         if !is_new {
             return Ok(());
         }
-        jobs.details.lock().insert(name.id, RunHandle { output, stop });
+        jobs.details
+            .lock()
+            .insert(name.id, RunHandle { output, stop });
         jobs.starts.send(local).map_err(|_ended| {
             jobs.forget(name.id);
             JobError::Unavailable("the gateway is shutting down".to_owned())
@@ -157,7 +199,9 @@ async fn run_attempts(cluster: &Arc<LocalCluster>, run: &LocalRun, entry: &JobEn
             return RunState::Failed(format!("{reason}, after {attempts} attempts"));
         }
         let failure = StartFailure::new(FailureSeverity::Delayed, "BackOff", &reason);
-        cluster.local_jobs.set_state(run.name.id, RunState::Pending, Some(failure));
+        cluster
+            .local_jobs
+            .set_state(run.name.id, RunState::Pending, Some(failure));
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
             () = run.stopped() => {}
@@ -166,27 +210,46 @@ async fn run_attempts(cluster: &Arc<LocalCluster>, run: &LocalRun, entry: &JobEn
 }
 
 /// Runs one process. Dropping the future kills its process group.
-async fn run_attempt(cluster: &Arc<LocalCluster>, run: &LocalRun, launch: &Launch) -> Result<(), String> {
+async fn run_attempt(
+    cluster: &Arc<LocalCluster>,
+    run: &LocalRun,
+    launch: &Launch,
+) -> Result<(), String> {
     let mut launch = launch.clone();
-    launch.command.extend(run.spec.args.iter().flatten().cloned());
-    let values =
-        run.spec.environments.iter().filter_map(|variable| Some((variable.name.clone(), variable.value.clone()?)));
+    launch
+        .command
+        .extend(run.spec.args.iter().flatten().cloned());
+    let values = run
+        .spec
+        .environments
+        .iter()
+        .filter_map(|variable| Some((variable.name.clone(), variable.value.clone()?)));
     launch.environment.extend(values);
-    launch.environment.insert("SLIMFAAS_JOB_NAME".to_owned(), run.name.job.name.to_string());
-    launch.environment.insert("SLIMFAAS_JOB_RUN_NAME".to_owned(), run.name.id.to_string());
+    launch.environment.insert(
+        "SLIMFAAS_JOB_NAME".to_owned(),
+        run.name.job.name.to_string(),
+    );
+    launch
+        .environment
+        .insert("SLIMFAAS_JOB_RUN_NAME".to_owned(), run.name.id.to_string());
     let (job, begin) = (&run.name.job, clock::now());
     let mut process = cluster
         .launcher
         .start(
             &launch,
-            Placeholders { port: None, replica: 0 },
+            Placeholders {
+                port: None,
+                replica: 0,
+            },
             Caller::Job { job: job.clone() },
             &cluster.source(&job.name, &job.name),
             vec![Arc::clone(&run.output)],
         )
         .map_err(|error| format!("cannot start {}: {error}", launch.command[0]))?;
     tracing::info!(%job, run = %run.name.id, pid = process.pid().as_raw_nonzero(), "job run attempt started");
-    cluster.local_jobs.set_state(run.name.id, RunState::Running, None);
+    cluster
+        .local_jobs
+        .set_state(run.name.id, RunState::Running, None);
     tokio::select! {
         biased; // a requested end is no failure
         () = run.stopped() => {

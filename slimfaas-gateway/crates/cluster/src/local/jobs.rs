@@ -59,10 +59,16 @@ impl LocalJobs {
         let defined = |(name, job): (&String, &JobEntry)| {
             (
                 FunctionId::new(namespace, name),
-                ClusterJob { spec: Arc::clone(&job.spec), problems: job.problems.to_vec() },
+                ClusterJob {
+                    spec: Arc::clone(&job.spec),
+                    problems: job.problems.to_vec(),
+                },
             )
         };
-        self.definitions.send_replace(Arc::new(ClusterJobs { listed: true, jobs: jobs.iter().map(defined).collect() }));
+        self.definitions.send_replace(Arc::new(ClusterJobs {
+            listed: true,
+            jobs: jobs.iter().map(defined).collect(),
+        }));
     }
 
     pub(super) fn stop_all(&self) {
@@ -72,7 +78,8 @@ impl LocalJobs {
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut SeenRuns)) {
-        self.runs.send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
+        self.runs
+            .send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
     }
 
     pub(super) fn set_state(&self, id: RunId, state: RunState, failure: Option<StartFailure>) {

@@ -156,34 +156,67 @@ pub(super) enum ProcessRestart {
 
 const PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 
-/// Merges `files` in order. `env` is the process environment, and later `env_files` override earlier ones.
+/// Merges `files` in order. `env` is the process environment, and later `env_files` override
+/// earlier ones.
 ///
 /// Returns the manifest with its warnings.
 ///
 /// # Errors
-/// Returns all problems at once: unreadable files, invalid YAML, unset variables and invalid values.
+/// Returns all problems at once: unreadable files, invalid YAML, unset variables and invalid
+/// values.
 pub fn load(
     files: &[PathBuf],
     env_files: &[PathBuf],
     env: &BTreeMap<String, String>,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
-    let report = ManifestReport::new(files.iter().map(|file| file.display().to_string()).collect());
-    let documents = files.iter().enumerate().filter_map(|(index, file)| Some((index, read_text(file, &report)?)));
+    let report = ManifestReport::new(
+        files
+            .iter()
+            .map(|file| file.display().to_string())
+            .collect(),
+    );
+    let documents = files
+        .iter()
+        .enumerate()
+        .filter_map(|(index, file)| Some((index, read_text(file, &report)?)));
     let documents: Vec<_> = documents.collect();
-    let env_layers: Vec<BTreeMap<String, String>> = env_files.iter().map(|file| read_env_file(file, &report)).collect();
-    let layers = std::iter::once(env).chain(env_layers.iter().rev()).collect();
-    combine(&documents, layers, files.first().and_then(|file| file.parent()).unwrap_or(Path::new("")), report)
+    let env_layers: Vec<BTreeMap<String, String>> = env_files
+        .iter()
+        .map(|file| read_env_file(file, &report))
+        .collect();
+    let layers = std::iter::once(env)
+        .chain(env_layers.iter().rev())
+        .collect();
+    combine(
+        &documents,
+        layers,
+        files
+            .first()
+            .and_then(|file| file.parent())
+            .unwrap_or(Path::new("")),
+        report,
+    )
 }
 
-/// Reads a manifest that was built from the command line. Its paths are relative to the working directory.
+/// Reads a manifest that was built from the command line. Its paths are relative to the working
+/// directory.
 ///
 /// # Errors
 /// Like [`load`].
-pub fn parse(text: &str, env: &BTreeMap<String, String>) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
-    combine(&[(0, text.to_owned())], vec![env], Path::new(""), ManifestReport::new(vec!["arguments".to_owned()]))
+pub fn parse(
+    text: &str,
+    env: &BTreeMap<String, String>,
+) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
+    combine(
+        &[(0, text.to_owned())],
+        vec![env],
+        Path::new(""),
+        ManifestReport::new(vec!["arguments".to_owned()]),
+    )
 }
 
-/// Merges `documents`, each with the index of its file. The first of the `variables` that defines a name wins.
+/// Merges `documents`, each with the index of its file. The first of the `variables` that defines a
+/// name wins.
 fn combine(
     documents: &[(usize, String)],
     variables: Vec<&BTreeMap<String, String>>,
@@ -194,7 +227,14 @@ fn combine(
     for &(file, ref source) in documents {
         match document::parse(source, file) {
             Ok(node) => merge(&mut root, conform(node, &ROOT, "", &report)),
-            Err(error) => report.problem(SourcePosition { file, line: error.line }, "", error.message),
+            Err(error) => report.problem(
+                SourcePosition {
+                    file,
+                    line: error.line,
+                },
+                "",
+                error.message,
+            ),
         }
     }
     let own = own_variables();
@@ -205,13 +245,20 @@ fn combine(
 
 fn own_variables() -> BTreeMap<String, String> {
     let binary = std::env::current_exe().ok();
-    binary.iter().map(|path| (EXE_VARIABLE.to_owned(), path.display().to_string())).collect()
+    binary
+        .iter()
+        .map(|path| (EXE_VARIABLE.to_owned(), path.display().to_string()))
+        .collect()
 }
 
 fn read_env_file(file: &Path, report: &ManifestReport) -> BTreeMap<String, String> {
-    let Some(source) = read_text(file, report) else { return BTreeMap::new() };
+    let Some(source) = read_text(file, report) else {
+        return BTreeMap::new();
+    };
     let (variables, problems) = env_file::parse(&source, &file.display().to_string());
-    problems.into_iter().for_each(|problem| report.problem_of(problem));
+    problems
+        .into_iter()
+        .for_each(|problem| report.problem_of(problem));
     variables
 }
 
@@ -222,7 +269,9 @@ fn read_text(file: &Path, report: &ManifestReport) -> Option<String> {
     };
     match fs::metadata(file) {
         Ok(metadata) if metadata.len() > FILE_BYTES_MAX => {
-            return refuse(format!("larger than {FILE_BYTES_MAX} bytes; check that this is the right file"));
+            return refuse(format!(
+                "larger than {FILE_BYTES_MAX} bytes; check that this is the right file"
+            ));
         }
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -244,8 +293,14 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
     let name = read_name(&root.child("name"));
     let cluster = root.child("cluster");
     let state = root.child("state");
-    let directory = state.child("directory").text().unwrap_or_else(|| format!(".slimfaas/{name}"));
-    let persistent = state.child("mode").choice(&[("persistent", true), ("ephemeral", false)]).unwrap_or(true);
+    let directory = state
+        .child("directory")
+        .text()
+        .unwrap_or_else(|| format!(".slimfaas/{name}"));
+    let persistent = state
+        .child("mode")
+        .choice(&[("persistent", true), ("ephemeral", false)])
+        .unwrap_or(true);
     let manifest = Manifest {
         nodes: cluster.child("nodes").number(&(1..=3), 1),
         entrypoint_port: cluster.child("entrypointPort").number(&PORTS, 30020),
@@ -255,7 +310,10 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
         allowed_hosts: read_names(&cluster.child("allowedHosts"), env::hosts).unwrap_or_default(),
         allowed_origins: read_names(&cluster.child("allowedOrigins"), env::origins),
         process_ports: read_pool(&root.child("processPorts")),
-        state: StateOptions { persistent, directory: base.join(directory) },
+        state: StateOptions {
+            persistent,
+            directory: base.join(directory),
+        },
         functions: read_functions(&root.child("functions"), base),
         processes: read_processes(&root.child("processes"), base),
         jobs: read_jobs(&root.child("jobs"), base),
@@ -269,7 +327,8 @@ fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
 fn read_name(cursor: &Cursor<'_>) -> String {
     let name = cursor.text().unwrap_or_else(|| "slimfaas-local".to_owned());
     if !is_process_name(&name.to_ascii_lowercase()) {
-        cursor.problem("letters, digits, `_`, `.` and `-`, at most 63, the first a letter or digit");
+        cursor
+            .problem("letters, digits, `_`, `.` and `-`, at most 63, the first a letter or digit");
     }
     name
 }
@@ -293,7 +352,9 @@ fn read_names<T>(cursor: &Cursor<'_>, read: fn(&str) -> Result<T, String>) -> Op
     if texts.is_empty() {
         return None;
     }
-    read(&texts.join(",")).map_err(|message| cursor.problem(message)).ok()
+    read(&texts.join(","))
+        .map_err(|message| cursor.problem(message))
+        .ok()
 }
 
 fn read_pool(cursor: &Cursor<'_>) -> RangeInclusive<u16> {
@@ -310,7 +371,8 @@ fn read_pool(cursor: &Cursor<'_>) -> RangeInclusive<u16> {
 
 fn check_ports(manifest: &Manifest, root: &Cursor<'_>) {
     let cluster = root.child("cluster");
-    let of_each_node = |key, base: u16| (0..manifest.nodes).map(move |node| (key, base.saturating_add(node)));
+    let of_each_node =
+        |key, base: u16| (0..manifest.nodes).map(move |node| (key, base.saturating_add(node)));
     let named: Vec<(&str, u16)> = std::iter::once(("entrypointPort", manifest.entrypoint_port))
         // The first gateway then has one port.
         .filter(|(_, port)| *port != manifest.node_http_port)
@@ -319,17 +381,29 @@ fn check_ports(manifest: &Manifest, root: &Cursor<'_>) {
         .collect();
     for (i, (key, port)) in named.iter().enumerate() {
         if let Some((other, _)) = named[..i].iter().find(|(_, taken)| taken == port) {
-            cluster.child(key).problem(format!("{port} is cluster.{other} already"));
+            cluster
+                .child(key)
+                .problem(format!("{port} is cluster.{other} already"));
         }
         if manifest.process_ports.contains(port) {
-            cluster.child(key).problem(format!("{port} is inside of processPorts; move one of them"));
+            cluster.child(key).problem(format!(
+                "{port} is inside of processPorts; move one of them"
+            ));
         }
     }
-    let mut taken: BTreeMap<u16, String> = named.iter().map(|(key, port)| (*port, format!("cluster.{key}"))).collect();
+    let mut taken: BTreeMap<u16, String> = named
+        .iter()
+        .map(|(key, port)| (*port, format!("cluster.{key}")))
+        .collect();
     for (name, process) in &manifest.processes {
-        let ProcessPort::Fixed(port) = process.port else { continue };
+        let ProcessPort::Fixed(port) = process.port else {
+            continue;
+        };
         if let Some(other) = taken.insert(port, format!("processes.{name}.port")) {
-            root.child("processes").child(name).child("port").problem(format!("{port} is {other} already"));
+            root.child("processes")
+                .child(name)
+                .child("port")
+                .problem(format!("{port} is {other} already"));
         }
     }
 }
@@ -338,15 +412,23 @@ fn check_dependencies(manifest: &Manifest, functions: &Cursor<'_>) {
     let names: Vec<&str> = manifest.processes.keys().map(String::as_str).collect();
     for (name, entry) in &manifest.functions {
         for dependency in &entry.spec.depends_on {
-            let cursor = functions.child(name).child("annotations").child("SlimFaas/DependsOn");
+            let cursor = functions
+                .child(name)
+                .child("annotations")
+                .child("SlimFaas/DependsOn");
             match dependency {
                 Dependency::Process(process) if !manifest.processes.contains_key(process) => {
                     let hint = suggest::did_you_mean(process, names.iter().copied());
-                    cursor.problem(format!("there is no process {process:?} under processes{hint}"));
+                    cursor.problem(format!(
+                        "there is no process {process:?} under processes{hint}"
+                    ));
                 }
                 Dependency::Workload(other) if !manifest.functions.contains_key(other) => {
-                    let hint = suggest::did_you_mean(other, manifest.functions.keys().map(String::as_str));
-                    cursor.warning(format!("there is no function {other:?}, so this one cannot start{hint}"));
+                    let hint =
+                        suggest::did_you_mean(other, manifest.functions.keys().map(String::as_str));
+                    cursor.warning(format!(
+                        "there is no function {other:?}, so this one cannot start{hint}"
+                    ));
                 }
                 Dependency::Process(_) | Dependency::Workload(_) => {}
             }
@@ -390,9 +472,14 @@ fn read_function(cursor: &Cursor<'_>, base: &Path) -> FunctionEntry {
 }
 
 fn read_watch(cursor: &Cursor<'_>, runs: &FunctionRuntime) -> Vec<WatchPattern> {
-    let FunctionRuntime::Processes(launch) = runs else { return Vec::new() };
-    let parse =
-        |text: &String| WatchPattern::parse(&launch.directory, text).map_err(|error| cursor.problem(error)).ok();
+    let FunctionRuntime::Processes(launch) = runs else {
+        return Vec::new();
+    };
+    let parse = |text: &String| {
+        WatchPattern::parse(&launch.directory, text)
+            .map_err(|error| cursor.problem(error))
+            .ok()
+    };
     cursor.texts().iter().filter_map(parse).collect()
 }
 
@@ -410,14 +497,23 @@ fn read_launch(cursor: &Cursor<'_>, base: &Path) -> Launch {
             entry.problem("not the name of an environment variable");
         }
     }
-    Launch { command: cursor.child("command").command(), directory: path, environment: environment.text_map() }
+    Launch {
+        command: cursor.child("command").command(),
+        directory: path,
+        environment: environment.text_map(),
+    }
 }
 
 fn read_debug_url(cursor: &Cursor<'_>, url: &str) -> Address {
     let uri: Option<http::Uri> = url.parse().ok();
-    let is_ours = |uri: &http::Uri| uri.scheme_str() == Some("http") && matches!(uri.path(), "" | "/");
+    let is_ours =
+        |uri: &http::Uri| uri.scheme_str() == Some("http") && matches!(uri.path(), "" | "/");
     let address = uri.filter(is_ours).and_then(|uri| {
-        let host = uri.host()?.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let host = uri
+            .host()?
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .to_owned();
         let port = uri.port_u16()?;
         Some(match host.parse() {
             Ok(ip) => Address::Socket(std::net::SocketAddr::new(ip, port)),
@@ -425,7 +521,9 @@ fn read_debug_url(cursor: &Cursor<'_>, url: &str) -> Address {
         })
     });
     address.unwrap_or_else(|| {
-        cursor.problem("must be an absolute http URL with a port and no path, such as http://localhost:5005");
+        cursor.problem(
+            "must be an absolute http URL with a port and no path, such as http://localhost:5005",
+        );
         Address::Host("localhost".into(), 1)
     })
 }
@@ -439,7 +537,9 @@ fn read_seconds(cursor: &Cursor<'_>, default: u64) -> Duration {
 
 fn read_health(cursor: &Cursor<'_>) -> Health {
     Health {
-        path: cursor.is_present().then(|| cursor.child("path").url_path("/health")),
+        path: cursor
+            .is_present()
+            .then(|| cursor.child("path").url_path("/health")),
         period: read_seconds(&cursor.child("periodSeconds"), 1),
         timeout: read_seconds(&cursor.child("timeoutSeconds"), 2),
         startup_timeout: read_seconds(&cursor.child("startupTimeoutSeconds"), 120),
@@ -504,11 +604,19 @@ fn read_jobs(cursor: &Cursor<'_>, base: &Path) -> BTreeMap<String, JobEntry> {
 }
 
 fn read_job(name: &str, cursor: &Cursor<'_>, base: &Path) -> JobEntry {
-    let policies = [("Never", job::RestartPolicy::Never), ("OnFailure", job::RestartPolicy::OnFailure)];
+    let policies = [
+        ("Never", job::RestartPolicy::Never),
+        ("OnFailure", job::RestartPolicy::OnFailure),
+    ];
     let mut spec = JobSpec {
-        ttl_seconds: cursor.child("ttlSecondsAfterFinished").number(&(0..=u32::MAX), 60),
+        ttl_seconds: cursor
+            .child("ttlSecondsAfterFinished")
+            .number(&(0..=u32::MAX), 60),
         backoff_limit: cursor.child("backoffLimit").number(&(0..=u32::MAX), 1),
-        restart_policy: cursor.child("restartPolicy").choice(&policies).unwrap_or_default(),
+        restart_policy: cursor
+            .child("restartPolicy")
+            .choice(&policies)
+            .unwrap_or_default(),
         // The local mode does not enforce them.
         resources: job::Resources::default(),
         ..JobSpec::default()
@@ -524,7 +632,11 @@ fn read_job(name: &str, cursor: &Cursor<'_>, base: &Path) -> JobEntry {
     }
     let launch = read_launch(cursor, base);
     spec.last_option = job::last_option(&launch.command);
-    JobEntry { launch, spec: Arc::new(spec), problems: problems.into() }
+    JobEntry {
+        launch,
+        spec: Arc::new(spec),
+        problems: problems.into(),
+    }
 }
 
 fn check_function_name(name: &str, cursor: &Cursor<'_>) {
@@ -537,7 +649,9 @@ fn check_function_name(name: &str, cursor: &Cursor<'_>) {
 fn is_process_name(name: &str) -> bool {
     let first = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let rest = |b: u8| first(b) || matches!(b, b'_' | b'.' | b'-');
-    (1..=63).contains(&name.len()) && name.bytes().next().is_some_and(first) && name.bytes().all(rest)
+    (1..=63).contains(&name.len())
+        && name.bytes().next().is_some_and(first)
+        && name.bytes().all(rest)
 }
 
 #[cfg(test)]

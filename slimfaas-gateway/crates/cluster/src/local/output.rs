@@ -1,7 +1,7 @@
 //! Writes the output of all processes to one terminal, line by line, like compose.
 //!
-//! A thread writes the lines from a bounded channel. If the terminal is slower than the processes, lines are dropped
-//! and counted, so that neither processes nor the gateway wait for it.
+//! A thread writes the lines from a bounded channel. If the terminal is slower than the processes,
+//! lines are dropped and counted, so that neither processes nor the gateway wait for it.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -48,22 +48,35 @@ impl Output {
         let dropped_by_senders = Arc::clone(&dropped);
         let thread = std::thread::Builder::new().name("process-output".into());
         // The thread ends with the last sender. Without it, only the output is missing.
-        if let Err(error) = thread.spawn(move || write_lines(writer, &receiver, &dropped_by_senders)) {
+        if let Err(error) =
+            thread.spawn(move || write_lines(writer, &receiver, &dropped_by_senders))
+        {
             tracing::warn!(%error, "failed to start the output thread; the output of processes is not shown");
         }
-        Self { lines, dropped, colour }
+        Self {
+            lines,
+            dropped,
+            colour,
+        }
     }
 
     /// The output of one process. `position` selects the colour, `width` aligns the prefixes.
     pub(super) fn source(&self, name: &str, position: usize, width: usize) -> OutputSource {
         let mut prefix = String::new();
         let written = if self.colour {
-            write!(prefix, "\x1b[{}m{name:width$} |\x1b[0m ", COLOURS[position % COLOURS.len()])
+            write!(
+                prefix,
+                "\x1b[{}m{name:width$} |\x1b[0m ",
+                COLOURS[position % COLOURS.len()]
+            )
         } else {
             write!(prefix, "{name:width$} | ")
         };
         written.expect("writing to a String succeeds");
-        OutputSource { output: self.clone(), prefix: prefix.into_bytes() }
+        OutputSource {
+            output: self.clone(),
+            prefix: prefix.into_bytes(),
+        }
     }
 }
 
@@ -72,7 +85,8 @@ fn write_lines(mut writer: impl Write, lines: &Receiver<Vec<u8>>, dropped: &Atom
         let left_out = dropped.swap(0, Ordering::Relaxed);
         let mut written = writer.write_all(&line);
         if left_out > 0 {
-            let note = format!("({left_out} lines dropped: the terminal is slower than the processes)\n");
+            let note =
+                format!("({left_out} lines dropped: the terminal is slower than the processes)\n");
             written = written.and_then(|()| writer.write_all(note.as_bytes()));
         }
         // The terminal was closed; the processes continue.
@@ -142,7 +156,11 @@ struct OutputBuffer {
 
 impl OutputTail {
     pub(super) fn new(max: usize) -> Self {
-        Self { max, written: Mutex::default(), changes: watch::Sender::new(()) }
+        Self {
+            max,
+            written: Mutex::default(),
+            changes: watch::Sender::new(()),
+        }
     }
 
     fn push(&self, bytes: &[u8]) {
@@ -165,26 +183,38 @@ impl OutputTail {
 
     /// Streams the output from byte offset `from`.
     pub(super) fn stream(self: Arc<Self>, from: u64, follow: bool) -> LogStream {
-        Box::pin(stream::unfold((self, from), move |(output, from)| async move {
-            let (chunk, next) = output.after(from, follow).await?;
-            Some((chunk, (output, next)))
-        }))
+        Box::pin(stream::unfold(
+            (self, from),
+            move |(output, from)| async move {
+                let (chunk, next) = output.after(from, follow).await?;
+                Some((chunk, (output, next)))
+            },
+        ))
     }
 
     /// Returns the byte offset of the last `lines` lines.
     pub(super) fn last_lines(&self, lines: u32) -> u64 {
         let written = self.written.lock();
         // A trailing newline does not start another line.
-        let ends = written.bytes.iter().enumerate().rev().skip(1).filter(|(_, byte)| **byte == b'\n');
+        let ends = written
+            .bytes
+            .iter()
+            .enumerate()
+            .rev()
+            .skip(1)
+            .filter(|(_, byte)| **byte == b'\n');
         let last = match usize::try_from(lines).unwrap_or(usize::MAX).checked_sub(1) {
-            Some(skipped) => ends.map(|(position, _)| position + 1).nth(skipped).unwrap_or(0),
+            Some(skipped) => ends
+                .map(|(position, _)| position + 1)
+                .nth(skipped)
+                .unwrap_or(0),
             None => written.bytes.len(),
         };
         written.forgotten + last as u64
     }
 
-    /// Returns the kept output from byte `from` on, and the position of its end. With `follow` it waits for more
-    /// output. `None`: the end was reached.
+    /// Returns the kept output from byte `from` on, and the position of its end. With `follow` it
+    /// waits for more output. `None`: the end was reached.
     pub(super) async fn after(&self, from: u64, follow: bool) -> Option<(Bytes, u64)> {
         let mut changes = self.changes.subscribe();
         loop {
@@ -192,7 +222,8 @@ impl OutputTail {
                 let written = self.written.lock();
                 let end = written.forgotten + written.bytes.len() as u64;
                 if end > from {
-                    let skip = usize::try_from(from.saturating_sub(written.forgotten)).unwrap_or(usize::MAX);
+                    let skip = usize::try_from(from.saturating_sub(written.forgotten))
+                        .unwrap_or(usize::MAX);
                     return Some((written.bytes.iter().skip(skip).copied().collect(), end));
                 }
                 if !follow || written.is_closed {
@@ -235,7 +266,10 @@ mod tests {
 
     #[tokio::test]
     async fn prefixes_lines() {
-        assert_eq!(shown(b"a\nb\r\n\nc", false).await, "fib-0   | a\nfib-0   | b\nfib-0   | \nfib-0   | c\n");
+        assert_eq!(
+            shown(b"a\nb\r\n\nc", false).await,
+            "fib-0   | a\nfib-0   | b\nfib-0   | \nfib-0   | c\n"
+        );
         assert_eq!(shown(b"a\n", true).await, "\x1b[33mfib-0   |\x1b[0m a\n");
         assert_eq!(shown(b"", false).await, "");
     }
@@ -252,10 +286,20 @@ mod tests {
         let kept = OutputTail::new(4);
         assert_eq!(kept.after(0, false).await, None);
         kept.push(b"abc");
-        assert_eq!(kept.after(0, false).await, Some((Bytes::from_static(b"abc"), 3)));
+        assert_eq!(
+            kept.after(0, false).await,
+            Some((Bytes::from_static(b"abc"), 3))
+        );
         kept.push(b"def");
-        assert_eq!(kept.after(3, true).await, Some((Bytes::from_static(b"def"), 6)));
-        assert_eq!(kept.after(0, true).await, Some((Bytes::from_static(b"cdef"), 6)), "the first two were dropped");
+        assert_eq!(
+            kept.after(3, true).await,
+            Some((Bytes::from_static(b"def"), 6))
+        );
+        assert_eq!(
+            kept.after(0, true).await,
+            Some((Bytes::from_static(b"cdef"), 6)),
+            "the first two were dropped"
+        );
         let (more, ()) = tokio::join!(kept.after(6, true), async { kept.push(b"g") });
         assert_eq!(more, Some((Bytes::from_static(b"g"), 7)));
         let (end, ()) = tokio::join!(kept.after(7, true), async { kept.close() });

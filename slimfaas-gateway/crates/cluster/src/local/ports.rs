@@ -17,7 +17,8 @@ const RECHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Ports {
     pool: RangeInclusive<u16>,
-    /// First candidate of the next search, so that ports are not reused while old connections to them may exist.
+    /// First candidate of the next search, so that ports are not reused while old connections to
+    /// them may exist.
     next: Mutex<u16>,
     /// Signals that a port was returned.
     freed: Notify,
@@ -32,7 +33,11 @@ pub(super) struct PortLease {
 
 impl Ports {
     pub(super) fn new(pool: RangeInclusive<u16>) -> Arc<Self> {
-        Arc::new(Self { next: Mutex::new(*pool.start()), pool, freed: Notify::new() })
+        Arc::new(Self {
+            next: Mutex::new(*pool.start()),
+            pool,
+            freed: Notify::new(),
+        })
     }
 
     /// Leases a port that no process uses at the moment.
@@ -40,10 +45,16 @@ impl Ports {
         let mut next = self.next.lock();
         let (first, last) = (*self.pool.start(), *self.pool.end());
         let mut candidates = (*next..=last).chain(first..*next);
-        let free = |port: &u16| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, *port))).is_ok();
-        let (port, claim) = candidates.find_map(|port| Some((port, claim(port)?)).filter(|_| free(&port)))?;
+        let free =
+            |port: &u16| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, *port))).is_ok();
+        let (port, claim) =
+            candidates.find_map(|port| Some((port, claim(port)?)).filter(|_| free(&port)))?;
         *next = if port == last { first } else { port + 1 };
-        Some(PortLease { ports: Arc::clone(self), port, claim: Some(claim) })
+        Some(PortLease {
+            ports: Arc::clone(self),
+            port,
+            claim: Some(claim),
+        })
     }
 
     /// Waits for a port; calls `exhausted` if none is free at first.
@@ -63,10 +74,11 @@ impl Ports {
     }
 }
 
-/// Claims a port among all leases of this machine, whose processes may not listen on theirs yet. The kernel releases
-/// the name of an abstract socket however its owner ends.
+/// Claims a port among all leases of this machine, whose processes may not listen on theirs yet.
+/// The kernel releases the name of an abstract socket however its owner ends.
 fn claim(port: u16) -> Option<UnixDatagram> {
-    UnixDatagram::bind_addr(&UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?).ok()
+    UnixDatagram::bind_addr(&UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?)
+        .ok()
 }
 
 impl PortLease {
@@ -91,10 +103,13 @@ mod tests {
 
     /// A range of ports that are free now.
     fn free_range(test: u16, length: u16) -> RangeInclusive<u16> {
-        let first = (0..50).map(|i| 21_000 + std::process::id() as u16 % 5_000 + i * 64 + test * 16).find(|first| {
-            (*first..first + length)
-                .all(|port| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok())
-        });
+        let first = (0..50)
+            .map(|i| 21_000 + std::process::id() as u16 % 5_000 + i * 64 + test * 16)
+            .find(|first| {
+                (*first..first + length).all(|port| {
+                    net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
+                })
+            });
         let first = first.expect("some free ports");
         first..=first + length - 1
     }
@@ -126,7 +141,9 @@ mod tests {
         let pool = free_range(1, 1);
         let other = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, *pool.start())).unwrap();
         let ports = Ports::new(pool);
-        let lease = timeout(Duration::from_secs(60), ports.wait(|| drop(other))).await.expect("found");
+        let lease = timeout(Duration::from_secs(60), ports.wait(|| drop(other)))
+            .await
+            .expect("found");
         assert!(ports.lease().is_none());
         drop(lease);
     }
@@ -139,7 +156,9 @@ mod tests {
         let mut waiting = Box::pin(ports.wait(|| exhausted = true));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(lease);
-        timeout(Duration::from_secs(60), &mut waiting).await.expect("woken");
+        timeout(Duration::from_secs(60), &mut waiting)
+            .await
+            .expect("woken");
         drop(waiting);
         assert!(exhausted);
     }

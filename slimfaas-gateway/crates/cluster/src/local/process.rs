@@ -41,7 +41,8 @@ pub(super) const fn restart_backoff() -> Backoff {
 
 /// Starts child processes with the settings that all processes of one `up` share.
 pub(super) struct Launcher {
-    /// The `slimfaas` binary, whose `local-child` ends processes with the gateway. `None`: processes start directly.
+    /// The `slimfaas` binary, whose `local-child` ends processes with the gateway. `None`:
+    /// processes start directly.
     wrapper: Option<PathBuf>,
     state: Arc<StateDirectory>,
     /// The value of [`RUN_VARIABLE`].
@@ -68,14 +69,27 @@ pub(super) struct ChildProcess {
 
 impl Launcher {
     pub(super) fn new(wrapper: Option<PathBuf>, state: StateDirectory) -> Self {
-        let run = format!("{}-{}", std::process::id(), clock::utc().timestamp_nanos_opt().unwrap_or_default());
-        Self { wrapper, state: Arc::new(state), run, callers: Arc::default() }
+        let run = format!(
+            "{}-{}",
+            std::process::id(),
+            clock::utc().timestamp_nanos_opt().unwrap_or_default()
+        );
+        Self {
+            wrapper,
+            state: Arc::new(state),
+            run,
+            callers: Arc::default(),
+        }
     }
 
     /// Starts the process that kills all remaining descendants once its standard input is closed.
     pub(super) fn start_reaper(&self) -> Option<Child> {
         let mut command = Command::new(self.wrapper.as_ref()?);
-        command.args([REAPER_SUBCOMMAND, &self.run]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args([REAPER_SUBCOMMAND, &self.run])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         // Outside of the terminal's foreground group, which signals reach.
         let started = command.process_group(0).spawn();
         started
@@ -83,8 +97,8 @@ impl Launcher {
             .ok()
     }
 
-    /// Starts a process. Call it on a thread that lives as long as the gateway, not in a blocking pool: Linux treats
-    /// the end of the thread that started a process as the end of its parent.
+    /// Starts a process. Call it on a thread that lives as long as the gateway, not in a blocking
+    /// pool: Linux treats the end of the thread that started a process as the end of its parent.
     pub(super) fn start(
         &self,
         launch: &Launch,
@@ -94,8 +108,13 @@ impl Launcher {
         kept: Vec<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
         let mut command = self.command(launch, fill);
-        command.current_dir(&launch.directory).envs(self.environment(launch, fill));
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .current_dir(&launch.directory)
+            .envs(self.environment(launch, fill));
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
         let mut child = command.spawn()?;
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
@@ -123,11 +142,15 @@ impl Launcher {
         match &self.wrapper {
             Some(wrapper) => {
                 let mut command = Command::new(wrapper);
-                command.arg(SUBCOMMAND).arg(std::process::id().to_string()).args(words);
+                command
+                    .arg(SUBCOMMAND)
+                    .arg(std::process::id().to_string())
+                    .args(words);
                 command
             }
             None => {
-                let mut command = Command::new(words.next().expect("a valid launch names a binary"));
+                let mut command =
+                    Command::new(words.next().expect("a valid launch names a binary"));
                 command.args(words);
                 command
             }
@@ -136,18 +159,28 @@ impl Launcher {
 
     /// Returns the manifest's variables, overridden by those that the gateway sets.
     fn environment(&self, launch: &Launch, fill: Placeholders) -> BTreeMap<String, String> {
-        let own = launch.environment.iter().map(|(name, value)| (name.clone(), fill.fill(value)));
+        let own = launch
+            .environment
+            .iter()
+            .map(|(name, value)| (name.clone(), fill.fill(value)));
         let mut environment: BTreeMap<String, String> = own.collect();
         if let Some(port) = fill.port {
             environment.insert("PORT".into(), port.to_string());
             environment.insert("SLIMFAAS_PORT".into(), port.to_string());
-            environment.entry("ASPNETCORE_URLS".into()).or_insert_with(|| format!("http://127.0.0.1:{port}"));
+            environment
+                .entry("ASPNETCORE_URLS".into())
+                .or_insert_with(|| format!("http://127.0.0.1:{port}"));
         }
         // Python holds back its output if that is a pipe.
-        environment.entry("PYTHONUNBUFFERED".into()).or_insert_with(|| "1".into());
+        environment
+            .entry("PYTHONUNBUFFERED".into())
+            .or_insert_with(|| "1".into());
         environment.insert("SLIMFAAS_REPLICA_INDEX".into(), fill.replica.to_string());
         environment.insert(RUN_VARIABLE.into(), self.run.clone());
-        environment.insert(STATE_VARIABLE.into(), self.state.path().display().to_string());
+        environment.insert(
+            STATE_VARIABLE.into(),
+            self.state.path().display().to_string(),
+        );
         environment
     }
 }
@@ -183,7 +216,10 @@ impl ChildProcess {
             self.child.wait().await.ok();
         };
         if timeout(limit, graceful).await.is_err() {
-            tracing::warn!(pid = self.group.as_raw_nonzero().get(), "process did not exit in time; killed it");
+            tracing::warn!(
+                pid = self.group.as_raw_nonzero().get(),
+                "process did not exit in time; killed it"
+            );
             self.kill_group();
         }
         self.ended().await.ok();
@@ -207,7 +243,10 @@ impl ShutdownRequest {
     /// Sends the request and ignores the response, for which it waits at most `limit`.
     async fn send(self, limit: Duration) {
         let request = Request::post(&self.path).header(header::HOST, self.address.to_string());
-        if let Ok(request) = request.header(header::CONTENT_LENGTH, 0).body(Full::default()) {
+        if let Ok(request) = request
+            .header(header::CONTENT_LENGTH, 0)
+            .body(Full::default())
+        {
             client::send(&self.address, request, limit).await.ok();
         }
     }
@@ -224,16 +263,25 @@ mod tests {
     async fn shutdown_request_is_a_post() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
-        let asking =
-            ShutdownRequest { address: address.clone(), path: "/bye?x=1".into() }.send(Duration::from_secs(60));
+        let asking = ShutdownRequest {
+            address: address.clone(),
+            path: "/bye?x=1".into(),
+        }
+        .send(Duration::from_secs(60));
         let answering = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut head = vec![0; 1024];
             let read = stream.read(&mut head).await.unwrap();
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            stream
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .await
+                .unwrap();
             String::from_utf8(head[..read].to_vec()).unwrap()
         };
         let ((), head) = tokio::join!(asking, answering);
-        assert_eq!(head, format!("POST /bye?x=1 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 0\r\n\r\n"));
+        assert_eq!(
+            head,
+            format!("POST /bye?x=1 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 0\r\n\r\n")
+        );
     }
 }

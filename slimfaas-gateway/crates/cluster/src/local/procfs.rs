@@ -14,11 +14,14 @@ pub(super) fn all() -> impl Iterator<Item = Stat> {
     entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?))
 }
 
-/// Returns whether the process was started with this variable; `false` if its environment is not readable.
+/// Returns whether the process was started with this variable; `false` if its environment is not
+/// readable.
 pub(super) fn has_variable(pid: i32, name: &str, value: &str) -> bool {
     let variable = format!("{name}={value}");
     let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    environ.split(|b| *b == 0).any(|entry| entry == variable.as_bytes())
+    environ
+        .split(|b| *b == 0)
+        .any(|entry| entry == variable.as_bytes())
 }
 
 #[cfg(test)]

@@ -22,7 +22,12 @@ pub(super) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn root(node: &'a YamlNode, report: &'a ManifestReport) -> Self {
-        Self { node: Some(node), at: node.at, path: String::new(), report }
+        Self {
+            node: Some(node),
+            at: node.at,
+            path: String::new(),
+            report,
+        }
     }
 
     pub(super) fn is_present(&self) -> bool {
@@ -44,12 +49,20 @@ impl<'a> Cursor<'a> {
         };
         // Children of an invalid node were already reported.
         let node = node.or_else(|| self.node.filter(|node| node.value == YamlValue::Bad));
-        Self { node, at: node.map_or(self.at, |n| n.at), path: join(&self.path, key), report: self.report }
+        Self {
+            node,
+            at: node.map_or(self.at, |n| n.at),
+            path: join(&self.path, key),
+            report: self.report,
+        }
     }
 
     pub(super) fn entries(&self) -> Vec<(&'a str, Self)> {
         match self.node.map(|node| &node.value) {
-            Some(YamlValue::Map(entries)) => entries.keys().map(|name| (name.as_str(), self.child(name))).collect(),
+            Some(YamlValue::Map(entries)) => entries
+                .keys()
+                .map(|name| (name.as_str(), self.child(name)))
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -69,13 +82,22 @@ impl<'a> Cursor<'a> {
         self.scalar().map(|text| text.value.clone())
     }
 
-    pub(super) fn number<T: FromStr + PartialOrd + Display>(&self, allowed: &RangeInclusive<T>, default: T) -> T {
-        let Some(text) = self.scalar() else { return default };
+    pub(super) fn number<T: FromStr + PartialOrd + Display>(
+        &self,
+        allowed: &RangeInclusive<T>,
+        default: T,
+    ) -> T {
+        let Some(text) = self.scalar() else {
+            return default;
+        };
         match text.value.parse::<T>() {
             Ok(number) if allowed.contains(&number) => number,
             _ => {
                 let (from, to) = (allowed.start(), allowed.end());
-                self.problem(format!("{:?} is not a whole number from {from} to {to}", text.written));
+                self.problem(format!(
+                    "{:?} is not a whole number from {from} to {to}",
+                    text.written
+                ));
                 default
             }
         }
@@ -84,18 +106,26 @@ impl<'a> Cursor<'a> {
     /// Parses one of `choices`, ignoring case.
     pub(super) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
         let text = self.scalar()?;
-        let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text.value));
+        let found = choices
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(&text.value));
         if found.is_none() {
             let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
             let hint = suggest::did_you_mean(&text.written, names.iter().copied());
-            self.problem(format!("{:?} is not one of {}{hint}", text.written, names.join(", ")));
+            self.problem(format!(
+                "{:?} is not one of {}{hint}",
+                text.written,
+                names.join(", ")
+            ));
         }
         found.map(|(_, value)| *value)
     }
 
     /// Reads an absolute URL path, which may contain placeholders.
     pub(super) fn url_path(&self, default: &str) -> String {
-        let Some(text) = self.scalar() else { return default.to_owned() };
+        let Some(text) = self.scalar() else {
+            return default.to_owned();
+        };
         let plain = |b: u8| matches!(b, b'!'..=b'~') && b != b'#';
         if text.value.starts_with('/') && text.value.bytes().all(plain) {
             return text.value.clone();
@@ -114,7 +144,13 @@ impl<'a> Cursor<'a> {
                 .enumerate()
                 .filter_map(|(i, node)| {
                     let path = format!("{}[{i}]", self.path);
-                    Self { node: Some(node), at: node.at, path, report: self.report }.text()
+                    Self {
+                        node: Some(node),
+                        at: node.at,
+                        path,
+                        report: self.report,
+                    }
+                    .text()
                 })
                 .collect(),
             _ => Vec::new(),
@@ -122,14 +158,20 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn text_map(&self) -> BTreeMap<String, String> {
-        self.entries().into_iter().filter_map(|(name, entry)| Some((name.to_owned(), entry.text()?))).collect()
+        self.entries()
+            .into_iter()
+            .filter_map(|(name, entry)| Some((name.to_owned(), entry.text()?)))
+            .collect()
     }
 
     /// Reads a command, which must at least name a binary.
     pub(super) fn command(&self) -> Vec<String> {
         let is_bad = |node: &YamlNode| node.value == YamlValue::Bad;
         let already_reported = match self.node {
-            Some(YamlNode { value: YamlValue::List(nodes), .. }) => nodes.iter().any(is_bad),
+            Some(YamlNode {
+                value: YamlValue::List(nodes),
+                ..
+            }) => nodes.iter().any(is_bad),
             Some(node) => is_bad(node),
             None => false,
         };

@@ -25,16 +25,31 @@ pub struct ManifestReload {
 
 /// Follows the files for as long as it is polled.
 pub(super) async fn run(cluster: &LocalCluster, reload: Option<&ManifestReload>) -> Infallible {
-    let files = reload.iter().flat_map(|reload| reload.files.iter().chain(&reload.env_files));
+    let files = reload
+        .iter()
+        .flat_map(|reload| reload.files.iter().chain(&reload.env_files));
     let mut files = FileWatch::new(files.cloned().map(WatchPattern::path).collect::<Vec<_>>());
     let mut sources: BTreeMap<String, (Vec<WatchPattern>, FileWatch)> = BTreeMap::new();
     loop {
         let manifest = cluster.manifest();
-        sources.retain(|name, (patterns, _)| manifest.functions.get(name).is_some_and(|it| it.watch == *patterns));
-        for (name, entry) in manifest.functions.iter().filter(|(_, entry)| !entry.watch.is_empty()) {
-            sources.entry(name.clone()).or_insert_with(|| (entry.watch.clone(), FileWatch::new(entry.watch.clone())));
+        sources.retain(|name, (patterns, _)| {
+            manifest
+                .functions
+                .get(name)
+                .is_some_and(|it| it.watch == *patterns)
+        });
+        for (name, entry) in manifest
+            .functions
+            .iter()
+            .filter(|(_, entry)| !entry.watch.is_empty())
+        {
+            sources
+                .entry(name.clone())
+                .or_insert_with(|| (entry.watch.clone(), FileWatch::new(entry.watch.clone())));
         }
-        let restarts = sources.iter_mut().map(|(name, (_, watch))| restart_on_change(cluster, name, watch));
+        let restarts = sources
+            .iter_mut()
+            .map(|(name, (_, watch))| restart_on_change(cluster, name, watch));
         tokio::select! {
             () = files.changed(), if reload.is_some() => reload.iter().for_each(|reload| apply(cluster, reload)),
             never = async { join_all(restarts).await; std::future::pending().await } => return never,
@@ -42,7 +57,11 @@ pub(super) async fn run(cluster: &LocalCluster, reload: Option<&ManifestReload>)
     }
 }
 
-async fn restart_on_change(cluster: &LocalCluster, name: &str, watch: &mut FileWatch) -> Infallible {
+async fn restart_on_change(
+    cluster: &LocalCluster,
+    name: &str,
+    watch: &mut FileWatch,
+) -> Infallible {
     loop {
         watch.changed().await;
         if cluster.restart(&FunctionId::new(cluster.namespace(), name)) {
@@ -53,13 +72,20 @@ async fn restart_on_change(cluster: &LocalCluster, name: &str, watch: &mut FileW
 
 fn apply(cluster: &LocalCluster, reload: &ManifestReload) {
     // A generator truncates its output long before it writes.
-    if let Some(file) = reload.files.iter().find(|file| file.metadata().is_ok_and(|file| file.len() == 0)) {
+    if let Some(file) = reload
+        .files
+        .iter()
+        .find(|file| file.metadata().is_ok_and(|file| file.len() == 0))
+    {
         return tracing::warn!(file = %file.display(), "the manifest is empty; keeping the last valid one");
     }
     let (new, warnings) = match manifest::load(&reload.files, &reload.env_files, &reload.env) {
         Ok(loaded) => loaded,
         Err(problems) => {
-            let lines: String = problems.iter().map(|problem| format!("\n  {problem}")).collect();
+            let lines: String = problems
+                .iter()
+                .map(|problem| format!("\n  {problem}"))
+                .collect();
             return tracing::error!("the manifest is invalid; keeping the last valid one{lines}");
         }
     };
@@ -67,10 +93,21 @@ fn apply(cluster: &LocalCluster, reload: &ManifestReload) {
         tracing::warn!("{warning}");
     }
     let running = cluster.manifest();
-    let (functions, processes, jobs) = (new.functions.clone(), new.processes.clone(), new.jobs.clone());
-    let applied = Manifest { functions, processes, jobs, ..Manifest::clone(&running) };
+    let (functions, processes, jobs) = (
+        new.functions.clone(),
+        new.processes.clone(),
+        new.jobs.clone(),
+    );
+    let applied = Manifest {
+        functions,
+        processes,
+        jobs,
+        ..Manifest::clone(&running)
+    };
     if applied != new {
-        tracing::warn!("changes of name, cluster, processPorts and state apply only after a restart");
+        tracing::warn!(
+            "changes of name, cluster, processPorts and state apply only after a restart"
+        );
     }
     if applied != *running {
         cluster.apply(applied);

@@ -1,4 +1,5 @@
-//! Runs one replica: leases a port, starts the process, probes it, restarts it, and drains it at the end.
+//! Runs one replica: leases a port, starts the process, probes it, restarts it, and drains it at
+//! the end.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -51,15 +52,25 @@ pub(super) async fn run(cluster: Arc<LocalCluster>, replica: Replica) {
     let entry = &*replica.entry;
     match &entry.runs {
         FunctionRuntime::Processes(launch) => keep_running(&cluster, &replica, entry, launch).await,
-        FunctionRuntime::External(address) => watch_external(&cluster, &replica, entry, address).await,
+        FunctionRuntime::External(address) => {
+            watch_external(&cluster, &replica, entry, address).await
+        }
     }
     cluster.remove_pod(&replica);
 }
 
-async fn keep_running(cluster: &Arc<LocalCluster>, replica: &Replica, entry: &FunctionEntry, launch: &Launch) {
+async fn keep_running(
+    cluster: &Arc<LocalCluster>,
+    replica: &Replica,
+    entry: &FunctionEntry,
+    launch: &Launch,
+) {
     let mut backoff = restart_backoff();
     loop {
-        let ReplicaEnd::Exited(ran, reason) = run_once(cluster, replica, entry, launch).await else { return };
+        let ReplicaEnd::Exited(ran, reason) = run_once(cluster, replica, entry, launch).await
+        else {
+            return;
+        };
         let delay = backoff.after_run(ran);
         tracing::warn!(pod = %replica.pod, delay_secs = delay.as_secs(), "restarting process after a delay");
         cluster.set_failed(replica, &reason);
@@ -77,22 +88,40 @@ async fn run_once(
     entry: &FunctionEntry,
     launch: &Launch,
 ) -> ReplicaEnd {
-    let exhausted = || cluster.set_pod(replica, PodState::Pending(Some("PortRangeExhausted".into())), None);
+    let exhausted = || {
+        cluster.set_pod(
+            replica,
+            PodState::Pending(Some("PortRangeExhausted".into())),
+            None,
+        )
+    };
     let lease = tokio::select! {
         biased;
         () = replica.stopped() => return ReplicaEnd::Stopped,
         lease = cluster.ports.wait(exhausted) => lease,
     };
-    let fill = Placeholders { port: Some(lease.port()), replica: replica.index };
+    let fill = Placeholders {
+        port: Some(lease.port()),
+        replica: replica.index,
+    };
     let [address, ipv6] = loopback(lease.port());
     let begin = clock::now();
-    let caller = Caller::Pod { workload: replica.function.clone(), trust: entry.spec.trust };
-    let (output, kept) = (cluster.source(&replica.function.name, &replica.pod), LocalCluster::replica_outputs(replica));
+    let caller = Caller::Pod {
+        workload: replica.function.clone(),
+        trust: entry.spec.trust,
+    };
+    let (output, kept) = (
+        cluster.source(&replica.function.name, &replica.pod),
+        LocalCluster::replica_outputs(replica),
+    );
     let mut process = match cluster.launcher.start(launch, fill, caller, &output, kept) {
         Ok(process) => process,
         Err(error) => {
             tracing::error!(pod = %replica.pod, program = launch.command[0], %error, "failed to start process");
-            return ReplicaEnd::Exited(begin.elapsed(), format!("{} cannot be started: {error}", launch.command[0]));
+            return ReplicaEnd::Exited(
+                begin.elapsed(),
+                format!("{} cannot be started: {error}", launch.command[0]),
+            );
         }
     };
     cluster.note_start(replica, StartPhase::Started);
@@ -131,7 +160,9 @@ async fn run_once(
 /// Explains why a process exited, and what to check.
 fn describe(status: ExitStatus, binary: &str) -> String {
     match (status.code(), status.signal()) {
-        (Some(NOT_STARTED), _) => format!("{binary} cannot be started; check that it exists and may be executed"),
+        (Some(NOT_STARTED), _) => {
+            format!("{binary} cannot be started; check that it exists and may be executed")
+        }
         (Some(code), _) => format!("its process ended with exit code {code}; see its output"),
         (None, Some(signal)) => format!("its process was killed by signal {signal}"),
         (None, None) => "its process ended".to_owned(),
@@ -139,17 +170,22 @@ fn describe(status: ExitStatus, binary: &str) -> String {
 }
 
 fn probe_of(entry: &FunctionEntry, fill: Placeholders) -> Probe {
-    let http = |path: &String| Probe::Http { path: fill.fill(path), protocol: entry.spec.protocol };
+    let http = |path: &String| Probe::Http {
+        path: fill.fill(path),
+        protocol: entry.spec.protocol,
+    };
     entry.health.path.as_ref().map_or(Probe::Tcp, http)
 }
 
-/// Returns the IPv4 and IPv6 addresses of `localhost`. A server that binds that name may listen on only one of them.
+/// Returns the IPv4 and IPv6 addresses of `localhost`. A server that binds that name may listen on
+/// only one of them.
 fn loopback(port: u16) -> [Address; 2] {
-    [IpAddr::V4(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].map(|ip| Address::Socket(SocketAddr::new(ip, port)))
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
+        .map(|ip| Address::Socket(SocketAddr::new(ip, port)))
 }
 
-/// Updates the pod's state from the start of its process on; returns only if it never becomes ready. Sets `listens_at`
-/// to the address that has passed the probe.
+/// Updates the pod's state from the start of its process on; returns only if it never becomes
+/// ready. Sets `listens_at` to the address that has passed the probe.
 async fn watch_readiness(
     cluster: &LocalCluster,
     replica: &Replica,
@@ -159,7 +195,11 @@ async fn watch_readiness(
     process: Pid,
 ) -> Result<Infallible, NeverReady> {
     let (entry, probe) = (&*replica.entry, probe_of(&replica.entry, fill));
-    let Health { timeout, startup_timeout, .. } = entry.health;
+    let Health {
+        timeout,
+        startup_timeout,
+        ..
+    } = entry.health;
     let ready = async |address: &Address| {
         tokio::select! {
             biased;
@@ -192,7 +232,14 @@ async fn watch_readiness(
         return Ok(watch_ready(cluster, replica, entry, address, &probe).await);
     }
     let watch = || watch_ready(cluster, replica, entry, address, &probe);
-    Ok(freeze::while_unused(cluster, replica, process, fill.port.unwrap_or_default(), watch).await)
+    Ok(freeze::while_unused(
+        cluster,
+        replica,
+        process,
+        fill.port.unwrap_or_default(),
+        watch,
+    )
+    .await)
 }
 
 /// Keeps recording why the health check of a starting replica fails.
@@ -206,13 +253,19 @@ async fn diagnose(
     let (began, mut is_logged) = (clock::now(), false);
     loop {
         sleep(DIAGNOSIS_PERIOD).await;
-        let Err(error) = probe::check(address, probe, timeout).await else { continue };
+        let Err(error) = probe::check(address, probe, timeout).await else {
+            continue;
+        };
         let listens = probe::check(address, &Probe::Tcp, timeout).await.is_ok();
         let message = match probe {
-            Probe::Http { path, .. } if listens => format!("the health check at {address}{path} fails: {error}"),
+            Probe::Http { path, .. } if listens => {
+                format!("the health check at {address}{path} fails: {error}")
+            }
             // A slow start looks the same.
             _ if began.elapsed() < LISTEN_GRACE => continue,
-            _ => format!("nothing listens at {address} yet; the server must use the port in $PORT or {{port}}"),
+            _ => format!(
+                "nothing listens at {address} yet; the server must use the port in $PORT or {{port}}"
+            ),
         };
         if !std::mem::replace(&mut is_logged, true) {
             tracing::warn!(pod = %replica.pod, "not ready: {message}");
@@ -228,13 +281,23 @@ async fn watch_ready(
     address: &Address,
     probe: &Probe,
 ) -> Infallible {
-    let policy = HealthPolicy { period: entry.health.period, timeout: entry.health.timeout };
+    let policy = HealthPolicy {
+        period: entry.health.period,
+        timeout: entry.health.timeout,
+    };
     let changed = |ready: bool| {
         tracing::warn!(pod = %replica.pod, ready, "health changed");
-        let state = if ready { PodState::Ready } else { PodState::Starting };
+        let state = if ready {
+            PodState::Ready
+        } else {
+            PodState::Starting
+        };
         cluster.set_pod(replica, state, Some(address.clone()));
         if !ready {
-            cluster.set_unhealthy(replica, &format!("the health check at {address} no longer passes"));
+            cluster.set_unhealthy(
+                replica,
+                &format!("the health check at {address} no longer passes"),
+            );
         }
     };
     probe::watch_health(address, probe, policy, changed).await
@@ -260,8 +323,13 @@ async fn end(
     };
     if !has_ended {
         let shutdown = entry.shutdown.as_ref();
-        let request = shutdown.map(|s| ShutdownRequest { address: address.clone(), path: fill.fill(&s.path) });
-        process.end(request, shutdown.map_or(SHUTDOWN_TIMEOUT, |s| s.timeout)).await;
+        let request = shutdown.map(|s| ShutdownRequest {
+            address: address.clone(),
+            path: fill.fill(&s.path),
+        });
+        process
+            .end(request, shutdown.map_or(SHUTDOWN_TIMEOUT, |s| s.timeout))
+            .await;
     }
     tracing::info!(pod = %replica.pod, "process stopped");
 }
@@ -275,7 +343,9 @@ impl Replica {
     /// Resolves when no request runs on the replica, or when it must end immediately.
     async fn drained(&self) {
         let mut stop = self.stop.clone();
-        let Stop::Drain(endpoints) = stop.borrow_and_update().clone() else { return };
+        let Stop::Drain(endpoints) = stop.borrow_and_update().clone() else {
+            return;
+        };
         // Retired endpoints get no new requests.
         let idle = async {
             while endpoints.iter().any(|endpoint| endpoint.in_flight() > 0) {
@@ -290,12 +360,23 @@ impl Replica {
 }
 
 /// Probes the replica of a `debugUrl`, which runs elsewhere.
-async fn watch_external(cluster: &LocalCluster, replica: &Replica, entry: &FunctionEntry, address: &Address) {
-    let fill = Placeholders { port: None, replica: 0 };
+async fn watch_external(
+    cluster: &LocalCluster,
+    replica: &Replica,
+    entry: &FunctionEntry,
+    address: &Address,
+) {
+    let fill = Placeholders {
+        port: None,
+        replica: 0,
+    };
     let probe = probe_of(entry, fill);
     let watching = async {
         cluster.set_pod(replica, PodState::Starting, Some(address.clone()));
-        while probe::check(address, &probe, entry.health.timeout).await.is_err() {
+        while probe::check(address, &probe, entry.health.timeout)
+            .await
+            .is_err()
+        {
             sleep(entry.health.period).await;
         }
         cluster.set_pod(replica, PodState::Ready, Some(address.clone()));

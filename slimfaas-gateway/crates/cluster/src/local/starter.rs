@@ -1,10 +1,12 @@
-//! Writes the manifest of a single function, for `slimfaas local init` and `slimfaas local run`. Pure.
+//! Writes the manifest of a single function, for `slimfaas local init` and `slimfaas local run`.
+//! Pure.
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
 
-/// The default of `watch`. Only source files, since a server may write its data and logs beside them.
+/// The default of `watch`. Only source files, since a server may write its data and logs beside
+/// them.
 pub const SOURCE_FILES: &str = "*.{py,js,mjs,cjs,ts,go,rb,php,java,kt,cs,rs,sh}";
 
 /// Variable with a state directory outside of the project, which the command line defines.
@@ -28,11 +30,23 @@ pub struct Starter {
 impl Starter {
     /// Returns the manifest as YAML with comments.
     pub fn manifest(&self) -> String {
-        let Self { name, command, watch, health, annotations } = self;
-        let command =
-            if command.is_empty() { r#"["${SLIMFAAS_EXE}", example-function]"#.into() } else { list(command) };
-        let health =
-            health.as_ref().map_or("# health: {path: /health}".into(), |it| format!("health: {{path: {}}}", quote(it)));
+        let Self {
+            name,
+            command,
+            watch,
+            health,
+            annotations,
+        } = self;
+        let command = if command.is_empty() {
+            r#"["${SLIMFAAS_EXE}", example-function]"#.into()
+        } else {
+            list(command)
+        };
+        let health = health
+            .as_ref()
+            .map_or("# health: {path: /health}".into(), |it| {
+                format!("health: {{path: {}}}", quote(it))
+            });
         let mut text = format!(
             "# Run it with `slimfaas local up`, which applies changes of this file. `slimfaas local schema` describes all keys.\n\
              schemaVersion: 1\n\
@@ -50,7 +64,10 @@ impl Starter {
             quote(name),
             list(watch),
         );
-        for (key, value) in annotations.iter().filter(|(key, _)| key != "SlimFaas/Function") {
+        for (key, value) in annotations
+            .iter()
+            .filter(|(key, _)| key != "SlimFaas/Function")
+        {
             writeln!(text, "      {}: {}", quote(key), quote(value)).expect("writing to a string");
         }
         text
@@ -63,7 +80,14 @@ fn quote(text: &str) -> String {
 }
 
 fn list(texts: &[String]) -> String {
-    format!("[{}]", texts.iter().map(|text| quote(text)).collect::<Vec<_>>().join(", "))
+    format!(
+        "[{}]",
+        texts
+            .iter()
+            .map(|text| quote(text))
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }
 
 #[cfg(test)]
@@ -75,14 +99,36 @@ mod tests {
 
     #[test]
     fn a_command_survives_the_manifest_unchanged() {
-        let command =
-            ["sh", "-c", "echo \"$PORT ${HOME} $$ $${X} $$$\" # é\n: {port}", "null"].map(String::from).to_vec();
+        let command = [
+            "sh",
+            "-c",
+            "echo \"$PORT ${HOME} $$ $${X} $$$\" # é\n: {port}",
+            "null",
+        ]
+        .map(String::from)
+        .to_vec();
         let annotations = vec![("SlimFaas/ReplicasMin".to_owned(), "1".to_owned())];
-        let starter = Starter { name: "app".into(), command: command.clone(), annotations, ..Starter::default() };
-        let (manifest, warnings) =
-            manifest::parse(&starter.manifest(), &BTreeMap::from([(STATE_VARIABLE.into(), "state".into())]))
-                .expect("valid");
-        let FunctionRuntime::Processes(launch) = &manifest.functions["app"].runs else { panic!("no command") };
-        assert_eq!((&launch.command, manifest.functions["app"].spec.replicas_min, warnings.len()), (&command, 1, 0));
+        let starter = Starter {
+            name: "app".into(),
+            command: command.clone(),
+            annotations,
+            ..Starter::default()
+        };
+        let (manifest, warnings) = manifest::parse(
+            &starter.manifest(),
+            &BTreeMap::from([(STATE_VARIABLE.into(), "state".into())]),
+        )
+        .expect("valid");
+        let FunctionRuntime::Processes(launch) = &manifest.functions["app"].runs else {
+            panic!("no command")
+        };
+        assert_eq!(
+            (
+                &launch.command,
+                manifest.functions["app"].spec.replicas_min,
+                warnings.len()
+            ),
+            (&command, 1, 0)
+        );
     }
 }

@@ -15,7 +15,8 @@ use super::procfs;
 const MARKER: &str = ".slimfaas-local.json";
 const MARKER_SCHEMA: u32 = 2;
 const LOCK: &str = "lock";
-/// One file per running process, named by its pid and containing its start time. The pid is also that of its group.
+/// One file per running process, named by its pid and containing its start time. The pid is also
+/// that of its group.
 const CHILDREN: &str = "children";
 
 /// Maximum number of file changes that wait for the disk.
@@ -41,7 +42,9 @@ pub enum StateError {
         source: io::Error,
     },
     /// Another process holds the directory's lock.
-    #[error("state directory {0} is in use by another gateway; stop it, or serve all functions from one manifest")]
+    #[error(
+        "state directory {0} is in use by another gateway; stop it, or serve all functions from one manifest"
+    )]
     InUse(PathBuf),
     /// The directory has content but no marker file.
     #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
@@ -68,7 +71,10 @@ struct Marker {
 
 impl Marker {
     fn describe(&self) -> String {
-        format!("manifest {:?} with {} node(s), schema {}", self.name, self.nodes, self.schema)
+        format!(
+            "manifest {:?} with {} node(s), schema {}",
+            self.name, self.nodes, self.schema
+        )
     }
 }
 
@@ -78,19 +84,25 @@ pub struct StateDirectory {
     path: PathBuf,
     persistent: bool,
     lock: File,
-    /// Queue of the thread that changes files, so that processes start and stop while the disk hangs.
+    /// Queue of the thread that changes files, so that processes start and stop while the disk
+    /// hangs.
     changes: mpsc::SyncSender<FileChange>,
 }
 
 impl StateDirectory {
-    /// Locks the directory and ends the processes that a killed `up` left running. `clean` removes its content first. A
-    /// directory without a marker is never touched.
+    /// Locks the directory and ends the processes that a killed `up` left running. `clean` removes
+    /// its content first. A directory without a marker is never touched.
     ///
     /// # Errors
-    /// Fails if the directory is locked, holds unrelated files or another manifest's state, or cannot be written.
+    /// Fails if the directory is locked, holds unrelated files or another manifest's state, or
+    /// cannot be written.
     pub fn open(manifest: &Manifest, clean: bool) -> Result<Self, StateError> {
-        let path = std::path::absolute(&manifest.state.directory).unwrap_or(manifest.state.directory.clone());
-        let io = |source| StateError::Io { path: path.clone(), source };
+        let path = std::path::absolute(&manifest.state.directory)
+            .unwrap_or(manifest.state.directory.clone());
+        let io = |source| StateError::Io {
+            path: path.clone(),
+            source,
+        };
         fs::create_dir_all(&path).map_err(io)?;
         let marker = fs::read(path.join(MARKER)).ok();
         let only_a_lock = |path: &Path| {
@@ -100,7 +112,11 @@ impl StateDirectory {
         if marker.is_none() && !only_a_lock(&path).map_err(io)? {
             return Err(StateError::NotOurs(path));
         }
-        let lock = File::options().create(true).append(true).open(path.join(LOCK)).map_err(io)?;
+        let lock = File::options()
+            .create(true)
+            .append(true)
+            .open(path.join(LOCK))
+            .map_err(io)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path)),
@@ -108,8 +124,16 @@ impl StateDirectory {
         }
         let (changes, queued) = mpsc::sync_channel::<FileChange>(CHANGES_MAX);
         let write = move || queued.into_iter().for_each(|change| change());
-        std::thread::Builder::new().name("local-state".to_owned()).spawn(write).map_err(io)?;
-        let directory = Self { path: path.clone(), persistent: manifest.state.persistent, lock, changes };
+        std::thread::Builder::new()
+            .name("local-state".to_owned())
+            .spawn(write)
+            .map_err(io)?;
+        let directory = Self {
+            path: path.clone(),
+            persistent: manifest.state.persistent,
+            lock,
+            changes,
+        };
         let ended = directory.end_stale_processes();
         if ended > 0 {
             tracing::warn!(processes = ended, "killed processes of a previous run");
@@ -133,15 +157,25 @@ impl StateDirectory {
 
     fn claim(&self, wanted: &Marker) -> Result<(), StateError> {
         let file = self.path.join(MARKER);
-        let io = |source| StateError::Io { path: file.clone(), source };
+        let io = |source| StateError::Io {
+            path: file.clone(),
+            source,
+        };
         match fs::read(&file) {
             Ok(bytes) => {
                 let found: Option<Marker> = serde_json::from_slice(&bytes).ok();
                 if found.as_ref() == Some(wanted) {
                     return Ok(());
                 }
-                let found = found.map_or_else(|| "an unreadable marker".to_owned(), |found| found.describe());
-                Err(StateError::Different { path: self.path.clone(), found, wanted: wanted.describe() })
+                let found = found.map_or_else(
+                    || "an unreadable marker".to_owned(),
+                    |found| found.describe(),
+                );
+                Err(StateError::Different {
+                    path: self.path.clone(),
+                    found,
+                    wanted: wanted.describe(),
+                })
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let bytes = serde_json::to_vec_pretty(wanted).expect("a marker is plain data");
@@ -158,7 +192,11 @@ impl StateDirectory {
             if entry.file_name() == LOCK {
                 continue;
             }
-            if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?
+            } else {
+                fs::remove_file(entry.path())?
+            }
         }
         Ok(())
     }
@@ -182,7 +220,9 @@ impl StateDirectory {
 
     fn change(&self, change: impl FnOnce() + Send + 'static) {
         if self.changes.try_send(Box::new(change)).is_err() {
-            tracing::warn!("writes to the state directory hang; processes may survive a SIGKILL of the gateway");
+            tracing::warn!(
+                "writes to the state directory hang; processes may survive a SIGKILL of the gateway"
+            );
         }
     }
 
@@ -190,13 +230,23 @@ impl StateDirectory {
         self.path.join(CHILDREN).join(pid.to_string())
     }
 
-    /// Kills the groups of recorded processes; returns their number. A reused pid has another start time, and the
-    /// remaining members of a group without a leader are recognized by their environment.
+    /// Kills the groups of recorded processes; returns their number. A reused pid has another start
+    /// time, and the remaining members of a group without a leader are recognized by their
+    /// environment.
     fn end_stale_processes(&self) -> usize {
         let mut ended = 0;
-        for entry in fs::read_dir(self.path.join(CHILDREN)).into_iter().flatten().flatten() {
-            let recorded: Option<i32> = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            let start: Option<u64> = fs::read_to_string(entry.path()).ok().and_then(|text| text.parse().ok());
+        for entry in fs::read_dir(self.path.join(CHILDREN))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let recorded: Option<i32> = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse().ok());
+            let start: Option<u64> = fs::read_to_string(entry.path())
+                .ok()
+                .and_then(|text| text.parse().ok());
             if let (Some(group), Some(start)) = (recorded, start) {
                 let state = self.path.display().to_string();
                 let is_ours = |stat: &procfs_core::process::Stat| {
@@ -204,8 +254,11 @@ impl StateDirectory {
                         && ((stat.pid == group && stat.starttime == start)
                             || procfs::has_variable(stat.pid, STATE_VARIABLE, &state))
                 };
-                let leader = Pid::from_raw(group).filter(|_| procfs::all().any(|stat| is_ours(&stat)));
-                ended += usize::from(leader.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()));
+                let leader =
+                    Pid::from_raw(group).filter(|_| procfs::all().any(|stat| is_ours(&stat)));
+                ended += usize::from(
+                    leader.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()),
+                );
             }
             fs::remove_file(entry.path()).ok();
         }
@@ -216,7 +269,8 @@ impl StateDirectory {
 impl Drop for StateDirectory {
     fn drop(&mut self) {
         if !self.persistent {
-            // The lock file remains: if it were removed, two processes could lock two files of the same name.
+            // The lock file remains: if it were removed, two processes could lock two files of the
+            // same name.
             let path = self.path.clone();
             self.change(move || drop(Self::empty(&path)));
         }
@@ -244,7 +298,8 @@ mod tests {
     }
 
     fn temporary(name: &str) -> Temporary {
-        let path = std::env::temp_dir().join(format!("slimfaas-state-{}-{name}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("slimfaas-state-{}-{name}", std::process::id()));
         fs::create_dir_all(&path).unwrap();
         Temporary(path)
     }
@@ -252,7 +307,9 @@ mod tests {
     fn manifest(directory: &Path, name: &str, mode: &str) -> Manifest {
         let file = directory.join("m.yaml");
         fs::write(&file, format!("name: {name}\nstate: {{mode: {mode}}}\n")).unwrap();
-        super::super::manifest::load(&[file], &[], &Default::default()).unwrap().0
+        super::super::manifest::load(&[file], &[], &Default::default())
+            .unwrap()
+            .0
     }
 
     #[test]
@@ -261,7 +318,10 @@ mod tests {
         let manifest = manifest(&temporary.0, "a", "persistent");
         let first = StateDirectory::open(&manifest, false).unwrap();
         assert!(first.path().ends_with(".slimfaas/a"));
-        assert!(matches!(StateDirectory::open(&manifest, true), Err(StateError::InUse(_))));
+        assert!(matches!(
+            StateDirectory::open(&manifest, true),
+            Err(StateError::InUse(_))
+        ));
         drop(first);
         StateDirectory::open(&manifest, false).unwrap();
     }
@@ -273,7 +333,10 @@ mod tests {
         fs::create_dir_all(&manifest.state.directory).unwrap();
         fs::write(manifest.state.directory.join("thesis.txt"), "x").unwrap();
         for clean in [false, true] {
-            assert!(matches!(StateDirectory::open(&manifest, clean), Err(StateError::NotOurs(_))));
+            assert!(matches!(
+                StateDirectory::open(&manifest, clean),
+                Err(StateError::NotOurs(_))
+            ));
         }
         assert!(manifest.state.directory.join("thesis.txt").is_file());
         assert!(!manifest.state.directory.join(LOCK).is_file());
@@ -288,8 +351,15 @@ mod tests {
         fs::write(&kept, "x").unwrap();
         drop(StateDirectory::open(&manifest_a, false).unwrap());
         assert!(kept.is_file());
-        fs::write(manifest_a.state.directory.join(MARKER), r#"{"schema":2,"name":"a","nodes":3}"#).unwrap();
-        assert!(matches!(StateDirectory::open(&manifest_a, false), Err(StateError::Different { .. })));
+        fs::write(
+            manifest_a.state.directory.join(MARKER),
+            r#"{"schema":2,"name":"a","nodes":3}"#,
+        )
+        .unwrap();
+        assert!(matches!(
+            StateDirectory::open(&manifest_a, false),
+            Err(StateError::Different { .. })
+        ));
         drop(StateDirectory::open(&manifest_a, true).unwrap());
         assert!(!kept.is_file());
         fs::write(&kept, "x").unwrap();
@@ -303,12 +373,22 @@ mod tests {
         let temporary = temporary("stale");
         let manifest = manifest(&temporary.0, "a", "persistent");
         let directory = StateDirectory::open(&manifest, false).unwrap();
-        let sleep = || Command::new("/bin/sh").args(["-c", "sleep 60 & wait"]).process_group(0).spawn().unwrap();
+        let sleep = || {
+            Command::new("/bin/sh")
+                .args(["-c", "sleep 60 & wait"])
+                .process_group(0)
+                .spawn()
+                .unwrap()
+        };
         let (mut ours, mut others) = (sleep(), sleep());
         let pid = |child: &std::process::Child| Pid::from_raw(child.id().cast_signed()).unwrap();
         directory.record(pid(&ours));
         // The pid of another process, as if it had been reused.
-        fs::write(directory.child_file(pid(&others).as_raw_nonzero().get()), "1").unwrap();
+        fs::write(
+            directory.child_file(pid(&others).as_raw_nonzero().get()),
+            "1",
+        )
+        .unwrap();
         drop(directory);
         StateDirectory::open(&manifest, false).unwrap();
         assert_eq!(ours.wait().unwrap().signal(), Some(9));

@@ -26,7 +26,8 @@ use super::process::Launcher;
 use super::reload::ManifestReload;
 use super::state::StateDirectory;
 
-/// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port pool.
+/// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port
+/// pool.
 const REPLICAS_MAX: u32 = 1000;
 
 /// Size of the output tail that is kept per replica and per function, in bytes.
@@ -36,8 +37,8 @@ const REPLICA_LOG_BYTES: usize = 64 * 1024;
 pub struct LocalOptions {
     /// Destination of the processes' stdout and stderr.
     pub output: Output,
-    /// The `slimfaas` binary, normally the running one, which ends processes with the gateway (see `child`). `None`:
-    /// processes start directly.
+    /// The `slimfaas` binary, normally the running one, which ends processes with the gateway (see
+    /// `child`). `None`: processes start directly.
     pub wrapper: Option<PathBuf>,
     /// The source of changes to the manifest; `None` if it has no files.
     pub reload: Option<ManifestReload>,
@@ -55,7 +56,8 @@ pub struct LocalCluster {
     /// The last exit of each entry of `processes` that has not been ready since.
     pub(super) process_failures: Mutex<BTreeMap<String, StartFailure>>,
     pub(super) ports: Arc<Ports>,
-    /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its origin.
+    /// Automatic ports of `processes` by name. They outlast restarts, so that a front end keeps its
+    /// origin.
     reserved_ports: Mutex<BTreeMap<String, PortLease>>,
     pub(super) launcher: Launcher,
     output: Output,
@@ -152,15 +154,28 @@ impl LocalCluster {
         Arc::clone(&self.manifest.borrow())
     }
 
-    /// Adds, changes and removes functions, jobs and processes. Only what runs differently is restarted.
+    /// Adds, changes and removes functions, jobs and processes. Only what runs differently is
+    /// restarted.
     pub(super) fn apply(&self, manifest: Manifest) {
         let manifest = Arc::new(manifest);
-        let is_automatic = |name: &String| manifest.processes.get(name).is_some_and(|it| it.port == ProcessPort::Auto);
+        let is_automatic = |name: &String| {
+            manifest
+                .processes
+                .get(name)
+                .is_some_and(|it| it.port == ProcessPort::Auto)
+        };
         let mut reserved = self.reserved_ports.lock();
         reserved.retain(|name, _| is_automatic(name));
-        let unreserved: Vec<_> =
-            manifest.processes.keys().filter(|it| is_automatic(it) && !reserved.contains_key(*it)).collect();
-        reserved.extend(unreserved.into_iter().filter_map(|name| Some((name.clone(), self.ports.lease()?))));
+        let unreserved: Vec<_> = manifest
+            .processes
+            .keys()
+            .filter(|it| is_automatic(it) && !reserved.contains_key(*it))
+            .collect();
+        reserved.extend(
+            unreserved
+                .into_iter()
+                .filter_map(|name| Some((name.clone(), self.ports.lease()?))),
+        );
         drop(reserved);
         self.manifest.send_replace(Arc::clone(&manifest));
         self.dependencies.send_modify(|generation| *generation += 1);
@@ -168,11 +183,16 @@ impl LocalCluster {
         let is_gone = |id: &FunctionId, _: &mut _| !manifest.functions.contains_key(&*id.name);
         let gone: Vec<_> = self.functions.lock().extract_if(.., is_gone).collect();
         for (id, function) in gone {
-            self.resize(&function, true, |state| (state.is_removed, state.requested) = (true, 0));
+            self.resize(&function, true, |state| {
+                (state.is_removed, state.requested) = (true, 0)
+            });
             self.table.remove(&id);
         }
         for (name, entry) in &manifest.functions {
-            let (id, entry) = (FunctionId::new(&self.namespace, name), Arc::new(entry.clone()));
+            let (id, entry) = (
+                FunctionId::new(&self.namespace, name),
+                Arc::new(entry.clone()),
+            );
             let new = || Arc::new(LocalFunction::new(id.clone(), Arc::clone(&entry)));
             let function = Arc::clone(self.functions.lock().entry(id.clone()).or_insert_with(new));
             let restarts = !function.lock().entry.runs_like(&entry);
@@ -180,8 +200,8 @@ impl LocalCluster {
         }
     }
 
-    /// Replaces the replicas of a function, and returns whether it has any. New requests wait for the new replicas,
-    /// while the old ones finish theirs.
+    /// Replaces the replicas of a function, and returns whether it has any. New requests wait for
+    /// the new replicas, while the old ones finish theirs.
     pub(super) fn restart(&self, id: &FunctionId) -> bool {
         self.function(id).is_some_and(|function| {
             self.resize(&function, true, |_| {});
@@ -193,15 +213,22 @@ impl LocalCluster {
         self.functions.lock().get(id).cloned()
     }
 
-    /// Returns the origins of the web pages that entries of `processes` can serve, such as a front end.
+    /// Returns the origins of the web pages that entries of `processes` can serve, such as a front
+    /// end.
     pub fn process_origins(&self) -> impl Iterator<Item = String> {
-        let ports: Vec<_> = self.manifest().processes.keys().filter_map(|name| self.process_port(name)).collect();
-        ports
-            .into_iter()
-            .flat_map(|port| ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}")))
+        let ports: Vec<_> = self
+            .manifest()
+            .processes
+            .keys()
+            .filter_map(|name| self.process_port(name))
+            .collect();
+        ports.into_iter().flat_map(|port| {
+            ["localhost", "127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{port}"))
+        })
     }
 
-    /// Returns the port of an entry of `processes`; `None` if it has none, or the pool was exhausted at startup.
+    /// Returns the port of an entry of `processes`; `None` if it has none, or the pool was
+    /// exhausted at startup.
     pub(super) fn process_port(&self, name: &str) -> Option<u16> {
         match self.manifest().processes.get(name)?.port {
             ProcessPort::Absent => None,
@@ -215,7 +242,8 @@ impl LocalCluster {
         Arc::clone(&self.launcher.callers)
     }
 
-    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have changed.
+    /// Subscribes to a counter that changes whenever the result of `dependency_ready` may have
+    /// changed.
     pub fn dependency_changes(&self) -> watch::Receiver<u64> {
         self.dependencies.subscribe()
     }
@@ -232,9 +260,14 @@ impl LocalCluster {
         }
     }
 
-    /// Changes a function, then starts and stops replicas to match it, and updates the table. With `restarts`, all
-    /// present replicas are replaced.
-    fn resize(&self, function: &Arc<LocalFunction>, restarts: bool, change: impl FnOnce(&mut SupervisedFunction)) {
+    /// Changes a function, then starts and stops replicas to match it, and updates the table. With
+    /// `restarts`, all present replicas are replaced.
+    fn resize(
+        &self,
+        function: &Arc<LocalFunction>,
+        restarts: bool,
+        change: impl FnOnce(&mut SupervisedFunction),
+    ) {
         let (id, mut state) = (&function.id, function.lock());
         change(&mut state);
         state.requested = state.requested.min(replicas_max(&state.entry.spec));
@@ -242,15 +275,24 @@ impl LocalCluster {
             FunctionRuntime::Processes(_) => state.requested as usize,
             FunctionRuntime::External(_) => usize::from(!state.is_removed),
         };
-        let running = state.replicas.iter().filter(|replica| !replica.is_terminating()).count();
+        let running = state
+            .replicas
+            .iter()
+            .filter(|replica| !replica.is_terminating())
+            .count();
         let kept = if restarts { 0 } else { running.min(wanted) };
         let mut stops = Vec::new();
         for _ in kept..running {
-            let Some(position) = state.next_to_stop() else { break };
+            let Some(position) = state.next_to_stop() else {
+                break;
+            };
             let replica = &mut state.replicas[position];
             replica.pod.state = PodState::Terminating;
             self.keep_endpoint(id, replica);
-            stops.push((replica.stop.clone(), std::mem::take(&mut replica.former_endpoints)));
+            stops.push((
+                replica.stop.clone(),
+                std::mem::take(&mut replica.former_endpoints),
+            ));
         }
         let starts: Vec<Replica> = (kept..wanted).map(|_| state.add(function)).collect();
         // Update the table first, so that a stopping replica gets no new requests.
@@ -266,10 +308,13 @@ impl LocalCluster {
 
     /// Remembers the pod's endpoint, which may have running requests after it has left the view.
     fn keep_endpoint(&self, id: &FunctionId, replica: &mut ReplicaState) {
-        replica.former_endpoints.retain(|endpoint| endpoint.in_flight() > 0);
+        replica
+            .former_endpoints
+            .retain(|endpoint| endpoint.in_flight() > 0);
         let view = self.table.view();
         let endpoints = view.function(id).map(|function| &function.endpoints);
-        let present = endpoints.and_then(|all| all.iter().find(|endpoint| endpoint.pod == replica.pod.name));
+        let present =
+            endpoints.and_then(|all| all.iter().find(|endpoint| endpoint.pod == replica.pod.name));
         replica.former_endpoints.extend(present.map(Arc::clone));
     }
 
@@ -285,32 +330,75 @@ impl LocalCluster {
         self.change_pod(replica, pod_state, address, None);
     }
 
-    /// Marks a replica as failed: its process cannot start or has exited, and is restarted after a backoff.
+    /// Marks a replica as failed: its process cannot start or has exited, and is restarted after a
+    /// backoff.
     pub(super) fn set_failed(&self, replica: &Replica, message: &str) {
         // Its predecessor may hold a fixed port or a lock.
-        for former in replica.owner.lock().replicas.iter().filter(|known| known.is_terminating()) {
+        for former in replica
+            .owner
+            .lock()
+            .replicas
+            .iter()
+            .filter(|known| known.is_terminating())
+        {
             former.stop.send_replace(Stop::Now);
         }
-        self.change_pod(replica, PodState::Failed("CrashLoopBackOff".into()), None, Some(message.into()));
+        self.change_pod(
+            replica,
+            PodState::Failed("CrashLoopBackOff".into()),
+            None,
+            Some(message.into()),
+        );
     }
 
-    /// Records why the health check of a running replica fails, unless an earlier exit explains more.
+    /// Records why the health check of a running replica fails, unless an earlier exit explains
+    /// more.
     pub(super) fn set_unhealthy(&self, replica: &Replica, message: &str) {
         let mut state = replica.owner.lock();
-        let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
-        if known.failure.as_ref().is_none_or(|last| last.severity == FailureSeverity::Slow) {
-            known.failure = Some(StartFailure::new(FailureSeverity::Slow, "Unhealthy", message));
+        let Some(known) = state
+            .replicas
+            .iter_mut()
+            .find(|known| known.index == replica.index)
+        else {
+            return;
+        };
+        if known
+            .failure
+            .as_ref()
+            .is_none_or(|last| last.severity == FailureSeverity::Slow)
+        {
+            known.failure = Some(StartFailure::new(
+                FailureSeverity::Slow,
+                "Unhealthy",
+                message,
+            ));
         }
     }
 
-    fn change_pod(&self, replica: &Replica, pod_state: PodState, address: Option<Address>, message: Option<Arc<str>>) {
+    fn change_pod(
+        &self,
+        replica: &Replica,
+        pod_state: PodState,
+        address: Option<Address>,
+        message: Option<Arc<str>>,
+    ) {
         let mut state = replica.owner.lock();
-        let Some(known) = state.replicas.iter_mut().find(|known| known.index == replica.index) else { return };
+        let Some(known) = state
+            .replicas
+            .iter_mut()
+            .find(|known| known.index == replica.index)
+        else {
+            return;
+        };
         if known.is_terminating() {
             return;
         }
         self.keep_endpoint(&replica.function, known);
-        known.failure = next_failure(known.failure.take(), &pod_state, message.as_deref().unwrap_or_default());
+        known.failure = next_failure(
+            known.failure.take(),
+            &pod_state,
+            message.as_deref().unwrap_or_default(),
+        );
         known.pod.state = pod_state;
         known.pod.url = address.map(BaseUrl::http);
         known.pod.message = message;
@@ -323,14 +411,17 @@ impl LocalCluster {
         self.publish(&replica.function, &state);
     }
 
-    /// Writes a function to the table. The caller holds the function's lock, to keep changes in order.
+    /// Writes a function to the table. The caller holds the function's lock, to keep changes in
+    /// order.
     fn publish(&self, id: &FunctionId, state: &SupervisedFunction) {
         if state.is_removed {
             return;
         }
         // Without the arguments, which may be secret.
         let binary = match &state.entry.runs {
-            FunctionRuntime::Processes(launch) => launch.command.first().map(|binary| binary.as_str().into()),
+            FunctionRuntime::Processes(launch) => {
+                launch.command.first().map(|binary| binary.as_str().into())
+            }
             FunctionRuntime::External(_) => None,
         };
         self.table.put(FunctionReport {
@@ -342,13 +433,18 @@ impl LocalCluster {
             image: binary,
             replicas_requested: state.requested,
             autoscaler: None,
-            pods: state.replicas.iter().map(|replica| replica.pod.clone()).collect(),
+            pods: state
+                .replicas
+                .iter()
+                .map(|replica| replica.pod.clone())
+                .collect(),
         });
     }
 
     /// Records that the start of a replica has reached a step.
     pub(super) fn note_start(&self, replica: &Replica, phase: StartPhase) {
-        self.table.note_start(&replica.function, phase, clock::now());
+        self.table
+            .note_start(&replica.function, phase, clock::now());
     }
 
     pub(super) fn table(&self) -> &Table {
@@ -361,7 +457,11 @@ impl LocalCluster {
 
     pub(super) fn set_process_ready(&self, name: &str, ready: bool) {
         let mut names = self.ready_processes.lock();
-        let has_changed = if ready { names.insert(name.to_owned()) } else { names.remove(name) };
+        let has_changed = if ready {
+            names.insert(name.to_owned())
+        } else {
+            names.remove(name)
+        };
         if has_changed {
             self.dependencies.send_modify(|generation| *generation += 1);
         }
@@ -370,35 +470,70 @@ impl LocalCluster {
     /// Returns the buffers that keep the output of a replica: its own, and its function's.
     pub(super) fn replica_outputs(replica: &Replica) -> Vec<Arc<OutputTail>> {
         let new = || Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        let own = Arc::clone(replica.owner.outputs.lock().entry(Arc::clone(&replica.pod)).or_insert_with(new));
+        let own = Arc::clone(
+            replica
+                .owner
+                .outputs
+                .lock()
+                .entry(Arc::clone(&replica.pod))
+                .or_insert_with(new),
+        );
         vec![own, Arc::clone(&replica.owner.output)]
     }
 
     /// Without a replica's name, returns the output of all: a restart may change the name.
-    fn find_output(&self, function: &FunctionId, wanted: &ReplicaLog) -> Result<Arc<OutputTail>, LogError> {
+    fn find_output(
+        &self,
+        function: &FunctionId,
+        wanted: &ReplicaLog,
+    ) -> Result<Arc<OutputTail>, LogError> {
         let function = self.function(function).ok_or(LogError::Unknown)?;
-        let Some(pod) = &wanted.pod else { return Ok(Arc::clone(&function.output)) };
-        function.outputs.lock().get(&**pod).cloned().ok_or(LogError::Unknown)
+        let Some(pod) = &wanted.pod else {
+            return Ok(Arc::clone(&function.output));
+        };
+        function
+            .outputs
+            .lock()
+            .get(&**pod)
+            .cloned()
+            .ok_or(LogError::Unknown)
     }
 
-    /// Returns the destination for the output of a process with this `label`. Each `entry` of the manifest has a colour.
+    /// Returns the destination for the output of a process with this `label`. Each `entry` of the
+    /// manifest has a colour.
     pub(super) fn source(&self, entry: &str, label: &str) -> OutputSource {
         let manifest = self.manifest();
         let others = || manifest.processes.keys().chain(manifest.jobs.keys());
-        let position = manifest.functions.keys().chain(others()).position(|name| name == entry);
-        let widths = manifest.functions.keys().map(|name| name.len() + "-0".len()).chain(others().map(String::len));
-        self.output.source(label, position.unwrap_or(0), widths.max().unwrap_or(0))
+        let position = manifest
+            .functions
+            .keys()
+            .chain(others())
+            .position(|name| name == entry);
+        let widths = manifest
+            .functions
+            .keys()
+            .map(|name| name.len() + "-0".len())
+            .chain(others().map(String::len));
+        self.output
+            .source(label, position.unwrap_or(0), widths.max().unwrap_or(0))
     }
 }
 
 impl Cluster for LocalCluster {
-    /// Limits the replicas to the function's maximum: `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and
-    /// `ReplicasAtStart`.
+    /// Limits the replicas to the function's maximum: `Scale.ReplicaMax`, or else the larger of
+    /// `ReplicasMin` and `ReplicasAtStart`.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
         Box::pin(async move {
-            let Scaling { function, to: replicas, .. } = scaling;
-            let found = self.function(function).ok_or_else(|| ScaleError::Unknown(function.clone()))?;
-            self.table.note_start(function, StartPhase::Requested, clock::now());
+            let Scaling {
+                function,
+                to: replicas,
+                ..
+            } = scaling;
+            let found = self
+                .function(function)
+                .ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+            self.table
+                .note_start(function, StartPhase::Requested, clock::now());
             self.resize(&found, false, |state| state.requested = *replicas);
             Ok(())
         })
@@ -406,9 +541,11 @@ impl Cluster for LocalCluster {
 
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {
         match name {
-            Dependency::Process(name) => {
-                self.manifest().processes.contains_key(name).then(|| self.ready_processes.lock().contains(name))
-            }
+            Dependency::Process(name) => self
+                .manifest()
+                .processes
+                .contains_key(name)
+                .then(|| self.ready_processes.lock().contains(name)),
             Dependency::Workload(_) => None,
         }
     }
@@ -416,7 +553,10 @@ impl Cluster for LocalCluster {
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
         let function = self.function(workload)?;
         let state = function.lock();
-        let starting = state.replicas.iter().filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
+        let starting = state
+            .replicas
+            .iter()
+            .filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
         StartFailure::worst(starting.map(|replica| replica.failure.clone()))
     }
 
@@ -439,10 +579,19 @@ impl Cluster for LocalCluster {
 
 impl LocalFunction {
     fn new(id: FunctionId, entry: Arc<FunctionEntry>) -> Self {
-        let state =
-            SupervisedFunction { requested: entry.spec.replicas_min, entry, is_removed: false, replicas: Vec::new() };
+        let state = SupervisedFunction {
+            requested: entry.spec.replicas_min,
+            entry,
+            is_removed: false,
+            replicas: Vec::new(),
+        };
         let output = Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        Self { id, state: Mutex::new(state), output, outputs: Mutex::default() }
+        Self {
+            id,
+            state: Mutex::new(state),
+            output,
+            outputs: Mutex::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, SupervisedFunction> {
@@ -455,17 +604,32 @@ impl SupervisedFunction {
     fn add(&mut self, owner: &Arc<LocalFunction>) -> Replica {
         let id = &owner.id;
         let taken = |index: &u32| self.replicas.iter().any(|replica| replica.index == *index);
-        let index = (0..).find(|index| !taken(index)).expect("fewer replicas than numbers");
+        let index = (0..)
+            .find(|index| !taken(index))
+            .expect("fewer replicas than numbers");
         let (name, url): (Arc<str>, _) = match &self.entry.runs {
             FunctionRuntime::Processes(_) => (format!("{}-{index}", id.name).into(), None),
-            FunctionRuntime::External(address) => {
-                (format!("{}-debug", id.name).into(), Some(BaseUrl::http(address.clone())))
-            }
+            FunctionRuntime::External(address) => (
+                format!("{}-debug", id.name).into(),
+                Some(BaseUrl::http(address.clone())),
+            ),
         };
         let (stop, stopped) = watch::channel(Stop::No);
         let state = PodState::Pending(None);
-        let pod = Pod { name: Arc::clone(&name), url, direct_url: None, state, message: None };
-        self.replicas.push(ReplicaState { index, pod, failure: None, former_endpoints: Vec::new(), stop });
+        let pod = Pod {
+            name: Arc::clone(&name),
+            url,
+            direct_url: None,
+            state,
+            message: None,
+        };
+        self.replicas.push(ReplicaState {
+            index,
+            pod,
+            failure: None,
+            former_endpoints: Vec::new(),
+            stop,
+        });
         Replica {
             function: id.clone(),
             owner: Arc::clone(owner),
@@ -479,7 +643,8 @@ impl SupervisedFunction {
     /// The newest replica that is not ready, or else the newest one.
     fn next_to_stop(&self) -> Option<usize> {
         let last = |wanted: &dyn Fn(&ReplicaState) -> bool| self.replicas.iter().rposition(wanted);
-        last(&|r| !r.is_terminating() && !r.pod.is_ready()).or_else(|| last(&|r| !r.is_terminating()))
+        last(&|r| !r.is_terminating() && !r.pod.is_ready())
+            .or_else(|| last(&|r| !r.is_terminating()))
     }
 }
 
@@ -489,8 +654,13 @@ impl ReplicaState {
     }
 }
 
-/// Returns the failure of a replica that enters `state`. It is broken between attempts, from the second exit in a row.
-fn next_failure(last: Option<StartFailure>, state: &PodState, message: &str) -> Option<StartFailure> {
+/// Returns the failure of a replica that enters `state`. It is broken between attempts, from the
+/// second exit in a row.
+fn next_failure(
+    last: Option<StartFailure>,
+    state: &PodState,
+    message: &str,
+) -> Option<StartFailure> {
     match state {
         PodState::Failed(reason) if last.as_ref().is_some_and(|last| last.reason == *reason) => {
             Some(StartFailure::new(FailureSeverity::Broken, reason, message))
@@ -498,15 +668,22 @@ fn next_failure(last: Option<StartFailure>, state: &PodState, message: &str) -> 
         PodState::Failed(reason) | PodState::Pending(Some(reason)) => {
             Some(StartFailure::new(FailureSeverity::Delayed, reason, message))
         }
-        PodState::Starting => last.map(|last| StartFailure { severity: FailureSeverity::Delayed, ..last }),
+        PodState::Starting => last.map(|last| StartFailure {
+            severity: FailureSeverity::Delayed,
+            ..last
+        }),
         PodState::Pending(None) | PodState::Ready | PodState::Terminating => None,
     }
 }
 
-/// Returns `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and `ReplicasAtStart`, as SlimFaas (.NET) does.
+/// Returns `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and `ReplicasAtStart`, as
+/// SlimFaas (.NET) does.
 fn replicas_max(spec: &FunctionSpec) -> u32 {
     let replicas_min = spec.minimums().map(|(idle, _)| idle).max().unwrap_or(0);
-    let floor = spec.minimums().map(|(_, active)| active).fold(replicas_min, u32::max);
+    let floor = spec
+        .minimums()
+        .map(|(_, active)| active)
+        .fold(replicas_min, u32::max);
     spec.scale
         .as_ref()
         .and_then(|scale| scale.replicas_max)

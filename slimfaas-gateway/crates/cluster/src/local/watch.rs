@@ -1,4 +1,5 @@
-//! Detects changes of files by polling, which also works on the shared directories of virtual machines and containers.
+//! Detects changes of files by polling, which also works on the shared directories of virtual
+//! machines and containers.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
@@ -12,9 +13,11 @@ use slimfaas_runtime::clock;
 use tokio::time::sleep;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// Time without a further change before one is reported. Editors and compilers write in several steps.
+/// Time without a further change before one is reported. Editors and compilers write in several
+/// steps.
 const SETTLE: Duration = Duration::from_millis(100);
-/// Multiple of a scan's duration until the next one, so that a large tree takes at most a tenth of a CPU.
+/// Multiple of a scan's duration until the next one, so that a large tree takes at most a tenth of
+/// a CPU.
 const PAUSE_FACTOR: u32 = 10;
 /// Directories that are skipped even without a `.gitignore`, unless a pattern starts in them.
 const GENERATED: [&str; 5] = ["node_modules", "__pycache__", "target", "venv", "vendor"];
@@ -34,29 +37,58 @@ impl WatchPattern {
 
     /// Parses a path or a glob that is relative to `directory`.
     pub(super) fn parse(directory: &Path, text: &str) -> Result<Self, String> {
-        let Some(wildcard) = text.find(['*', '?', '[', '{']) else { return Ok(Self::path(directory.join(text))) };
+        let Some(wildcard) = text.find(['*', '?', '[', '{']) else {
+            return Ok(Self::path(directory.join(text)));
+        };
         let pattern = match text[..wildcard].rfind('/') {
             // The slash anchors the glob, which otherwise matches at any depth.
-            Some(slash) => Self { root: directory.join(&text[..=slash]), glob: Some(text[slash..].to_owned()) },
-            None => Self { root: directory.to_owned(), glob: Some(text.to_owned()) },
+            Some(slash) => Self {
+                root: directory.join(&text[..=slash]),
+                glob: Some(text[slash..].to_owned()),
+            },
+            None => Self {
+                root: directory.to_owned(),
+                glob: Some(text.to_owned()),
+            },
         };
-        pattern.matcher().map(|_| pattern).map_err(|error| error.to_string())
+        pattern
+            .matcher()
+            .map(|_| pattern)
+            .map_err(|error| error.to_string())
     }
 
     fn matcher(&self) -> Result<Override, ignore::Error> {
-        self.glob.as_ref().map_or(Ok(Override::empty()), |glob| OverrideBuilder::new(&self.root).add(glob)?.build())
+        self.glob.as_ref().map_or(Ok(Override::empty()), |glob| {
+            OverrideBuilder::new(&self.root).add(glob)?.build()
+        })
     }
 
     fn hash_files(&self, hasher: &mut impl Hasher) {
         let Ok(matcher) = self.matcher() else { return };
-        let is_generated = |entry: &DirEntry| GENERATED.iter().any(|name| entry.file_name() == *name);
+        let is_generated =
+            |entry: &DirEntry| GENERATED.iter().any(|name| entry.file_name() == *name);
         let mut walk = WalkBuilder::new(&self.root);
         // The rules of parent directories could exclude a root that was named on purpose.
-        walk.parents(false).require_git(false).git_global(false).filter_entry(move |entry| !is_generated(entry));
+        walk.parents(false)
+            .require_git(false)
+            .git_global(false)
+            .filter_entry(move |entry| !is_generated(entry));
         let entries = walk.sort_by_file_name(Ord::cmp).build().flatten();
         for entry in entries.filter(|entry| !matcher.matched(entry.path(), false).is_ignore()) {
-            if let Some(file) = entry.path().metadata().ok().filter(std::fs::Metadata::is_file) {
-                (entry.path(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()).hash(hasher);
+            if let Some(file) = entry
+                .path()
+                .metadata()
+                .ok()
+                .filter(std::fs::Metadata::is_file)
+            {
+                (
+                    entry.path(),
+                    file.ino(),
+                    file.len(),
+                    file.mtime(),
+                    file.mtime_nsec(),
+                )
+                    .hash(hasher);
             }
         }
     }
@@ -70,15 +102,21 @@ pub(super) struct FileWatch {
 
 impl FileWatch {
     pub(super) fn new(patterns: impl Into<Arc<[WatchPattern]>>) -> Self {
-        Self { patterns: patterns.into(), fingerprint: None }
+        Self {
+            patterns: patterns.into(),
+            fingerprint: None,
+        }
     }
 
-    /// Resolves once a file has been created, modified or removed since the previous result, or since the first call.
+    /// Resolves once a file has been created, modified or removed since the previous result, or
+    /// since the first call.
     pub(super) async fn changed(&mut self) {
         let mut previous = self.fingerprint;
         loop {
             let (patterns, began) = (Arc::clone(&self.patterns), clock::now());
-            let current = tokio::task::spawn_blocking(move || fingerprint(&patterns)).await.ok();
+            let current = tokio::task::spawn_blocking(move || fingerprint(&patterns))
+                .await
+                .ok();
             self.fingerprint = self.fingerprint.or(current);
             if current == self.fingerprint {
                 sleep(PERIOD.max(began.elapsed() * PAUSE_FACTOR)).await;
@@ -95,7 +133,9 @@ impl FileWatch {
 
 fn fingerprint(patterns: &[WatchPattern]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    patterns.iter().for_each(|pattern| pattern.hash_files(&mut hasher));
+    patterns
+        .iter()
+        .for_each(|pattern| pattern.hash_files(&mut hasher));
     hasher.finish()
 }
 
@@ -112,7 +152,11 @@ mod tests {
             let (before, path) = (fingerprint(&patterns), dir.path().join(file));
             std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
             std::fs::write(path, "x").expect("written");
-            assert_eq!(fingerprint(&patterns) != before, expected, "{pattern} and {file}");
+            assert_eq!(
+                fingerprint(&patterns) != before,
+                expected,
+                "{pattern} and {file}"
+            );
         };
         check("*.{py,js}", "deep/app.py", true);
         check("*.{py,js}", "data.db", false);

@@ -20,8 +20,8 @@ const STOP_MARGIN: Duration = Duration::from_secs(2);
 type RunningProcess = (ProcessEntry, watch::Sender<bool>);
 
 impl LocalCluster {
-    /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it once, on a runtime
-    /// whose threads live as long as the gateway.
+    /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it
+    /// once, on a runtime whose threads live as long as the gateway.
     pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
         let starting = self.starting.lock().take();
         let mut starting = starting.expect("run is called once");
@@ -74,7 +74,11 @@ impl LocalCluster {
     }
 
     /// Starts, restarts and stops the entries of `processes` to match the manifest.
-    fn follow_processes(self: &Arc<Self>, running: &mut BTreeMap<String, RunningProcess>, tasks: &mut JoinSet<()>) {
+    fn follow_processes(
+        self: &Arc<Self>,
+        running: &mut BTreeMap<String, RunningProcess>,
+        tasks: &mut JoinSet<()>,
+    ) {
         let manifest = self.manifest();
         for (name, (entry, stop)) in running.iter() {
             if manifest.processes.get(name) != Some(entry) {
@@ -100,8 +104,15 @@ impl LocalCluster {
 
     fn stop_deadline(&self) -> Duration {
         let manifest = self.manifest();
-        let timeouts = manifest.functions.values().filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
-        timeouts.chain([SHUTDOWN_TIMEOUT]).max().unwrap_or(SHUTDOWN_TIMEOUT) + STOP_MARGIN
+        let timeouts = manifest
+            .functions
+            .values()
+            .filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
+        timeouts
+            .chain([SHUTDOWN_TIMEOUT])
+            .max()
+            .unwrap_or(SHUTDOWN_TIMEOUT)
+            + STOP_MARGIN
     }
 }
 

@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 use super::{AnnotationText, Problems, excerpt, quoted};
 use crate::suggest;
 
-/// A JSON object whose fields are taken one by one. [`JsonObject::finish`] reports the unknown ones.
+/// A JSON object whose fields are taken one by one. [`JsonObject::finish`] reports the unknown
+/// ones.
 pub(super) struct JsonObject<'p> {
     problems: &'p mut Problems,
     key: &'p str,
@@ -46,16 +47,31 @@ impl<T> JsonField<T> {
     }
 
     pub(super) fn unwrap_or(self, default: T) -> T {
-        if let Self::Given(value) = self { value } else { default }
+        if let Self::Given(value) = self {
+            value
+        } else {
+            default
+        }
     }
 }
 
 impl<'p> JsonObject<'p> {
-    /// Parses the document. `None`, and a problem, if it is not a JSON object. `used` is the fallback in its message.
-    pub(super) fn document(problems: &'p mut Problems, from: AnnotationText<'p>, used: &str) -> Option<Self> {
+    /// Parses the document. `None`, and a problem, if it is not a JSON object. `used` is the
+    /// fallback in its message.
+    pub(super) fn document(
+        problems: &'p mut Problems,
+        from: AnnotationText<'p>,
+        used: &str,
+    ) -> Option<Self> {
         let found = match serde_json::from_str(from.text) {
             Ok(Value::Object(fields)) => {
-                return Some(Self { problems, key: from.key, path: String::new(), fields, known: Vec::new() });
+                return Some(Self {
+                    problems,
+                    key: from.key,
+                    path: String::new(),
+                    fields,
+                    known: Vec::new(),
+                });
             }
             Ok(other) => show(&other),
             Err(error) => format!("{} ({error})", quoted(from.text)),
@@ -64,18 +80,28 @@ impl<'p> JsonObject<'p> {
         None
     }
 
-    /// An element of a list of this object. One that is not an object is reported and counts as empty.
+    /// An element of a list of this object. One that is not an object is reported and counts as
+    /// empty.
     pub(super) fn element(&mut self, list: &str, index: usize, value: Value) -> JsonObject<'_> {
         let path = format!("{}{list}[{index}]", self.prefix());
         let fields = match value {
             Value::Object(fields) => fields,
             other => {
-                let message = format!("{path}: found {}; allowed: an object; used instead: {{}}", show(&other));
+                let message = format!(
+                    "{path}: found {}; allowed: an object; used instead: {{}}",
+                    show(&other)
+                );
                 self.problems.push(self.key, message);
                 Map::new()
             }
         };
-        JsonObject { problems: &mut *self.problems, key: self.key, path, fields, known: Vec::new() }
+        JsonObject {
+            problems: &mut *self.problems,
+            key: self.key,
+            path,
+            fields,
+            known: Vec::new(),
+        }
     }
 
     pub(super) fn object(&mut self, name: &'static str, used: &str) -> JsonField<JsonObject<'_>> {
@@ -103,7 +129,8 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    /// A list of at most `count_max` whole numbers. An invalid number invalidates the list, since its order matters.
+    /// A list of at most `count_max` whole numbers. An invalid number invalidates the list, since
+    /// its order matters.
     pub(super) fn numbers(
         &mut self,
         name: &'static str,
@@ -111,23 +138,35 @@ impl<'p> JsonObject<'p> {
         count_max: usize,
         used: &dyn Debug,
     ) -> JsonField<Vec<u32>> {
-        let Some(value) = self.take(name) else { return JsonField::Absent };
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
         let numbers = match &value {
-            Value::Array(values) if values.len() <= count_max => values.iter().map(|v| within(v, range)).collect(),
+            Value::Array(values) if values.len() <= count_max => {
+                values.iter().map(|v| within(v, range)).collect()
+            }
             _ => None,
         };
         match numbers {
             Some(numbers) => JsonField::Given(numbers),
             None => {
                 let (from, to) = (range.start(), range.end());
-                let allowed = format!("a list of at most {count_max} whole numbers from {from} to {to}");
+                let allowed =
+                    format!("a list of at most {count_max} whole numbers from {from} to {to}");
                 self.refuse(name, &value, &allowed, &format!("{used:?}"))
             }
         }
     }
 
-    pub(super) fn integer(&mut self, name: &'static str, range: &RangeInclusive<u32>, used: &str) -> JsonField<u32> {
-        let Some(value) = self.take(name) else { return JsonField::Absent };
+    pub(super) fn integer(
+        &mut self,
+        name: &'static str,
+        range: &RangeInclusive<u32>,
+        used: &str,
+    ) -> JsonField<u32> {
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
         match within(&value, range) {
             Some(number) => JsonField::Given(number),
             None => {
@@ -138,7 +177,9 @@ impl<'p> JsonObject<'p> {
     }
 
     pub(super) fn real(&mut self, name: &'static str, used: &str) -> JsonField<f64> {
-        let Some(value) = self.take(name) else { return JsonField::Absent };
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
         match value.as_f64().filter(|number| number.is_finite()) {
             Some(number) => JsonField::Given(number),
             None => self.refuse(name, &value, "a number", used),
@@ -162,8 +203,15 @@ impl<'p> JsonObject<'p> {
     }
 
     /// Takes a field that must be one of `words`, case sensitive.
-    pub(super) fn word<T: Copy>(&mut self, name: &'static str, words: &[(&str, T)], used: &str) -> JsonField<T> {
-        let Some(value) = self.take(name) else { return JsonField::Absent };
+    pub(super) fn word<T: Copy>(
+        &mut self,
+        name: &'static str,
+        words: &[(&str, T)],
+        used: &str,
+    ) -> JsonField<T> {
+        let Some(value) = self.take(name) else {
+            return JsonField::Absent;
+        };
         match words.iter().find(|(word, _)| value.as_str() == Some(word)) {
             Some((_, meaning)) => JsonField::Given(*meaning),
             None => {
@@ -176,7 +224,8 @@ impl<'p> JsonObject<'p> {
     /// Reports a problem of this object.
     pub(super) fn report(&mut self, message: &str) {
         let colon = if self.path.is_empty() { "" } else { ": " };
-        self.problems.push(self.key, format!("{}{colon}{message}", self.path));
+        self.problems
+            .push(self.key, format!("{}{colon}{message}", self.path));
     }
 
     /// Reports the fields that were not taken.
@@ -184,7 +233,10 @@ impl<'p> JsonObject<'p> {
         let prefix = self.prefix();
         for name in self.fields.keys() {
             let hint = suggest::did_you_mean(name, self.known.iter().copied());
-            self.problems.push(self.key, format!("{prefix}{}: unknown field, ignored{hint}", excerpt(name)));
+            self.problems.push(
+                self.key,
+                format!("{prefix}{}: unknown field, ignored{hint}", excerpt(name)),
+            );
         }
     }
 
@@ -194,12 +246,19 @@ impl<'p> JsonObject<'p> {
     }
 
     fn prefix(&self) -> String {
-        if self.path.is_empty() { String::new() } else { format!("{}.", self.path) }
+        if self.path.is_empty() {
+            String::new()
+        } else {
+            format!("{}.", self.path)
+        }
     }
 
     fn refuse<T>(&mut self, name: &str, found: &Value, allowed: &str, used: &str) -> JsonField<T> {
-        let message =
-            format!("{}{name}: found {}; allowed: {allowed}; used instead: {used}", self.prefix(), show(found));
+        let message = format!(
+            "{}{name}: found {}; allowed: {allowed}; used instead: {used}",
+            self.prefix(),
+            show(found)
+        );
         self.problems.push(self.key, message);
         JsonField::Bad
     }

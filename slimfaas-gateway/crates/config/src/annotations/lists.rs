@@ -2,15 +2,17 @@
 
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::spec::Dependency;
-use slimfaas_model::visibility::{ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, Visibility};
+use slimfaas_model::visibility::{
+    ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, Visibility,
+};
 
 use super::{AnnotationText, OVERSIZED, SpecDraft, VISIBILITIES, quoted};
 
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
 
-/// Maximum entries per short list. An exemption from the guard takes an entry of an eBPF map for every pod, and the
-/// entries of the other lists are compared with each request.
+/// Maximum entries per short list. An exemption from the guard takes an entry of an eBPF map for
+/// every pod, and the entries of the other lists are compared with each request.
 const SHORT_ENTRIES_MAX: usize = 16;
 
 /// Maximum dependencies. Scaling decisions traverse them, and those of all dependents.
@@ -22,7 +24,9 @@ const PROCESS: &str = "processes:";
 
 /// Returns the entries of a comma-separated list.
 pub(crate) fn entries(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
+    text.split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
 }
 
 pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
@@ -34,7 +38,12 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
             Ok(names) => names,
             Err(error) => {
                 let found = format!("{} ({error})", quoted(from.text));
-                draft.problems.bad(from.key, &found, "comma-separated names, or a JSON array of names", LAST_OR_NONE);
+                draft.problems.bad(
+                    from.key,
+                    &found,
+                    "comma-separated names, or a JSON array of names",
+                    LAST_OR_NONE,
+                );
                 draft.spec.depends_on.clone_from(&draft.last.depends_on);
                 return;
             }
@@ -42,10 +51,17 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     } else {
         entries(from.text).map(str::to_owned).collect()
     };
-    for name in names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
+    for name in names
+        .iter()
+        .map(|name| name.trim())
+        .filter(|name| !name.is_empty())
+    {
         let dependency = match name.strip_prefix(PROCESS).map(str::trim) {
             Some("") => {
-                let message = format!("found {}; allowed: {PROCESS}<name>; the entry is skipped", quoted(name));
+                let message = format!(
+                    "found {}; allowed: {PROCESS}<name>; the entry is skipped",
+                    quoted(name)
+                );
                 draft.problems.push(from.key, message);
                 continue;
             }
@@ -56,7 +72,10 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
             continue;
         }
         if draft.spec.depends_on.len() == DEPENDENCIES_MAX {
-            draft.problems.push(from.key, format!("found more than {DEPENDENCIES_MAX} entries; the rest is ignored"));
+            draft.problems.push(
+                from.key,
+                format!("found more than {DEPENDENCIES_MAX} entries; the rest is ignored"),
+            );
             break;
         }
         draft.spec.depends_on.push(dependency);
@@ -65,28 +84,49 @@ pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 
 pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     if from.text == OVERSIZED || entries(from.text).count() > ENTRIES_MAX {
-        draft.problems.bad(from.key, &quoted(from.text), &format!("{ENTRIES_MAX} names"), "all workloads");
+        draft.problems.bad(
+            from.key,
+            &quoted(from.text),
+            &format!("{ENTRIES_MAX} names"),
+            "all workloads",
+        );
         draft.spec.excluded_callers.insert(ALL_WORKLOADS.to_owned());
     } else {
-        draft.spec.excluded_callers.extend(entries(from.text).map(str::to_owned));
+        draft
+            .spec
+            .excluded_callers
+            .extend(entries(from.text).map(str::to_owned));
     }
 }
 
 pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.open_ports = short_list(draft, from, "1 to 65535, or the name of a container port", |entry| {
-        // RFC 6335, section 5.1.
-        let is_name = entry.len() <= 15
-            && entry.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-            && entry.bytes().any(|byte| byte.is_ascii_lowercase());
-        (is_name || entry.parse::<u16>().is_ok_and(|port| port != 0)).then(|| entry.to_owned())
-    });
+    draft.spec.open_ports = short_list(
+        draft,
+        from,
+        "1 to 65535, or the name of a container port",
+        |entry| {
+            // RFC 6335, section 5.1.
+            let is_name = entry.len() <= 15
+                && entry
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+                && entry.bytes().any(|byte| byte.is_ascii_lowercase());
+            (is_name || entry.parse::<u16>().is_ok_and(|port| port != 0)).then(|| entry.to_owned())
+        },
+    );
 }
 
 pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.allowed_callers = short_list(draft, from, "namespace or namespace/workload", CallerSelector::parse);
+    draft.spec.allowed_callers = short_list(
+        draft,
+        from,
+        "namespace or namespace/workload",
+        CallerSelector::parse,
+    );
 }
 
-/// Parses up to [`SHORT_ENTRIES_MAX`] entries. Invalid and surplus ones are reported and have no effect.
+/// Parses up to [`SHORT_ENTRIES_MAX`] entries. Invalid and surplus ones are reported and have no
+/// effect.
 pub(super) fn short_list<T>(
     draft: &mut SpecDraft<'_>,
     from: AnnotationText<'_>,
@@ -100,11 +140,19 @@ pub(super) fn short_list<T>(
     for entry in entries(from.text).take(SHORT_ENTRIES_MAX) {
         match parse(entry) {
             Some(entry) => parsed.push(entry),
-            None => draft.problems.bad(from.key, &quoted(entry), allowed, "nothing, the entry is skipped"),
+            None => draft.problems.bad(
+                from.key,
+                &quoted(entry),
+                allowed,
+                "nothing, the entry is skipped",
+            ),
         }
     }
     if entries(from.text).nth(SHORT_ENTRIES_MAX).is_some() {
-        draft.problems.push(from.key, format!("found more than {SHORT_ENTRIES_MAX} entries; the rest is ignored"));
+        draft.problems.push(
+            from.key,
+            format!("found more than {SHORT_ENTRIES_MAX} entries; the rest is ignored"),
+        );
     }
     parsed
 }
@@ -132,36 +180,54 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'
     for entry in entries(from.text) {
         let (visibility, event) = split_visibility(draft, from, entry);
         if event.is_empty() {
-            let message = format!("found {}, which names no event; the entry is skipped", quoted(entry));
+            let message = format!(
+                "found {}, which names no event; the entry is skipped",
+                quoted(entry)
+            );
             draft.problems.push(from.key, message);
             continue;
         }
         if draft.spec.subscribe_events.len() == ENTRIES_MAX {
             return report_too_many(draft, from, "the rest is ignored");
         }
-        draft.spec.subscribe_events.push(EventSubscription { event: event.to_owned(), visibility });
+        draft.spec.subscribe_events.push(EventSubscription {
+            event: event.to_owned(),
+            visibility,
+        });
     }
 }
 
 pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     if report_if_oversized(draft, from, "Private:/") {
-        return draft.spec.path_rules.push(PathRule { prefix: PathPrefix::new("/"), visibility: Visibility::Private });
+        return draft.spec.path_rules.push(PathRule {
+            prefix: PathPrefix::new("/"),
+            visibility: Visibility::Private,
+        });
     }
     for entry in entries(from.text) {
         if draft.spec.path_rules.len() >= ENTRIES_MAX {
-            let rest = PathRule { prefix: PathPrefix::new("/"), visibility: Visibility::Private };
+            let rest = PathRule {
+                prefix: PathPrefix::new("/"),
+                visibility: Visibility::Private,
+            };
             draft.spec.path_rules.push(rest);
             return report_too_many(draft, from, "the rest is replaced by Private:/");
         }
         let (visibility, path) = split_visibility(draft, from, entry);
         let Some(covered) = literal_prefix(path) else {
-            draft.spec.path_rules.push(PathRule { prefix: PathPrefix::new(path), visibility });
+            draft.spec.path_rules.push(PathRule {
+                prefix: PathPrefix::new(path),
+                visibility,
+            });
             continue;
         };
         // No request can match such an entry. Its literal part is used for private rules only.
         let used = match visibility {
             Visibility::Private => {
-                draft.spec.path_rules.push(PathRule { prefix: PathPrefix::new(covered), visibility });
+                draft.spec.path_rules.push(PathRule {
+                    prefix: PathPrefix::new(covered),
+                    visibility,
+                });
                 format!("Private:/{}", covered.trim_start_matches('/'))
             }
             Visibility::Public => "nothing, the entry is skipped".to_owned(),
@@ -182,12 +248,19 @@ fn literal_prefix(path: &str) -> Option<&str> {
 }
 
 /// Splits `Private:x`. A colon within a path is not a separator: `/items:batch`.
-fn split_visibility<'t>(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, entry: &'t str) -> (Visibility, &'t str) {
+fn split_visibility<'t>(
+    draft: &mut SpecDraft<'_>,
+    from: AnnotationText<'_>,
+    entry: &'t str,
+) -> (Visibility, &'t str) {
     let (prefix, rest) = match entry.split_once(':') {
         Some((prefix, rest)) if !prefix.contains('/') => (prefix.trim(), rest.trim()),
         _ => return (draft.spec.default_visibility, entry),
     };
-    if let Some((_, visibility)) = VISIBILITIES.iter().find(|(word, _)| word.eq_ignore_ascii_case(prefix)) {
+    if let Some((_, visibility)) = VISIBILITIES
+        .iter()
+        .find(|(word, _)| word.eq_ignore_ascii_case(prefix))
+    {
         return (*visibility, rest);
     }
     draft.problems.bad(
@@ -202,11 +275,16 @@ fn split_visibility<'t>(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, ent
 fn report_if_oversized(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) -> bool {
     let is_oversized = from.text == OVERSIZED;
     if is_oversized {
-        draft.problems.bad(from.key, &quoted(from.text), "a shorter list", used);
+        draft
+            .problems
+            .bad(from.key, &quoted(from.text), "a shorter list", used);
     }
     is_oversized
 }
 
 fn report_too_many(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) {
-    draft.problems.push(from.key, format!("found more than {ENTRIES_MAX} entries; {used}"));
+    draft.problems.push(
+        from.key,
+        format!("found more than {ENTRIES_MAX} entries; {used}"),
+    );
 }

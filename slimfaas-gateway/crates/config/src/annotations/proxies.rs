@@ -12,8 +12,8 @@ pub(super) const DEFAULT_TRUSTED: &str = "SlimFaas/DefaultTrusted";
 /// Labels whose value is the name of a pod's application.
 const NAME_LABELS: [&str; 4] = ["app.kubernetes.io/name", "app", "k8s-app", "istio"];
 
-/// Application names of ingress controllers and tunnels. General-purpose servers such as nginx are absent, since they
-/// also run applications that need private functions.
+/// Application names of ingress controllers and tunnels. General-purpose servers such as nginx are
+/// absent, since they also run applications that need private functions.
 const INGRESS_NAMES: &[&str] = &[
     "ambassador",
     "apisix",
@@ -33,23 +33,41 @@ const INGRESS_NAMES: &[&str] = &[
     "traefik",
 ];
 
-/// Labels of the pods that implement a Gateway of the Gateway API (GEP-1762), which often run in its namespace.
-const GATEWAY_LABELS: [&str; 2] =
-    ["gateway.networking.k8s.io/gateway-name", "gateway.envoyproxy.io/owning-gateway-name"];
+/// Labels of the pods that implement a Gateway of the Gateway API (GEP-1762), which often run in
+/// its namespace.
+const GATEWAY_LABELS: [&str; 2] = [
+    "gateway.networking.k8s.io/gateway-name",
+    "gateway.envoyproxy.io/owning-gateway-name",
+];
 
-/// Returns the trust level of any pod, function or not. `SlimFaas/DefaultTrust` decides, and an invalid value is
-/// untrusted. Without it, only well-known ingress controllers are untrusted.
-pub fn pod_trust(labels: &BTreeMap<String, String>, annotations: &BTreeMap<String, String>) -> Trust {
+/// Returns the trust level of any pod, function or not. `SlimFaas/DefaultTrust` decides, and an
+/// invalid value is untrusted. Without it, only well-known ingress controllers are untrusted.
+pub fn pod_trust(
+    labels: &BTreeMap<String, String>,
+    annotations: &BTreeMap<String, String>,
+) -> Trust {
     let is_trusted = match [DEFAULT_TRUST, DEFAULT_TRUSTED].map(|key| annotations.get(key)) {
         [None, None] => !is_ingress(labels),
-        values => values.into_iter().flatten().all(|text| text.trim().eq_ignore_ascii_case(Trust::Trusted.as_str())),
+        values => values
+            .into_iter()
+            .flatten()
+            .all(|text| text.trim().eq_ignore_ascii_case(Trust::Trusted.as_str())),
     };
-    if is_trusted { Trust::Trusted } else { Trust::Untrusted }
+    if is_trusted {
+        Trust::Trusted
+    } else {
+        Trust::Untrusted
+    }
 }
 
 fn is_ingress(labels: &BTreeMap<String, String>) -> bool {
-    NAME_LABELS.into_iter().filter_map(|key| labels.get(key)).any(|name| INGRESS_NAMES.contains(&name.as_str()))
-        || GATEWAY_LABELS.into_iter().any(|key| labels.contains_key(key))
+    NAME_LABELS
+        .into_iter()
+        .filter_map(|key| labels.get(key))
+        .any(|name| INGRESS_NAMES.contains(&name.as_str()))
+        || GATEWAY_LABELS
+            .into_iter()
+            .any(|key| labels.contains_key(key))
 }
 
 #[cfg(test)]
@@ -59,18 +77,41 @@ mod tests {
     #[track_caller]
     fn check(labels: &[(&str, &str)], annotations: &[(&str, &str)], expected: Trust) {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
+            pairs
+                .iter()
+                .map(|&(key, value)| (key.to_owned(), value.to_owned()))
+                .collect()
         };
         assert_eq!(pod_trust(&map(labels), &map(annotations)), expected);
     }
 
     #[test]
     fn ingress_controllers_are_untrusted_unless_annotated() {
-        check(&[("app", "nginx"), ("team", "traefik")], &[], Trust::Trusted);
-        check(&[("app.kubernetes.io/name", "ingress-nginx")], &[], Trust::Untrusted);
-        check(&[("gateway.networking.k8s.io/gateway-name", "edge")], &[], Trust::Untrusted);
-        check(&[("app", "traefik")], &[(DEFAULT_TRUST, " trusted")], Trust::Trusted);
+        check(
+            &[("app", "nginx"), ("team", "traefik")],
+            &[],
+            Trust::Trusted,
+        );
+        check(
+            &[("app.kubernetes.io/name", "ingress-nginx")],
+            &[],
+            Trust::Untrusted,
+        );
+        check(
+            &[("gateway.networking.k8s.io/gateway-name", "edge")],
+            &[],
+            Trust::Untrusted,
+        );
+        check(
+            &[("app", "traefik")],
+            &[(DEFAULT_TRUST, " trusted")],
+            Trust::Trusted,
+        );
         check(&[], &[(DEFAULT_TRUST, "Untrustd")], Trust::Untrusted);
-        check(&[], &[(DEFAULT_TRUST, "Trusted"), (DEFAULT_TRUSTED, "Untrusted")], Trust::Untrusted);
+        check(
+            &[],
+            &[(DEFAULT_TRUST, "Trusted"), (DEFAULT_TRUSTED, "Untrusted")],
+            Trust::Untrusted,
+        );
     }
 }

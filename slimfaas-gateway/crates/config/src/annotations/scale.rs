@@ -6,7 +6,8 @@ use std::time::Duration;
 use http::Uri;
 use serde_json::Value;
 use slimfaas_model::spec::{
-    MetricType, PodMetrics, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSource, ScaleSpec, ScaleTrigger,
+    MetricType, PodMetrics, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSource, ScaleSpec,
+    ScaleTrigger,
 };
 
 use super::json::{JsonField, JsonObject};
@@ -25,8 +26,12 @@ const WINDOW_SECS_MAX: u32 = 3600;
 const SCRAPE_INTERVAL: std::ops::RangeInclusive<u32> = 1000..=300_000;
 
 /// The annotations that [`pod_metrics`] reads.
-pub(super) const POD_METRICS: [&str; 4] =
-    ["prometheus.io/scrape", "prometheus.io/port", "prometheus.io/path", "prometheus.io/scheme"];
+pub(super) const POD_METRICS: [&str; 4] = [
+    "prometheus.io/scrape",
+    "prometheus.io/port",
+    "prometheus.io/path",
+    "prometheus.io/scheme",
+];
 
 const LAST_OR_NONE: &str = "the last good value, else none";
 
@@ -37,7 +42,9 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         return;
     };
     let replicas_max = document.integer("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE);
-    let replicas_max = replicas_max.map(Some).or(None, last.and_then(|scale| scale.replicas_max));
+    let replicas_max = replicas_max
+        .map(Some)
+        .or(None, last.and_then(|scale| scale.replicas_max));
     let interval = document.integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE);
     let interval = interval.map(|millis| Some(Duration::from_millis(millis.into())));
     let scrape_interval = interval.or(None, last.and_then(|scale| scale.scrape_interval));
@@ -70,26 +77,41 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
 }
 
 /// Parses the conventional `prometheus.io/…` annotations.
-pub(super) fn pod_metrics(problems: &mut Problems, annotations: &BTreeMap<String, String>) -> PodMetrics {
+pub(super) fn pod_metrics(
+    problems: &mut Problems,
+    annotations: &BTreeMap<String, String>,
+) -> PodMetrics {
     let text = |key: &str| annotations.get(key).map(|text| text.trim());
     let default = PodMetrics::default();
-    let port = text("prometheus.io/port").filter(|port| *port != "{port}").and_then(|text| {
-        let port = text.parse().ok().filter(|port| *port > 0);
-        if port.is_none() {
-            problems.bad("prometheus.io/port", &quoted(text), "1 to 65535", "the port that requests go to");
-        }
-        port
-    });
+    let port = text("prometheus.io/port")
+        .filter(|port| *port != "{port}")
+        .and_then(|text| {
+            let port = text.parse().ok().filter(|port| *port > 0);
+            if port.is_none() {
+                problems.bad(
+                    "prometheus.io/port",
+                    &quoted(text),
+                    "1 to 65535",
+                    "the port that requests go to",
+                );
+            }
+            port
+        });
     let path = text("prometheus.io/path").filter(|path| path.starts_with('/'));
     PodMetrics {
-        is_on: text("prometheus.io/scrape").is_some_and(|on| ["true", "1", "yes"].contains(&&*on.to_lowercase())),
+        is_on: text("prometheus.io/scrape")
+            .is_some_and(|on| ["true", "1", "yes"].contains(&&*on.to_lowercase())),
         port,
         path: path.map_or(default.path, str::to_owned),
-        is_https: text("prometheus.io/scheme").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
+        is_https: text("prometheus.io/scheme")
+            .is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
     }
 }
 
-fn read_behaviors(document: &mut JsonObject<'_>, last: Option<&ScaleSpec>) -> (ScaleBehavior, ScaleBehavior) {
+fn read_behaviors(
+    document: &mut JsonObject<'_>,
+    last: Option<&ScaleSpec>,
+) -> (ScaleBehavior, ScaleBehavior) {
     let last_up = last.map_or_else(default_up, |scale| scale.scale_up.clone());
     let last_down = last.map_or_else(default_down, |scale| scale.scale_down.clone());
     match document.object("Behavior", LAST_OR_DEFAULT) {
@@ -117,7 +139,10 @@ fn read_behavior(
         JsonField::Bad => return last,
         JsonField::Given(direction) => direction,
     };
-    let window = (0..=WINDOW_SECS_MAX, last.stabilization.as_secs().to_string());
+    let window = (
+        0..=WINDOW_SECS_MAX,
+        last.stabilization.as_secs().to_string(),
+    );
     let stabilization = direction.integer("StabilizationWindowSeconds", &window.0, &window.1);
     let stabilization = stabilization.map(|seconds| Duration::from_secs(seconds.into()));
     // As in SlimFaas (.NET), the window defaults to zero once the direction is specified.
@@ -129,32 +154,50 @@ fn read_behavior(
         JsonField::Given(entries) => read_policies(&mut direction, entries),
     };
     direction.finish();
-    ScaleBehavior { stabilization, policies }
+    ScaleBehavior {
+        stabilization,
+        policies,
+    }
 }
 
 fn read_policies(direction: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<ScalePolicy> {
     let policy = |(index, entry)| {
         let mut entry = direction.element("Policies", index, entry);
         let words = [("Percent", PolicyKind::Percent), ("Pods", PolicyKind::Pods)];
-        let kind = entry.word("Type", &words, "Percent").unwrap_or(PolicyKind::Percent);
-        let value = entry.integer("Value", &(0..=REPLICAS_MAX), "100").unwrap_or(100);
-        let seconds = entry.integer("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15").unwrap_or(15);
+        let kind = entry
+            .word("Type", &words, "Percent")
+            .unwrap_or(PolicyKind::Percent);
+        let value = entry
+            .integer("Value", &(0..=REPLICAS_MAX), "100")
+            .unwrap_or(100);
+        let seconds = entry
+            .integer("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15")
+            .unwrap_or(15);
         entry.finish();
-        ScalePolicy { kind, value, period: Duration::from_secs(seconds.into()) }
+        ScalePolicy {
+            kind,
+            value,
+            period: Duration::from_secs(seconds.into()),
+        }
     };
     entries.into_iter().enumerate().map(policy).collect()
 }
 
-/// Parses the sources. A source without a valid name and URL is left out; its triggers are kept, and have no value.
+/// Parses the sources. A source without a valid name and URL is left out; its triggers are kept,
+/// and have no value.
 fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<ScaleSource> {
     let mut sources: Vec<ScaleSource> = Vec::new();
     for (index, entry) in entries.into_iter().enumerate() {
         let mut entry = document.element("Sources", index, entry);
         let name = entry.text("Name", "no name").unwrap_or(String::new());
         let url = entry.text("Url", "no URL").unwrap_or(String::new());
-        let is_name = !name.trim().is_empty() && name.chars().count() <= 128 && !name.contains(char::is_control);
+        let is_name = !name.trim().is_empty()
+            && name.chars().count() <= 128
+            && !name.contains(char::is_control);
         if !is_name || sources.iter().any(|source| source.name == name) {
-            entry.report("Name: allowed: a unique text of at most 128 characters; the source is ignored");
+            entry.report(
+                "Name: allowed: a unique text of at most 128 characters; the source is ignored",
+            );
         } else if let Some(url) = source_url(&url) {
             sources.push(ScaleSource { name, url });
         } else {
@@ -170,17 +213,28 @@ fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<Scale
 fn source_url(text: &str) -> Option<Uri> {
     let url: Uri = text.parse().ok()?;
     let is_http = matches!(url.scheme_str(), Some("http" | "https"));
-    let has_credentials = url.authority().is_none_or(|authority| authority.as_str().contains('@'));
+    let has_credentials = url
+        .authority()
+        .is_none_or(|authority| authority.as_str().contains('@'));
     (is_http && !has_credentials && !text.contains('#')).then_some(url)
 }
 
-/// Parses the triggers. Triggers that cannot be evaluated are kept: while there is one, the function is not scaled
-/// down.
-fn read_triggers(document: &mut JsonObject<'_>, entries: Vec<Value>, sources: &[ScaleSource]) -> Vec<ScaleTrigger> {
+/// Parses the triggers. Triggers that cannot be evaluated are kept: while there is one, the
+/// function is not scaled down.
+fn read_triggers(
+    document: &mut JsonObject<'_>,
+    entries: Vec<Value>,
+    sources: &[ScaleSource],
+) -> Vec<ScaleTrigger> {
     let trigger = |(index, entry)| {
         let mut entry = document.element("Triggers", index, entry);
-        let words = [("AverageValue", MetricType::AverageValue), ("Value", MetricType::Value)];
-        let metric_type = entry.word("MetricType", &words, "AverageValue").unwrap_or(MetricType::AverageValue);
+        let words = [
+            ("AverageValue", MetricType::AverageValue),
+            ("Value", MetricType::Value),
+        ];
+        let metric_type = entry
+            .word("MetricType", &words, "AverageValue")
+            .unwrap_or(MetricType::AverageValue);
         let metric_name = entry.text("MetricName", "no name").unwrap_or(String::new());
         let query = entry.text("Query", "no query").unwrap_or(String::new());
         let threshold = entry.real("Threshold", "0").unwrap_or(0.0);
@@ -188,13 +242,18 @@ fn read_triggers(document: &mut JsonObject<'_>, entries: Vec<Value>, sources: &[
             JsonField::Given(source) => Some(source),
             JsonField::Absent | JsonField::Bad => None,
         };
-        if source.as_ref().is_some_and(|name| !sources.iter().any(|source| source.name == *name)) {
+        if source
+            .as_ref()
+            .is_some_and(|name| !sources.iter().any(|source| source.name == *name))
+        {
             entry.report(
                 "Source: there is no such source; the trigger has no effect, except that nothing is scaled down",
             );
         }
         if query.trim().is_empty() {
-            entry.report("it has no Query; the trigger has no effect, except that nothing is scaled down");
+            entry.report(
+                "it has no Query; the trigger has no effect, except that nothing is scaled down",
+            );
         }
         if threshold <= 0.0 {
             entry.report(
@@ -202,18 +261,30 @@ fn read_triggers(document: &mut JsonObject<'_>, entries: Vec<Value>, sources: &[
             );
         }
         entry.finish();
-        ScaleTrigger { source, metric_type, metric_name, query, threshold }
+        ScaleTrigger {
+            source,
+            metric_type,
+            metric_name,
+            query,
+            threshold,
+        }
     };
     entries.into_iter().enumerate().map(trigger).collect()
 }
 
 /// Takes a list of at most `count_max` entries.
-fn limited(object: &mut JsonObject<'_>, name: &'static str, count_max: usize, used: &str) -> JsonField<Vec<Value>> {
+fn limited(
+    object: &mut JsonObject<'_>,
+    name: &'static str,
+    count_max: usize,
+    used: &str,
+) -> JsonField<Vec<Value>> {
     match object.list(name, used) {
         JsonField::Given(entries) if entries.len() > count_max => {
             let count = entries.len();
-            object
-                .report(&format!("{name}: found {count} entries; allowed: at most {count_max}; used instead: {used}"));
+            object.report(&format!(
+                "{name}: found {count} entries; allowed: at most {count_max}; used instead: {used}"
+            ));
             JsonField::Bad
         }
         field => field,
@@ -221,16 +292,30 @@ fn limited(object: &mut JsonObject<'_>, name: &'static str, count_max: usize, us
 }
 
 const fn percent_100() -> ScalePolicy {
-    ScalePolicy { kind: PolicyKind::Percent, value: 100, period: Duration::from_secs(15) }
+    ScalePolicy {
+        kind: PolicyKind::Percent,
+        value: 100,
+        period: Duration::from_secs(15),
+    }
 }
 
 fn default_up() -> ScaleBehavior {
-    let pods_4 = ScalePolicy { kind: PolicyKind::Pods, value: 4, period: Duration::from_secs(15) };
-    ScaleBehavior { stabilization: Duration::ZERO, policies: vec![percent_100(), pods_4] }
+    let pods_4 = ScalePolicy {
+        kind: PolicyKind::Pods,
+        value: 4,
+        period: Duration::from_secs(15),
+    };
+    ScaleBehavior {
+        stabilization: Duration::ZERO,
+        policies: vec![percent_100(), pods_4],
+    }
 }
 
 fn default_down() -> ScaleBehavior {
-    ScaleBehavior { stabilization: Duration::from_secs(300), policies: vec![percent_100()] }
+    ScaleBehavior {
+        stabilization: Duration::from_secs(300),
+        policies: vec![percent_100()],
+    }
 }
 
 #[cfg(test)]
@@ -239,7 +324,11 @@ mod tests {
     use crate::annotations::tests::check;
 
     fn policy(kind: PolicyKind, value: u32, period: u64) -> ScalePolicy {
-        ScalePolicy { kind, value, period: Duration::from_secs(period) }
+        ScalePolicy {
+            kind,
+            value,
+            period: Duration::from_secs(period),
+        }
     }
 
     fn scale_default() -> ScaleSpec {
@@ -252,7 +341,10 @@ mod tests {
             triggers: Vec::new(),
             scale_up: ScaleBehavior {
                 stabilization: Duration::ZERO,
-                policies: vec![policy(PolicyKind::Percent, 100, 15), policy(PolicyKind::Pods, 4, 15)],
+                policies: vec![
+                    policy(PolicyKind::Percent, 100, 15),
+                    policy(PolicyKind::Pods, 4, 15),
+                ],
             },
             scale_down: ScaleBehavior {
                 stabilization: Duration::from_secs(300),
@@ -281,18 +373,45 @@ mod tests {
             triggers: vec![trigger("sum by (a) (x)", 50.0)],
             ..scale_default()
         };
-        check(&[("Scale", reference)], |spec| spec.scale = Some(expected), &[]);
-        check(&[("Scale", "{}")], |spec| spec.scale = Some(scale_default()), &[]);
-        let by_demand = ScaleSpec { replicas_max: Some(3), by_demand: true, ..scale_default() };
-        check(&[("Scale", r#"{"ReplicaMax":3,"Demand":true}"#)], |spec| spec.scale = Some(by_demand), &[]);
-
-        // A direction without a window has none, without policies or with an empty list of them the default ones.
-        let no_window = ScaleSpec {
-            scale_down: ScaleBehavior { stabilization: Duration::ZERO, ..scale_default().scale_down },
+        check(
+            &[("Scale", reference)],
+            |spec| spec.scale = Some(expected),
+            &[],
+        );
+        check(
+            &[("Scale", "{}")],
+            |spec| spec.scale = Some(scale_default()),
+            &[],
+        );
+        let by_demand = ScaleSpec {
+            replicas_max: Some(3),
+            by_demand: true,
             ..scale_default()
         };
-        for text in [r#"{"Behavior":{"ScaleDown":{}}}"#, r#"{"Behavior":{"ScaleDown":{"Policies":[]}}}"#] {
-            check(&[("Scale", text)], |spec| spec.scale = Some(no_window.clone()), &[]);
+        check(
+            &[("Scale", r#"{"ReplicaMax":3,"Demand":true}"#)],
+            |spec| spec.scale = Some(by_demand),
+            &[],
+        );
+
+        // A direction without a window has none, without policies or with an empty list of them the
+        // default ones.
+        let no_window = ScaleSpec {
+            scale_down: ScaleBehavior {
+                stabilization: Duration::ZERO,
+                ..scale_default().scale_down
+            },
+            ..scale_default()
+        };
+        for text in [
+            r#"{"Behavior":{"ScaleDown":{}}}"#,
+            r#"{"Behavior":{"ScaleDown":{"Policies":[]}}}"#,
+        ] {
+            check(
+                &[("Scale", text)],
+                |spec| spec.scale = Some(no_window.clone()),
+                &[],
+            );
         }
         let one_policy = ScaleSpec {
             scale_up: ScaleBehavior {
@@ -302,7 +421,10 @@ mod tests {
             ..scale_default()
         };
         check(
-            &[("Scale", r#"{"Behavior":{"ScaleUp":{"StabilizationWindowSeconds":5,"Policies":[{"Type":"Pods"}]}}}"#)],
+            &[(
+                "Scale",
+                r#"{"Behavior":{"ScaleUp":{"StabilizationWindowSeconds":5,"Policies":[{"Type":"Pods"}]}}}"#,
+            )],
             |spec| spec.scale = Some(one_policy),
             &[],
         );
@@ -311,7 +433,12 @@ mod tests {
                 "Scale",
                 r#"{"ScrapeIntervalMilliseconds":999,"Triggers":[{"MetricName":"rps","Query":"x","Threshold":0}]}"#,
             )],
-            |spec| spec.scale = Some(ScaleSpec { triggers: vec![trigger("x", 0.0)], ..scale_default() }),
+            |spec| {
+                spec.scale = Some(ScaleSpec {
+                    triggers: vec![trigger("x", 0.0)],
+                    ..scale_default()
+                })
+            },
             &[
                 "SlimFaas/Scale: ScrapeIntervalMilliseconds: found 999; allowed: a whole number from 1000 to 300000; \
                  used instead: the last good value, else none",

@@ -17,13 +17,20 @@ const ZONE: Tz = Tz::GB;
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     let last = draft.last.schedule.as_ref();
-    let Some(mut document) = JsonObject::document(&mut draft.problems, from, "the last good schedule, else none")
-    else {
+    let Some(mut document) = JsonObject::document(
+        &mut draft.problems,
+        from,
+        "the last good schedule, else none",
+    ) else {
         draft.spec.schedule = last.cloned();
         return;
     };
     let zone = read_zone(&mut document, last.map_or(ZONE, |schedule| schedule.zone));
-    let mut schedule = Schedule { zone, wake_ups: Vec::new(), entries: Vec::new() };
+    let mut schedule = Schedule {
+        zone,
+        wake_ups: Vec::new(),
+        entries: Vec::new(),
+    };
     match document.object("Default", "the last good times, else none") {
         JsonField::Absent => {}
         JsonField::Bad => {
@@ -62,7 +69,11 @@ fn read_zone(document: &mut JsonObject<'_>, used: Tz) -> Tz {
 fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<NaiveTime> {
     let entries = match times.list("WakeUp", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
-        JsonField::Bad => return last.map(|schedule| schedule.wake_ups.clone()).unwrap_or_default(),
+        JsonField::Bad => {
+            return last
+                .map(|schedule| schedule.wake_ups.clone())
+                .unwrap_or_default();
+        }
         JsonField::Given(entries) => entries,
     };
     let mut sorted = BTreeSet::new();
@@ -71,9 +82,10 @@ fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Nai
             Some(time) => {
                 sorted.insert(time);
             }
-            None => {
-                times.report(&format!("WakeUp[{index}]: found {}; {TIME_ALLOWED}", super::excerpt(&entry.to_string())))
-            }
+            None => times.report(&format!(
+                "WakeUp[{index}]: found {}; {TIME_ALLOWED}",
+                super::excerpt(&entry.to_string())
+            )),
         }
     }
     sorted.into_iter().collect()
@@ -83,7 +95,11 @@ fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Nai
 fn read_entries(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<ScheduleEntry> {
     let entries = match times.list("ScaleDownTimeout", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
-        JsonField::Bad => return last.map(|schedule| schedule.entries.clone()).unwrap_or_default(),
+        JsonField::Bad => {
+            return last
+                .map(|schedule| schedule.entries.clone())
+                .unwrap_or_default();
+        }
         JsonField::Given(entries) => entries,
     };
     let mut sorted = BTreeMap::new();
@@ -107,7 +123,10 @@ fn read_entries(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<Sche
         entry.finish();
         sorted.extend(time.zip(overrides));
     }
-    sorted.into_iter().map(|(from, overrides)| ScheduleEntry { from, overrides }).collect()
+    sorted
+        .into_iter()
+        .map(|(from, overrides)| ScheduleEntry { from, overrides })
+        .collect()
 }
 
 /// Parses the settings of an entry, or returns `None` if one is invalid.
@@ -119,14 +138,18 @@ fn read_overrides(entry: &mut JsonObject<'_>) -> Option<ScheduleOverrides> {
         field.map(Some).unwrap_or(None)
     };
     let overrides = ScheduleOverrides {
-        idle_timeout: number("Value", NUMBER_MAX).map(|seconds| Duration::from_secs(seconds.into())),
-        replicas_min: number("MinIdleReplicas", REPLICAS_MAX).or(number("ReplicasMin", REPLICAS_MAX)),
-        replicas_at_start: number("MinActiveReplicas", REPLICAS_MAX).or(number("ReplicasAtStart", REPLICAS_MAX)),
+        idle_timeout: number("Value", NUMBER_MAX)
+            .map(|seconds| Duration::from_secs(seconds.into())),
+        replicas_min: number("MinIdleReplicas", REPLICAS_MAX)
+            .or(number("ReplicasMin", REPLICAS_MAX)),
+        replicas_at_start: number("MinActiveReplicas", REPLICAS_MAX)
+            .or(number("ReplicasAtStart", REPLICAS_MAX)),
     };
     is_valid.then_some(overrides)
 }
 
-const TIME_ALLOWED: &str = "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
+const TIME_ALLOWED: &str =
+    "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
 
 /// Parses `H:m`, with one or two digits each.
 fn time_of_day(text: &str) -> Option<NaiveTime> {
@@ -145,19 +168,45 @@ mod tests {
 
     #[test]
     fn newer_names_of_minimums_take_precedence() {
-        let both =
-            [("MinIdleReplicas", "1"), ("ReplicasMin", "5"), ("MinActiveReplicas", "2"), ("ReplicasAtStart", "6")];
-        check(&both, |spec| (spec.replicas_min, spec.replicas_at_start) = (1, 2), &[]);
+        let both = [
+            ("MinIdleReplicas", "1"),
+            ("ReplicasMin", "5"),
+            ("MinActiveReplicas", "2"),
+            ("ReplicasAtStart", "6"),
+        ];
+        check(
+            &both,
+            |spec| (spec.replicas_min, spec.replicas_at_start) = (1, 2),
+            &[],
+        );
 
         let text = r#"{"Default":{"ScaleDownTimeout":[
             {"Time":"7:00","MinIdleReplicas":1,"ReplicasMin":5,"ReplicasAtStart":2}, {"Time":"21:00"}]}}"#;
-        let overrides = ScheduleOverrides { idle_timeout: None, replicas_min: Some(1), replicas_at_start: Some(2) };
+        let overrides = ScheduleOverrides {
+            idle_timeout: None,
+            replicas_min: Some(1),
+            replicas_at_start: Some(2),
+        };
         let entries = vec![
-            ScheduleEntry { from: at(7, 0), overrides },
-            ScheduleEntry { from: at(21, 0), overrides: ScheduleOverrides::default() },
+            ScheduleEntry {
+                from: at(7, 0),
+                overrides,
+            },
+            ScheduleEntry {
+                from: at(21, 0),
+                overrides: ScheduleOverrides::default(),
+            },
         ];
-        let schedule = Schedule { zone: ZONE, wake_ups: vec![], entries };
-        check(&[("Schedule", text)], |spec| spec.schedule = Some(schedule), &[]);
+        let schedule = Schedule {
+            zone: ZONE,
+            wake_ups: vec![],
+            entries,
+        };
+        check(
+            &[("Schedule", text)],
+            |spec| spec.schedule = Some(schedule),
+            &[],
+        );
     }
 
     #[test]
@@ -166,28 +215,55 @@ mod tests {
             "ScaleDownTimeout": [ {"Time":"07:00","Value":20}, {"Time":"21:00","Value":10} ] } }"#;
         let timeout = |from, value| {
             let idle_timeout = Some(Duration::from_secs(value));
-            ScheduleEntry { from, overrides: ScheduleOverrides { idle_timeout, ..ScheduleOverrides::default() } }
+            ScheduleEntry {
+                from,
+                overrides: ScheduleOverrides {
+                    idle_timeout,
+                    ..ScheduleOverrides::default()
+                },
+            }
         };
         let paris = Schedule {
             zone: Tz::Europe__Paris,
             wake_ups: vec![at(7, 0)],
             entries: vec![timeout(at(7, 0), 20), timeout(at(21, 0), 10)],
         };
-        check(&[("Schedule", reference)], |spec| spec.schedule = Some(paris), &[]);
-
-        let empty = Schedule { zone: Tz::GB, wake_ups: vec![], entries: vec![] };
-        check(&[("Schedule", "{}")], |spec| spec.schedule = Some(empty.clone()), &[]);
-
-        let sorted = Schedule { wake_ups: vec![at(6, 5), at(23, 59)], ..empty.clone() };
         check(
-            &[("Schedule", r#"{"Default":{"WakeUp":["23:59","6:5","06:05"]}}"#)],
+            &[("Schedule", reference)],
+            |spec| spec.schedule = Some(paris),
+            &[],
+        );
+
+        let empty = Schedule {
+            zone: Tz::GB,
+            wake_ups: vec![],
+            entries: vec![],
+        };
+        check(
+            &[("Schedule", "{}")],
+            |spec| spec.schedule = Some(empty.clone()),
+            &[],
+        );
+
+        let sorted = Schedule {
+            wake_ups: vec![at(6, 5), at(23, 59)],
+            ..empty.clone()
+        };
+        check(
+            &[(
+                "Schedule",
+                r#"{"Default":{"WakeUp":["23:59","6:5","06:05"]}}"#,
+            )],
             |spec| spec.schedule = Some(sorted),
             &[],
         );
 
         let allowed = "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
         check(
-            &[("Schedule", r#"{"TimeZoneID":"Europe/Pariss","Default":{"WakeUp":["24:00","7",7],"Wakeup":[]}}"#)],
+            &[(
+                "Schedule",
+                r#"{"TimeZoneID":"Europe/Pariss","Default":{"WakeUp":["24:00","7",7],"Wakeup":[]}}"#,
+            )],
             |spec| spec.schedule = Some(empty.clone()),
             &[
                 "SlimFaas/Schedule: TimeZoneID: found \"Europe/Pariss\"; \
@@ -209,7 +285,9 @@ mod tests {
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[0].MinIdleReplicas: found -1; \
                  allowed: a whole number from 0 to 10000; used instead: nothing, the entry is skipped",
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[1]: it has no Time; the entry is skipped",
-                &format!("SlimFaas/Schedule: Default.ScaleDownTimeout[2]: Time: found \"+7:0\"; {allowed}"),
+                &format!(
+                    "SlimFaas/Schedule: Default.ScaleDownTimeout[2]: Time: found \"+7:0\"; {allowed}"
+                ),
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[2].Value: found -1; \
                  allowed: a whole number from 0 to 2147483647; used instead: nothing, the entry is skipped",
             ],
@@ -217,7 +295,9 @@ mod tests {
         check(
             &[("Schedule", "[]")],
             |_| {},
-            &["SlimFaas/Schedule: found []; allowed: a JSON object; used instead: the last good schedule, else none"],
+            &[
+                "SlimFaas/Schedule: found []; allowed: a JSON object; used instead: the last good schedule, else none",
+            ],
         );
     }
 }

@@ -12,12 +12,20 @@ use slimfaas_model::visibility::{DirectAccess, EventSubscription, PathRule};
 use super::*;
 
 fn annotations(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(key, text)| ((*key).to_owned(), (*text).to_owned()))
+        .collect()
 }
 
-/// `pairs` (keys without their prefix) change the defaults by `change` and nothing else, with these problems.
+/// `pairs` (keys without their prefix) change the defaults by `change` and nothing else, with these
+/// problems.
 #[track_caller]
-pub(super) fn check(pairs: &[(&str, &str)], change: impl FnOnce(&mut FunctionSpec), problems: &[&str]) {
+pub(super) fn check(
+    pairs: &[(&str, &str)],
+    change: impl FnOnce(&mut FunctionSpec),
+    problems: &[&str],
+) {
     check_after(None, pairs, change, problems);
 }
 
@@ -28,7 +36,10 @@ fn check_after(
     change: impl FnOnce(&mut FunctionSpec),
     problems: &[&str],
 ) {
-    let map = pairs.iter().map(|(key, text)| (format!("{PREFIX}{key}"), (*text).to_owned())).collect();
+    let map = pairs
+        .iter()
+        .map(|(key, text)| (format!("{PREFIX}{key}"), (*text).to_owned()))
+        .collect();
     let mut expected = FunctionSpec::default();
     change(&mut expected);
     let (spec, found) = parse_with_last_good(&map, last);
@@ -42,11 +53,17 @@ pub(super) fn seconds(all: &[u64]) -> Vec<Duration> {
 }
 
 fn rule(prefix: &str, visibility: Visibility) -> PathRule {
-    PathRule { prefix: PathPrefix::new(prefix), visibility }
+    PathRule {
+        prefix: PathPrefix::new(prefix),
+        visibility,
+    }
 }
 
 fn event(name: &str, visibility: Visibility) -> EventSubscription {
-    EventSubscription { event: name.to_owned(), visibility }
+    EventSubscription {
+        event: name.to_owned(),
+        visibility,
+    }
 }
 
 pub(super) fn at(hour: u32, minute: u32) -> NaiveTime {
@@ -55,10 +72,19 @@ pub(super) fn at(hour: u32, minute: u32) -> NaiveTime {
 
 #[test]
 fn only_true_makes_a_function() {
-    for (text, expected) in
-        [("true", true), (" True ", true), ("TRUE", true), ("yes", false), ("", false), ("1", false)]
-    {
-        assert_eq!(is_function(&annotations(&[("SlimFaas/Function", text)])), expected, "{text:?}");
+    for (text, expected) in [
+        ("true", true),
+        (" True ", true),
+        ("TRUE", true),
+        ("yes", false),
+        ("", false),
+        ("1", false),
+    ] {
+        assert_eq!(
+            is_function(&annotations(&[("SlimFaas/Function", text)])),
+            expected,
+            "{text:?}"
+        );
     }
     assert!(!is_function(&annotations(&[("slimfaas/function", "true")])));
     assert!(!is_function(&BTreeMap::new()));
@@ -76,8 +102,14 @@ fn parses_a_typical_example() {
             ("NumberParallelRequestPerPod", "20"),
             ("DependsOn", "catalog,pricing"),
             ("DefaultVisibility", "Public"),
-            ("PathsStartWithVisibility", "Private:/internal,Private:/admin"),
-            ("SubscribeEvents", "Public:cache-reset,Private:reindex,audit"),
+            (
+                "PathsStartWithVisibility",
+                "Private:/internal,Private:/admin",
+            ),
+            (
+                "SubscribeEvents",
+                "Public:cache-reset,Private:reindex,audit",
+            ),
             (
                 "Configuration",
                 r#"{"DefaultAsync":{"HttpTimeout":90,"TimeoutRetries":[1,5],"HttpStatusRetries":[500,502,503,504]}}"#,
@@ -88,8 +120,14 @@ fn parses_a_typical_example() {
             spec.idle_timeout = Duration::from_secs(600);
             spec.concurrency.per_function = Some(40);
             spec.concurrency.per_pod = Some(20);
-            spec.depends_on = vec![Dependency::Workload("catalog".into()), Dependency::Workload("pricing".into())];
-            spec.path_rules = vec![rule("/internal", Visibility::Private), rule("/admin", Visibility::Private)];
+            spec.depends_on = vec![
+                Dependency::Workload("catalog".into()),
+                Dependency::Workload("pricing".into()),
+            ];
+            spec.path_rules = vec![
+                rule("/internal", Visibility::Private),
+                rule("/admin", Visibility::Private),
+            ];
             spec.subscribe_events = vec![
                 event("cache-reset", Visibility::Public),
                 event("reindex", Visibility::Private),
@@ -108,16 +146,24 @@ fn parses_a_typical_example() {
 #[test]
 fn numbers() {
     check(&[("ReplicasMin", " 3 ")], |spec| spec.replicas_min = 3, &[]);
-    check(&[("ReplicasMin", "10000")], |spec| spec.replicas_min = 10_000, &[]);
+    check(
+        &[("ReplicasMin", "10000")],
+        |spec| spec.replicas_min = 10_000,
+        &[],
+    );
     check(
         &[("ReplicasMin", "10001")],
         |_| {},
-        &[r#"SlimFaas/ReplicasMin: found "10001"; allowed: a whole number from 0 to 10000; used instead: 0"#],
+        &[
+            r#"SlimFaas/ReplicasMin: found "10001"; allowed: a whole number from 0 to 10000; used instead: 0"#,
+        ],
     );
     check(
         &[("ReplicasAtStart", "-1")],
         |_| {},
-        &[r#"SlimFaas/ReplicasAtStart: found "-1"; allowed: a whole number from 0 to 10000; used instead: 1"#],
+        &[
+            r#"SlimFaas/ReplicasAtStart: found "-1"; allowed: a whole number from 0 to 10000; used instead: 1"#,
+        ],
     );
     check(
         &[("TimeoutSecondBeforeSetReplicasMin", "2147483647")],
@@ -130,15 +176,24 @@ fn numbers() {
         &["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \
            found \"5m\"; allowed: a whole number from 0 to 2147483647; used instead: 300"],
     );
-    check(&[("NumberParallelRequest", "1")], |spec| spec.concurrency.per_function = Some(1), &[]);
+    check(
+        &[("NumberParallelRequest", "1")],
+        |spec| spec.concurrency.per_function = Some(1),
+        &[],
+    );
     check(
         &[("LimitSynchronousCalls", "true")],
         |_| {},
-        &["SlimFaas/LimitSynchronousCalls: has no effect; set SlimFaas/NumberParallelRequest or \
-           NumberParallelRequestPerPod too"],
+        &[
+            "SlimFaas/LimitSynchronousCalls: has no effect; set SlimFaas/NumberParallelRequest or \
+           NumberParallelRequestPerPod too",
+        ],
     );
     check(
-        &[("NumberParallelRequest", "0"), ("NumberParallelRequestPerPod", "")],
+        &[
+            ("NumberParallelRequest", "0"),
+            ("NumberParallelRequestPerPod", ""),
+        ],
         |_| {},
         &[
             "SlimFaas/NumberParallelRequest: found \"0\"; allowed: a whole number from 1 to 2147483647; \
@@ -151,16 +206,34 @@ fn numbers() {
 
 #[test]
 fn words() {
-    check(&[("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", "True")], |spec| spec.wakes_with_any = true, &[]);
+    check(
+        &[("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", "True")],
+        |spec| spec.wakes_with_any = true,
+        &[],
+    );
     check(
         &[("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", "yes")],
         |_| {},
-        &["SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest: \
-           found \"yes\"; allowed: true or false; used instead: false"],
+        &[
+            "SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest: \
+           found \"yes\"; allowed: true or false; used instead: false",
+        ],
     );
-    check(&[("DefaultVisibility", "private")], |spec| spec.default_visibility = Visibility::Private, &[]);
-    check(&[("AppProtocol", "H2C")], |spec| spec.protocol = UpstreamProtocol::H2c, &[]);
-    check(&[("AppProtocol", "kubernetes.io/h2c")], |spec| spec.protocol = UpstreamProtocol::H2c, &[]);
+    check(
+        &[("DefaultVisibility", "private")],
+        |spec| spec.default_visibility = Visibility::Private,
+        &[],
+    );
+    check(
+        &[("AppProtocol", "H2C")],
+        |spec| spec.protocol = UpstreamProtocol::H2c,
+        &[],
+    );
+    check(
+        &[("AppProtocol", "kubernetes.io/h2c")],
+        |spec| spec.protocol = UpstreamProtocol::H2c,
+        &[],
+    );
     check(&[("AppProtocol", "HTTP1")], |_| {}, &[]);
     check(
         &[("AppProtocol", "h3")],
@@ -192,13 +265,22 @@ fn invalid_visibility_and_trust_fail_closed() {
 
 #[test]
 fn parses_direct_access() {
-    for (word, access) in [("Open", DirectAccess::Open), ("guarded", DirectAccess::Guarded)] {
-        check(&[("DirectAccess", word)], |spec| spec.direct_access = access, &[]);
+    for (word, access) in [
+        ("Open", DirectAccess::Open),
+        ("guarded", DirectAccess::Guarded),
+    ] {
+        check(
+            &[("DirectAccess", word)],
+            |spec| spec.direct_access = access,
+            &[],
+        );
     }
     check(
         &[("DirectAccess", "closed")],
         |spec| spec.direct_access = DirectAccess::Guarded,
-        &[r#"SlimFaas/DirectAccess: found "closed"; allowed: ByVisibility or Open or Guarded; used instead: Guarded"#],
+        &[
+            r#"SlimFaas/DirectAccess: found "closed"; allowed: ByVisibility or Open or Guarded; used instead: Guarded"#,
+        ],
     );
 }
 
@@ -206,7 +288,14 @@ fn parses_direct_access() {
 fn invalid_and_surplus_exemptions_exempt_nothing() {
     let check = |key: &str, text: &str, expected: (usize, usize)| {
         let (spec, problems) = parse(&[(format!("{PREFIX}{key}"), text.to_owned())].into());
-        assert_eq!((spec.open_ports.len() + spec.allowed_callers.len(), problems.len()), expected, "{key}: {text}");
+        assert_eq!(
+            (
+                spec.open_ports.len() + spec.allowed_callers.len(),
+                problems.len()
+            ),
+            expected,
+            "{key}: {text}"
+        );
     };
     check("OpenPorts", "9090, http-metrics,", (2, 0));
     check("OpenPorts", "0,65536,*,80-90,80", (1, 4));
@@ -222,9 +311,17 @@ fn both_names_of_trust_are_read_and_the_stricter_wins() {
         ("Untrusted", "Trusted", Trust::Untrusted),
         ("trusted", "untrusted", Trust::Untrusted),
     ] {
-        check(&[("DefaultTrust", first), ("DefaultTrusted", second)], |spec| spec.trust = expected, &[]);
+        check(
+            &[("DefaultTrust", first), ("DefaultTrusted", second)],
+            |spec| spec.trust = expected,
+            &[],
+        );
     }
-    check(&[("DefaultTrusted", "Untrusted")], |spec| spec.trust = Trust::Untrusted, &[]);
+    check(
+        &[("DefaultTrusted", "Untrusted")],
+        |spec| spec.trust = Trust::Untrusted,
+        &[],
+    );
 }
 
 #[test]
@@ -243,25 +340,37 @@ fn dependencies() {
     check(
         &[("DependsOn", "a,processes:")],
         |spec| spec.depends_on = vec![workload("a")],
-        &[r#"SlimFaas/DependsOn: found "processes:"; allowed: processes:<name>; the entry is skipped"#],
+        &[
+            r#"SlimFaas/DependsOn: found "processes:"; allowed: processes:<name>; the entry is skipped"#,
+        ],
     );
     check(
         &[("DependsOn", r#"["a", 1]"#)],
         |_| {},
-        &["SlimFaas/DependsOn: found \"[\\\"a\\\", 1]\" (invalid type: integer `1`, expected a string at line 1 \
+        &[
+            "SlimFaas/DependsOn: found \"[\\\"a\\\", 1]\" (invalid type: integer `1`, expected a string at line 1 \
            column 7); allowed: comma-separated names, or a JSON array of names; used instead: the last good list, \
-           else none"],
+           else none",
+        ],
     );
 }
 
 #[test]
 fn events_and_paths_without_a_prefix_have_the_default_visibility() {
-    for (text, visibility) in [("Public", Visibility::Public), ("Private", Visibility::Private)] {
+    for (text, visibility) in [
+        ("Public", Visibility::Public),
+        ("Private", Visibility::Private),
+    ] {
         check(
-            &[("DefaultVisibility", text), ("SubscribeEvents", "a,Public:b"), ("PathsStartWithVisibility", "/a,b")],
+            &[
+                ("DefaultVisibility", text),
+                ("SubscribeEvents", "a,Public:b"),
+                ("PathsStartWithVisibility", "/a,b"),
+            ],
             |spec| {
                 spec.default_visibility = visibility;
-                spec.subscribe_events = vec![event("a", visibility), event("b", Visibility::Public)];
+                spec.subscribe_events =
+                    vec![event("a", visibility), event("b", Visibility::Public)];
                 spec.path_rules = vec![rule("/a", visibility), rule("/b", visibility)];
             },
             &[],
@@ -272,10 +381,16 @@ fn events_and_paths_without_a_prefix_have_the_default_visibility() {
 #[test]
 fn unknown_prefix_is_private() {
     check(
-        &[("SubscribeEvents", "Secret:x"), ("PathsStartWithVisibility", "Secret:/x,Public:/y")],
+        &[
+            ("SubscribeEvents", "Secret:x"),
+            ("PathsStartWithVisibility", "Secret:/x,Public:/y"),
+        ],
         |spec| {
             spec.subscribe_events = vec![event("x", Visibility::Private)];
-            spec.path_rules = vec![rule("/x", Visibility::Private), rule("/y", Visibility::Public)];
+            spec.path_rules = vec![
+                rule("/x", Visibility::Private),
+                rule("/y", Visibility::Public),
+            ];
         },
         &[
             "SlimFaas/SubscribeEvents: found \"Secret:x\"; \
@@ -289,10 +404,18 @@ fn unknown_prefix_is_private() {
 #[test]
 fn a_colon_in_a_path_or_an_event_is_part_of_it() {
     check(
-        &[("PathsStartWithVisibility", "/v1/items:batch, PRIVATE:/v1/items:drop"), ("SubscribeEvents", "Public:a:b")],
+        &[
+            (
+                "PathsStartWithVisibility",
+                "/v1/items:batch, PRIVATE:/v1/items:drop",
+            ),
+            ("SubscribeEvents", "Public:a:b"),
+        ],
         |spec| {
-            spec.path_rules =
-                vec![rule("/v1/items:batch", Visibility::Public), rule("/v1/items:drop", Visibility::Private)];
+            spec.path_rules = vec![
+                rule("/v1/items:batch", Visibility::Public),
+                rule("/v1/items:drop", Visibility::Private),
+            ];
             spec.subscribe_events = vec![event("a:b", Visibility::Public)];
         },
         &[],
@@ -303,37 +426,83 @@ fn a_colon_in_a_path_or_an_event_is_part_of_it() {
 fn unmatchable_path_rules_fail_closed() {
     let allowed = "allowed: a path, of which every continuation is covered, without * ? # or ;";
     for (entry, rules, used) in [
-        ("Private:/admin/*", vec![rule("/admin/", Visibility::Private)], "Private:/admin/"),
-        ("Private:/admin/**/x", vec![rule("/admin/", Visibility::Private)], "Private:/admin/"),
-        ("Private:/a/adm*", vec![rule("/a/", Visibility::Private)], "Private:/a/"),
-        ("Private:*", vec![rule("/", Visibility::Private)], "Private:/"),
-        ("Private:", vec![rule("/", Visibility::Private)], "Private:/"),
-        ("Private:/a/b?c", vec![rule("/a/", Visibility::Private)], "Private:/a/"),
+        (
+            "Private:/admin/*",
+            vec![rule("/admin/", Visibility::Private)],
+            "Private:/admin/",
+        ),
+        (
+            "Private:/admin/**/x",
+            vec![rule("/admin/", Visibility::Private)],
+            "Private:/admin/",
+        ),
+        (
+            "Private:/a/adm*",
+            vec![rule("/a/", Visibility::Private)],
+            "Private:/a/",
+        ),
+        (
+            "Private:*",
+            vec![rule("/", Visibility::Private)],
+            "Private:/",
+        ),
+        (
+            "Private:",
+            vec![rule("/", Visibility::Private)],
+            "Private:/",
+        ),
+        (
+            "Private:/a/b?c",
+            vec![rule("/a/", Visibility::Private)],
+            "Private:/a/",
+        ),
         ("Public:/open/*", vec![], "nothing, the entry is skipped"),
         ("Public:", vec![], "nothing, the entry is skipped"),
     ] {
-        let message = format!("SlimFaas/PathsStartWithVisibility: found {entry:?}; {allowed}; used instead: {used}");
-        check(&[("PathsStartWithVisibility", entry)], |spec| spec.path_rules = rules, &[&message]);
+        let message = format!(
+            "SlimFaas/PathsStartWithVisibility: found {entry:?}; {allowed}; used instead: {used}"
+        );
+        check(
+            &[("PathsStartWithVisibility", entry)],
+            |spec| spec.path_rules = rules,
+            &[&message],
+        );
     }
     check(
         &[("SubscribeEvents", "Private:,a")],
         |spec| spec.subscribe_events = vec![event("a", Visibility::Public)],
-        &[r#"SlimFaas/SubscribeEvents: found "Private:", which names no event; the entry is skipped"#],
+        &[
+            r#"SlimFaas/SubscribeEvents: found "Private:", which names no event; the entry is skipped"#,
+        ],
     );
 }
 
 #[test]
 fn the_old_name_of_path_rules_counts_after_the_new_one() {
     check(
-        &[("UrlsPathStartWithVisibility", "Private:/mypath/subPath,Public:/mypath2")],
+        &[(
+            "UrlsPathStartWithVisibility",
+            "Private:/mypath/subPath,Public:/mypath2",
+        )],
         |spec| {
-            spec.path_rules = vec![rule("/mypath/subPath", Visibility::Private), rule("/mypath2", Visibility::Public)];
+            spec.path_rules = vec![
+                rule("/mypath/subPath", Visibility::Private),
+                rule("/mypath2", Visibility::Public),
+            ];
         },
         &[],
     );
     check(
-        &[("UrlsPathStartWithVisibility", "Private:/a"), ("PathsStartWithVisibility", "Public:/a")],
-        |spec| spec.path_rules = vec![rule("/a", Visibility::Public), rule("/a", Visibility::Private)],
+        &[
+            ("UrlsPathStartWithVisibility", "Private:/a"),
+            ("PathsStartWithVisibility", "Public:/a"),
+        ],
+        |spec| {
+            spec.path_rules = vec![
+                rule("/a", Visibility::Public),
+                rule("/a", Visibility::Private),
+            ]
+        },
         &[],
     );
 }
@@ -342,12 +511,21 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
 fn excess_path_rules_fail_closed() {
     let exactly = vec!["Public:/a"; 256].join(",");
     let mut rules = vec![rule("/a", Visibility::Public); 256];
-    check(&[("PathsStartWithVisibility", &exactly)], |spec| spec.path_rules.clone_from(&rules), &[]);
+    check(
+        &[("PathsStartWithVisibility", &exactly)],
+        |spec| spec.path_rules.clone_from(&rules),
+        &[],
+    );
     rules.push(rule("/", Visibility::Private));
     check(
-        &[("PathsStartWithVisibility", &format!("{exactly},Public:/b,Public:/c"))],
+        &[(
+            "PathsStartWithVisibility",
+            &format!("{exactly},Public:/b,Public:/c"),
+        )],
         |spec| spec.path_rules = rules,
-        &["SlimFaas/PathsStartWithVisibility: found more than 256 entries; the rest is replaced by Private:/"],
+        &[
+            "SlimFaas/PathsStartWithVisibility: found more than 256 entries; the rest is replaced by Private:/",
+        ],
     );
 }
 
@@ -365,8 +543,10 @@ fn upgrade_protocols_are_names_without_h2c() {
     check(
         &[("UpgradeProtocols", "SPDY/3.1, H2C,echo")],
         |spec| spec.upgrade_protocols = ["SPDY/3.1", "echo"].map(str::to_owned).into(),
-        &["SlimFaas/UpgradeProtocols: found h2c, inside of which requests would bypass all rules and limits; \
-           the entry is skipped"],
+        &[
+            "SlimFaas/UpgradeProtocols: found h2c, inside of which requests would bypass all rules and limits; \
+           the entry is skipped",
+        ],
     );
 }
 
@@ -381,28 +561,54 @@ fn reports_only_unknown_slimfaas_annotations() {
              did you mean SlimFaas/ReplicasMin?",
         ],
     );
-    let (_, problems) = parse(&annotations(&[("slimfaas/scale", "{}"), ("prometheus.io/port", "1"), ("é", "")]));
-    assert_eq!(problems, [Problem::new("slimfaas/scale", "unknown annotation, ignored; did you mean SlimFaas/Scale?")]);
+    let (_, problems) = parse(&annotations(&[
+        ("slimfaas/scale", "{}"),
+        ("prometheus.io/port", "1"),
+        ("é", ""),
+    ]));
+    assert_eq!(
+        problems,
+        [Problem::new(
+            "slimfaas/scale",
+            "unknown annotation, ignored; did you mean SlimFaas/Scale?"
+        )]
+    );
 }
 
 #[test]
 fn a_bad_value_keeps_the_last_good_one() {
-    let mut good = FunctionSpec { replicas_min: 7, ..FunctionSpec::default() };
+    let mut good = FunctionSpec {
+        replicas_min: 7,
+        ..FunctionSpec::default()
+    };
     good.concurrency.per_pod = Some(3);
     good.async_calls.retry_delays = seconds(&[9]);
     good.depends_on = vec![Dependency::Workload("a".into())];
     let scale = annotations(&[("SlimFaas/Scale", r#"{"ReplicaMax":4}"#)]);
     good.scale = parse(&scale).0.scale;
-    good.schedule = Some(Schedule { zone: Tz::Asia__Tokyo, wake_ups: vec![at(1, 2)], entries: vec![] });
+    good.schedule = Some(Schedule {
+        zone: Tz::Asia__Tokyo,
+        wake_ups: vec![at(1, 2)],
+        entries: vec![],
+    });
     let bad = [
         ("ReplicasMin", "many"),
         ("NumberParallelRequestPerPod", "-"),
         ("DependsOn", "[a]"),
-        ("Configuration", r#"{"DefaultAsync":{"TimeoutRetries":[1,"x"],"HttpTimeout":5}}"#),
+        (
+            "Configuration",
+            r#"{"DefaultAsync":{"TimeoutRetries":[1,"x"],"HttpTimeout":5}}"#,
+        ),
         ("Scale", r#"{"ReplicaMax":0}"#),
-        ("Schedule", r#"{"TimeZoneID":"Nowhere","Default":{"WakeUp":"7:00"}}"#),
+        (
+            "Schedule",
+            r#"{"TimeZoneID":"Nowhere","Default":{"WakeUp":"7:00"}}"#,
+        ),
     ];
-    let map = bad.iter().map(|(key, text)| (format!("{PREFIX}{key}"), (*text).to_owned())).collect();
+    let map = bad
+        .iter()
+        .map(|(key, text)| (format!("{PREFIX}{key}"), (*text).to_owned()))
+        .collect();
     let (spec, problems) = parse_with_last_good(&map, Some(&good));
     let mut expected = good.clone();
     expected.async_calls.http_timeout = Duration::from_secs(5);
@@ -410,36 +616,62 @@ fn a_bad_value_keeps_the_last_good_one() {
     assert_eq!(problems.len(), 7);
 
     // Removed annotations return to their defaults.
-    assert_eq!(parse_with_last_good(&BTreeMap::new(), Some(&good)), (FunctionSpec::default(), vec![]));
+    assert_eq!(
+        parse_with_last_good(&BTreeMap::new(), Some(&good)),
+        (FunctionSpec::default(), vec![])
+    );
 }
 
 #[test]
 fn oversized_values_are_reported_and_fail_closed() {
     let long = "Public:/a,".repeat(4000);
-    for annotation in ANNOTATIONS.iter().filter(|annotation| ![FUNCTION, PORT].contains(&annotation.name)) {
+    for annotation in ANNOTATIONS
+        .iter()
+        .filter(|annotation| ![FUNCTION, PORT].contains(&annotation.name))
+    {
         let given = annotations(&[(annotation.name, &long), ("example.com/other", &long)]);
-        assert_eq!(relevant(&given), annotations(&[(annotation.name, OVERSIZED)]));
+        assert_eq!(
+            relevant(&given),
+            annotations(&[(annotation.name, OVERSIZED)])
+        );
         let (_, problems) = parse(&given);
-        assert!(problems.iter().any(|problem| problem.message.contains("too large")), "{}", annotation.name);
+        assert!(
+            problems
+                .iter()
+                .any(|problem| problem.message.contains("too large")),
+            "{}",
+            annotation.name
+        );
     }
     let (spec, _) = parse(&annotations(&[
         ("SlimFaas/ExcludeDeploymentsFromVisibilityPrivate", &long),
         ("SlimFaas/PathsStartWithVisibility", &long),
         ("SlimFaas/ReplicasMin", "2"),
     ]));
-    assert_eq!((spec.replicas_min, spec.path_rules), (2, vec![rule("/", Visibility::Private)]));
+    assert_eq!(
+        (spec.replicas_min, spec.path_rules),
+        (2, vec![rule("/", Visibility::Private)])
+    );
     assert!(spec.excluded_callers.contains("*"));
 }
 
 #[test]
 fn problems_are_bounded_in_number_and_length() {
-    let many = (0..1000).map(|i| (format!("{PREFIX}Nothing{i}"), String::new())).collect();
+    let many = (0..1000)
+        .map(|i| (format!("{PREFIX}Nothing{i}"), String::new()))
+        .collect();
     let (_, problems) = parse(&many);
     assert_eq!(problems.len(), PROBLEMS_MAX + 1);
-    assert_eq!(problems[PROBLEMS_MAX].message, "there are more problems: fix these first");
+    assert_eq!(
+        problems[PROBLEMS_MAX].message,
+        "there are more problems: fix these first"
+    );
 
     let long = "é".repeat(10_000);
-    let (_, problems) = parse(&annotations(&[("SlimFaas/ReplicasMin", &long), (&format!("SlimFaas/{long}"), "")]));
+    let (_, problems) = parse(&annotations(&[
+        ("SlimFaas/ReplicasMin", &long),
+        (&format!("SlimFaas/{long}"), ""),
+    ]));
     assert_eq!(problems.len(), 2);
     for problem in problems {
         assert!(problem.to_string().len() < 500, "{problem}");

@@ -24,13 +24,20 @@ pub(super) struct ImpliedOption {
     pub(super) text: String,
 }
 
-/// Removes the .NET variables from `vars`, and returns the options that they imply. Unusable URLs and levels only cause
-/// warnings: in local mode they may be meant for other processes.
-pub(super) fn translate(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption> {
+/// Removes the .NET variables from `vars`, and returns the options that they imply. Unusable URLs
+/// and levels only cause warnings: in local mode they may be meant for other processes.
+pub(super) fn translate(
+    vars: &mut BTreeMap<String, String>,
+    warnings: &mut Vec<Problem>,
+) -> Vec<ImpliedOption> {
     let mut implied = match (take(vars, URLS), take(vars, HTTP_PORTS)) {
         (Some(urls), _) => listen_options(&urls, warnings),
         (None, Some(ports)) => {
-            vec![ImpliedOption { variable: HTTP_PORTS, option: PORTS, text: ports.replace(';', ",") }]
+            vec![ImpliedOption {
+                variable: HTTP_PORTS,
+                option: PORTS,
+                text: ports.replace(';', ","),
+            }]
         }
         (None, None) => Vec::new(),
     };
@@ -40,7 +47,10 @@ pub(super) fn translate(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<
 
 /// Removes a variable in any spelling that .NET accepts.
 fn take(vars: &mut BTreeMap<String, String>, known: &str) -> Option<String> {
-    let name = vars.keys().find(|name| name.replace(':', "__").eq_ignore_ascii_case(known))?.clone();
+    let name = vars
+        .keys()
+        .find(|name| name.replace(':', "__").eq_ignore_ascii_case(known))?
+        .clone();
     vars.remove(&name)
 }
 
@@ -48,7 +58,9 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
     let (mut first_host, mut ports) = (None, Vec::new());
     for url in urls.split(';').map(str::trim).filter(|url| !url.is_empty()) {
         let Some((host, port)) = host_and_port(url) else {
-            let message = format!("{url:?} is ignored; allowed: http://host:port (terminate TLS at an ingress)");
+            let message = format!(
+                "{url:?} is ignored; allowed: http://host:port (terminate TLS at an ingress)"
+            );
             warnings.push(Problem::new(URLS, message));
             continue;
         };
@@ -64,21 +76,37 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
         Some(host) if host.eq_ignore_ascii_case("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
         Some(host) => host.parse().ok(),
     };
-    let options = [(PORTS, ports.join(","))].into_iter().chain(address.map(|ip| (LISTEN_ADDRESS, ip.to_string())));
-    options.map(|(option, text)| ImpliedOption { variable: URLS, option, text }).collect()
+    let options = [(PORTS, ports.join(","))]
+        .into_iter()
+        .chain(address.map(|ip| (LISTEN_ADDRESS, ip.to_string())));
+    options
+        .map(|(option, text)| ImpliedOption {
+            variable: URLS,
+            option,
+            text,
+        })
+        .collect()
 }
 
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
     let authority = url.strip_prefix("http://")?.trim_end_matches('/');
-    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).unwrap_or((authority, "80"));
+    let (host, port) = authority
+        .rsplit_once(':')
+        .filter(|_| !authority.ends_with(']'))
+        .unwrap_or((authority, "80"));
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
-fn log_filter(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<Problem>) -> Option<ImpliedOption> {
+fn log_filter(
+    vars: &mut BTreeMap<String, String>,
+    warnings: &mut Vec<Problem>,
+) -> Option<ImpliedOption> {
     let mut levels = BTreeMap::from([("slimfaas", "info")]);
     let mut used = None;
     for (variable, target) in LOG_CATEGORIES {
-        let Some(text) = take(vars, variable) else { continue };
+        let Some(text) = take(vars, variable) else {
+            continue;
+        };
         let level = match text.trim().to_ascii_lowercase().as_str() {
             "trace" => "trace",
             "debug" => "debug",
@@ -88,7 +116,10 @@ fn log_filter(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<Problem>) 
             "none" => "off",
             _ => {
                 let allowed = "Trace, Debug, Information, Warning, Error, Critical or None";
-                warnings.push(Problem::new(variable, format!("{text:?} is ignored; allowed: {allowed}")));
+                warnings.push(Problem::new(
+                    variable,
+                    format!("{text:?} is ignored; allowed: {allowed}"),
+                ));
                 continue;
             }
         };
@@ -100,7 +131,14 @@ fn log_filter(vars: &mut BTreeMap<String, String>, warnings: &mut Vec<Problem>) 
         "trace" | "debug" => "info",
         level => level,
     };
-    let directives: Vec<String> = levels.iter().map(|(target, level)| format!("{target}={level}")).collect();
+    let directives: Vec<String> = levels
+        .iter()
+        .map(|(target, level)| format!("{target}={level}"))
+        .collect();
     let text = format!("{libraries},openraft=off,{}", directives.join(","));
-    Some(ImpliedOption { variable: used?, option: LOG_FILTER, text })
+    Some(ImpliedOption {
+        variable: used?,
+        option: LOG_FILTER,
+        text,
+    })
 }

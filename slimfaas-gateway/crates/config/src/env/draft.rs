@@ -9,7 +9,8 @@ use slimfaas_model::problem::Problem;
 use crate::otlp::OtlpProtocol;
 use crate::{Config, CorsOrigins};
 
-/// A configuration that is being built. All fields start empty; the options' defaults fill them (a test checks that).
+/// A configuration that is being built. All fields start empty; the options' defaults fill them (a
+/// test checks that).
 #[derive(Default)]
 pub(super) struct ConfigDraft {
     pub(super) config: Config,

@@ -21,12 +21,16 @@ pub(super) const PORTS: &str = "SlimFaas__Ports";
 
 /// Converts a number that the option's range keeps within `T`.
 fn narrow<T: TryFrom<u64>>(number: u64) -> T {
-    T::try_from(number).ok().expect("the option's range fits its type")
+    T::try_from(number)
+        .ok()
+        .expect("the option's range fits its type")
 }
 
 /// Parses a size that is unset by default.
 fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, String> {
-    values::bytes(text, &range).map(Some).ok_or_else(|| format!("allowed: {allowed}"))
+    values::bytes(text, &range)
+        .map(Some)
+        .ok_or_else(|| format!("allowed: {allowed}"))
 }
 
 const QUEUE_BYTES: &str = "1MiB to 1024TiB";
@@ -45,7 +49,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "default",
         doc: "The gateway's own namespace, whose functions are called by their plain names. When not set, a pod uses \
               the one it runs in.",
-        value: Text("a namespace's name", |draft, text| set(&mut draft.config.namespace, values::namespace(text))),
+        value: Text("a namespace's name", |draft, text| {
+            set(&mut draft.config.namespace, values::namespace(text))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Namespaces", "SLIMFAAS_NAMESPACES"],
@@ -53,7 +59,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Further namespaces whose functions are served, as `/function/{name}.{namespace}/…`. The gateway's \
               service account needs the same Role in each.",
         value: List("namespaces, separated by commas", |draft, text| {
-            set(&mut draft.config.other_namespaces, entries(text).map(values::namespace).collect())
+            set(
+                &mut draft.config.other_namespaces,
+                entries(text).map(values::namespace).collect(),
+            )
         }),
     },
     EnvOption {
@@ -62,7 +71,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Ports on which the gateways accept connections for [Services](services.md), one for each function. The \
               range must not contain another port of the gateway. Without it, no Service leads to a gateway.",
         value: Text("a range such as `20000-21999`", |draft, text| {
-            set(&mut draft.config.service_ports, values::port_range(text).map(Some))
+            set(
+                &mut draft.config.service_ports,
+                values::port_range(text).map(Some),
+            )
         }),
     },
     EnvOption {
@@ -76,7 +88,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__Hostname", "HOSTNAME"],
         default: "slimfaas-0",
         doc: "This gateway's name among its peers. Kubernetes sets it to the pod's name.",
-        value: Text("a pod's name", |draft, text| set(&mut draft.config.pod_name, Ok(text.trim().to_owned()))),
+        value: Text("a pod's name", |draft, text| {
+            set(&mut draft.config.pod_name, Ok(text.trim().to_owned()))
+        }),
     },
     EnvOption {
         names: &[ORCHESTRATOR, "SLIMFAAS_ORCHESTRATOR"],
@@ -94,7 +108,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "A fixed list of functions that run elsewhere, for docker-compose: \
               `{\"Functions\":[{\"Name\":\"fibonacci\",\"NumberParallelRequest\":1}]}`. Each may have `Annotations` (a \
               map) and a `Url`. They are not scaled.",
-        value: Text("JSON", |draft, text| set(&mut draft.functions, Ok(Some(text.to_owned())))),
+        value: Text("JSON", |draft, text| {
+            set(&mut draft.functions, Ok(Some(text.to_owned())))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__BaseFunctionUrl", "BASE_FUNCTION_URL"],
@@ -106,7 +122,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         value: Text("`http://…`, `https://…`", |draft, text| {
             // Also stored if it is invalid, so that nothing is checked against another one.
             text.clone_into(&mut draft.config.base_function_url);
-            UrlTemplate::parse(text).map(drop).map_err(|error| error.to_string())
+            UrlTemplate::parse(text)
+                .map(drop)
+                .map_err(|error| error.to_string())
         }),
     },
     EnvOption {
@@ -117,7 +135,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               ([function-urls.md](function-urls.md)).",
         value: Text("`http://…`, `https://…`", |draft, text| {
             draft.config.base_function_pod_url = Some(text.to_owned());
-            UrlTemplate::parse(text).map(drop).map_err(|error| error.to_string())
+            UrlTemplate::parse(text)
+                .map(drop)
+                .map_err(|error| error.to_string())
         }),
     },
     EnvOption {
@@ -126,7 +146,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Accept any certificate from `https://` functions and event targets, which lets an attacker on the \
               network impersonate them. Prefer naming their CA in `SSL_CERT_FILE`.",
         value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.skips_tls_verification, values::boolean(text))
+            set(
+                &mut draft.config.skips_tls_verification,
+                values::boolean(text),
+            )
         }),
     },
     EnvOption {
@@ -141,7 +164,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &[LISTEN_ADDRESS],
         default: "::",
         doc: "Address to listen on. `::` is all addresses, including IPv4; on machines without IPv6 use `0.0.0.0`.",
-        value: Text("an IP address", |draft, text| set(&mut draft.config.listen.address, values::address(text))),
+        value: Text("an IP address", |draft, text| {
+            set(&mut draft.config.listen.address, values::address(text))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Peer__Port"],
@@ -158,7 +183,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               `slimfaas-peer`; nodes of `SlimFaas__Peer__Nodes` need the file. Further lines are older keys, which are \
               accepted, and tried if a peer refuses the first. To rotate keys without downtime, insert the new key \
               before the old one, and remove the old one when every node has reloaded the file (every 5 seconds).",
-        value: Text("a file's path", |draft, text| set(&mut draft.config.peer.key_file, Ok(Some(text.into())))),
+        value: Text("a file's path", |draft, text| {
+            set(&mut draft.config.peer.key_file, Ok(Some(text.into())))
+        }),
     },
     EnvOption {
         names: &[PEER_NODES],
@@ -186,7 +213,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "true",
         doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at less than half the \
               CPU time. Set it to `false` to rule out the fast path when troubleshooting.",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.fast_path, values::boolean(text))),
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.fast_path, values::boolean(text))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__TrustedProxies"],
@@ -196,9 +225,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. The header \
               never makes a caller internal. All requests from a listed address are external, and so are those from \
               a listed network that have a [forwarding header](kubernetes.md#behind-an-ingress).",
-        value: List("IP addresses and networks, separated by commas", |draft, text| {
-            set(&mut draft.config.trusted_proxies, values::networks(text))
-        }),
+        value: List(
+            "IP addresses and networks, separated by commas",
+            |draft, text| set(&mut draft.config.trusted_proxies, values::networks(text)),
+        ),
     },
     EnvOption {
         names: &["SlimFaas__HidePrivateFunctions"],
@@ -206,7 +236,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Hides private functions and jobs from external callers in the status and wake routes, which include \
               them by default as in SlimFaas (.NET). `/metrics` then needs the viewer's or administrator's token \
               ([api.md](api.md#hiding-private-functions)).",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.hides_private, values::boolean(text))),
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.hides_private, values::boolean(text))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],
@@ -215,7 +247,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               commas; `*` is any. When not set: `*`, and in local mode none, so that web pages cannot reach processes \
               on a developer's machine. A page of another origin never has the permissions of the pod whose browser \
               shows it, unless its origin is listed here (`*` is not enough).",
-        value: Text("`*`, or origins", |draft, text| set(&mut draft.cors, values::origins(text).map(Some))),
+        value: Text("`*`, or origins", |draft, text| {
+            set(&mut draft.cors, values::origins(text).map(Some))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__AllowedHosts"],
@@ -246,7 +280,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "false",
         doc: "Functions that were never called count as called when the gateway starts.",
         value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.awake_when_never_called, values::boolean(text))
+            set(
+                &mut draft.config.awake_when_never_called,
+                values::boolean(text),
+            )
         }),
     },
     EnvOption {
@@ -265,7 +302,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               connections: until the cluster's nodes have removed this pod from their routes. When not set: 5 on \
               Kubernetes, else 0.",
         value: Text("0 to 3600 seconds", |draft, text| {
-            let delay = values::duration(text, &(0..=HOUR_MS)).ok_or("allowed: 0 to 3600 seconds")?;
+            let delay =
+                values::duration(text, &(0..=HOUR_MS)).ok_or("allowed: 0 to 3600 seconds")?;
             draft.drain_delay = Some(delay);
             Ok(())
         }),
@@ -284,44 +322,66 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Memory from which the gateway derives its budgets ([sizing.md](sizing.md)). When not set: the \
               container's memory limit, if it has one.",
         value: Text("60MiB to 1TiB", |draft, text| {
-            set(&mut draft.config.limits.memory_bytes, size(text, 60 * MIB..=TIB, "60MiB to 1TiB"))
+            set(
+                &mut draft.config.limits.memory_bytes,
+                size(text, 60 * MIB..=TIB, "60MiB to 1TiB"),
+            )
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__Connections", "Kestrel__Limits__MaxConcurrentConnections"],
+        names: &[
+            "SlimFaas__Limits__Connections",
+            "Kestrel__Limits__MaxConcurrentConnections",
+        ],
         default: "",
         doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 connection; a head over 16 \
               KiB counts as one more for each 40 KiB. When not set: derived from the memory limit, and at most 16384. \
               The effective limit is logged at start, and is at most 3 for each 8 open files. At the limit, the client \
               address with most connections loses some, idle ones first.",
         value: Text("1 to 1000000", |draft, text| {
-            let connections = values::integer(text, &(1..=1_000_000)).ok_or("allowed: 1 to 1000000")?;
+            let connections =
+                values::integer(text, &(1..=1_000_000)).ok_or("allowed: 1 to 1000000")?;
             draft.config.limits.connections = Some(connections);
             Ok(())
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__HeadersTimeoutSeconds", "Kestrel__Limits__RequestHeadersTimeout"],
+        names: &[
+            "SlimFaas__Limits__HeadersTimeoutSeconds",
+            "Kestrel__Limits__RequestHeadersTimeout",
+        ],
         default: "30",
         doc: "Timeout for all headers of a request: from its first byte, and for the first request of a connection \
               (also over HTTP/2) from the start of the connection. Headers fit into a few packets, so slower clients \
               are most likely attacks.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.headers_timeout = time),
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.headers_timeout = time
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__KeepAliveTimeoutSeconds", "Kestrel__Limits__KeepAliveTimeout"],
+        names: &[
+            "SlimFaas__Limits__KeepAliveTimeoutSeconds",
+            "Kestrel__Limits__KeepAliveTimeout",
+        ],
         default: "300",
         doc: "How long a connection may be idle between two requests. Longer than in load balancers (often 60 \
               seconds), so that the gateway does not close a connection while they send a request on it.",
-        value: Seconds(1000..=DAY_MS, |draft, time| draft.config.limits.keep_alive_timeout = time),
+        value: Seconds(1000..=DAY_MS, |draft, time| {
+            draft.config.limits.keep_alive_timeout = time
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__HeaderBytes", "Kestrel__Limits__MaxRequestHeadersTotalSize"],
+        names: &[
+            "SlimFaas__Limits__HeaderBytes",
+            "Kestrel__Limits__MaxRequestHeadersTotalSize",
+        ],
         default: "64KiB",
         doc: "Maximum total size of a request's headers. Twice Kestrel's limit, for tokens and cookies; each \
               connection may buffer as much.",
         // hyper requires a buffer of at least 8 KiB.
-        value: Bytes(8 * KIB..=MIB, |draft, n| draft.config.limits.header_bytes = narrow(n)),
+        value: Bytes(8 * KIB..=MIB, |draft, n| {
+            draft.config.limits.header_bytes = narrow(n)
+        }),
     },
     EnvOption {
         names: &[
@@ -332,21 +392,33 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         ],
         default: "16GiB",
         doc: "Maximum size of a request body. Bodies are streamed and need no memory, so this only stops endless ones.",
-        value: Bytes(0..=1024 * TIB, |draft, n| draft.config.limits.body_bytes = n),
+        value: Bytes(0..=1024 * TIB, |draft, n| {
+            draft.config.limits.body_bytes = n
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__BodyBytesPerSecond", "Kestrel__Limits__MinRequestBodyDataRate__BytesPerSecond"],
+        names: &[
+            "SlimFaas__Limits__BodyBytesPerSecond",
+            "Kestrel__Limits__MinRequestBodyDataRate__BytesPerSecond",
+        ],
         default: "240",
         doc: "Minimum average rate at which a client must send a body: Kestrel's limit. Slower clients would block a \
               slot of a function. `0` is no limit.",
-        value: Bytes(0..=GIB, |draft, n| draft.config.limits.body_bytes_per_second = n),
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.limits.body_bytes_per_second = n
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__BodyRateGraceSeconds", "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod"],
+        names: &[
+            "SlimFaas__Limits__BodyRateGraceSeconds",
+            "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod",
+        ],
         default: "10",
         doc: "Grace period at the start of a body before the minimum body rate applies: Kestrel's value, enough for a \
               pause of a mobile network.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.body_rate_grace = time),
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.body_rate_grace = time
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__BufferedBytes"],
@@ -356,39 +428,59 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               asynchronous calls with 429. Copies take as much again. When not set: derived from the memory limit, and \
               at most 24 MiB.",
         value: Text("4MiB to 1TiB", |draft, text| {
-            set(&mut draft.config.limits.buffered_bytes, size(text, 4 * MIB..=TIB, "4MiB to 1TiB"))
+            set(
+                &mut draft.config.limits.buffered_bytes,
+                size(text, 4 * MIB..=TIB, "4MiB to 1TiB"),
+            )
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__ResponseBytesPerSecond", "Kestrel__Limits__MinResponseDataRate__BytesPerSecond"],
+        names: &[
+            "SlimFaas__Limits__ResponseBytesPerSecond",
+            "Kestrel__Limits__MinResponseDataRate__BytesPerSecond",
+        ],
         default: "240",
         doc: "Minimum rate at which a client must read a response: Kestrel's limit. Connections of slower clients are \
               closed, since they block a slot of a function. Time spent waiting for the function does not count. `0` \
               is no limit.",
-        value: Bytes(0..=GIB, |draft, n| draft.config.limits.response_bytes_per_second = n),
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.limits.response_bytes_per_second = n
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__ResponseRateGraceSeconds", "Kestrel__Limits__MinResponseDataRate__GracePeriod"],
+        names: &[
+            "SlimFaas__Limits__ResponseRateGraceSeconds",
+            "Kestrel__Limits__MinResponseDataRate__GracePeriod",
+        ],
         default: "30",
         doc: "Grace period in which a client may read below the minimum response rate. Kestrel has 5 seconds, plus the \
               time that the pending bytes need at that rate, which is minutes; 30 cover a phone's change of networks. \
               A client that disappeared without closing its connection, also one of a quiet WebSocket, is detected \
               within twice this time.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| draft.config.limits.response_rate_grace = time),
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.response_rate_grace = time
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Limits__H2Streams", "Kestrel__Limits__Http2__MaxStreamsPerConnection"],
+        names: &[
+            "SlimFaas__Limits__H2Streams",
+            "Kestrel__Limits__Http2__MaxStreamsPerConnection",
+        ],
         default: "256",
         doc: "Concurrent requests on one HTTP/2 connection. HTTP/2 recommends at least 100; a gRPC client uses one \
               connection for all its calls.",
-        value: Integer(1..=10_000, |draft, n| draft.config.limits.h2_streams = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| {
+            draft.config.limits.h2_streams = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__WaitingPerFunction"],
         default: "10000",
         doc: "Requests that wait for one function to wake or for a free slot; further ones get 503 at once. At most \
               half of the effective number of connections, so that one slow function cannot use all of them.",
-        value: Integer(0..=1_000_000, |draft, n| draft.config.limits.waiting_per_function = narrow(n)),
+        value: Integer(0..=1_000_000, |draft, n| {
+            draft.config.limits.waiting_per_function = narrow(n)
+        }),
     },
     EnvOption {
         names: &[
@@ -399,7 +491,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "The longest wait of a synchronous call for its function to start. When not set: the function's \
               `HttpTimeout`.",
         value: Text("0 to 86400000", |draft, text| {
-            let millis = values::integer(text, &(0..=DAY_MS)).ok_or("allowed: 0 to 86400000 milliseconds")?;
+            let millis = values::integer(text, &(0..=DAY_MS))
+                .ok_or("allowed: 0 to 86400000 milliseconds")?;
             draft.config.limits.wake_timeout = Some(Duration::from_millis(millis));
             Ok(())
         }),
@@ -409,37 +502,51 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "120",
         doc: "The longest wait for a free slot of a running function. The default of `HttpTimeout`, after which \
               callers give up.",
-        value: Seconds(0..=DAY_MS, |draft, time| draft.config.limits.slot_timeout = time),
+        value: Seconds(0..=DAY_MS, |draft, time| {
+            draft.config.limits.slot_timeout = time
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__ConnectTimeoutSeconds"],
         default: "2",
         doc: "Timeout for connecting to a pod, after which another pod is tried. Within a cluster it takes less than a \
               millisecond; 2 seconds allow for one lost packet, which is sent again after 1 second.",
-        value: Seconds(10..=MINUTE_MS, |draft, time| draft.config.limits.connect_timeout = time),
+        value: Seconds(10..=MINUTE_MS, |draft, time| {
+            draft.config.limits.connect_timeout = time
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__IdleUpstream"],
         default: "128",
         doc: "Idle connections per pod and traffic thread: as many requests can start at once without connecting. `0` \
               keeps none.",
-        value: Integer(0..=10_000, |draft, n| draft.config.limits.idle_upstream = narrow(n)),
+        value: Integer(0..=10_000, |draft, n| {
+            draft.config.limits.idle_upstream = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
         default: "4",
         doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and uvicorn, which could \
               otherwise close one while a request is sent.",
-        value: Seconds(0..=HOUR_MS, |draft, time| draft.config.limits.idle_upstream_timeout = time),
+        value: Seconds(0..=HOUR_MS, |draft, time| {
+            draft.config.limits.idle_upstream_timeout = time
+        }),
     },
     EnvOption {
-        names: &["SlimFaas__Store__Directory", "SlimData__Directory", "SLIMDATA_DIRECTORY"],
+        names: &[
+            "SlimFaas__Store__Directory",
+            "SlimData__Directory",
+            "SLIMDATA_DIRECTORY",
+        ],
         default: "",
         doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
               Kubernetes, a part of the state directory in local mode, and for a fixed list \
               `slimfaas-{hostname}-{port}` in the temporary directory. With `none`, a fixed list has no store, and \
               asynchronous calls get 503.",
-        value: Text("a directory", |draft, text| set(&mut draft.config.store_directory, Ok(Some(text.into())))),
+        value: Text("a directory", |draft, text| {
+            set(&mut draft.config.store_directory, Ok(Some(text.into())))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Store__VolumeBytes"],
@@ -447,7 +554,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Space that the directory may use, if less than its file system has. On Kubernetes, the limits in the \
               pod's spec apply too, such as the `sizeLimit` of an `emptyDir`.",
         value: Text(VOLUME_BYTES, |draft, text| {
-            set(&mut draft.config.store_volume_bytes, size(text, 8 * MIB..=1024 * TIB, VOLUME_BYTES))
+            set(
+                &mut draft.config.store_volume_bytes,
+                size(text, 8 * MIB..=1024 * TIB, VOLUME_BYTES),
+            )
         }),
     },
     EnvOption {
@@ -455,7 +565,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "false",
         doc: "Declares that the directory is deleted when the gateway ends. The last gateway then delivers queued \
               requests before it stops. On Kubernetes, this is detected from the pod's spec.",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.config.store_is_ephemeral, values::boolean(text))),
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.store_is_ephemeral, values::boolean(text))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Store__MaxClusterVersion"],
@@ -464,7 +576,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               upgrade, to keep a rollback possible. When not set: the latest version of this release.",
         value: Text("1 or more", |draft, text| {
             let version = text.parse::<u32>().ok().filter(|version| *version > 0);
-            set(&mut draft.config.store_version_max, version.map(Some).ok_or_else(|| "allowed: 1 or more".to_owned()))
+            set(
+                &mut draft.config.store_version_max,
+                version
+                    .map(Some)
+                    .ok_or_else(|| "allowed: 1 or more".to_owned()),
+            )
         }),
     },
     EnvOption {
@@ -472,7 +589,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "1000000",
         doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. They need disk space, not \
               memory.",
-        value: Integer(1..=1_000_000_000, |draft, n| draft.config.queue.function_requests = n),
+        value: Integer(1..=1_000_000_000, |draft, n| {
+            draft.config.queue.function_requests = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
@@ -481,14 +600,19 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               much in addition, or more if there is only one. When not set: half of \
               `SlimFaas__Queue__Bytes`. In any case a function may not store more than it leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
-            set(&mut draft.config.queue.function_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
+            set(
+                &mut draft.config.queue.function_bytes,
+                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
+            )
         }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__Elements"],
         default: "4000000",
         doc: "Maximum queued requests of all functions, including dead letters.",
-        value: Integer(1..=1_000_000_000, |draft, n| draft.config.queue.total_requests = n),
+        value: Integer(1..=1_000_000_000, |draft, n| {
+            draft.config.queue.total_requests = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__Bytes"],
@@ -497,7 +621,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               the volume, and at most 8 GiB. More than an eighth can fill the volume, and is logged as a warning \
               ([sizing.md](sizing.md)). The smallest value among the gateways applies.",
         value: Text(QUEUE_BYTES, |draft, text| {
-            set(&mut draft.config.queue.total_bytes, size(text, MIB..=1024 * TIB, QUEUE_BYTES))
+            set(
+                &mut draft.config.queue.total_bytes,
+                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
+            )
         }),
     },
     EnvOption {
@@ -507,9 +634,15 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               `public,10.96.7.1/32`. The default is `public`, which excludes the cluster's own networks, and in local \
               mode this machine too. `none` allows only callbacks to functions. Link-local addresses and the pods \
               and Services of private functions are never allowed.",
-        value: List("`public`, IP addresses and networks, separated by commas; or `none`", |draft, text| {
-            set(&mut draft.config.callback_networks, values::callback_networks(text).map(Some))
-        }),
+        value: List(
+            "`public`, IP addresses and networks, separated by commas; or `none`",
+            |draft, text| {
+                set(
+                    &mut draft.config.callback_networks,
+                    values::callback_networks(text).map(Some),
+                )
+            },
+        ),
     },
     EnvOption {
         names: &["SlimFaas__Queue__IdentityHeaders"],
@@ -517,7 +650,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Headers in which your ingress names the user, besides [those that are recognized](durable-calls.md#idempotency). \
               Users with different values do not share idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
-            set(&mut draft.config.identity_headers, values::header_names(text))
+            set(
+                &mut draft.config.identity_headers,
+                values::header_names(text),
+            )
         }),
     },
     EnvOption {
@@ -525,13 +661,17 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "10000",
         doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it the oldest are \
               deleted.",
-        value: Integer(0..=1_000_000_000, |draft, n| draft.config.queue.dead_letters = n),
+        value: Integer(0..=1_000_000_000, |draft, n| {
+            draft.config.queue.dead_letters = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__DeadLetterAgeSeconds"],
         default: "604800",
         doc: "How long dead letters are kept. A week leaves time to investigate. `0` is no limit.",
-        value: Seconds(0..=366 * DAY_MS, |draft, time| draft.config.queue.dead_age = time),
+        value: Seconds(0..=366 * DAY_MS, |draft, time| {
+            draft.config.queue.dead_age = time
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__BodyBytes"],
@@ -539,7 +679,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Maximum body size of an asynchronous call; beyond it callers get 413. Bodies over 192 KiB are streamed \
               to files on every gateway and need no memory. `SlimFaas__Limits__BodyBytes` applies too, and no body may \
               be larger than all bytes that a function may store.",
-        value: Bytes(192 * KIB..=1024 * TIB, |draft, n| draft.config.queue.body_bytes = n),
+        value: Bytes(192 * KIB..=1024 * TIB, |draft, n| {
+            draft.config.queue.body_bytes = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__DiskReserveBytes"],
@@ -547,7 +689,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Space on the store's volume that is reserved for the log and for accepted requests. Asynchronous calls \
               that would use it get 507. When not set: a sixteenth of the volume, and at most 256 MiB.",
         value: Text(FILE_BYTES, |draft, text| {
-            set(&mut draft.config.queue.disk_reserve, size(text, 0..=1024 * TIB, FILE_BYTES))
+            set(
+                &mut draft.config.queue.disk_reserve,
+                size(text, 0..=1024 * TIB, FILE_BYTES),
+            )
         }),
     },
     EnvOption {
@@ -556,21 +701,28 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "A file whose first line is a token of at least 32 characters, such as a mounted Secret. Requests with it \
               (`Authorization: Bearer …`) may use `/async-functions/…` of every function, also from outside. It is \
               reloaded every 5 seconds. Without it only internal callers may.",
-        value: Text("a file's path", |draft, text| set(&mut draft.config.admin_token_file, Ok(Some(text.into())))),
+        value: Text("a file's path", |draft, text| {
+            set(&mut draft.config.admin_token_file, Ok(Some(text.into())))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__ViewerTokenFile"],
         default: "",
         doc: "A file with a read-only token, in the format of `SlimFaas__AdminTokenFile`. The token grants access to \
               everything on the dashboard except logs and the content of queued requests.",
-        value: Text("a file's path", |draft, text| set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))),
+        value: Text("a file's path", |draft, text| {
+            set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__EnableFront"],
         default: "true",
         doc: "Serve the [dashboard](dashboard.md), and the page at `/` of the gateway's port.",
         value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.dashboard.is_enabled, values::boolean(text))
+            set(
+                &mut draft.config.dashboard.is_enabled,
+                values::boolean(text),
+            )
         }),
     },
     EnvOption {
@@ -579,7 +731,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions have another origin. \
               When not set: 5001, in local mode 30019, or any free one if that is in use.",
         value: Text("0 to 65535", |draft, text| {
-            let port = values::integer(text, &(0..=65_535)).ok_or("allowed: 0 (any free port) to 65535")?;
+            let port = values::integer(text, &(0..=65_535))
+                .ok_or("allowed: 0 (any free port) to 65535")?;
             draft.config.dashboard.port = Some(narrow(port));
             Ok(())
         }),
@@ -610,7 +763,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
         default: "1000",
         doc: "Interval between messages of `/status-functions-stream`.",
-        value: Integer(100..=60_000, |draft, n| draft.config.dashboard.interval = Duration::from_millis(n)),
+        value: Integer(100..=60_000, |draft, n| {
+            draft.config.dashboard.interval = Duration::from_millis(n)
+        }),
     },
     EnvOption {
         names: &[LOG_FILTER, "RUST_LOG"],
@@ -619,11 +774,16 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               gateway. `openraft` logs each attempt \
               to reach an unavailable node; the gateway logs the relevant events itself. The local mode shows \
               only warnings and changes of replicas by default.",
-        value: Text("`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`", |draft, text| {
-            let filter = tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
-            let invalid = |_error| "allowed: a level, or part=level, separated by commas".to_owned();
-            set(&mut draft.config.log.filter, filter.map_err(invalid))
-        }),
+        value: Text(
+            "`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`",
+            |draft, text| {
+                let filter =
+                    tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
+                let invalid =
+                    |_error| "allowed: a level, or part=level, separated by commas".to_owned();
+                set(&mut draft.config.log.filter, filter.map_err(invalid))
+            },
+        ),
     },
     EnvOption {
         names: &["SlimFaas__Log__Format"],
@@ -642,7 +802,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["NO_COLOR"],
         default: "",
         doc: "Any value disables colors, even on a terminal (no-color.org).",
-        value: Text("any", |draft, text| set(&mut draft.config.log.no_color, Ok(!text.is_empty()))),
+        value: Text("any", |draft, text| {
+            set(&mut draft.config.log.no_color, Ok(!text.is_empty()))
+        }),
     },
     EnvOption {
         names: &["SlimFaas__SubscribeEvents", "SLIMFAAS_SUBSCRIBE_EVENTS"],
@@ -659,14 +821,18 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "1024",
         doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
               `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 events.",
-        value: Integer(1..=100_000, |draft, n| draft.config.events.at_once = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| {
+            draft.config.events.at_once = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Events__Deliveries"],
         default: "1024",
         doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may need a file descriptor \
               and 128 KiB.",
-        value: Integer(1..=100_000, |draft, n| draft.config.events.deliveries = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| {
+            draft.config.events.deliveries = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Events__BodyBytes"],
@@ -680,7 +846,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "64KiB",
         doc: "Maximum size of an event body that is kept in memory. Larger bodies are kept in files: in the store's \
               directory, or without a store in the system's temporary directory.",
-        value: Bytes(0..=GIB, |draft, n| draft.config.events.memory_bytes = narrow(n)),
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.events.memory_bytes = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Events__FileBytes"],
@@ -689,7 +857,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               free for others. When not set: 1/32 of the store's volume, or without a store half of the disk, and at \
               most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",
         value: Text(FILE_BYTES, |draft, text| {
-            set(&mut draft.config.events.file_bytes, size(text, 0..=1024 * TIB, FILE_BYTES))
+            set(
+                &mut draft.config.events.file_bytes,
+                size(text, 0..=1024 * TIB, FILE_BYTES),
+            )
         }),
     },
     EnvOption {
@@ -697,7 +868,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "16MiB",
         doc: "Maximum size of a structured CloudEvent, or of a batch, which has to be parsed; beyond it publishers get \
               413.",
-        value: Bytes(KIB..=GIB, |draft, n| draft.config.events.structured_bytes = n),
+        value: Bytes(KIB..=GIB, |draft, n| {
+            draft.config.events.structured_bytes = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__JobsConfiguration", jobs::KEY],
@@ -716,30 +889,40 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         default: "64KiB",
         doc: "Maximum body size of a request for a run or a schedule; beyond it callers get 413. It is stored in the \
               log of every gateway, so large input belongs where the run can download it.",
-        value: Bytes(KIB..=128 * KIB, |draft, n| draft.config.jobs.request_bytes = n),
+        value: Bytes(KIB..=128 * KIB, |draft, n| {
+            draft.config.jobs.request_bytes = n
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__WaitingPerJob"],
         default: "1000",
         doc: "Runs of one job that wait for a slot; beyond it callers get 429.",
-        value: Integer(1..=100_000, |draft, n| draft.config.jobs.waiting_per_job = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| {
+            draft.config.jobs.waiting_per_job = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__Waiting"],
         default: "10000",
         doc: "Waiting runs of all jobs. Each needs a few hundred bytes of memory on every gateway.",
-        value: Integer(1..=100_000, |draft, n| draft.config.jobs.waiting = narrow(n)),
+        value: Integer(1..=100_000, |draft, n| {
+            draft.config.jobs.waiting = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__SchedulesPerJob"],
         default: "100",
         doc: "Schedules of one job that were created over HTTP; beyond it callers get 429.",
-        value: Integer(1..=10_000, |draft, n| draft.config.jobs.schedules_per_job = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| {
+            draft.config.jobs.schedules_per_job = narrow(n)
+        }),
     },
     EnvOption {
         names: &["SlimFaas__Jobs__Schedules"],
         default: "1000",
         doc: "Schedules of all jobs that were created over HTTP.",
-        value: Integer(1..=10_000, |draft, n| draft.config.jobs.schedules = narrow(n)),
+        value: Integer(1..=10_000, |draft, n| {
+            draft.config.jobs.schedules = narrow(n)
+        }),
     },
 ];

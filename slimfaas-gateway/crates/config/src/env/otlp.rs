@@ -30,76 +30,100 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "Whether traces, metrics and logs are exported over OTLP ([telemetry.md](telemetry.md)). When not set: \
               those with an endpoint.",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))),
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))
+        }),
     },
     EnvOption {
         names: &["OTEL_SDK_DISABLED"],
         default: "false",
         doc: "`true`: nothing is exported, regardless of the other options.",
-        value: Text("`true`, `false`", |draft, text| set(&mut draft.otlp.is_disabled, values::boolean(text))),
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.otlp.is_disabled, values::boolean(text))
+        }),
     },
     EnvOption {
         names: &["OpenTelemetry__Endpoint"],
         default: "",
         doc: "A collector that takes OTLP over gRPC, for all signals. Takes precedence over \
               `OTEL_EXPORTER_OTLP_ENDPOINT`.",
-        value: Text(URL, |draft, text| set(&mut draft.otlp.dotnet_endpoint, endpoint(text))),
+        value: Text(URL, |draft, text| {
+            set(&mut draft.otlp.dotnet_endpoint, endpoint(text))
+        }),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_ENDPOINT"],
         default: "",
         doc: "A collector for all signals. With `http/protobuf`, `/v1/traces` and so on are appended. When not set: \
               with `OpenTelemetry__Enable=true` one on this machine.",
-        value: Text(URL, |draft, text| set(&mut draft.otlp.all.endpoint, endpoint(text))),
+        value: Text(URL, |draft, text| {
+            set(&mut draft.otlp.all.endpoint, endpoint(text))
+        }),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_PROTOCOL"],
         default: "",
         doc: "The OTLP transport. When not set: `grpc` for port 4317 and for `OpenTelemetry__Endpoint`, else \
               `http/protobuf`.",
-        value: Text(PROTOCOLS, |draft, text| set(&mut draft.otlp.all.protocol, protocol(text))),
+        value: Text(PROTOCOLS, |draft, text| {
+            set(&mut draft.otlp.all.protocol, protocol(text))
+        }),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_HEADERS"],
         default: "",
         doc: "Headers of each export, percent-encoded, such as the token of a collector. They are not logged.",
-        value: Text(PAIRS, |draft, text| check_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text)),
+        value: Text(PAIRS, |draft, text| {
+            check_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text)
+        }),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_TIMEOUT"],
         default: "10000",
         doc: "Timeout of one export, in milliseconds. A failed export is retried after 1 to 30 seconds.",
-        value: Text(TIMEOUT, |draft, text| set(&mut draft.otlp.all.timeout, timeout(text))),
+        value: Text(TIMEOUT, |draft, text| {
+            set(&mut draft.otlp.all.timeout, timeout(text))
+        }),
     },
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_CERTIFICATE"],
         default: "",
         doc: "A PEM file with the CA certificates that verify the collector. When not set: the system's CA store.",
-        value: Text("a file's path", |draft, text| set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))),
+        value: Text("a file's path", |draft, text| {
+            set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))
+        }),
     },
     EnvOption {
         names: &["OpenTelemetry__ServiceName", "OTEL_SERVICE_NAME"],
         default: "",
         doc: "The resource's `service.name`. When not set: as in `OTEL_RESOURCE_ATTRIBUTES`, else `slimfaas`.",
-        value: Text("any", |draft, text| set(&mut draft.otlp.service_name, Ok(Some(text.to_owned())))),
+        value: Text("any", |draft, text| {
+            set(&mut draft.otlp.service_name, Ok(Some(text.to_owned())))
+        }),
     },
     EnvOption {
         names: &["OTEL_RESOURCE_ATTRIBUTES"],
         default: "",
         doc: "Further attributes of the resource, such as `deployment.environment.name=test`, percent-encoded.",
-        value: Text(PAIRS, |draft, text| set(&mut draft.config.otlp.resource, pairs(text))),
+        value: Text(PAIRS, |draft, text| {
+            set(&mut draft.config.otlp.resource, pairs(text))
+        }),
     },
     EnvOption {
         names: &["OTEL_METRIC_EXPORT_INTERVAL"],
         default: "60000",
         doc: "Milliseconds between two exports of metrics.",
-        value: Integer(100..=DAY_MS, |draft, ms| draft.config.otlp.metric_interval = Duration::from_millis(ms)),
+        value: Integer(100..=DAY_MS, |draft, ms| {
+            draft.config.otlp.metric_interval = Duration::from_millis(ms)
+        }),
     },
     EnvOption {
         names: &["OTEL_BSP_SCHEDULE_DELAY"],
         default: "1000",
         doc: "Milliseconds after which an incomplete batch of spans is exported.",
-        value: Integer(1..=DAY_MS, |draft, ms| draft.config.otlp.span_delay = Duration::from_millis(ms)),
+        value: Integer(1..=DAY_MS, |draft, ms| {
+            draft.config.otlp.span_delay = Duration::from_millis(ms)
+        }),
     },
     EnvOption {
         names: &[
@@ -112,7 +136,11 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         doc: "`gzip` compresses the exports of all signals, or of one.",
         // The exporter reads it from the environment itself.
         value: Text("`gzip`, `none`", |_, text| {
-            if matches!(text, "gzip" | "none") { Ok(()) } else { Err("allowed: `gzip`, `none`".to_owned()) }
+            if matches!(text, "gzip" | "none") {
+                Ok(())
+            } else {
+                Err("allowed: `gzip`, `none`".to_owned())
+            }
         }),
     },
     EnvOption {
@@ -120,15 +148,23 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "The trace sampler. When not set: the caller's sampling decision, else up to 100 new traces per second \
               and gateway, and 1 % beyond that. Cold starts and errors are always recorded, up to 50 per second.",
-        value: Text(SAMPLERS, |draft, text| set(&mut draft.otlp.sampler, sampler(text).map(Some))),
+        value: Text(SAMPLERS, |draft, text| {
+            set(&mut draft.otlp.sampler, sampler(text).map(Some))
+        }),
     },
     EnvOption {
         names: &["OTEL_TRACES_SAMPLER_ARG"],
         default: "",
         doc: "The share of traces that `traceidratio` records. When not set: `1`.",
         value: Text("0 to 1", |draft, text| {
-            let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-            set(&mut draft.otlp.ratio, ratio.ok_or_else(|| "allowed: 0 to 1".to_owned()).map(Some))
+            let ratio = text
+                .parse()
+                .ok()
+                .filter(|ratio| (0.0..=1.0).contains(ratio));
+            set(
+                &mut draft.otlp.ratio,
+                ratio.ok_or_else(|| "allowed: 0 to 1".to_owned()).map(Some),
+            )
         }),
     },
     EnvOption {
@@ -150,38 +186,66 @@ macro_rules! signal_options {
                 names: &[concat!("OTEL_", $name, "_EXPORTER")],
                 default: "otlp",
                 doc: concat!("`none`: no ", stringify!($signal), " are exported."),
-                value: Text(EXPORTERS, |draft, text| set(&mut draft.otlp.$signal.is_off, exporter(text))),
+                value: Text(EXPORTERS, |draft, text| {
+                    set(&mut draft.otlp.$signal.is_off, exporter(text))
+                }),
             },
             EnvOption {
                 names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_ENDPOINT")],
                 default: "",
                 doc: concat!("The URL for ", stringify!($signal), ", used as it is."),
-                value: Text(URL, |draft, text| set(&mut draft.otlp.$signal.endpoint, endpoint(text))),
+                value: Text(URL, |draft, text| {
+                    set(&mut draft.otlp.$signal.endpoint, endpoint(text))
+                }),
             },
             EnvOption {
                 names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_PROTOCOL")],
                 default: "",
-                doc: concat!("As `OTEL_EXPORTER_OTLP_PROTOCOL`, for ", stringify!($signal), "."),
-                value: Text(PROTOCOLS, |draft, text| set(&mut draft.otlp.$signal.protocol, protocol(text))),
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_PROTOCOL`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(PROTOCOLS, |draft, text| {
+                    set(&mut draft.otlp.$signal.protocol, protocol(text))
+                }),
             },
             EnvOption {
                 names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS")],
                 default: "",
-                doc: concat!("As `OTEL_EXPORTER_OTLP_HEADERS`, for ", stringify!($signal), "."),
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_HEADERS`, for ",
+                    stringify!($signal),
+                    "."
+                ),
                 value: Text(PAIRS, |draft, text| {
-                    check_headers(draft, concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS"), text)
+                    check_headers(
+                        draft,
+                        concat!("OTEL_EXPORTER_OTLP_", $name, "_HEADERS"),
+                        text,
+                    )
                 }),
             },
             EnvOption {
                 names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_TIMEOUT")],
                 default: "",
-                doc: concat!("As `OTEL_EXPORTER_OTLP_TIMEOUT`, for ", stringify!($signal), "."),
-                value: Text(TIMEOUT, |draft, text| set(&mut draft.otlp.$signal.timeout, timeout(text))),
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_TIMEOUT`, for ",
+                    stringify!($signal),
+                    "."
+                ),
+                value: Text(TIMEOUT, |draft, text| {
+                    set(&mut draft.otlp.$signal.timeout, timeout(text))
+                }),
             },
             EnvOption {
                 names: &[concat!("OTEL_EXPORTER_OTLP_", $name, "_CERTIFICATE")],
                 default: "",
-                doc: concat!("As `OTEL_EXPORTER_OTLP_CERTIFICATE`, for ", stringify!($signal), "."),
+                doc: concat!(
+                    "As `OTEL_EXPORTER_OTLP_CERTIFICATE`, for ",
+                    stringify!($signal),
+                    "."
+                ),
                 value: Text("a file's path", |draft, text| {
                     set(&mut draft.otlp.$signal.certificate, Ok(Some(text.into())))
                 }),
@@ -194,7 +258,8 @@ pub(super) const TRACES_OPTIONS: &[EnvOption] = signal_options!(traces, "TRACES"
 pub(super) const METRICS_OPTIONS: &[EnvOption] = signal_options!(metrics, "METRICS");
 pub(super) const LOGS_OPTIONS: &[EnvOption] = signal_options!(logs, "LOGS");
 
-const SAMPLERS: &str = "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
+const SAMPLERS: &str =
+    "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
 
 fn sampler(text: &str) -> Result<SamplerName, String> {
     let (name, follows_caller) = match text.strip_prefix("parentbased_") {
@@ -207,7 +272,10 @@ fn sampler(text: &str) -> Result<SamplerName, String> {
         "traceidratio" => None,
         _ => return Err(format!("allowed: {SAMPLERS}")),
     };
-    Ok(SamplerName { ratio, follows_caller })
+    Ok(SamplerName {
+        ratio,
+        follows_caller,
+    })
 }
 
 /// Returns whether the signal is off.
@@ -227,8 +295,10 @@ fn endpoint(text: &str) -> Result<Option<Uri>, String> {
         parts.authority = Some(host.parse().ok()?);
         Uri::from_parts(parts).ok()
     };
-    let url = url().filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
-    url.map(Some).ok_or_else(|| "allowed: a URL such as http://collector:4318".to_owned())
+    let url = url()
+        .filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
+    url.map(Some)
+        .ok_or_else(|| "allowed: a URL such as http://collector:4318".to_owned())
 }
 
 fn protocol(text: &str) -> Result<Option<OtlpProtocol>, String> {
@@ -241,14 +311,18 @@ fn protocol(text: &str) -> Result<Option<OtlpProtocol>, String> {
 
 fn timeout(text: &str) -> Result<Option<Duration>, String> {
     let ms = values::integer(text, &(1..=60 * MINUTE_MS));
-    ms.map(|ms| Some(Duration::from_millis(ms))).ok_or_else(|| format!("allowed: {TIMEOUT}"))
+    ms.map(|ms| Some(Duration::from_millis(ms)))
+        .ok_or_else(|| format!("allowed: {TIMEOUT}"))
 }
 
-/// Checks headers, which the exporter reads from the environment itself. An invalid value is only a warning, because an
-/// error would quote it and it may be secret.
+/// Checks headers, which the exporter reads from the environment itself. An invalid value is only a
+/// warning, because an error would quote it and it may be secret.
 fn check_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Result<(), String> {
     if !are_headers(text) {
-        draft.warnings.push(Problem::new(name, format!("invalid entries are ignored; allowed: headers as {PAIRS}")));
+        draft.warnings.push(Problem::new(
+            name,
+            format!("invalid entries are ignored; allowed: headers as {PAIRS}"),
+        ));
     }
     Ok(())
 }
@@ -263,25 +337,47 @@ fn are_headers(text: &str) -> bool {
 /// Parses `name=value,name=value`, with percent-encoded values (W3C Baggage).
 fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
     let pair = |entry: &str| {
-        let (name, value) = entry.split_once('=').filter(|(name, _)| !name.trim().is_empty())?;
+        let (name, value) = entry
+            .split_once('=')
+            .filter(|(name, _)| !name.trim().is_empty())?;
         Some((name.trim().to_owned(), percent::decode(value.trim())?))
     };
-    entries(text).map(pair).collect::<Option<_>>().ok_or_else(|| format!("allowed: {PAIRS}"))
+    entries(text)
+        .map(pair)
+        .collect::<Option<_>>()
+        .ok_or_else(|| format!("allowed: {PAIRS}"))
 }
 
 /// Merges the raw options into the configuration.
 pub(super) fn finish(draft: &mut ConfigDraft) {
     let given = std::mem::take(&mut draft.otlp);
-    let Otlp { traces, metrics, logs, sampler, service_name, resource, .. } = &mut draft.config.otlp;
-    let named = resource.extract_if(.., |(name, _)| name == "service.name").last().map(|(_, value)| value);
-    *service_name = given.service_name.clone().or(named).unwrap_or_else(|| "slimfaas".to_owned());
+    let Otlp {
+        traces,
+        metrics,
+        logs,
+        sampler,
+        service_name,
+        resource,
+        ..
+    } = &mut draft.config.otlp;
+    let named = resource
+        .extract_if(.., |(name, _)| name == "service.name")
+        .last()
+        .map(|(_, value)| value);
+    *service_name = given
+        .service_name
+        .clone()
+        .or(named)
+        .unwrap_or_else(|| "slimfaas".to_owned());
     *traces = given.target(&given.traces, "/v1/traces");
     *metrics = given.target(&given.metrics, "/v1/metrics");
     *logs = given.target(&given.logs, "/v1/logs");
-    *sampler = given.sampler.map_or(TraceSampler::Limited, |named| TraceSampler::Ratio {
-        ratio: named.ratio.or(given.ratio).unwrap_or(1.0),
-        follows_caller: named.follows_caller,
-    });
+    *sampler = given
+        .sampler
+        .map_or(TraceSampler::Limited, |named| TraceSampler::Ratio {
+            ratio: named.ratio.or(given.ratio).unwrap_or(1.0),
+            follows_caller: named.follows_caller,
+        });
 }
 
 impl OtlpDraft {
@@ -298,7 +394,11 @@ impl OtlpDraft {
         }
         let is_dotnet = own.endpoint.is_none() && self.dotnet_endpoint.is_some();
         let is_grpc = is_dotnet || given.is_some_and(|url| url.port_u16() == Some(GRPC_PORT));
-        let by_default = if is_grpc { OtlpProtocol::Grpc } else { OtlpProtocol::HttpProtobuf };
+        let by_default = if is_grpc {
+            OtlpProtocol::Grpc
+        } else {
+            OtlpProtocol::HttpProtobuf
+        };
         let protocol = own.protocol.or(all.protocol).unwrap_or(by_default);
         let url = match (given, protocol) {
             (Some(url), OtlpProtocol::Grpc) => with_path(url, "/"),
@@ -313,14 +413,19 @@ impl OtlpDraft {
             url,
             protocol,
             timeout: own.timeout.or(all.timeout).expect("it has a default"),
-            certificate: own.certificate.as_ref().or(all.certificate.as_ref()).cloned(),
+            certificate: own
+                .certificate
+                .as_ref()
+                .or(all.certificate.as_ref())
+                .cloned(),
         })
     }
 }
 
 fn with_path(url: &Uri, path: &str) -> Uri {
     let mut parts = url.clone().into_parts();
-    parts.path_and_query = Some(PathAndQuery::try_from(path).expect("the end of a valid path is one"));
+    parts.path_and_query =
+        Some(PathAndQuery::try_from(path).expect("the end of a valid path is one"));
     Uri::from_parts(parts).expect("a URL with another path is valid")
 }
 
@@ -329,17 +434,28 @@ mod tests {
     use super::*;
 
     fn load(pairs: &[(&str, &str)]) -> Otlp {
-        let vars = pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        let vars = pairs
+            .iter()
+            .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
         super::super::load(vars).expect("valid").config.otlp
     }
 
     /// Checks the URLs of traces, metrics and logs.
     #[track_caller]
     fn check(pairs: &[(&str, &str)], expected: [Option<(&str, OtlpProtocol)>; 3]) {
-        let Otlp { traces, metrics, logs, .. } = load(pairs);
-        let found =
-            [traces, metrics, logs].map(|target| target.map(|target| (target.url.to_string(), target.protocol)));
-        assert_eq!(found, expected.map(|target| target.map(|(url, protocol)| (url.to_owned(), protocol))), "{pairs:?}");
+        let Otlp {
+            traces,
+            metrics,
+            logs,
+            ..
+        } = load(pairs);
+        let found = [traces, metrics, logs]
+            .map(|target| target.map(|target| (target.url.to_string(), target.protocol)));
+        assert_eq!(
+            found,
+            expected.map(|target| target.map(|(url, protocol)| (url.to_owned(), protocol))),
+            "{pairs:?}"
+        );
     }
 
     #[test]
@@ -355,17 +471,41 @@ mod tests {
                 Some(("http://localhost:4318/v1/logs", Http)),
             ],
         );
-        check(&[("OpenTelemetry__Endpoint", "http://c:9")], all("http://c:9/"));
-        check(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317")], all("http://c:4317/"));
+        check(
+            &[("OpenTelemetry__Endpoint", "http://c:9")],
+            all("http://c:9/"),
+        );
+        check(
+            &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317")],
+            all("http://c:4317/"),
+        );
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://c/otlp/");
         check(
-            &[endpoint, ("OTEL_METRICS_EXPORTER", "none"), ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "http://l:1/x")],
-            [Some(("https://c/otlp/v1/traces", Http)), None, Some(("http://l:1/x", Http))],
+            &[
+                endpoint,
+                ("OTEL_METRICS_EXPORTER", "none"),
+                ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "http://l:1/x"),
+            ],
+            [
+                Some(("https://c/otlp/v1/traces", Http)),
+                None,
+                Some(("http://l:1/x", Http)),
+            ],
         );
-        check(&[endpoint, ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")], all("https://c/"));
+        check(
+            &[endpoint, ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")],
+            all("https://c/"),
+        );
         let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://user:s3cret@t");
         check(&[traces], [Some(("http://t/", Http)), None, None]);
-        check(&[endpoint, ("OTEL_SDK_DISABLED", "true"), ("OpenTelemetry__Enable", "true")], [None; 3]);
+        check(
+            &[
+                endpoint,
+                ("OTEL_SDK_DISABLED", "true"),
+                ("OpenTelemetry__Enable", "true"),
+            ],
+            [None; 3],
+        );
         check(&[endpoint, ("OpenTelemetry__Enable", "false")], [None; 3]);
     }
 
@@ -373,9 +513,16 @@ mod tests {
     fn headers_are_checked_and_not_shown() {
         let otlp = load(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c"),
-            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret, x-tenant=1"),
+            (
+                "OTEL_EXPORTER_OTLP_HEADERS",
+                "authorization=Bearer%20s3cret, x-tenant=1",
+            ),
         ]);
-        assert!(!serde_json::to_string(&otlp).expect("serializable").contains("s3cret"));
+        assert!(
+            !serde_json::to_string(&otlp)
+                .expect("serializable")
+                .contains("s3cret")
+        );
         for bad in ["a", "=b", "a=%", "a=%zz", "a b=c", "a=%0a", "a=%é"] {
             assert!(!are_headers(bad), "{bad}");
         }
@@ -384,12 +531,36 @@ mod tests {
     #[test]
     fn samplers() {
         let check = |sampler, argument, expected| {
-            let otlp = load(&[("OTEL_TRACES_SAMPLER", sampler), ("OTEL_TRACES_SAMPLER_ARG", argument)]);
+            let otlp = load(&[
+                ("OTEL_TRACES_SAMPLER", sampler),
+                ("OTEL_TRACES_SAMPLER_ARG", argument),
+            ]);
             assert_eq!(otlp.sampler, expected, "{sampler} {argument}");
         };
         check("", "0.5", TraceSampler::Limited);
-        check("always_off", "0.5", TraceSampler::Ratio { ratio: 0.0, follows_caller: false });
-        check("parentbased_traceidratio", "0.5", TraceSampler::Ratio { ratio: 0.5, follows_caller: true });
-        check("traceidratio", "", TraceSampler::Ratio { ratio: 1.0, follows_caller: false });
+        check(
+            "always_off",
+            "0.5",
+            TraceSampler::Ratio {
+                ratio: 0.0,
+                follows_caller: false,
+            },
+        );
+        check(
+            "parentbased_traceidratio",
+            "0.5",
+            TraceSampler::Ratio {
+                ratio: 0.5,
+                follows_caller: true,
+            },
+        );
+        check(
+            "traceidratio",
+            "",
+            TraceSampler::Ratio {
+                ratio: 1.0,
+                follows_caller: false,
+            },
+        );
     }
 }

@@ -28,9 +28,15 @@ pub(super) enum OptionValue {
     Seconds(RangeInclusive<u64>, fn(&mut ConfigDraft, Duration)),
     Bytes(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
     /// Free text, with a description of the allowed values and a parser.
-    Text(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+    Text(
+        &'static str,
+        fn(&mut ConfigDraft, &str) -> Result<(), String>,
+    ),
     /// A list, parsed like `Text`, that may also be given as `Name__0`, `Name__1`, ….
-    List(&'static str, fn(&mut ConfigDraft, &str) -> Result<(), String>),
+    List(
+        &'static str,
+        fn(&mut ConfigDraft, &str) -> Result<(), String>,
+    ),
 }
 
 impl OptionValue {

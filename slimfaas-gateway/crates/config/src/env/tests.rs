@@ -5,12 +5,15 @@ use super::*;
 use crate::jobs::JobsConfiguration;
 use crate::otlp::{Otlp, TraceSampler};
 use crate::{
-    CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log, LogFormat, PeerConfig,
-    QueueLimits,
+    CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log,
+    LogFormat, PeerConfig, QueueLimits,
 };
 
 fn vars(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
-    pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()))
+        .collect()
 }
 
 fn shown(problems: &[Problem]) -> Vec<String> {
@@ -80,8 +83,13 @@ fn the_defaults() {
         other_namespaces: vec![],
         pod_name: "slimfaas-0".into(),
         cluster: ClusterSource::Kubernetes,
-        listen: Listen { address: "::".parse().expect("an address"), ports: vec![5000] },
-        traffic_threads: std::thread::available_parallelism().expect("known here").get(),
+        listen: Listen {
+            address: "::".parse().expect("an address"),
+            ports: vec![5000],
+        },
+        traffic_threads: std::thread::available_parallelism()
+            .expect("known here")
+            .get(),
         fast_path: true,
         trusted_proxies: vec![],
         callback_networks: None,
@@ -130,21 +138,42 @@ fn the_defaults() {
             interval: Duration::from_secs(1),
         },
         limits: default_limits(),
-        log: Log { filter: "info,openraft=off".into(), format: LogFormat::Text, no_color: false },
-        peer: PeerConfig { port: 3262, key_file: None, nodes: vec![] },
+        log: Log {
+            filter: "info,openraft=off".into(),
+            format: LogFormat::Text,
+            no_color: false,
+        },
+        peer: PeerConfig {
+            port: 3262,
+            key_file: None,
+            nodes: vec![],
+        },
         otlp: Otlp {
             service_name: "slimfaas".into(),
             metric_interval: Duration::from_secs(60),
             span_delay: Duration::from_secs(1),
-            excluded_paths: ["/agent/", "/health", "/metrics", "/ready", "/status-function", "/wake-function"]
-                .map(Into::into)
-                .into(),
+            excluded_paths: [
+                "/agent/",
+                "/health",
+                "/metrics",
+                "/ready",
+                "/status-function",
+                "/wake-function",
+            ]
+            .map(Into::into)
+            .into(),
             ..Otlp::default()
         },
         drain_delay: Duration::from_secs(5),
         drain_timeout: Duration::from_secs(30),
     };
-    assert_eq!(load([]), Ok(Loaded { config: expected, warnings: vec![] }));
+    assert_eq!(
+        load([]),
+        Ok(Loaded {
+            config: expected,
+            warnings: vec![]
+        })
+    );
 }
 
 /// Returns limits that differ from their defaults, where they have one.
@@ -183,7 +212,10 @@ fn every_field_has_an_option() {
         other_namespaces: vec![],
         pod_name: "x".into(),
         cluster: ClusterSource::Local,
-        listen: Listen { address: "127.0.0.1".parse().expect("an address"), ports: vec![1] },
+        listen: Listen {
+            address: "127.0.0.1".parse().expect("an address"),
+            ports: vec![1],
+        },
         traffic_threads: 99,
         fast_path: false,
         // Nothing by default.
@@ -228,7 +260,13 @@ fn every_field_has_an_option() {
             structured_bytes: 1,
         },
         event_targets: vec![],
-        jobs: JobLimits { request_bytes: 1, waiting_per_job: 1, waiting: 1, schedules_per_job: 1, schedules: 1 },
+        jobs: JobLimits {
+            request_bytes: 1,
+            waiting_per_job: 1,
+            waiting: 1,
+            schedules_per_job: 1,
+            schedules: 1,
+        },
         // Nothing by default.
         jobs_configuration: JobsConfiguration::default(),
         admin_token_file: None,
@@ -242,14 +280,25 @@ fn every_field_has_an_option() {
             interval: second * 2,
         },
         limits: other_limits(),
-        log: Log { filter: "x".into(), format: LogFormat::Json, no_color: false },
+        log: Log {
+            filter: "x".into(),
+            format: LogFormat::Json,
+            no_color: false,
+        },
         // Neither key nor nodes by default, so that there is nothing to replace.
-        peer: PeerConfig { port: 1, key_file: None, nodes: vec![] },
+        peer: PeerConfig {
+            port: 1,
+            key_file: None,
+            nodes: vec![],
+        },
         otlp: Otlp {
             service_name: "x".into(),
             metric_interval: second,
             span_delay: 2 * second,
-            sampler: TraceSampler::Ratio { ratio: 1.0, follows_caller: true },
+            sampler: TraceSampler::Ratio {
+                ratio: 1.0,
+                follows_caller: true,
+            },
             excluded_paths: vec!["/x".into()],
             // Nothing by default.
             ..Otlp::default()
@@ -257,17 +306,33 @@ fn every_field_has_an_option() {
         drain_delay: second,
         drain_timeout: second,
     };
-    let other = ConfigDraft { config, ..ConfigDraft::default() };
+    let other = ConfigDraft {
+        config,
+        ..ConfigDraft::default()
+    };
     assert_eq!(load_onto(other, [], vec![]), load([]));
 }
 
 #[test]
 fn flat_and_hierarchical_names() {
-    for name in ["SLIMFAAS_PORTS", "SlimFaas__Ports", "slimfaas__ports", "SLIMFAAS__PORTS"] {
-        check(&[(name, "5000, 6000")], |config| config.listen.ports = vec![5000, 6000], &[]);
+    for name in [
+        "SLIMFAAS_PORTS",
+        "SlimFaas__Ports",
+        "slimfaas__ports",
+        "SLIMFAAS__PORTS",
+    ] {
+        check(
+            &[(name, "5000, 6000")],
+            |config| config.listen.ports = vec![5000, 6000],
+            &[],
+        );
     }
     check(
-        &[("SlimFaas__Ports__1", "6000"), ("SlimFaas__Ports__0", "5000"), ("SLIMFAAS__PORTS__10", "7000")],
+        &[
+            ("SlimFaas__Ports__1", "6000"),
+            ("SlimFaas__Ports__0", "5000"),
+            ("SLIMFAAS__PORTS__10", "7000"),
+        ],
         |config| config.listen.ports = vec![5000, 6000, 7000],
         &[],
     );
@@ -275,14 +340,21 @@ fn flat_and_hierarchical_names() {
         &[
             ("NAMESPACE", "demo"),
             ("SLIMFAAS_CORS_ALLOW_ORIGIN", "https://a.example"),
-            ("BASE_FUNCTION_URL", "http://{function_name}.{namespace}.svc.cluster.local:5000"),
-            ("POD_SCALED_UP_BY_DEFAULT_WHEN_INFRASTRUCTURE_HAS_NEVER_CALLED", "True"),
+            (
+                "BASE_FUNCTION_URL",
+                "http://{function_name}.{namespace}.svc.cluster.local:5000",
+            ),
+            (
+                "POD_SCALED_UP_BY_DEFAULT_WHEN_INFRASTRUCTURE_HAS_NEVER_CALLED",
+                "True",
+            ),
             ("RUST_LOG", "warn,hyper=error"),
         ],
         |config| {
             config.namespace = "demo".into();
             config.cors = CorsOrigins::Listed(vec!["https://a.example".into()]);
-            config.base_function_url = "http://{function_name}.{namespace}.svc.cluster.local:5000".into();
+            config.base_function_url =
+                "http://{function_name}.{namespace}.svc.cluster.local:5000".into();
             config.awake_when_never_called = true;
             config.log.filter = "warn,hyper=error".into();
         },
@@ -311,29 +383,74 @@ fn kestrel_names_and_time_spans() {
 
 #[test]
 fn legacy_limits_take_effect() {
-    let wait = ("TIME_MAXIMUM_WAIT_FOR_AT_LEAST_ONE_POD_STARTED_FOR_SYNC_FUNCTION", "10000");
-    check(&[wait], |config| config.limits.wake_timeout = Some(Duration::from_secs(10)), &[]);
-    check(&[("SLIMFASS_MAX_REQUEST_BODY_SIZE", "100")], |config| config.limits.body_bytes = 100, &[]);
+    let wait = (
+        "TIME_MAXIMUM_WAIT_FOR_AT_LEAST_ONE_POD_STARTED_FOR_SYNC_FUNCTION",
+        "10000",
+    );
+    check(
+        &[wait],
+        |config| config.limits.wake_timeout = Some(Duration::from_secs(10)),
+        &[],
+    );
+    check(
+        &[("SLIMFASS_MAX_REQUEST_BODY_SIZE", "100")],
+        |config| config.limits.body_bytes = 100,
+        &[],
+    );
 }
 
 #[test]
 fn translates_variables_of_the_dotnet_host() {
-    check(&[("ASPNETCORE_URLS", "http://+:81/;http://*")], |config| config.listen.ports = vec![81, 80], &[]);
-    check(&[("ASPNETCORE_HTTP_PORTS", "81;82")], |config| config.listen.ports = vec![81, 82], &[]);
+    check(
+        &[("ASPNETCORE_URLS", "http://+:81/;http://*")],
+        |config| config.listen.ports = vec![81, 80],
+        &[],
+    );
+    check(
+        &[("ASPNETCORE_HTTP_PORTS", "81;82")],
+        |config| config.listen.ports = vec![81, 82],
+        &[],
+    );
     check(
         &[("ASPNETCORE_URLS", "https://+;http://localhost:81")],
-        |config| config.listen = Listen { address: [127, 0, 0, 1].into(), ports: vec![81] },
-        &["ASPNETCORE_URLS: \"https://+\" is ignored; allowed: http://host:port (terminate TLS at an ingress)"],
+        |config| {
+            config.listen = Listen {
+                address: [127, 0, 0, 1].into(),
+                ports: vec![81],
+            }
+        },
+        &[
+            "ASPNETCORE_URLS: \"https://+\" is ignored; allowed: http://host:port (terminate TLS at an ingress)",
+        ],
     );
-    let both = [("ASPNETCORE_URLS", "http://+:81"), ("SLIMFAAS_PORTS", "5000")];
-    check(&both, |_| {}, &["ASPNETCORE_URLS: overridden by SlimFaas__Ports"]);
+    let both = [
+        ("ASPNETCORE_URLS", "http://+:81"),
+        ("SLIMFAAS_PORTS", "5000"),
+    ];
     check(
-        &[("Logging:LogLevel:Default", "DEBUG"), ("Logging__LogLevel__SlimData", "Warning")],
+        &both,
+        |_| {},
+        &["ASPNETCORE_URLS: overridden by SlimFaas__Ports"],
+    );
+    check(
+        &[
+            ("Logging:LogLevel:Default", "DEBUG"),
+            ("Logging__LogLevel__SlimData", "Warning"),
+        ],
         |config| config.log.filter = "info,openraft=off,slimfaas=debug,slimfaas_store=warn".into(),
         &[],
     );
-    for name in ["Logging__LogLevel__Default", "Logging__LogLevel__DotNext", "ASPNETCORE_HTTPS_PORTS", "Kestrel:X"] {
-        assert_eq!(load(vars(&[(name, "x")])).expect("valid").warnings.len(), 1, "{name}");
+    for name in [
+        "Logging__LogLevel__Default",
+        "Logging__LogLevel__DotNext",
+        "ASPNETCORE_HTTPS_PORTS",
+        "Kestrel:X",
+    ] {
+        assert_eq!(
+            load(vars(&[(name, "x")])).expect("valid").warnings.len(),
+            1,
+            "{name}"
+        );
     }
 }
 
@@ -348,30 +465,58 @@ fn function_domains_must_leave_names_for_functions() {
     for (domain, allowed, reason) in [
         ("*.apps.example", "", "without port or wildcard"),
         ("10.0.0.1", "", "without port or wildcard"),
-        ("apps.example", ".example", "all names in apps.example are the gateway's"),
-        ("svc.cluster.local", "", "all names in svc.cluster.local are the gateway's"),
+        (
+            "apps.example",
+            ".example",
+            "all names in apps.example are the gateway's",
+        ),
+        (
+            "svc.cluster.local",
+            "",
+            "all names in svc.cluster.local are the gateway's",
+        ),
     ] {
-        let invalid = load(vars(&[(DOMAINS, domain), ("SlimFaas__AllowedHosts", allowed)])).expect_err("invalid");
+        let invalid = load(vars(&[
+            (DOMAINS, domain),
+            ("SlimFaas__AllowedHosts", allowed),
+        ]))
+        .expect_err("invalid");
         assert!(invalid.to_string().contains(reason), "{invalid}");
     }
 }
 
 #[test]
 fn an_empty_value_is_absent() {
-    check(&[("SLIMFAAS_PORTS", ""), ("SlimFaas__Wrong", " "), ("SLIMFAAS_ORCHESTRATOR", "")], |_| {}, &[]);
+    check(
+        &[
+            ("SLIMFAAS_PORTS", ""),
+            ("SlimFaas__Wrong", " "),
+            ("SLIMFAAS_ORCHESTRATOR", ""),
+        ],
+        |_| {},
+        &[],
+    );
 }
 
 #[test]
 fn the_current_name_takes_precedence() {
     check(
-        &[("SLIMFAAS_PORTS", "6000"), ("SlimFaas__Ports", "7000"), ("slimfaas__ports", "8000")],
+        &[
+            ("SLIMFAAS_PORTS", "6000"),
+            ("SlimFaas__Ports", "7000"),
+            ("slimfaas__ports", "8000"),
+        ],
         |config| config.listen.ports = vec![7000],
         &[
             "slimfaas__ports: ignored: SlimFaas__Ports is set to another value and takes precedence",
             "SLIMFAAS_PORTS: ignored: SlimFaas__Ports is set to another value and takes precedence",
         ],
     );
-    check(&[("SLIMFAAS_PORTS", "7000"), ("SlimFaas__Ports", " 7000")], |config| config.listen.ports = vec![7000], &[]);
+    check(
+        &[("SLIMFAAS_PORTS", "7000"), ("SlimFaas__Ports", " 7000")],
+        |config| config.listen.ports = vec![7000],
+        &[],
+    );
 }
 
 #[test]
@@ -409,20 +554,34 @@ fn reports_every_problem_at_once() {
     );
 }
 
-/// Both bounds of every range are accepted and fit the field's type; values just outside are rejected.
+/// Both bounds of every range are accepted and fit the field's type; values just outside are
+/// rejected.
 #[test]
 fn ranges_hold_at_both_ends() {
     for option in all_options() {
         let (range, show): (_, fn(u64) -> String) = match &option.value {
-            OptionValue::Integer(range, _) | OptionValue::Bytes(range, _) => (range, |n| n.to_string()),
+            OptionValue::Integer(range, _) | OptionValue::Bytes(range, _) => {
+                (range, |n| n.to_string())
+            }
             OptionValue::Seconds(range, _) => (range, values::show_seconds),
             OptionValue::Text(..) | OptionValue::List(..) => continue,
         };
         for good in [*range.start(), *range.end()] {
-            assert!(load(vars(&[(option.names[0], &show(good))])).is_ok(), "{} {good}", option.names[0]);
+            assert!(
+                load(vars(&[(option.names[0], &show(good))])).is_ok(),
+                "{} {good}",
+                option.names[0]
+            );
         }
-        for bad in [range.start().checked_sub(1), range.end().checked_add(1)].into_iter().flatten() {
-            assert!(load(vars(&[(option.names[0], &show(bad))])).is_err(), "{} {bad}", option.names[0]);
+        for bad in [range.start().checked_sub(1), range.end().checked_add(1)]
+            .into_iter()
+            .flatten()
+        {
+            assert!(
+                load(vars(&[(option.names[0], &show(bad))])).is_err(),
+                "{} {bad}",
+                option.names[0]
+            );
         }
     }
 }
@@ -434,13 +593,18 @@ fn selects_the_orchestrator() {
         config.cluster = cluster;
         config.drain_delay = Duration::ZERO;
         let is_fixed = config.cluster != ClusterSource::Local;
-        config.store_directory = is_fixed.then(|| std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
+        config.store_directory =
+            is_fixed.then(|| std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
         (config.store_is_temporary, config.store_is_ephemeral) = (is_fixed, is_fixed);
     };
     let fixed = || ClusterSource::Fixed(LIST.to_owned());
     check(&[("SLIMFAAS_ORCHESTRATOR", "kubernetes")], |_| {}, &[]);
     check(
-        &[("SLIMFAAS_NAMESPACES", "a, b"), ("HOSTNAME", "slimfaas-2"), ("SlimFaas__DrainDelaySeconds", "1.5")],
+        &[
+            ("SLIMFAAS_NAMESPACES", "a, b"),
+            ("HOSTNAME", "slimfaas-2"),
+            ("SlimFaas__DrainDelaySeconds", "1.5"),
+        ],
         |config| {
             config.other_namespaces = vec!["a".into(), "b".into()];
             config.pod_name = "slimfaas-2".into();
@@ -455,22 +619,40 @@ fn selects_the_orchestrator() {
         };
         check(&[("SlimFaas__Orchestrator", name)], is_local, &[]);
     }
-    check(&[("MOCK_KUBERNETES_FUNCTIONS", LIST)], |config| becomes(config, fixed()), &[]);
-    check(&[("SlimFaas__MockKubernetesFunctions", LIST)], |config| becomes(config, fixed()), &[]);
     check(
-        &[("MOCK_KUBERNETES_FUNCTIONS", LIST), ("SLIMFAAS_ORCHESTRATOR", "Mock")],
+        &[("MOCK_KUBERNETES_FUNCTIONS", LIST)],
         |config| becomes(config, fixed()),
         &[],
     );
     check(
-        &[("MOCK_KUBERNETES_FUNCTIONS", LIST), ("SLIMFAAS_ORCHESTRATOR", "Kubernetes")],
+        &[("SlimFaas__MockKubernetesFunctions", LIST)],
+        |config| becomes(config, fixed()),
+        &[],
+    );
+    check(
+        &[
+            ("MOCK_KUBERNETES_FUNCTIONS", LIST),
+            ("SLIMFAAS_ORCHESTRATOR", "Mock"),
+        ],
+        |config| becomes(config, fixed()),
+        &[],
+    );
+    check(
+        &[
+            ("MOCK_KUBERNETES_FUNCTIONS", LIST),
+            ("SLIMFAAS_ORCHESTRATOR", "Kubernetes"),
+        ],
         |_| {},
-        &["MOCK_KUBERNETES_FUNCTIONS: ignored: another orchestrator is configured; \
-           to use the list, set SLIMFAAS_ORCHESTRATOR to Mock"],
+        &[
+            "MOCK_KUBERNETES_FUNCTIONS: ignored: another orchestrator is configured; \
+           to use the list, set SLIMFAAS_ORCHESTRATOR to Mock",
+        ],
     );
     check_invalid(
         &[("SLIMFAAS_ORCHESTRATOR", "Mock")],
-        &["SlimFaas__Orchestrator: the orchestrator is Mock, but MOCK_KUBERNETES_FUNCTIONS is not set"],
+        &[
+            "SlimFaas__Orchestrator: the orchestrator is Mock, but MOCK_KUBERNETES_FUNCTIONS is not set",
+        ],
     );
     check_invalid(
         &[("SLIMFAAS_ORCHESTRATOR", "Swarm")],
@@ -481,7 +663,13 @@ fn selects_the_orchestrator() {
 #[test]
 fn the_fixed_list_is_checked_with_the_rest() {
     check_invalid(
-        &[("MOCK_KUBERNETES_FUNCTIONS", r#"{"Functions":[{"Name":"a"}]}"#), ("SLIMFAAS_PORTS", "x")],
+        &[
+            (
+                "MOCK_KUBERNETES_FUNCTIONS",
+                r#"{"Functions":[{"Name":"a"}]}"#,
+            ),
+            ("SLIMFAAS_PORTS", "x"),
+        ],
         &[
             "SLIMFAAS_PORTS: found \"x\"; \
              allowed: ports from 0 (any free one) to 65535, separated by commas; \"x\" is not one",
@@ -492,7 +680,13 @@ fn the_fixed_list_is_checked_with_the_rest() {
     );
     // A bad template is one problem, not one for each function.
     check_invalid(
-        &[("MOCK_KUBERNETES_FUNCTIONS", r#"{"Functions":[{"Name":"a"}]}"#), ("BASE_FUNCTION_URL", "x")],
+        &[
+            (
+                "MOCK_KUBERNETES_FUNCTIONS",
+                r#"{"Functions":[{"Name":"a"}]}"#,
+            ),
+            ("BASE_FUNCTION_URL", "x"),
+        ],
         &["BASE_FUNCTION_URL: found \"x\"; it must start with http:// or https://"],
     );
 }
@@ -535,8 +729,16 @@ fn variables_of_kubernetes_services_are_not_unknown() {
     ] {
         check(&[(name, text)], |_| {}, &[]);
     }
-    for name in ["SLIMFAAS_PORT_5000", "SLIMFAAS_PORT_X_TCP", "SLIMFAAS_PORT_5000_TCP_ADDR_X"] {
-        assert_eq!(load(vars(&[(name, "1")])).expect("valid").warnings.len(), 1, "{name}");
+    for name in [
+        "SLIMFAAS_PORT_5000",
+        "SLIMFAAS_PORT_X_TCP",
+        "SLIMFAAS_PORT_5000_TCP_ADDR_X",
+    ] {
+        assert_eq!(
+            load(vars(&[(name, "1")])).expect("valid").warnings.len(),
+            1,
+            "{name}"
+        );
     }
 }
 
@@ -579,8 +781,14 @@ fn reports_invalid_utf8_only_for_known_options() {
         (bad(), "x".into()),
         ("NAMESPACE".into(), "demo".into()),
     ]);
-    assert_eq!(texts.into_iter().collect::<Vec<_>>(), vars(&[("NAMESPACE", "demo")]));
-    assert_eq!(shown(&problems), ["SLIMFAAS_PORTS: the value is not UTF-8 text"]);
+    assert_eq!(
+        texts.into_iter().collect::<Vec<_>>(),
+        vars(&[("NAMESPACE", "demo")])
+    );
+    assert_eq!(
+        shown(&problems),
+        ["SLIMFAAS_PORTS: the value is not UTF-8 text"]
+    );
 }
 
 #[test]
@@ -593,7 +801,11 @@ fn a_pod_uses_its_own_namespace_by_default() {
     ] {
         let mut vars = vars(given).into_iter().collect();
         add_pod_namespace(&mut vars, Some("pod\n".to_owned()));
-        assert_eq!(load(vars).expect("valid").config.namespace, expected, "{given:?}");
+        assert_eq!(
+            load(vars).expect("valid").config.namespace,
+            expected,
+            "{given:?}"
+        );
     }
     let mut none = BTreeMap::new();
     add_pod_namespace(&mut none, None);
@@ -602,7 +814,11 @@ fn a_pod_uses_its_own_namespace_by_default() {
 
 #[test]
 fn an_invalid_environment_reads_as_a_list() {
-    let invalid = load(vars(&[("SLIMFAAS_PORTS", "x,"), ("SlimFaas__Log__Format", "xml")])).expect_err("invalid");
+    let invalid = load(vars(&[
+        ("SLIMFAAS_PORTS", "x,"),
+        ("SlimFaas__Log__Format", "xml"),
+    ]))
+    .expect_err("invalid");
     assert_eq!(
         invalid.to_string(),
         "the environment has invalid options\n  \

@@ -17,7 +17,10 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
         why: "appsettings files are not read: set their options as variables",
         names: "ASPNETCORE_ENVIRONMENT DOTNET_ENVIRONMENT",
     },
-    UnusedOptions { why: "calls are not filtered by host name: use an ingress", names: "AllowedHosts" },
+    UnusedOptions {
+        why: "calls are not filtered by host name: use an ingress",
+        names: "AllowedHosts",
+    },
     UnusedOptions {
         why: "the store has no such setting",
         names: "SlimFaas__BaseSlimDataUrl BASE_SLIMDATA_URL RaftClientHandler__ConnectTimeoutMilliseconds \
@@ -33,7 +36,10 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimData__Files__DropPageCache SlimData__Membership__ChangeTimeoutSeconds \
             SlimData__Membership__AnnouncementTimeoutSeconds SlimData__Membership__RemovalMissingCycles",
     },
-    UnusedOptions { why: "there are no WebSocket functions", names: "SlimFaas__WebSocketPort" },
+    UnusedOptions {
+        why: "there are no WebSocket functions",
+        names: "SlimFaas__WebSocketPort",
+    },
     UnusedOptions {
         why: "the status stream has no such setting",
         names: "SlimFaas__StatusStream__QueueLengthsCacheMilliseconds SlimFaas__StatusStream__JobsCacheMilliseconds \
@@ -62,7 +68,10 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimFaas__Local__FunctionPort SlimFaas__Local__NumberParallelRequest \
             SlimFaas__Process__SupervisorUrl SlimFaas__Process__Token",
     },
-    UnusedOptions { why: "outside of a pod, KUBECONFIG is used automatically", names: "UseKubeConfig" },
+    UnusedOptions {
+        why: "outside of a pod, KUBECONFIG is used automatically",
+        names: "UseKubeConfig",
+    },
     UnusedOptions {
         why: "there are no data sets, files or streams",
         names: "Data__DefaultVisibility SlimFaas__ExposeDataMetadata SlimFaas__Streams__DefaultVisibility \
@@ -83,7 +92,10 @@ pub(super) const UNUSED: &[UnusedOptions] = &[
             SlimFaas__KubernetesWatch__WatchTimeoutSeconds SlimFaas__KubernetesWatch__ReconnectMaxDelayMilliseconds \
             SlimFaas__KubernetesWatch__ReconnectInitialDelayMilliseconds",
     },
-    UnusedOptions { why: "telemetry is exported over OTLP only", names: "OpenTelemetry__EnableConsoleExporter" },
+    UnusedOptions {
+        why: "telemetry is exported over OTLP only",
+        names: "OpenTelemetry__EnableConsoleExporter",
+    },
     UnusedOptions {
         why: "changes are watched instead of polled",
         names: "Workers__QueuesDelayMilliseconds SLIM_WORKER_DELAY_MILLISECONDS Workers__DelayMilliseconds \

@@ -29,7 +29,11 @@ const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 
 pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
     for (unit, shift) in UNITS {
         if let Some(number) = text.strip_suffix(unit) {
-            let bytes = number.trim_end().parse::<u64>().ok()?.checked_mul(1 << shift)?;
+            let bytes = number
+                .trim_end()
+                .parse::<u64>()
+                .ok()?
+                .checked_mul(1 << shift)?;
             return range.contains(&bytes).then_some(bytes);
         }
     }
@@ -38,14 +42,26 @@ pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
 
 /// Formats a size in the largest unit that divides it.
 pub(super) fn show_bytes(bytes: u64) -> String {
-    let unit = UNITS.iter().rev().find(|(_, shift)| bytes != 0 && bytes.is_multiple_of(1 << shift));
-    unit.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
+    let unit = UNITS
+        .iter()
+        .rev()
+        .find(|(_, shift)| bytes != 0 && bytes.is_multiple_of(1 << shift));
+    unit.map_or_else(
+        || bytes.to_string(),
+        |(unit, shift)| format!("{}{unit}", bytes >> shift),
+    )
 }
 
 /// Parses seconds with at most three decimals, or a .NET time span. `range` is in milliseconds.
 pub(super) fn duration(text: &str, range: &RangeInclusive<u64>) -> Option<Duration> {
-    let millis = if text.contains(':') { time_span(text)? } else { decimal_millis(text)? };
-    range.contains(&millis).then(|| Duration::from_millis(millis))
+    let millis = if text.contains(':') {
+        time_span(text)?
+    } else {
+        decimal_millis(text)?
+    };
+    range
+        .contains(&millis)
+        .then(|| Duration::from_millis(millis))
 }
 
 pub(super) fn show_seconds(millis: u64) -> String {
@@ -84,7 +100,11 @@ fn time_span(text: &str) -> Option<u64> {
 }
 
 fn digits(text: &str) -> Option<u64> {
-    if all_digits(text) { text.parse().ok() } else { None }
+    if all_digits(text) {
+        text.parse().ok()
+    } else {
+        None
+    }
 }
 
 fn all_digits(text: &str) -> bool {
@@ -100,7 +120,8 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
 }
 
 pub(super) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_error| "allowed: an IP address such as :: or 0.0.0.0 or 127.0.0.1".to_owned())
+    text.parse()
+        .map_err(|_error| "allowed: an IP address such as :: or 0.0.0.0 or 127.0.0.1".to_owned())
 }
 
 pub(super) fn ports(text: &str) -> Result<Vec<u16>, String> {
@@ -127,13 +148,22 @@ pub(super) fn ports(text: &str) -> Result<Vec<u16>, String> {
 pub(super) fn nodes(text: &str) -> Result<Vec<PeerNode>, String> {
     let mut nodes: Vec<PeerNode> = Vec::new();
     for item in entries(text) {
-        let invalid = || format!("allowed: name=host:port, separated by commas; {item:?} is not one");
+        let invalid =
+            || format!("allowed: name=host:port, separated by commas; {item:?} is not one");
         let (name, address) = item.split_once('=').ok_or_else(invalid)?;
-        let address = host_and_port(address).filter(|_| !name.is_empty()).ok_or_else(invalid)?;
-        if nodes.iter().any(|node| node.name == name || node.address == address) {
+        let address = host_and_port(address)
+            .filter(|_| !name.is_empty())
+            .ok_or_else(invalid)?;
+        if nodes
+            .iter()
+            .any(|node| node.name == name || node.address == address)
+        {
             return Err(format!("the name or the address of {item:?} is repeated"));
         }
-        nodes.push(PeerNode { name: name.to_owned(), address });
+        nodes.push(PeerNode {
+            name: name.to_owned(),
+            address,
+        });
     }
     if nodes.len() > NODES_MAX {
         return Err(format!("allowed: at most {NODES_MAX} nodes"));
@@ -146,8 +176,10 @@ fn host_and_port(text: &str) -> Option<Address> {
         return Some(Address::Socket(address)).filter(|_| address.port() != 0);
     }
     let (host, port) = text.rsplit_once(':')?;
-    let is_name =
-        !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
+    let is_name = !host.is_empty()
+        && host
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
     let port = port.parse().ok().filter(|port| *port != 0)?;
     is_name.then(|| Address::Host(host.into(), port))
 }
@@ -155,14 +187,25 @@ fn host_and_port(text: &str) -> Option<Address> {
 /// Parses comma-separated IP addresses and networks.
 pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, String> {
     let items = entries(text);
-    items.map(|item| item.parse().map_err(|error| format!("{item:?} {error}"))).collect()
+    items
+        .map(|item| item.parse().map_err(|error| format!("{item:?} {error}")))
+        .collect()
 }
 
 /// Parses a range of unprivileged ports below those that Linux gives to outgoing connections.
 pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let port = |text: &str| text.trim().parse().ok().filter(|port| (1024..32_768).contains(port));
-    let range = text.split_once('-').and_then(|(first, last)| Some(port(first)?..=port(last)?));
-    range.filter(|range| !range.is_empty()).ok_or_else(|| "allowed: FIRST-LAST, from 1024 to 32767".to_owned())
+    let port = |text: &str| {
+        text.trim()
+            .parse()
+            .ok()
+            .filter(|port| (1024..32_768).contains(port))
+    };
+    let range = text
+        .split_once('-')
+        .and_then(|(first, last)| Some(port(first)?..=port(last)?));
+    range
+        .filter(|range| !range.is_empty())
+        .ok_or_else(|| "allowed: FIRST-LAST, from 1024 to 32767".to_owned())
 }
 
 pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, String> {
@@ -192,8 +235,14 @@ pub fn origins(text: &str) -> Result<CorsOrigins, String> {
         let origin = item.trim_end_matches('/').to_ascii_lowercase();
         let host = origin.split_once("://").map_or("", |(_scheme, host)| host);
         let is_origin = origin.starts_with("http://") || origin.starts_with("https://");
-        if !is_origin || host.is_empty() || host.contains(['/', '?', '#', '@', '*']) || !origin.is_ascii() {
-            return Err(format!("allowed: * or origins such as https://app.example.com; found {item:?}"));
+        if !is_origin
+            || host.is_empty()
+            || host.contains(['/', '?', '#', '@', '*'])
+            || !origin.is_ascii()
+        {
+            return Err(format!(
+                "allowed: * or origins such as https://app.example.com; found {item:?}"
+            ));
         }
         origins.push(origin);
     }
@@ -212,29 +261,49 @@ pub fn hosts(text: &str) -> Result<Vec<String>, String> {
     let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let read = |name: &str| {
         let is_name = name.bytes().all(letters) && name.bytes().any(|byte| byte != b'.');
-        let invalid = || format!("allowed: names without port such as gateway.example.com; found {name:?}");
-        is_name.then(|| name.trim_end_matches('.').to_ascii_lowercase()).ok_or_else(invalid)
+        let invalid =
+            || format!("allowed: names without port such as gateway.example.com; found {name:?}");
+        is_name
+            .then(|| name.trim_end_matches('.').to_ascii_lowercase())
+            .ok_or_else(invalid)
     };
     entries(text).map(read).collect()
 }
 
 /// Parses comma-separated names of HTTP headers to lower case.
 pub(super) fn header_names(text: &str) -> Result<Vec<String>, String> {
-    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    let is_name = |name: &str| {
+        name.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    };
     let invalid = |name| format!("allowed: names of headers such as X-Member; found {name:?}");
-    entries(text).map(|name| is_name(name).then(|| name.to_ascii_lowercase()).ok_or_else(|| invalid(name))).collect()
+    entries(text)
+        .map(|name| {
+            is_name(name)
+                .then(|| name.to_ascii_lowercase())
+                .ok_or_else(|| invalid(name))
+        })
+        .collect()
 }
 
 /// Parses comma-separated domains to lower case.
 pub(super) fn domains(text: &str) -> Result<Vec<String>, String> {
-    let invalid = |name| format!("allowed: domains without port or wildcard such as apps.example.com; found {name:?}");
-    entries(text).map(|name| host::domain_name(name).ok_or_else(|| invalid(name))).collect()
+    let invalid = |name| {
+        format!(
+            "allowed: domains without port or wildcard such as apps.example.com; found {name:?}"
+        )
+    };
+    entries(text)
+        .map(|name| host::domain_name(name).ok_or_else(|| invalid(name)))
+        .collect()
 }
 
 /// Parses a Kubernetes namespace name (an RFC 1123 label).
 pub(super) fn namespace(text: &str) -> Result<String, String> {
     let is_label = matches!(text.len(), 1..=63)
-        && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+        && text
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
         && !text.starts_with('-')
         && !text.ends_with('-');
     if is_label {
@@ -288,7 +357,11 @@ mod tests {
             ("é.ééé", None),
             ("1.é1234", None),
         ] {
-            assert_eq!(duration(text, &range), millis.map(Duration::from_millis), "{text}");
+            assert_eq!(
+                duration(text, &range),
+                millis.map(Duration::from_millis),
+                "{text}"
+            );
         }
         assert_eq!(duration("2", &(0..=1999)), None);
         assert_eq!(show_seconds(1500), "1.500");
@@ -310,7 +383,13 @@ mod tests {
         ] {
             assert_eq!(bytes(text, &range), expected, "{text}");
         }
-        for (number, text) in [(0, "0"), (1, "1"), (65_536, "64KiB"), (1_536, "1536"), (1 << 34, "16GiB")] {
+        for (number, text) in [
+            (0, "0"),
+            (1, "1"),
+            (65_536, "64KiB"),
+            (1_536, "1536"),
+            (1 << 34, "16GiB"),
+        ] {
             assert_eq!(show_bytes(number), text);
         }
     }
@@ -324,30 +403,51 @@ mod tests {
         for text in ["", "5000,", "65536", "-1", "http"] {
             assert!(ports(text).is_err(), "{text}");
         }
-        let many = |count: usize| (1..=count).map(|port| port.to_string()).collect::<Vec<_>>().join(",");
+        let many = |count: usize| {
+            (1..=count)
+                .map(|port| port.to_string())
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         assert!(ports(&many(PORTS_MAX)).is_ok());
         assert!(ports(&many(PORTS_MAX + 1)).is_err());
     }
 
     #[test]
     fn lists_of_origins() {
-        assert_eq!(hosts("Gateway.Example.com, .corp"), Ok(vec!["gateway.example.com".into(), ".corp".into()]));
+        assert_eq!(
+            hosts("Gateway.Example.com, .corp"),
+            Ok(vec!["gateway.example.com".into(), ".corp".into()])
+        );
         for bad in ["a:80", "*", "http://a", ".", "a, b c"] {
             assert!(hosts(bad).is_err(), "{bad}");
         }
         assert_eq!(origins("*"), Ok(CorsOrigins::Any));
         assert_eq!(
             origins("https://App.example.com/, http://localhost:3000"),
-            Ok(CorsOrigins::Listed(vec!["https://app.example.com".into(), "http://localhost:3000".into()]))
+            Ok(CorsOrigins::Listed(vec![
+                "https://app.example.com".into(),
+                "http://localhost:3000".into()
+            ]))
         );
-        for text in ["app.example.com", "https://", "https://*.example.com", "https://a/b", "ftp://a", ","] {
+        for text in [
+            "app.example.com",
+            "https://",
+            "https://*.example.com",
+            "https://a/b",
+            "ftp://a",
+            ",",
+        ] {
             assert!(origins(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn lists_of_nodes() {
-        let node = |name: &str, address| PeerNode { name: name.to_owned(), address };
+        let node = |name: &str, address| PeerNode {
+            name: name.to_owned(),
+            address,
+        };
         let socket = |text: &str| Address::Socket(text.parse().expect("an address"));
         assert_eq!(
             nodes("a=127.0.0.1:1, b=[::1]:2,c=gateway-c.local:3"),
@@ -357,17 +457,38 @@ mod tests {
                 node("c", Address::Host("gateway-c.local".into(), 3)),
             ])
         );
-        for text in ["a", "=b:1", "a=b", "a=:1", "a=b:0", "a=b:x", "a=::1:1:2", "a=b:1,a=c:1", "a=b:1,c=b:1"] {
+        for text in [
+            "a",
+            "=b:1",
+            "a=b",
+            "a=:1",
+            "a=b:0",
+            "a=b:x",
+            "a=::1:1:2",
+            "a=b:1,a=c:1",
+            "a=b:1,c=b:1",
+        ] {
             assert!(nodes(text).is_err(), "{text}");
         }
-        let many = |count: usize| (1..=count).map(|n| format!("n{n}=h:{n}")).collect::<Vec<_>>().join(",");
+        let many = |count: usize| {
+            (1..=count)
+                .map(|n| format!("n{n}=h:{n}"))
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         assert!(nodes(&many(NODES_MAX)).is_ok());
         assert!(nodes(&many(NODES_MAX + 1)).is_err());
     }
 
     #[test]
     fn names_of_namespaces() {
-        for (text, expected) in [("default", true), ("a-1", true), ("-a", false), ("A", false), ("a.b", false)] {
+        for (text, expected) in [
+            ("default", true),
+            ("a-1", true),
+            ("-a", false),
+            ("A", false),
+            ("a.b", false),
+        ] {
             assert_eq!(namespace(text).is_ok(), expected, "{text}");
         }
         assert!(namespace(&"a".repeat(63)).is_ok());

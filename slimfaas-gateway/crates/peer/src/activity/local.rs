@@ -48,7 +48,13 @@ impl LocalActivity {
             if known.is_none_or(|known| known.activity != activity) {
                 changed = true;
                 idle = false;
-                self.functions.insert(function.id.clone(), VersionedActivity { activity, version: next });
+                self.functions.insert(
+                    function.id.clone(),
+                    VersionedActivity {
+                        activity,
+                        version: next,
+                    },
+                );
             } else if is_busy(&activity) {
                 idle = false;
             } else {
@@ -59,13 +65,22 @@ impl LocalActivity {
         if changed {
             self.version = next;
         }
-        ActivityScan { version: self.version, idle }
+        ActivityScan {
+            version: self.version,
+            idle,
+        }
     }
 
-    /// The functions that have changed after `since` (all without it), split into digests; at least one.
+    /// The functions that have changed after `since` (all without it), split into digests; at least
+    /// one.
     pub(super) fn parts(&self, since: Option<u64>) -> Vec<(Scope, Vec<FunctionActivity>)> {
         let is_new = |known: &&VersionedActivity| since.is_none_or(|since| known.version > since);
-        let functions: Vec<_> = self.functions.values().filter(is_new).map(|known| known.activity.clone()).collect();
+        let functions: Vec<_> = self
+            .functions
+            .values()
+            .filter(is_new)
+            .map(|known| known.activity.clone())
+            .collect();
         let mut parts: Vec<Vec<_>> = functions.chunks(FUNCTIONS_MAX).map(<[_]>::to_vec).collect();
         if parts.is_empty() {
             parts.push(Vec::new());
@@ -73,9 +88,16 @@ impl LocalActivity {
         let last = parts.len() - 1;
         let scope = |index| match since {
             Some(_) => Scope::Changes,
-            None => Scope::Everything { first: index == 0, last: index == last },
+            None => Scope::Everything {
+                first: index == 0,
+                last: index == last,
+            },
         };
-        parts.into_iter().enumerate().map(|(index, part)| (scope(index), part)).collect()
+        parts
+            .into_iter()
+            .enumerate()
+            .map(|(index, part)| (scope(index), part))
+            .collect()
     }
 }
 
@@ -119,29 +141,81 @@ mod tests {
 
     fn names(local: &LocalActivity, since: Option<u64>) -> Vec<String> {
         let parts = local.parts(since);
-        parts.iter().flat_map(|(_, part)| part.iter().map(|activity| activity.id.name.to_string())).collect()
+        parts
+            .iter()
+            .flat_map(|(_, part)| part.iter().map(|activity| activity.id.name.to_string()))
+            .collect()
     }
 
     #[test]
     fn reports_only_changed_functions_again() {
         let table = Table::new("demo");
-        ["a", "b"].into_iter().for_each(|name| table.put(report(name)));
-        let live = |name| Arc::clone(&table.view().function(&FunctionId::new("demo", name)).unwrap().live);
+        ["a", "b"]
+            .into_iter()
+            .for_each(|name| table.put(report(name)));
+        let live = |name| {
+            Arc::clone(
+                &table
+                    .view()
+                    .function(&FunctionId::new("demo", name))
+                    .unwrap()
+                    .live,
+            )
+        };
         let mut local = LocalActivity::default();
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 0, idle: true });
-        assert_eq!(local.parts(None), [(Scope::Everything { first: true, last: true }, Vec::new())]);
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 0,
+                idle: true
+            }
+        );
+        assert_eq!(
+            local.parts(None),
+            [(
+                Scope::Everything {
+                    first: true,
+                    last: true
+                },
+                Vec::new()
+            )]
+        );
 
         live("a").note_call(Tick(5));
         live("a").in_flight.store(1, Ordering::Relaxed);
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 1, idle: false });
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 1, idle: false });
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 1,
+                idle: false
+            }
+        );
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 1,
+                idle: false
+            }
+        );
         assert_eq!(names(&local, Some(0)), ["a"]);
         assert_eq!(names(&local, Some(1)), [""; 0]);
 
         live("a").in_flight.store(0, Ordering::Relaxed);
         live("b").note_call(Tick(6));
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 2, idle: false });
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 2, idle: true });
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 2,
+                idle: false
+            }
+        );
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 2,
+                idle: true
+            }
+        );
         assert_eq!(
             (names(&local, Some(1)), names(&local, None)),
             (vec!["a".into(), "b".into()], vec!["a".into(), "b".into()])
@@ -150,26 +224,61 @@ mod tests {
         live("b").set_remote(3, 3);
         assert_eq!(
             local.scan(&table.view()),
-            ActivityScan { version: 2, idle: true },
+            ActivityScan {
+                version: 2,
+                idle: true
+            },
             "activity of peers is not reported"
         );
 
         table.remove(&FunctionId::new("demo", "a"));
-        assert_eq!(local.scan(&table.view()), ActivityScan { version: 2, idle: true });
+        assert_eq!(
+            local.scan(&table.view()),
+            ActivityScan {
+                version: 2,
+                idle: true
+            }
+        );
         assert_eq!(names(&local, None), ["b"]);
     }
 
     #[test]
     fn splits_many_functions_into_several_digests() {
         let table = Table::new("demo");
-        table.update((0..FUNCTIONS_MAX + 1).map(|n| report(&format!("f{n:05}"))).collect(), &[]);
-        table.view().functions().iter().for_each(|function| function.live.note_call(Tick(1)));
+        table.update(
+            (0..FUNCTIONS_MAX + 1)
+                .map(|n| report(&format!("f{n:05}")))
+                .collect(),
+            &[],
+        );
+        table
+            .view()
+            .functions()
+            .iter()
+            .for_each(|function| function.live.note_call(Tick(1)));
         let mut local = LocalActivity::default();
         local.scan(&table.view());
-        let scopes: Vec<_> = local.parts(None).iter().map(|(scope, part)| (*scope, part.len())).collect();
+        let scopes: Vec<_> = local
+            .parts(None)
+            .iter()
+            .map(|(scope, part)| (*scope, part.len()))
+            .collect();
         let everything = |first, last| Scope::Everything { first, last };
-        assert_eq!(scopes, [(everything(true, false), FUNCTIONS_MAX), (everything(false, true), 1)]);
-        let scopes: Vec<_> = local.parts(Some(0)).iter().map(|(scope, part)| (*scope, part.len())).collect();
-        assert_eq!(scopes, [(Scope::Changes, FUNCTIONS_MAX), (Scope::Changes, 1)]);
+        assert_eq!(
+            scopes,
+            [
+                (everything(true, false), FUNCTIONS_MAX),
+                (everything(false, true), 1)
+            ]
+        );
+        let scopes: Vec<_> = local
+            .parts(Some(0))
+            .iter()
+            .map(|(scope, part)| (*scope, part.len()))
+            .collect();
+        assert_eq!(
+            scopes,
+            [(Scope::Changes, FUNCTIONS_MAX), (Scope::Changes, 1)]
+        );
     }
 }

@@ -12,14 +12,15 @@ use slimfaas_runtime::clock::{Instant, Tick};
 
 use crate::digest::{Digest, FunctionActivity, Scope};
 
-/// Time without a digest after which a peer is silent: the interval of full reports, and a second for a retry.
+/// Time without a digest after which a peer is silent: the interval of full reports, and a second
+/// for a retry.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// Maximum time from a peer's start to its first digest, with a margin for busy machines.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
 
-/// The reports of a peer that is neither ready nor sends digests expire: in a crash loop the pod remains, and its last
-/// report must not keep functions awake.
+/// The reports of a peer that is neither ready nor sends digests expire: in a crash loop the pod
+/// remains, and its last report must not keep functions awake.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum number of functions in one peer's reports; more than any gateway serves.
@@ -89,9 +90,19 @@ impl RemoteActivity {
             };
             let known = known.unwrap_or_else(new);
             let reachable = (peer.address != NOWHERE).then(|| known.reachable.unwrap_or(now));
-            self.0.insert(Arc::clone(&peer.name), RemotePeer { ready: peer.ready, reachable, ..known });
+            self.0.insert(
+                Arc::clone(&peer.name),
+                RemotePeer {
+                    ready: peer.ready,
+                    reachable,
+                    ..known
+                },
+            );
         }
-        former.into_values().flat_map(|peer| peer.functions.into_keys()).collect()
+        former
+            .into_values()
+            .flat_map(|peer| peer.functions.into_keys())
+            .collect()
     }
 
     /// Merges a digest; returns the functions that it concerns.
@@ -115,11 +126,15 @@ impl RemoteActivity {
             Scope::Everything { first, last } => (first, last),
         };
         if first {
-            peer.functions.values_mut().for_each(|function| function.marked = false);
+            peer.functions
+                .values_mut()
+                .for_each(|function| function.marked = false);
         }
         let mut changed = BTreeSet::new();
         for reported in digest.functions {
-            if peer.functions.len() >= FUNCTIONS_PER_PEER_MAX && !peer.functions.contains_key(&reported.id) {
+            if peer.functions.len() >= FUNCTIONS_PER_PEER_MAX
+                && !peer.functions.contains_key(&reported.id)
+            {
                 return Err(DigestRejected::TooMany);
             }
             changed.insert(reported.id.clone());
@@ -138,7 +153,11 @@ impl RemoteActivity {
     }
 
     pub(super) fn sum(&self, id: &FunctionId) -> ActivitySum {
-        let mut sum = ActivitySum { called: Tick::NEVER, in_flight: 0, waiting: 0 };
+        let mut sum = ActivitySum {
+            called: Tick::NEVER,
+            in_flight: 0,
+            waiting: 0,
+        };
         for function in self.0.values().filter_map(|peer| peer.functions.get(id)) {
             sum.called = sum.called.max(function.called);
             sum.in_flight = sum.in_flight.saturating_add(function.reported.in_flight);
@@ -150,7 +169,11 @@ impl RemoteActivity {
     /// Takes the work that peers have reported for the function since the last call.
     pub(super) fn take_work(&mut self, id: &FunctionId) -> Work {
         let mut sum = Work::default();
-        for function in self.0.values_mut().filter_map(|peer| peer.functions.get_mut(id)) {
+        for function in self
+            .0
+            .values_mut()
+            .filter_map(|peer| peer.functions.get_mut(id))
+        {
             let new = std::mem::take(&mut function.new_work);
             sum.ended += new.ended;
             sum.busy_millis += new.busy_millis;
@@ -160,27 +183,40 @@ impl RemoteActivity {
 
     /// Drops the reports of lost peers; returns their functions.
     pub(super) fn forget_lost(&mut self, now: Instant) -> BTreeSet<FunctionId> {
-        let lost = self.0.values_mut().filter(|peer| !peer.ready && now >= peer.last_digest + LOST_AFTER);
-        lost.flat_map(|peer| std::mem::take(&mut peer.functions).into_keys()).collect()
+        let lost = self
+            .0
+            .values_mut()
+            .filter(|peer| !peer.ready && now >= peer.last_digest + LOST_AFTER);
+        lost.flat_map(|peer| std::mem::take(&mut peer.functions).into_keys())
+            .collect()
     }
 
     /// Returns the time since a peer's last digest; zero within the usual time between two digests.
     pub(super) fn silence(&self, peer: &str, now: Instant) -> Option<Duration> {
         let silence = now.saturating_duration_since(self.0.get(peer)?.last_digest);
-        Some(if silence > SILENCE_MAX { silence } else { Duration::ZERO })
+        Some(if silence > SILENCE_MAX {
+            silence
+        } else {
+            Duration::ZERO
+        })
     }
 
     /// Ready peers whose activity is unknown.
     pub(super) fn silent(&self, now: Instant) -> Vec<Arc<str>> {
-        let silent =
-            self.0.iter().filter(|(_, peer)| peer.ready && (!peer.complete || now > peer.last_digest + SILENCE_MAX));
+        let silent = self.0.iter().filter(|(_, peer)| {
+            peer.ready && (!peer.complete || now > peer.last_digest + SILENCE_MAX)
+        });
         silent.map(|(name, _)| Arc::clone(name)).collect()
     }
 
-    /// Running peers that have sent nothing since their start: there is no route to them, or no common key. A peer that
-    /// has become silent is not among them, since it belongs to the same cluster.
+    /// Running peers that have sent nothing since their start: there is no route to them, or no
+    /// common key. A peer that has become silent is not among them, since it belongs to the same
+    /// cluster.
     pub(super) fn unreached(&self, now: Instant) -> Vec<Arc<str>> {
-        let unreached = self.0.iter().filter(|(_, peer)| peer.unreached_at().is_some_and(|at| now >= at));
+        let unreached = self
+            .0
+            .iter()
+            .filter(|(_, peer)| peer.unreached_at().is_some_and(|at| now >= at));
         unreached.map(|(name, _)| Arc::clone(name)).collect()
     }
 
@@ -191,7 +227,10 @@ impl RemoteActivity {
             false => peer.last_digest + LOST_AFTER,
         });
         let unreached = self.0.values().filter_map(RemotePeer::unreached_at);
-        changes.chain(unreached).filter(|change| *change > now).min()
+        changes
+            .chain(unreached)
+            .filter(|change| *change > now)
+            .min()
     }
 }
 
@@ -209,16 +248,33 @@ impl RemotePeer {
             _ => before(Tick::of(now), reported.called.until(reported_at)),
         };
         // Work from before a peer's first full report is not new.
-        let before = self.functions.get(&reported.id).map(|known| known.reported.work);
-        let before = before.or(self.complete.then(Work::default)).unwrap_or(reported.work);
+        let before = self
+            .functions
+            .get(&reported.id)
+            .map(|known| known.reported.work);
+        let before = before
+            .or(self.complete.then(Work::default))
+            .unwrap_or(reported.work);
         let new_work = reported.work.since(before);
-        self.functions.insert(reported.id.clone(), RemoteFunction { reported, called, marked: true, new_work });
+        self.functions.insert(
+            reported.id.clone(),
+            RemoteFunction {
+                reported,
+                called,
+                marked: true,
+                new_work,
+            },
+        );
     }
 }
 
 /// Subtracts `age` from `tick`; never returns [`Tick::NEVER`].
 fn before(tick: Tick, age: Duration) -> Tick {
-    Tick(tick.0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)).max(1))
+    Tick(
+        tick.0
+            .saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+            .max(1),
+    )
 }
 
 #[cfg(test)]
@@ -229,7 +285,13 @@ mod tests {
 
     fn peers(list: &[(&str, bool)]) -> Vec<Peer> {
         let address = ([127, 0, 0, 1], 3262).into();
-        list.iter().map(|(name, ready)| Peer { name: (*name).into(), address, ready: *ready }).collect()
+        list.iter()
+            .map(|(name, ready)| Peer {
+                name: (*name).into(),
+                address,
+                ready: *ready,
+            })
+            .collect()
     }
 
     fn id(name: &str) -> FunctionId {
@@ -243,14 +305,32 @@ mod tests {
             called: Tick(9_000),
             in_flight: *in_flight,
             waiting: 0,
-            work: Work { ended: sequence * 10, busy_millis: sequence * 100 },
+            work: Work {
+                ended: sequence * 10,
+                busy_millis: sequence * 100,
+            },
         };
-        Digest { run, sequence, now: Tick(10_000), scope, functions: functions.iter().map(reported).collect() }
+        Digest {
+            run,
+            sequence,
+            now: Tick(10_000),
+            scope,
+            functions: functions.iter().map(reported).collect(),
+        }
     }
 
-    const WHOLE: Scope = Scope::Everything { first: true, last: true };
-    const FIRST: Scope = Scope::Everything { first: true, last: false };
-    const LAST: Scope = Scope::Everything { first: false, last: true };
+    const WHOLE: Scope = Scope::Everything {
+        first: true,
+        last: true,
+    };
+    const FIRST: Scope = Scope::Everything {
+        first: true,
+        last: false,
+    };
+    const LAST: Scope = Scope::Everything {
+        first: false,
+        last: true,
+    };
 
     fn ids(names: &[&str]) -> BTreeSet<FunctionId> {
         names.iter().map(|name| id(name)).collect()
@@ -266,15 +346,48 @@ mod tests {
     fn sums_activity_of_all_members() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true), ("b", true)]), now);
-        assert_eq!(remote.accept("a", digest(1, 1, WHOLE, &[("f", 2), ("g", 1)]), now), Ok(ids(&["f", "g"])));
+        assert_eq!(
+            remote.accept("a", digest(1, 1, WHOLE, &[("f", 2), ("g", 1)]), now),
+            Ok(ids(&["f", "g"]))
+        );
         let later = now + Duration::from_millis(400);
-        assert_eq!(remote.accept("b", digest(5, 1, WHOLE, &[("f", 3)]), later), Ok(ids(&["f"])));
+        assert_eq!(
+            remote.accept("b", digest(5, 1, WHOLE, &[("f", 3)]), later),
+            Ok(ids(&["f"]))
+        );
         let called = Tick(Tick::of(later).0 - 1000);
-        assert_eq!(remote.sum(&id("f")), ActivitySum { called, in_flight: 5, waiting: 0 });
-        assert_eq!(remote.follow(&peers(&[("b", true)]), later), ids(&["f", "g"]));
-        assert_eq!(remote.sum(&id("f")), ActivitySum { called, in_flight: 3, waiting: 0 });
-        assert_eq!(remote.sum(&id("g")), ActivitySum { called: Tick::NEVER, in_flight: 0, waiting: 0 });
-        assert_eq!(remote.accept("a", digest(1, 2, WHOLE, &[]), later), Err(DigestRejected::UnknownPeer));
+        assert_eq!(
+            remote.sum(&id("f")),
+            ActivitySum {
+                called,
+                in_flight: 5,
+                waiting: 0
+            }
+        );
+        assert_eq!(
+            remote.follow(&peers(&[("b", true)]), later),
+            ids(&["f", "g"])
+        );
+        assert_eq!(
+            remote.sum(&id("f")),
+            ActivitySum {
+                called,
+                in_flight: 3,
+                waiting: 0
+            }
+        );
+        assert_eq!(
+            remote.sum(&id("g")),
+            ActivitySum {
+                called: Tick::NEVER,
+                in_flight: 0,
+                waiting: 0
+            }
+        );
+        assert_eq!(
+            remote.accept("a", digest(1, 2, WHOLE, &[]), later),
+            Err(DigestRejected::UnknownPeer)
+        );
     }
 
     #[test]
@@ -282,7 +395,10 @@ mod tests {
         let (mut remote, now) = (RemoteActivity::default(), clock::now());
         remote.follow(&peers(&[("a", true)]), now);
         let hours = Duration::from_secs(5 * 3600);
-        let old = Digest { now: Tick(9_000) + hours, ..digest(1, 1, WHOLE, &[("f", 1)]) };
+        let old = Digest {
+            now: Tick(9_000) + hours,
+            ..digest(1, 1, WHOLE, &[("f", 1)])
+        };
         remote.accept("a", old, now).unwrap();
         assert_eq!(remote.sum(&id("f")).called.until(Tick::of(now)), hours);
     }
@@ -295,10 +411,18 @@ mod tests {
             remote.accept(from, digest, now).unwrap();
             remote.take_work(&id("f")).ended
         };
-        assert_eq!(ended("a", digest(1, 7, WHOLE, &[("f", 1)])), 0, "it did that before this gateway knew it");
+        assert_eq!(
+            ended("a", digest(1, 7, WHOLE, &[("f", 1)])),
+            0,
+            "it did that before this gateway knew it"
+        );
         assert_eq!(ended("a", digest(1, 9, Scope::Changes, &[("f", 1)])), 20);
         assert_eq!(ended("b", digest(1, 1, WHOLE, &[])), 0);
-        assert_eq!(ended("b", digest(1, 2, Scope::Changes, &[("f", 1)])), 20, "its first call");
+        assert_eq!(
+            ended("b", digest(1, 2, Scope::Changes, &[("f", 1)])),
+            20,
+            "its first call"
+        );
         assert_eq!(ended("a", digest(2, 1, WHOLE, &[("f", 1)])), 0, "restarted");
         assert_eq!(ended("a", digest(2, 2, Scope::Changes, &[("f", 1)])), 10);
     }
@@ -307,30 +431,59 @@ mod tests {
     fn keeps_the_time_of_the_first_report_of_a_call() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true)]), now);
-        remote.accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now).unwrap();
+        remote
+            .accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now)
+            .unwrap();
         let called = remote.sum(&id("f")).called;
         // The same call, in a later and delayed report.
-        let again = Digest { now: Tick(15_000), ..digest(1, 2, WHOLE, &[("f", 0)]) };
-        remote.accept("a", again, now + Duration::from_millis(5_900)).unwrap();
-        assert_eq!(remote.sum(&id("f")), ActivitySum { called, in_flight: 0, waiting: 0 });
+        let again = Digest {
+            now: Tick(15_000),
+            ..digest(1, 2, WHOLE, &[("f", 0)])
+        };
+        remote
+            .accept("a", again, now + Duration::from_millis(5_900))
+            .unwrap();
+        assert_eq!(
+            remote.sum(&id("f")),
+            ActivitySum {
+                called,
+                in_flight: 0,
+                waiting: 0
+            }
+        );
     }
 
     #[test]
     fn full_report_removes_functions_that_it_lacks() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true)]), now);
-        let in_flight = |remote: &RemoteActivity| ["f", "g", "h"].map(|name| remote.sum(&id(name)).in_flight);
-        remote.accept("a", digest(1, 1, WHOLE, &[("f", 1), ("g", 1)]), now).unwrap();
-        remote.accept("a", digest(1, 2, Scope::Changes, &[("h", 1)]), now).unwrap();
+        let in_flight =
+            |remote: &RemoteActivity| ["f", "g", "h"].map(|name| remote.sum(&id(name)).in_flight);
+        remote
+            .accept("a", digest(1, 1, WHOLE, &[("f", 1), ("g", 1)]), now)
+            .unwrap();
+        remote
+            .accept("a", digest(1, 2, Scope::Changes, &[("h", 1)]), now)
+            .unwrap();
         assert_eq!(in_flight(&remote), [1, 1, 1]);
         // An incomplete full report has no effect on the next one.
-        remote.accept("a", digest(1, 3, FIRST, &[("g", 2)]), now).unwrap();
+        remote
+            .accept("a", digest(1, 3, FIRST, &[("g", 2)]), now)
+            .unwrap();
         assert_eq!(in_flight(&remote), [1, 2, 1]);
-        remote.accept("a", digest(1, 4, FIRST, &[("f", 4)]), now).unwrap();
-        assert_eq!(remote.accept("a", digest(1, 5, LAST, &[("h", 5)]), now), Ok(ids(&["g", "h"])));
+        remote
+            .accept("a", digest(1, 4, FIRST, &[("f", 4)]), now)
+            .unwrap();
+        assert_eq!(
+            remote.accept("a", digest(1, 5, LAST, &[("h", 5)]), now),
+            Ok(ids(&["g", "h"]))
+        );
         assert_eq!(in_flight(&remote), [4, 0, 5]);
         // The peer restarts.
-        assert_eq!(remote.accept("a", digest(2, 1, WHOLE, &[]), now), Ok(ids(&["f", "h"])));
+        assert_eq!(
+            remote.accept("a", digest(2, 1, WHOLE, &[]), now),
+            Ok(ids(&["f", "h"]))
+        );
         assert_eq!(in_flight(&remote), [0, 0, 0]);
     }
 
@@ -338,9 +491,14 @@ mod tests {
     fn rejects_outdated_digests() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true)]), now);
-        remote.accept("a", digest(1, 7, WHOLE, &[("f", 1)]), now).unwrap();
+        remote
+            .accept("a", digest(1, 7, WHOLE, &[("f", 1)]), now)
+            .unwrap();
         for sequence in [7, 6] {
-            assert_eq!(remote.accept("a", digest(1, sequence, WHOLE, &[]), now), Err(DigestRejected::Outdated));
+            assert_eq!(
+                remote.accept("a", digest(1, sequence, WHOLE, &[]), now),
+                Err(DigestRejected::Outdated)
+            );
         }
         assert_eq!(remote.sum(&id("f")).in_flight, 1);
     }
@@ -348,18 +506,39 @@ mod tests {
     #[test]
     fn ready_peer_is_silent_without_a_recent_full_report() {
         let (mut remote, now) = (RemoteActivity::default(), start());
-        let silent = |remote: &RemoteActivity, after: u64| remote.silent(now + Duration::from_millis(after)).len();
+        let silent = |remote: &RemoteActivity, after: u64| {
+            remote.silent(now + Duration::from_millis(after)).len()
+        };
         remote.follow(&peers(&[("a", true), ("b", false)]), now);
         assert_eq!(silent(&remote, 0), 1);
         remote.accept("a", digest(1, 1, FIRST, &[]), now).unwrap();
         assert_eq!(silent(&remote, 0), 1);
         remote.accept("a", digest(1, 2, LAST, &[]), now).unwrap();
-        assert_eq!((silent(&remote, 0), silent(&remote, 6_000), silent(&remote, 6_001)), (0, 0, 1));
-        let silence = |after| remote.silence("a", now + Duration::from_secs(after)).map(|silence| silence.as_secs());
-        assert_eq!((silence(5), silence(9), remote.silence("c", now)), (Some(0), Some(9), None));
-        assert_eq!(remote.next_change(now), Some(now + Duration::from_millis(6_001)));
+        assert_eq!(
+            (
+                silent(&remote, 0),
+                silent(&remote, 6_000),
+                silent(&remote, 6_001)
+            ),
+            (0, 0, 1)
+        );
+        let silence = |after| {
+            remote
+                .silence("a", now + Duration::from_secs(after))
+                .map(|silence| silence.as_secs())
+        };
+        assert_eq!(
+            (silence(5), silence(9), remote.silence("c", now)),
+            (Some(0), Some(9), None)
+        );
+        assert_eq!(
+            remote.next_change(now),
+            Some(now + Duration::from_millis(6_001))
+        );
         let later = now + Duration::from_millis(5_000);
-        remote.accept("a", digest(1, 3, Scope::Changes, &[]), later).unwrap();
+        remote
+            .accept("a", digest(1, 3, Scope::Changes, &[]), later)
+            .unwrap();
         assert_eq!((silent(&remote, 11_000), silent(&remote, 11_001)), (0, 1));
         // A restarted peer has to send a full report again.
         remote.accept("a", digest(2, 1, FIRST, &[]), later).unwrap();
@@ -370,30 +549,62 @@ mod tests {
     fn forgets_reports_of_lost_peers_only() {
         let (mut remote, now) = (RemoteActivity::default(), start());
         remote.follow(&peers(&[("a", true), ("b", false)]), now);
-        remote.accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now).unwrap();
-        remote.accept("b", digest(1, 1, WHOLE, &[("g", 1)]), now).unwrap();
-        assert_eq!(remote.forget_lost(now + Duration::from_millis(59_999)), ids(&[]));
-        assert_eq!(remote.forget_lost(now + Duration::from_secs(60)), ids(&["g"]));
-        assert_eq!((remote.sum(&id("f")).in_flight, remote.sum(&id("g")).in_flight), (1, 0));
+        remote
+            .accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now)
+            .unwrap();
+        remote
+            .accept("b", digest(1, 1, WHOLE, &[("g", 1)]), now)
+            .unwrap();
+        assert_eq!(
+            remote.forget_lost(now + Duration::from_millis(59_999)),
+            ids(&[])
+        );
+        assert_eq!(
+            remote.forget_lost(now + Duration::from_secs(60)),
+            ids(&["g"])
+        );
+        assert_eq!(
+            (
+                remote.sum(&id("f")).in_flight,
+                remote.sum(&id("g")).in_flight
+            ),
+            (1, 0)
+        );
     }
 
     #[test]
     fn peer_without_digest_since_its_start_is_unreached() {
         let (mut remote, now) = (RemoteActivity::default(), start());
-        let peer = |address| [Peer { name: "a".into(), address, ready: false }];
+        let peer = |address| {
+            [Peer {
+                name: "a".into(),
+                address,
+                ready: false,
+            }]
+        };
         let somewhere = ([127, 0, 0, 1], 3262).into();
         remote.follow(&peer(NOWHERE), now);
         let started = now + Duration::from_secs(60);
         assert!(remote.unreached(started).is_empty(), "no address yet");
         remote.follow(&peer(somewhere), started);
         assert!(remote.unreached(started).is_empty(), "just started");
-        assert_eq!(remote.next_change(started + Duration::from_secs(1)), Some(started + UNREACHED_AFTER));
+        assert_eq!(
+            remote.next_change(started + Duration::from_secs(1)),
+            Some(started + UNREACHED_AFTER)
+        );
         let late = started + UNREACHED_AFTER;
         assert_eq!(remote.unreached(late), ["a".into()]);
         remote.accept("a", digest(1, 1, WHOLE, &[]), late).unwrap();
-        assert!(remote.unreached(late + UNREACHED_AFTER * 2).is_empty(), "sent a digest");
+        assert!(
+            remote.unreached(late + UNREACHED_AFTER * 2).is_empty(),
+            "sent a digest"
+        );
         remote.follow(&peer(NOWHERE), late);
         remote.follow(&peer(somewhere), late + UNREACHED_AFTER);
-        assert_eq!(remote.unreached(late + UNREACHED_AFTER * 2), ["a".into()], "started again");
+        assert_eq!(
+            remote.unreached(late + UNREACHED_AFTER * 2),
+            ["a".into()],
+            "started again"
+        );
     }
 }

@@ -15,7 +15,14 @@ use crate::fixture::{Echo, KEY, Running, bind, echo, run, soon, until};
 use crate::paused::without_timers;
 
 async fn call(from: &Running, to: &Running) -> Result<Bytes, CallError> {
-    from.client.call(to.address, CallKind::Raft, Bytes::from_static(b"hello"), soon()).await
+    from.client
+        .call(
+            to.address,
+            CallKind::Raft,
+            Bytes::from_static(b"hello"),
+            soon(),
+        )
+        .await
 }
 
 #[tokio::test]
@@ -23,10 +30,23 @@ async fn rejects_another_key_in_both_directions() {
     let (one, other) = (echo("one", KEY), echo("other", &format!("{KEY}!")));
     for (from, to) in [(&one, &other), (&other, &one)] {
         let refused = call(from, to).await;
-        let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else { panic!("{refused:?}") };
-        assert_eq!(&*why, "the peer does not accept this gateway's key; check that both have the same key file");
-        assert_eq!(from.stats.handshakes_failed_outgoing.load(Ordering::Relaxed), 1);
-        assert_eq!(to.stats.handshakes_failed_incoming.load(Ordering::Relaxed), 1);
+        let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else {
+            panic!("{refused:?}")
+        };
+        assert_eq!(
+            &*why,
+            "the peer does not accept this gateway's key; check that both have the same key file"
+        );
+        assert_eq!(
+            from.stats
+                .handshakes_failed_outgoing
+                .load(Ordering::Relaxed),
+            1
+        );
+        assert_eq!(
+            to.stats.handshakes_failed_incoming.load(Ordering::Relaxed),
+            1
+        );
         assert_eq!(to.stats.served[1].load(Ordering::Relaxed), 0);
     }
 }
@@ -37,20 +57,37 @@ async fn answer(to: &Running, bytes: &[u8]) -> Vec<u8> {
     stream.write_all(bytes).await.expect("writes");
     let mut answer = Vec::new();
     // The connection may be reset.
-    tokio::time::timeout_at(soon(), stream.read_to_end(&mut answer)).await.expect("the peer closes").ok();
+    tokio::time::timeout_at(soon(), stream.read_to_end(&mut answer))
+        .await
+        .expect("the peer closes")
+        .ok();
     answer
 }
 
 #[tokio::test]
 async fn unauthenticated_connections_get_no_reply_and_are_closed() {
     let gateway = echo("node", KEY);
-    for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0, 48], &[0, 1, 0], &[0; 400], b"", &[0xff, 0xff, 1]] {
+    for bytes in [
+        &b"GET / HTTP/1.1\r\n\r\n"[..],
+        &[0, 48],
+        &[0, 1, 0],
+        &[0; 400],
+        b"",
+        &[0xff, 0xff, 1],
+    ] {
         assert_eq!(answer(&gateway, bytes).await, b"", "{bytes:?}");
     }
-    // A complete first message, made without the key, is rejected without waiting for the handshake timeout.
-    assert_eq!(without_timers(answer(&gateway, &[&[0, 60][..], &[9; 60]].concat())).await, b"");
+    // A complete first message, made without the key, is rejected without waiting for the handshake
+    // timeout.
+    assert_eq!(
+        without_timers(answer(&gateway, &[&[0, 60][..], &[9; 60]].concat())).await,
+        b""
+    );
     let other = echo("other", KEY);
-    assert_eq!(call(&other, &gateway).await, Ok(Bytes::from_static(b"hello")));
+    assert_eq!(
+        call(&other, &gateway).await,
+        Ok(Bytes::from_static(b"hello"))
+    );
 }
 
 #[tokio::test]
@@ -62,11 +99,17 @@ async fn unauthenticated_connections_cannot_keep_peers_out() {
             held.push(TcpStream::connect(one.address).await.expect("connects"));
         }
         assert_eq!(call(&other, &one).await, Ok(Bytes::from_static(b"hello")));
-        assert!(one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) >= 68, "the oldest are evicted");
+        assert!(
+            one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) >= 68,
+            "the oldest are evicted"
+        );
     })
     .await;
     // The rest is closed by the timeout.
-    until("all are closed", || one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 100).await;
+    until("all are closed", || {
+        one.stats.handshakes_failed_incoming.load(Ordering::Relaxed) == 100
+    })
+    .await;
 }
 
 /// Reload interval of the key file; shorter than in production.
@@ -78,11 +121,16 @@ fn from_file(name: &str, file: &std::path::Path) -> Running {
     run(gateway)
 }
 
-/// Calls in both directions for several reload periods. The reloads run on this thread, so they cannot lag behind.
+/// Calls in both directions for several reload periods. The reloads run on this thread, so they
+/// cannot lag behind.
 async fn check_calls_across_a_reload(one: &Running, two: &Running, step: &str) {
     for _ in 0..20 {
         for (from, to) in [(one, two), (two, one)] {
-            assert_eq!(call(from, to).await, Ok(Bytes::from_static(b"hello")), "{step}");
+            assert_eq!(
+                call(from, to).await,
+                Ok(Bytes::from_static(b"hello")),
+                "{step}"
+            );
         }
         tokio::time::sleep(RELOAD_PERIOD / 5).await;
     }
@@ -98,7 +146,9 @@ async fn rotates_keys_without_downtime() {
     let [one, two] = [from_file("one", &files[0]), from_file("two", &files[1])];
     for (from, to) in [(&one, &two), (&two, &one)] {
         assert!(
-            call(from, to).await.is_err_and(|error| matches!(error, CallError::NotDone(_))),
+            call(from, to)
+                .await
+                .is_err_and(|error| matches!(error, CallError::NotDone(_))),
             "one of them has no key yet"
         );
     }
@@ -118,7 +168,11 @@ async fn rotates_keys_without_downtime() {
         check_calls_across_a_reload(&one, &two, &format!("file {file} is {text}")).await;
     }
     let late = echo("late", &old);
-    assert!(call(&late, &one).await.is_err_and(|error| matches!(error, CallError::NotDone(_))));
+    assert!(
+        call(&late, &one)
+            .await
+            .is_err_and(|error| matches!(error, CallError::NotDone(_)))
+    );
     // An invalid file does not replace the last keys.
     std::fs::write(&files[0], "short").unwrap();
     check_calls_across_a_reload(&one, &two, "file 0 is invalid").await;

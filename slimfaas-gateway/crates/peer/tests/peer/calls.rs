@@ -24,13 +24,23 @@ async fn transfers_requests_and_replies_of_any_size() {
     for size in [0, 1, 15_999, 16_000, 16_001, 65_519, 1 << 20] {
         let mut request = vec![1; size];
         request.extend_from_slice(&64_u32.to_be_bytes());
-        let reply = one.client.call(other.address, CallKind::Raft, request.into(), soon()).await;
+        let reply = one
+            .client
+            .call(other.address, CallKind::Raft, request.into(), soon())
+            .await;
         assert_eq!(reply, Ok(Bytes::from(vec![7; 64])), "{size}");
         let request = Bytes::copy_from_slice(&(size as u32).to_be_bytes());
-        let reply = one.client.call(other.address, CallKind::BodyRead, request, soon()).await;
+        let reply = one
+            .client
+            .call(other.address, CallKind::BodyRead, request, soon())
+            .await;
         assert_eq!(reply, Ok(Bytes::from(vec![7; size])), "{size}");
     }
-    assert_eq!(one.stats.outgoing.load(Ordering::Relaxed), 2, "one is for bulk transfers");
+    assert_eq!(
+        one.stats.outgoing.load(Ordering::Relaxed),
+        2,
+        "one is for bulk transfers"
+    );
     assert_eq!(other.stats.incoming.load(Ordering::Relaxed), 2);
 }
 
@@ -39,14 +49,20 @@ async fn short_calls_overtake_bulk_transfers() {
     let (one, other) = (echo("one", KEY), bind("other", fixed(KEY)));
     other.register(CallKind::Raft, Arc::new(Size));
     let other = run(other);
-    let call = |bytes| one.client.call(other.address, CallKind::Raft, vec![0; bytes].into(), soon());
+    let call = |bytes| {
+        one.client
+            .call(other.address, CallKind::Raft, vec![0; bytes].into(), soon())
+    };
     let received = || other.stats.bytes_received.load(Ordering::Relaxed);
     let bulk_bytes = CallKind::Raft.limits().request;
     // Both peers run on this thread, so the transfer makes no progress while the test is preempted.
     let short = async {
         yield_until(|| received() > 100_000).await;
         assert_eq!(call(100).await, Ok(Bytes::new()));
-        assert!(received() < bulk_bytes as u64, "the short call waited for the whole transfer");
+        assert!(
+            received() < bulk_bytes as u64,
+            "the short call waited for the whole transfer"
+        );
     };
     let (bulk, ()) = without_timers(futures::future::join(call(bulk_bytes), short)).await;
     assert_eq!(bulk, Ok(Bytes::new()));
@@ -59,16 +75,29 @@ async fn limits_payloads_in_both_directions() {
     other.register(CallKind::BodyRead, Arc::new(Size));
     let other = run(other);
     let limits = CallKind::Raft.limits();
-    let call = |kind, request: Vec<u8>| one.client.call(other.address, kind, request.into(), soon());
-    assert_eq!(call(CallKind::Raft, vec![0; limits.request]).await, Ok(Bytes::new()));
+    let call =
+        |kind, request: Vec<u8>| one.client.call(other.address, kind, request.into(), soon());
+    assert_eq!(
+        call(CallKind::Raft, vec![0; limits.request]).await,
+        Ok(Bytes::new())
+    );
     let refused = call(CallKind::Raft, vec![0; limits.request + 1]).await;
     assert_eq!(refused, Err(CallError::NotDone(NotDone::TooLarge)));
     let limit = u32::try_from(CallKind::BodyRead.limits().reply).unwrap();
     let reply = call(CallKind::BodyRead, limit.to_be_bytes().to_vec()).await;
     assert_eq!(reply.map(|reply| reply.len()), Ok(limit as usize));
     let failed = call(CallKind::BodyRead, (limit + 1).to_be_bytes().to_vec()).await;
-    assert_eq!(failed, Err(CallError::Failed(ServiceError("the reply is larger than its kind allows".to_owned()))));
-    assert_eq!(one.stats.outgoing.load(Ordering::Relaxed), 1, "the connection stays open");
+    assert_eq!(
+        failed,
+        Err(CallError::Failed(ServiceError(
+            "the reply is larger than its kind allows".to_owned()
+        )))
+    );
+    assert_eq!(
+        one.stats.outgoing.load(Ordering::Relaxed),
+        1,
+        "the connection stays open"
+    );
 }
 
 /// Fails, panics or never answers, depending on the request.
@@ -103,28 +132,52 @@ impl PeerService for Faulty {
 
 #[tokio::test]
 async fn distinguishes_errors_from_unknown_outcomes() {
-    let faulty = Arc::new(Faulty { seen: AtomicU32::new(0), dropped: Arc::default() });
+    let faulty = Arc::new(Faulty {
+        seen: AtomicU32::new(0),
+        dropped: Arc::default(),
+    });
     let (one, other) = (echo("one", KEY), bind("other", fixed(KEY)));
     other.register(CallKind::Raft, Arc::<Faulty>::clone(&faulty));
     let other = run(other);
     let call = |kind, request: &'static str, timeout: Duration| {
         let deadline = clock::now() + timeout;
-        one.client.call(other.address, kind, Bytes::from_static(request.as_bytes()), deadline)
+        one.client.call(
+            other.address,
+            kind,
+            Bytes::from_static(request.as_bytes()),
+            deadline,
+        )
     };
     let failed = |text: &str| Err(CallError::Failed(ServiceError(text.to_owned())));
-    assert_eq!(call(CallKind::Raft, "fail", TIMEOUT).await, failed("not for one"));
-    assert_eq!(call(CallKind::Raft, "panic", TIMEOUT).await, failed("the service panicked"));
-    assert_eq!(call(CallKind::Raft, "long failure", TIMEOUT).await, failed(&"é".repeat(256)));
-    assert_eq!(call(CallKind::Permits, "", TIMEOUT).await, Err(CallError::NotDone(NotDone::NoService)));
+    assert_eq!(
+        call(CallKind::Raft, "fail", TIMEOUT).await,
+        failed("not for one")
+    );
+    assert_eq!(
+        call(CallKind::Raft, "panic", TIMEOUT).await,
+        failed("the service panicked")
+    );
+    assert_eq!(
+        call(CallKind::Raft, "long failure", TIMEOUT).await,
+        failed(&"é".repeat(256))
+    );
+    assert_eq!(
+        call(CallKind::Permits, "", TIMEOUT).await,
+        Err(CallError::NotDone(NotDone::NoService))
+    );
     let timeout = Duration::from_millis(300);
     let expire = async {
         yield_until(|| faulty.seen.load(Ordering::SeqCst) == 4).await;
         tokio::time::advance(2 * timeout).await;
     };
-    let (expired, ()) = without_timers(async { tokio::join!(call(CallKind::Raft, "wait", timeout), expire) }).await;
+    let (expired, ()) =
+        without_timers(async { tokio::join!(call(CallKind::Raft, "wait", timeout), expire) }).await;
     assert_eq!(expired, Err(CallError::Unknown(Lost::Deadline)));
     // Cancelling a call cancels the peer's work.
-    until("the service is dropped", || faulty.dropped.load(Ordering::SeqCst) == 4).await;
+    until("the service is dropped", || {
+        faulty.dropped.load(Ordering::SeqCst) == 4
+    })
+    .await;
     {
         let cancelled = call(CallKind::Raft, "wait", Duration::from_secs(3600));
         tokio::pin!(cancelled);
@@ -134,34 +187,63 @@ async fn distinguishes_errors_from_unknown_outcomes() {
             () = until("it is seen", || faulty.seen.load(Ordering::SeqCst) == 5) => {}
         }
     }
-    until("the second service is dropped", || faulty.dropped.load(Ordering::SeqCst) == 5).await;
-    let counts = one.stats.calls[1].each_ref().map(|count| count.load(Ordering::Relaxed));
+    until("the second service is dropped", || {
+        faulty.dropped.load(Ordering::SeqCst) == 5
+    })
+    .await;
+    let counts = one.stats.calls[1]
+        .each_ref()
+        .map(|count| count.load(Ordering::Relaxed));
     assert_eq!(counts, [0, 3, 0, 1]);
 }
 
 #[tokio::test]
 async fn reconnects_to_a_restarted_peer() {
-    let faulty = Arc::new(Faulty { seen: AtomicU32::new(0), dropped: Arc::default() });
+    let faulty = Arc::new(Faulty {
+        seen: AtomicU32::new(0),
+        dropped: Arc::default(),
+    });
     let (one, gateway) = (echo("one", KEY), bind("other", fixed(KEY)));
     gateway.register(CallKind::Raft, Arc::<Faulty>::clone(&faulty));
     let mut other = run(gateway);
     let address = other.address;
     let (seen, client) = (Arc::clone(&faulty), one.client.clone());
     let mut calls = JoinSet::new();
-    calls.spawn(async move { client.call(address, CallKind::Raft, Bytes::from_static(b"wait"), soon()).await });
+    calls.spawn(async move {
+        client
+            .call(address, CallKind::Raft, Bytes::from_static(b"wait"), soon())
+            .await
+    });
     until("it is seen", || seen.seen.load(Ordering::SeqCst) == 1).await;
     other.tasks.shutdown().await;
-    let ended = calls.join_next().await.expect("one call").expect("does not panic");
+    let ended = calls
+        .join_next()
+        .await
+        .expect("one call")
+        .expect("does not panic");
     assert_eq!(ended, Err(CallError::Unknown(Lost::Disconnected)));
-    let refused = without_timers(one.client.call(address, CallKind::Raft, Bytes::new(), soon())).await;
+    let refused = without_timers(
+        one.client
+            .call(address, CallKind::Raft, Bytes::new(), soon()),
+    )
+    .await;
     assert_eq!(refused, Err(CallError::NotDone(NotDone::NotRunning)));
     // A new process at the same address.
-    let options = slimfaas_peer::PeerNetworkOptions { listen: address, name: "other".into(), keys: fixed(KEY) };
+    let options = slimfaas_peer::PeerNetworkOptions {
+        listen: address,
+        name: "other".into(),
+        keys: fixed(KEY),
+    };
     let gateway = slimfaas_peer::PeerNetwork::bind(options).expect("binds");
     gateway.register(CallKind::Raft, Arc::new(Size));
     let _other = run(gateway);
     let end = soon();
-    while one.client.call(address, CallKind::Raft, Bytes::new(), soon()).await != Ok(Bytes::new()) {
+    while one
+        .client
+        .call(address, CallKind::Raft, Bytes::new(), soon())
+        .await
+        != Ok(Bytes::new())
+    {
         assert!(clock::now() < end, "the new process was not reached");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -173,11 +255,23 @@ async fn times_out_a_hanging_handshake() {
     let silent = TcpListener::from_std(listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap();
     let one = echo("one", KEY);
     let address = silent.local_addr().unwrap();
-    let refused = one.client.call(address, CallKind::Raft, Bytes::new(), soon()).await;
-    let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else { panic!("{refused:?}") };
+    let refused = one
+        .client
+        .call(address, CallKind::Raft, Bytes::new(), soon())
+        .await;
+    let Err(CallError::NotDone(NotDone::Unreachable(why))) = refused else {
+        panic!("{refused:?}")
+    };
     assert_eq!(&*why, "handshake timed out");
-    let short =
-        one.client.call(address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(1500)).await;
+    let short = one
+        .client
+        .call(
+            address,
+            CallKind::Raft,
+            Bytes::new(),
+            clock::now() + Duration::from_millis(1500),
+        )
+        .await;
     assert!(short.is_err_and(|error| matches!(error, CallError::NotDone(_))));
 }
 
@@ -215,16 +309,31 @@ async fn calls_over_the_limit_wait() {
     };
     begin(&mut calls, CallKind::BodyRead, 20);
     // 16 MiB hold 15 replies of 1 MiB and 4 KiB.
-    until("the bulk is full", || gate.inside.load(Ordering::SeqCst) == 15).await;
+    until("the bulk is full", || {
+        gate.inside.load(Ordering::SeqCst) == 15
+    })
+    .await;
     begin(&mut calls, CallKind::Raft, 1024);
-    until("the calls are full", || gate.inside.load(Ordering::SeqCst) == 15 + 1024).await;
-    let late =
-        one.client.call(other.address, CallKind::Raft, Bytes::new(), clock::now() + Duration::from_millis(50)).await;
+    until("the calls are full", || {
+        gate.inside.load(Ordering::SeqCst) == 15 + 1024
+    })
+    .await;
+    let late = one
+        .client
+        .call(
+            other.address,
+            CallKind::Raft,
+            Bytes::new(),
+            clock::now() + Duration::from_millis(50),
+        )
+        .await;
     assert_eq!(late, Err(CallError::NotDone(NotDone::Deadline)));
     assert_eq!(gate.inside.load(Ordering::SeqCst), 15 + 1024);
     while !calls.is_empty() {
         gate.open.notify_waiters();
-        if let Ok(Some(result)) = tokio::time::timeout(Duration::from_millis(20), calls.join_next()).await {
+        if let Ok(Some(result)) =
+            tokio::time::timeout(Duration::from_millis(20), calls.join_next()).await
+        {
             assert_eq!(result.expect("does not panic"), Ok(Bytes::new()));
         }
     }
@@ -237,27 +346,60 @@ async fn closes_connections_to_former_peers_and_drains_calls() {
     gateway.register(CallKind::Raft, Arc::<Gate>::clone(&gate));
     gateway.register(CallKind::Permits, Arc::new(Size));
     let other = run(gateway);
-    let peer = Peer { name: "other".into(), address: other.address, ready: true };
+    let peer = Peer {
+        name: "other".into(),
+        address: other.address,
+        ready: true,
+    };
     one.members.send_replace(Arc::from([peer]));
-    one.client.call(other.address, CallKind::Permits, Bytes::new(), soon()).await.expect("answers");
+    one.client
+        .call(other.address, CallKind::Permits, Bytes::new(), soon())
+        .await
+        .expect("answers");
     one.members.send_replace(Arc::from([]));
-    until("it is closed", || one.stats.outgoing.load(Ordering::Relaxed) == 0).await;
+    until("it is closed", || {
+        one.stats.outgoing.load(Ordering::Relaxed) == 0
+    })
+    .await;
 
     let (client, address) = (one.client.clone(), other.address);
     let mut calls = JoinSet::new();
-    calls.spawn(async move { client.call(address, CallKind::Raft, Bytes::new(), soon()).await });
+    calls.spawn(async move {
+        client
+            .call(address, CallKind::Raft, Bytes::new(), soon())
+            .await
+    });
     until("it runs", || gate.inside.load(Ordering::SeqCst) == 1).await;
     let mut ends = JoinSet::new();
     ends.spawn(other.drain.drain(TIMEOUT));
     let end = soon();
-    while one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await.is_ok() {
+    while one
+        .client
+        .call(address, CallKind::Permits, Bytes::new(), soon())
+        .await
+        .is_ok()
+    {
         assert!(clock::now() < end, "the draining peer still accepts calls");
     }
-    let refused = one.client.call(address, CallKind::Permits, Bytes::new(), soon()).await;
+    let refused = one
+        .client
+        .call(address, CallKind::Permits, Bytes::new(), soon())
+        .await;
     assert!(refused.is_err_and(|error| matches!(error, CallError::NotDone(_))));
     gate.open.notify_waiters();
-    assert_eq!(calls.join_next().await.expect("a call").expect("does not panic"), Ok(Bytes::new()));
-    let forced = ends.join_next().await.expect("a drain").expect("does not panic");
+    assert_eq!(
+        calls
+            .join_next()
+            .await
+            .expect("a call")
+            .expect("does not panic"),
+        Ok(Bytes::new())
+    );
+    let forced = ends
+        .join_next()
+        .await
+        .expect("a drain")
+        .expect("does not panic");
     assert!(!forced, "no call was aborted");
 }
 
@@ -275,7 +417,14 @@ async fn services_see_the_name_of_the_caller() {
     gateway.register(CallKind::Raft, Arc::<Names>::clone(&names));
     let zero = run(gateway);
     for name in ["one", "two"] {
-        echo(name, KEY).client.call(zero.address, CallKind::Raft, Bytes::new(), soon()).await.expect("answers");
+        echo(name, KEY)
+            .client
+            .call(zero.address, CallKind::Raft, Bytes::new(), soon())
+            .await
+            .expect("answers");
     }
-    assert_eq!(*names.0.lock().unwrap(), ["one".into(), Arc::<str>::from("two")]);
+    assert_eq!(
+        *names.0.lock().unwrap(),
+        ["one".into(), Arc::<str>::from("two")]
+    );
 }

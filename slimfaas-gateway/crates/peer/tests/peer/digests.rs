@@ -28,7 +28,14 @@ struct Member {
 
 impl Member {
     fn live(&self, name: &str) -> Arc<Live> {
-        Arc::clone(&self.table.view().function(&FunctionId::new("demo", name)).expect("it is there").live)
+        Arc::clone(
+            &self
+                .table
+                .view()
+                .function(&FunctionId::new("demo", name))
+                .expect("it is there")
+                .live,
+        )
     }
 
     /// Number of digests that peers have accepted from this gateway.
@@ -59,7 +66,9 @@ fn report(name: &str) -> FunctionReport {
 fn member(name: &str) -> Member {
     let gateway = bind(name, fixed(KEY));
     let table = Table::new("demo");
-    ["f", "g"].into_iter().for_each(|name| table.put(report(name)));
+    ["f", "g"]
+        .into_iter()
+        .for_each(|name| table.put(report(name)));
     let members = watch::Sender::new(Arc::from([]));
     let wakes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&wakes);
@@ -71,17 +80,32 @@ fn member(name: &str) -> Member {
     let (trigger, watch) = drain::channel();
     let mut gateway = run_with(gateway, members);
     gateway.tasks.spawn(activity.run(watch));
-    Member { gateway, table, complete, wakes, _drain: trigger }
+    Member {
+        gateway,
+        table,
+        complete,
+        wakes,
+        _drain: trigger,
+    }
 }
 
 fn introduce(members: &[&Member], ready: bool) {
     for member in members {
-        let others = members.iter().filter(|other| other.gateway.address != member.gateway.address);
+        let others = members
+            .iter()
+            .filter(|other| other.gateway.address != member.gateway.address);
         let peer = |other: &&Member| {
             let name = other.gateway.name.as_str().into();
-            Peer { name, address: other.gateway.address, ready }
+            Peer {
+                name,
+                address: other.gateway.address,
+                ready,
+            }
         };
-        member.gateway.members.send_replace(others.map(peer).collect());
+        member
+            .gateway
+            .members
+            .send_replace(others.map(peer).collect());
     }
 }
 
@@ -111,7 +135,12 @@ async fn shares_activity_until_the_gateway_is_gone() {
     one.live("f").in_flight.fetch_add(1, Ordering::SeqCst);
     two.live("f").in_flight.fetch_add(4, Ordering::SeqCst);
     two.live("f").note_call(Tick::of(clock::now()));
-    until("the sum is known", || [&one, &two, &three].iter().all(|member| member.counts("f") == (5, 0))).await;
+    until("the sum is known", || {
+        [&one, &two, &three]
+            .iter()
+            .all(|member| member.counts("f") == (5, 0))
+    })
+    .await;
 
     // A function that appears later gets the earlier reports.
     three.table.remove(&FunctionId::new("demo", "f"));
@@ -124,7 +153,10 @@ async fn shares_activity_until_the_gateway_is_gone() {
     until("it counts as silent", || !*three.complete.borrow()).await;
     assert_eq!(three.counts("f"), (5, 0), "it may still be working");
     introduce(&[&one, &three], true);
-    until("it is gone", || three.counts("f") == (1, 0) && *three.complete.borrow()).await;
+    until("it is gone", || {
+        three.counts("f") == (1, 0) && *three.complete.borrow()
+    })
+    .await;
     assert_eq!(three.gateway.stats.silent.load(Ordering::Relaxed), 0);
 }
 
@@ -134,24 +166,42 @@ async fn idle_gateways_report_rarely_and_do_not_echo_calls() {
     introduce(&[&one, &two], true);
     let began = clock::now();
     one.live("f").note_call(Tick::of(began));
-    until("the calls are reported", || two.live("f").last_call() != Tick::NEVER).await;
+    until("the calls are reported", || {
+        two.live("f").last_call() != Tick::NEVER
+    })
+    .await;
     let called = two.live("f").last_call();
     // The first report, at most one change, and then a full report every five seconds.
     until("full reports are repeated", || one.digests_sent() >= 4).await;
-    assert!(began.elapsed() >= Duration::from_secs(10), "four reports within {:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= Duration::from_secs(10),
+        "four reports within {:?}",
+        began.elapsed()
+    );
     assert_eq!(two.live("f").last_call(), called);
-    assert_eq!(one.live("f").last_call(), one.live("f").last_local_call(), "the call was echoed by a peer");
+    assert_eq!(
+        one.live("f").last_call(),
+        one.live("f").last_local_call(),
+        "the call was echoed by a peer"
+    );
 }
 
 #[tokio::test]
 async fn only_ready_peers_count_as_silent() {
     let [one, two] = ["one", "two"].map(member);
-    let peer = Peer { name: "absent".into(), address: ([127, 0, 0, 1], 1).into(), ready: false };
+    let peer = Peer {
+        name: "absent".into(),
+        address: ([127, 0, 0, 1], 1).into(),
+        ready: false,
+    };
     one.gateway.members.send_replace(Arc::from([peer.clone()]));
     // The membership is applied on this thread, while the test sleeps.
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(*one.complete.borrow());
-    one.gateway.members.send_replace(Arc::from([Peer { ready: true, ..peer }]));
+    one.gateway.members.send_replace(Arc::from([Peer {
+        ready: true,
+        ..peer
+    }]));
     until("it counts as silent", || !*one.complete.borrow()).await;
     introduce(&[&one, &two], true);
     until("all is known", || *one.complete.borrow()).await;

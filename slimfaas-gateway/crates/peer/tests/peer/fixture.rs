@@ -8,7 +8,9 @@ use bytes::Bytes;
 use slimfaas_model::peer::Peer;
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::stats::PeerStats;
-use slimfaas_peer::{CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture};
+use slimfaas_peer::{
+    CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture,
+};
 use slimfaas_runtime::clock::{self, Instant};
 use slimfaas_runtime::drain;
 use tokio::sync::watch;
@@ -16,7 +18,8 @@ use tokio::task::JoinSet;
 
 pub(crate) const KEY: &str = "correct horse battery staple, twice over";
 
-/// Deadline of calls and waits. It is shorter than the idle timeout of a connection, which must not end a wait.
+/// Deadline of calls and waits. It is shorter than the idle timeout of a connection, which must not
+/// end a wait.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Running {
@@ -31,7 +34,12 @@ pub(crate) struct Running {
 
 pub(crate) fn bind(name: &str, keys: KeySource) -> PeerNetwork {
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).expect("binds")
+    PeerNetwork::bind(PeerNetworkOptions {
+        listen,
+        name: name.into(),
+        keys,
+    })
+    .expect("binds")
 }
 
 pub(crate) fn fixed(text: &str) -> KeySource {
@@ -48,13 +56,23 @@ pub(crate) fn run_with(gateway: PeerNetwork, members: watch::Sender<Arc<[Peer]>>
     let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { gateway.run(membership, watch).await.expect("runs") });
-    Running { name, address, client, stats, members, drain, tasks }
+    Running {
+        name,
+        address,
+        client,
+        stats,
+        members,
+        drain,
+        tasks,
+    }
 }
 
 /// A peer whose services echo their requests.
 pub(crate) fn echo(name: &str, key: &str) -> Running {
     let gateway = bind(name, fixed(key));
-    CallKind::ALL.into_iter().for_each(|kind| gateway.register(kind, Arc::new(Echo)));
+    CallKind::ALL
+        .into_iter()
+        .for_each(|kind| gateway.register(kind, Arc::new(Echo)));
     run(gateway)
 }
 
@@ -71,7 +89,9 @@ pub(crate) struct Size;
 
 impl PeerService for Size {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
-        let size = request.last_chunk().map_or(0, |size| u32::from_be_bytes(*size));
+        let size = request
+            .last_chunk()
+            .map_or(0, |size| u32::from_be_bytes(*size));
         Box::pin(async move { Ok(Bytes::from(vec![7; size as usize])) })
     }
 }

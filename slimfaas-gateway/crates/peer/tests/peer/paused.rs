@@ -5,7 +5,8 @@ use std::time::Duration;
 /// Real time after which a test under a paused clock fails.
 const WATCHDOG: Duration = Duration::from_secs(180);
 
-/// Runs `future` while the clock only moves by [`tokio::time::advance`], so that no timeout affects its outcome.
+/// Runs `future` while the clock only moves by [`tokio::time::advance`], so that no timeout affects
+/// its outcome.
 pub(crate) async fn without_timers<T>(future: impl Future<Output = T>) -> T {
     tokio::time::pause();
     let (_running, ended) = std::sync::mpsc::channel::<()>();
@@ -20,7 +21,8 @@ pub(crate) async fn without_timers<T>(future: impl Future<Output = T>) -> T {
     output
 }
 
-/// Lets other tasks run until `done` returns true. Use it within [`without_timers`], which bounds the wait.
+/// Lets other tasks run until `done` returns true. Use it within [`without_timers`], which bounds
+/// the wait.
 pub(crate) async fn yield_until(mut done: impl FnMut() -> bool) {
     while !done() {
         tokio::task::yield_now().await;

@@ -11,15 +11,16 @@ use slimfaas_runtime::clock::{self, Tick};
 
 use super::{Budget, Exhausted, Grant, Holding, Priority, Revocation};
 
-/// Bytes accounted before anything arrives: about the memory of an unfinished request without its body.
+/// Bytes accounted before anything arrives: about the memory of an unfinished request without its
+/// body.
 const FIRST_BYTES: u64 = 16 << 10;
 
 /// A body that receives less than this within [`STALLED_AFTER`] is stalled: 8 KiB per second.
 const PROGRESS_BYTES: u64 = 16 << 10;
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// Maximum wait for memory. It exceeds [`STALLED_AFTER`], so that bodies that stall when the wait starts are revoked in
-/// time.
+/// Maximum wait for memory. It exceeds [`STALLED_AFTER`], so that bodies that stall when the wait
+/// starts are revoked in time.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The destination of a body. Each has a separate account within a client.
@@ -53,8 +54,16 @@ impl BodyMemory {
     ///
     /// Fails if no memory becomes free within a few seconds.
     pub async fn buffer(&self, client: IpAddr, purpose: Purpose) -> Result<Buffer, Exhausted> {
-        let grant =
-            self.0.take_within(client, purpose, FIRST_BYTES, Arc::new(Arrival::begin()), MEMORY_TIMEOUT).await?;
+        let grant = self
+            .0
+            .take_within(
+                client,
+                purpose,
+                FIRST_BYTES,
+                Arc::new(Arrival::begin()),
+                MEMORY_TIMEOUT,
+            )
+            .await?;
         Ok(Buffer(grant))
     }
 
@@ -83,7 +92,9 @@ impl Buffer {
         if bytes <= held {
             return Ok(());
         }
-        self.0.grow_within(bytes.max(held * 2) - held, MEMORY_TIMEOUT).await
+        self.0
+            .grow_within(bytes.max(held * 2) - held, MEMORY_TIMEOUT)
+            .await
     }
 
     /// Takes a grant of another budget for the same body. Revoking one revokes both.
@@ -92,7 +103,12 @@ impl Buffer {
     ///
     /// Fails if the other budget is exhausted.
     pub fn share_of(&self, other: &Arc<BodyBudget>, amount: u64) -> Result<BodyGrant, Exhausted> {
-        other.take(self.0.client(), self.0.function().clone(), amount, Arc::clone(self.arrival()))
+        other.take(
+            self.0.client(),
+            self.0.function().clone(),
+            amount,
+            Arc::clone(self.arrival()),
+        )
     }
 
     /// Returns the progress of the body.
@@ -135,7 +151,8 @@ impl Arrival {
     pub fn received(&self, bytes: usize) {
         let before = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if before / PROGRESS_BYTES != (before + bytes as u64) / PROGRESS_BYTES {
-            self.progressed.store(Tick::of(clock::now()).0, Ordering::Relaxed);
+            self.progressed
+                .store(Tick::of(clock::now()).0, Ordering::Relaxed);
         }
     }
 
@@ -167,7 +184,8 @@ impl Holding for Arrival {
     fn priority(&self, amount: u64) -> Priority {
         match self.phase.load(Ordering::Relaxed) {
             ARRIVING => {
-                let waited = Tick(self.progressed.load(Ordering::Relaxed)).until(Tick::of(clock::now()));
+                let waited =
+                    Tick(self.progressed.load(Ordering::Relaxed)).until(Tick::of(clock::now()));
                 if waited < STALLED_AFTER {
                     return Priority::InUse(amount);
                 }
@@ -202,7 +220,13 @@ mod tests {
         let began = clock::now();
         assert!(memory.buffer(CLIENT, call()).await.is_ok());
         assert_eq!(began.elapsed(), STALLED_AFTER);
-        assert_eq!(stalled.arrival().unless_revoked(std::future::pending::<()>()).await, Err(Revoked));
+        assert_eq!(
+            stalled
+                .arrival()
+                .unless_revoked(std::future::pending::<()>())
+                .await,
+            Err(Revoked)
+        );
         assert_eq!(memory.state().revoked, 1);
     }
 
@@ -228,9 +252,13 @@ mod tests {
         let memory = BodyMemory::new(2 * FIRST_BYTES);
         let first = memory.buffer(CLIENT, call()).await.unwrap();
         let second = memory.buffer(CLIENT, call()).await.unwrap();
-        let grow = |mut buffer: Buffer| async move { buffer.reserve(2 * FIRST_BYTES).await.is_ok() };
+        let grow =
+            |mut buffer: Buffer| async move { buffer.reserve(2 * FIRST_BYTES).await.is_ok() };
         let began = clock::now();
-        assert_eq!(futures::future::join(grow(first), grow(second)).await, (true, false));
+        assert_eq!(
+            futures::future::join(grow(first), grow(second)).await,
+            (true, false)
+        );
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
@@ -238,7 +266,12 @@ mod tests {
     async fn a_buffer_accounts_for_what_has_arrived() {
         let memory = BodyMemory::new(10 * FIRST_BYTES);
         let mut buffer = memory.buffer(CLIENT, call()).await.unwrap();
-        for (bytes, used) in [(1, 1), (FIRST_BYTES, 1), (FIRST_BYTES + 1, 2), (5 * FIRST_BYTES, 5)] {
+        for (bytes, used) in [
+            (1, 1),
+            (FIRST_BYTES, 1),
+            (FIRST_BYTES + 1, 2),
+            (5 * FIRST_BYTES, 5),
+        ] {
             buffer.reserve(bytes).await.unwrap();
             assert_eq!(memory.state().used, used * FIRST_BYTES, "{bytes}");
         }

@@ -47,7 +47,9 @@ pub(crate) struct EventTypes {
 }
 
 pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
-    let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(plain_or_binary(headers)) };
+    let Some(content_type) = headers.get(header::CONTENT_TYPE) else {
+        return Ok(plain_or_binary(headers));
+    };
     let content_type = String::from_utf8_lossy(content_type.as_bytes());
     let mut parts = content_type.split(';').map(str::trim);
     let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
@@ -59,13 +61,19 @@ pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
         "application/cloudevents-batch+json" => Mode::Batch,
         _ => {
             let known = "application/cloudevents+json and application/cloudevents-batch+json";
-            return Err(NotAnEvent::Format(format!("structured events are read as {known}, not as {media_type:?}")));
+            return Err(NotAnEvent::Format(format!(
+                "structured events are read as {known}, not as {media_type:?}"
+            )));
         }
     };
-    let charset = parts.filter_map(|part| part.split_once('=')).find(|(key, _)| key.eq_ignore_ascii_case("charset"));
+    let charset = parts
+        .filter_map(|part| part.split_once('='))
+        .find(|(key, _)| key.eq_ignore_ascii_case("charset"));
     match charset {
         Some((_, charset)) if !charset.trim_matches('"').eq_ignore_ascii_case("utf-8") => {
-            Err(NotAnEvent::Format(format!("structured events are read as UTF-8, not as {charset:?}")))
+            Err(NotAnEvent::Format(format!(
+                "structured events are read as UTF-8, not as {charset:?}"
+            )))
         }
         _ => Ok(mode),
     }
@@ -73,40 +81,63 @@ pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
 
 fn plain_or_binary(headers: &HeaderMap) -> Mode {
     let required = ["ce-id", "ce-source", "ce-type", "ce-specversion"];
-    if required.iter().any(|name| headers.contains_key(*name)) { Mode::Binary } else { Mode::Plain }
+    if required.iter().any(|name| headers.contains_key(*name)) {
+        Mode::Binary
+    } else {
+        Mode::Plain
+    }
 }
 
 /// Validates an event in binary mode and returns its type.
 pub(crate) fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
     let mut attributes = BTreeMap::new();
     for name in headers.keys() {
-        let Some(attribute) = name.as_str().strip_prefix(PREFIX) else { continue };
+        let Some(attribute) = name.as_str().strip_prefix(PREFIX) else {
+            continue;
+        };
         let mut values = headers.get_all(name).iter();
         let (Some(value), None) = (values.next(), values.next()) else {
-            return Err(NotAnEvent::Invalid(format!("the header {name} appears twice")));
+            return Err(NotAnEvent::Invalid(format!(
+                "the header {name} appears twice"
+            )));
         };
         if attribute == "datacontenttype" {
-            return Err(NotAnEvent::Invalid(format!("the content type goes into Content-Type, not into {name}")));
+            return Err(NotAnEvent::Invalid(format!(
+                "the content type goes into Content-Type, not into {name}"
+            )));
         }
-        attributes.insert(attribute.to_owned(), Scalar::Text(header_text(attribute, value)?));
+        attributes.insert(
+            attribute.to_owned(),
+            Scalar::Text(header_text(attribute, value)?),
+        );
     }
     check_attributes(&attributes).map_err(NotAnEvent::Invalid)
 }
 
 fn header_text(attribute: &str, value: &HeaderValue) -> Result<String, NotAnEvent> {
     let text = value.to_str().ok().and_then(percent::decode);
-    text.ok_or_else(|| NotAnEvent::Invalid(format!("the attribute {attribute} is not percent-encoded UTF-8")))
+    text.ok_or_else(|| {
+        NotAnEvent::Invalid(format!(
+            "the attribute {attribute} is not percent-encoded UTF-8"
+        ))
+    })
 }
 
 /// Validates an event or a batch. Only attributes need memory, not data.
 pub(crate) fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes, NotAnEvent> {
     let read = match mode {
         Mode::Batch => serde_json::from_reader(body).map(|EventBatch(found)| found),
-        _ => serde_json::from_reader(body)
-            .map(|Structured(event_type)| EventTypes { event_type: Some(event_type), other_type: None }),
+        _ => serde_json::from_reader(body).map(|Structured(event_type)| EventTypes {
+            event_type: Some(event_type),
+            other_type: None,
+        }),
     };
     read.map_err(|error| {
-        let what = if error.is_data() { "the body is not a CloudEvent" } else { "the body is not JSON" };
+        let what = if error.is_data() {
+            "the body is not a CloudEvent"
+        } else {
+            "the body is not JSON"
+        };
         NotAnEvent::Invalid(format!("{what}: {error}"))
     })
 }
@@ -131,20 +162,28 @@ impl<'de> Deserialize<'de> for Structured {
                     if matches!(&*key, "data" | "data_base64") {
                         map.next_value::<IgnoredAny>()?;
                         if let Some(other) = data.replace(key) {
-                            return Err(A::Error::custom(format!("{other} conflicts with another data field")));
+                            return Err(A::Error::custom(format!(
+                                "{other} conflicts with another data field"
+                            )));
                         }
                         continue;
                     }
                     let value = map.next_value()?;
                     if attributes.len() == ATTRIBUTES_MAX {
-                        return Err(A::Error::custom(format!("it has more than {ATTRIBUTES_MAX} attributes")));
+                        return Err(A::Error::custom(format!(
+                            "it has more than {ATTRIBUTES_MAX} attributes"
+                        )));
                     }
                     if attributes.contains_key(&key) {
-                        return Err(A::Error::custom(format!("the attribute {key:?} appears twice")));
+                        return Err(A::Error::custom(format!(
+                            "the attribute {key:?} appears twice"
+                        )));
                     }
                     attributes.insert(key, value);
                 }
-                check_attributes(&attributes).map(Structured).map_err(A::Error::custom)
+                check_attributes(&attributes)
+                    .map(Structured)
+                    .map_err(A::Error::custom)
             }
         }
         deserializer.deserialize_map(StructuredVisitor)
@@ -247,13 +286,21 @@ impl<'de> Deserialize<'de> for Scalar {
 /// Validates the attributes and returns the event's type.
 fn check_attributes(attributes: &BTreeMap<String, Scalar>) -> Result<String, String> {
     for (name, value) in attributes {
-        if name.is_empty() || !name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()) {
+        if name.is_empty()
+            || !name
+                .bytes()
+                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
+        {
             return Err(format!(
                 "{name:?} is not a valid attribute: only lower-case letters and digits may be in its name"
             ));
         }
         match value {
-            Scalar::Other => return Err(format!("the attribute {name} is not a string, integer or boolean")),
+            Scalar::Other => {
+                return Err(format!(
+                    "the attribute {name} is not a string, integer or boolean"
+                ));
+            }
             Scalar::Text(text) => check_text(name, text)?,
             Scalar::Boolean | Scalar::Integer if is_text(name) => {
                 return Err(format!("the attribute {name} is not a string"));
@@ -273,7 +320,17 @@ fn check_attributes(attributes: &BTreeMap<String, Scalar>) -> Result<String, Str
 
 /// The attributes of the specification, which are all strings.
 fn is_text(name: &str) -> bool {
-    matches!(name, "specversion" | "id" | "source" | "type" | "datacontenttype" | "dataschema" | "subject" | "time")
+    matches!(
+        name,
+        "specversion"
+            | "id"
+            | "source"
+            | "type"
+            | "datacontenttype"
+            | "dataschema"
+            | "subject"
+            | "time"
+    )
 }
 
 fn check_text(name: &str, text: &str) -> Result<(), String> {
@@ -283,17 +340,32 @@ fn check_text(name: &str, text: &str) -> Result<(), String> {
     let (is_valid, allowed) = match name {
         "specversion" => (text == "1.0", "1.0"),
         "id" | "type" | "subject" => (!text.is_empty(), "a text that is not empty"),
-        "source" => (!text.is_empty() && is_uri_reference(text), "a URI reference that is not empty"),
+        "source" => (
+            !text.is_empty() && is_uri_reference(text),
+            "a URI reference that is not empty",
+        ),
         "dataschema" => (is_uri(text), "a URI with a scheme"),
         "datacontenttype" => (is_media_type(text), "a media type such as application/json"),
-        "time" => (chrono::DateTime::parse_from_rfc3339(text).is_ok(), "a time such as 2026-01-31T12:00:00Z"),
+        "time" => (
+            chrono::DateTime::parse_from_rfc3339(text).is_ok(),
+            "a time such as 2026-01-31T12:00:00Z",
+        ),
         _ => (true, ""),
     };
-    if is_valid { Ok(()) } else { Err(format!("the attribute {name} is {:?}; allowed: {allowed}", excerpt(text))) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!(
+            "the attribute {name} is {:?}; allowed: {allowed}",
+            excerpt(text)
+        ))
+    }
 }
 
 fn excerpt(text: &str) -> &str {
-    text.char_indices().nth(80).map_or(text, |(end, _)| &text[..end])
+    text.char_indices()
+        .nth(80)
+        .map_or(text, |(end, _)| &text[..end])
 }
 
 /// Returns whether `text` has only characters of RFC 3986 and complete percent-encodings.
@@ -309,15 +381,23 @@ fn is_uri_reference(text: &str) -> bool {
 fn is_uri(text: &str) -> bool {
     let scheme = text.split_once(':').map_or("", |(scheme, _)| scheme);
     let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-        && scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b));
+        && scheme
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b));
     is_scheme && is_uri_reference(text)
 }
 
 fn is_media_type(text: &str) -> bool {
-    let is_token =
-        |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b));
+    let is_token = |part: &str| {
+        !part.is_empty()
+            && part
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b))
+    };
     let essence = text.split(';').next().unwrap_or_default().trim();
-    essence.split_once('/').is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
+    essence
+        .split_once('/')
+        .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
 }
 
 #[cfg(test)]

@@ -19,16 +19,30 @@ impl Preferences {
     /// Parses all `Prefer` headers.
     pub fn of(headers: &HeaderMap) -> Self {
         let mut preferences = Self::default();
-        let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
+        let values = headers
+            .get_all(PREFER)
+            .iter()
+            .filter_map(|value| value.to_str().ok());
         for preference in values.flat_map(|value| value.split(',')) {
             let preference = preference.split(';').next().unwrap_or_default();
             let (name, value) = preference.split_once('=').unwrap_or((preference, ""));
-            let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().trim_matches('"'));
+            let (name, value) = (
+                name.trim().to_ascii_lowercase(),
+                value.trim().trim_matches('"'),
+            );
             match &*name {
-                "return" => preferences.representation = value.eq_ignore_ascii_case("representation"),
+                "return" => {
+                    preferences.representation = value.eq_ignore_ascii_case("representation")
+                }
                 // `wait` takes precedence.
                 "respond-async" => preferences.wait = preferences.wait.or(Some(Duration::ZERO)),
-                "wait" => preferences.wait = value.parse().ok().map(Duration::from_secs).or(preferences.wait),
+                "wait" => {
+                    preferences.wait = value
+                        .parse()
+                        .ok()
+                        .map(Duration::from_secs)
+                        .or(preferences.wait)
+                }
                 _ => {}
             }
         }
@@ -47,12 +61,19 @@ mod tests {
             for value in values {
                 headers.append(PREFER, http::HeaderValue::from_static(value));
             }
-            let expected = Preferences { representation, wait: wait.map(Duration::from_secs) };
+            let expected = Preferences {
+                representation,
+                wait: wait.map(Duration::from_secs),
+            };
             assert_eq!(Preferences::of(&headers), expected, "{values:?}");
         };
         check(&[], false, None);
         check(&["return=representation"], true, None);
-        check(&["Return=\"Representation\"; x=y , wait=10"], true, Some(10));
+        check(
+            &["Return=\"Representation\"; x=y , wait=10"],
+            true,
+            Some(10),
+        );
         check(&["return=minimal"], false, None);
         check(&["respond-async", "return=representation"], true, Some(0));
         check(&["respond-async, wait=5"], false, Some(5));

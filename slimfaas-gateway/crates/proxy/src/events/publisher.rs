@@ -37,25 +37,46 @@ pub enum PublishError {
 ///
 /// # Errors
 ///
-/// Fails if an attribute or the content type is invalid, or the gateway does not respond within `timeout`.
-pub async fn publish(gateway: &Uri, event: CloudEvent, timeout: Duration) -> Result<(StatusCode, Bytes), PublishError> {
+/// Fails if an attribute or the content type is invalid, or the gateway does not respond within
+/// `timeout`.
+pub async fn publish(
+    gateway: &Uri,
+    event: CloudEvent,
+    timeout: Duration,
+) -> Result<(StatusCode, Bytes), PublishError> {
     let (address, authority) = client::target(gateway)?;
     let mut request = Request::new(Full::new(event.data));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static("/events");
     let headers = request.headers_mut();
     headers.insert(header::HOST, authority);
-    headers.insert(super::prefer::PREFER, HeaderValue::from_static("return=representation"));
+    headers.insert(
+        super::prefer::PREFER,
+        HeaderValue::from_static("return=representation"),
+    );
     headers.insert("ce-specversion", HeaderValue::from_static("1.0"));
     if let Some(content_type) = event.content_type {
-        let value = HeaderValue::try_from(&content_type).ok().ok_or(PublishError::ContentType(content_type))?;
+        let value = HeaderValue::try_from(&content_type)
+            .ok()
+            .ok_or(PublishError::ContentType(content_type))?;
         headers.insert(header::CONTENT_TYPE, value);
     }
     for (name, value) in event.attributes {
         let refused = || PublishError::Attribute(name.clone());
-        let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        let header = http::HeaderName::try_from(format!("ce-{name}")).ok().filter(|_| is_name).ok_or_else(refused)?;
-        headers.insert(header, HeaderValue::try_from(percent::encode(value.as_bytes())).ok().ok_or_else(refused)?);
+        let is_name = !name.is_empty()
+            && name
+                .bytes()
+                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+        let header = http::HeaderName::try_from(format!("ce-{name}"))
+            .ok()
+            .filter(|_| is_name)
+            .ok_or_else(refused)?;
+        headers.insert(
+            header,
+            HeaderValue::try_from(percent::encode(value.as_bytes()))
+                .ok()
+                .ok_or_else(refused)?,
+        );
     }
     Ok(client::send(&address, request, timeout).await?)
 }

@@ -22,7 +22,8 @@ const ROOM_CHECK_BYTES: u64 = 4 << 20;
 /// The default limit of all files.
 const FILE_BYTES_MAX: u64 = 2 << 30;
 
-/// Maximum number of threads that wait for the disk. Name lookups for synchronous calls need the same pools.
+/// Maximum number of threads that wait for the disk. Name lookups for synchronous calls need the
+/// same pools.
 const THREADS_MAX: usize = 16;
 
 /// Maximum wait for one write, as the disk may hang.
@@ -63,7 +64,8 @@ pub(crate) enum SpoolError {
 }
 
 impl Spool {
-    /// Creates an empty directory with mode 0700. If that fails, each body tries to create it again.
+    /// Creates an empty directory with mode 0700. If that fails, each body tries to create it
+    /// again.
     pub(crate) fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
         let (lock, made) = match unless_hanging(&dir, prepare) {
             Ok(lock) => (Some(lock), Ok(())),
@@ -75,7 +77,17 @@ impl Spool {
         });
         let budget = Budget::new(file_bytes.unwrap_or(0));
         let threads = Arc::new(Semaphore::new(THREADS_MAX));
-        (Self { dir, _lock: lock, disk_reserve: limits.disk_reserve, budget, next: AtomicU64::new(0), threads }, made)
+        (
+            Self {
+                dir,
+                _lock: lock,
+                disk_reserve: limits.disk_reserve,
+                budget,
+                next: AtomicU64::new(0),
+                threads,
+            },
+            made,
+        )
     }
 
     pub(crate) fn state(&self) -> BudgetState {
@@ -84,24 +96,39 @@ impl Spool {
 
     /// Creates a file for the body with this buffer.
     pub(crate) async fn write(&self, buffer: &Buffer) -> Result<SpoolWriter<'_>, SpoolError> {
-        let grant = buffer.share_of(&self.budget, 0).map_err(|full| SpoolError::Full(full.limit))?;
+        let grant = buffer
+            .share_of(&self.budget, 0)
+            .map_err(|full| SpoolError::Full(full.limit))?;
         let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
         let (dir, path) = (self.dir.clone(), self.dir.join(name));
         let (threads, reserve) = (Arc::clone(&self.threads), self.disk_reserve);
         let create = move || {
-            let file = create_dir(&dir).and_then(|()| File::create_new(&path)).map_err(SpoolError::Disk)?;
-            let stored = SpoolFile { path, file: Arc::new(file), grant: Some(grant), bytes: 0, threads };
+            let file = create_dir(&dir)
+                .and_then(|()| File::create_new(&path))
+                .map_err(SpoolError::Disk)?;
+            let stored = SpoolFile {
+                path,
+                file: Arc::new(file),
+                grant: Some(grant),
+                bytes: 0,
+                threads,
+            };
             check_room(&stored.file, reserve).map(|()| stored)
         };
-        Ok(SpoolWriter { spool: self, stored: self.on_disk(create).await? })
+        Ok(SpoolWriter {
+            spool: self,
+            stored: self.on_disk(create).await?,
+        })
     }
 
     async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<T, SpoolError> {
-        let done = tokio::time::timeout(WRITE_TIMEOUT, blocking(Arc::clone(&self.threads), work)).await;
-        done.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(SpoolError::Disk)?
+        let done =
+            tokio::time::timeout(WRITE_TIMEOUT, blocking(Arc::clone(&self.threads), work)).await;
+        done.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(SpoolError::Disk)?
     }
 }
 
@@ -111,23 +138,37 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let permit = threads.acquire_owned().await;
-    tokio::task::spawn_blocking(move || (work(), permit).0).await.map_err(io::Error::other)
+    tokio::task::spawn_blocking(move || (work(), permit).0)
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Changes the directory on a new thread, and blocks for at most [`DIRECTORY_TIMEOUT`].
-fn unless_hanging<T: Send + 'static>(dir: &Path, change: fn(&Path) -> io::Result<T>) -> io::Result<T> {
+fn unless_hanging<T: Send + 'static>(
+    dir: &Path,
+    change: fn(&Path) -> io::Result<T>,
+) -> io::Result<T> {
     let (dir, (done, result)) = (dir.to_owned(), std::sync::mpsc::channel());
     std::thread::Builder::new().spawn(move || done.send(change(&dir)).is_ok())?;
-    result.recv_timeout(DIRECTORY_TIMEOUT).unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
+    result
+        .recv_timeout(DIRECTORY_TIMEOUT)
+        .unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
 }
 
 fn check_room(file: &File, reserve: u64) -> Result<(), SpoolError> {
     let disk = rustix::fs::fstatvfs(file).map_err(|error| SpoolError::Disk(error.into()))?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) > reserve { Ok(()) } else { Err(SpoolError::DiskFull) }
+    if disk.f_bavail.saturating_mul(disk.f_frsize) > reserve {
+        Ok(())
+    } else {
+        Err(SpoolError::DiskFull)
+    }
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
 }
 
 fn prepare(dir: &Path) -> io::Result<File> {
@@ -155,10 +196,15 @@ fn lock(dir: &Path) -> io::Result<File> {
 
 /// Removes directories next to `own` that start with `prefix` and whose process has ended.
 pub(crate) fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
-    let Some(parent) = own.parent() else { return Ok(()) };
+    let Some(parent) = own.parent() else {
+        return Ok(());
+    };
     for entry in std::fs::read_dir(parent)? {
         let entry = entry?;
-        let is_ours = entry.file_name().to_str().is_some_and(|name| name.starts_with(prefix));
+        let is_ours = entry
+            .file_name()
+            .to_str()
+            .is_some_and(|name| name.starts_with(prefix));
         // Other users may create links in a temporary directory.
         if !is_ours || !entry.file_type()?.is_dir() || entry.path() == own {
             continue;
@@ -233,24 +279,38 @@ pub(crate) struct SpoolFile {
 }
 
 impl SpoolFile {
-    /// Returns another descriptor without accessing the disk. All share one cursor, so deliveries read at offsets.
+    /// Returns another descriptor without accessing the disk. All share one cursor, so deliveries
+    /// read at offsets.
     pub(crate) fn open(&self) -> io::Result<File> {
         self.file.try_clone()
     }
 
     fn grow(&mut self, by: u64, budget: &BodyBudget) -> Result<(), SpoolError> {
-        let Some(grant) = &mut self.grant else { return Ok(()) };
-        grant.grow(by).map_err(|full| SpoolError::Full(full.limit))?;
+        let Some(grant) = &mut self.grant else {
+            return Ok(());
+        };
+        grant
+            .grow(by)
+            .map_err(|full| SpoolError::Full(full.limit))?;
         self.bytes += by;
-        // Files cannot be revoked during deliveries, so a client may not use more than it leaves free.
+        // Files cannot be revoked during deliveries, so a client may not use more than it leaves
+        // free.
         let free = budget.limit().saturating_sub(budget.used());
-        if budget.held_by(grant.client()) > free { Err(SpoolError::Full(budget.limit())) } else { Ok(()) }
+        if budget.held_by(grant.client()) > free {
+            Err(SpoolError::Full(budget.limit()))
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
-        let (path, file, grant) = (std::mem::take(&mut self.path), Arc::clone(&self.file), self.grant.take());
+        let (path, file, grant) = (
+            std::mem::take(&mut self.path),
+            Arc::clone(&self.file),
+            self.grant.take(),
+        );
         let remove = move || {
             if let Err(error) = std::fs::remove_file(&path) {
                 tracing::warn!(%error, path = %path.display(), "failed to delete an event body");
@@ -272,7 +332,10 @@ mod tests {
     use super::*;
     use crate::budget::body::{BodyMemory, Purpose};
 
-    const LIMITS: SpoolLimits = SpoolLimits { file_bytes: Some(200), disk_reserve: 0 };
+    const LIMITS: SpoolLimits = SpoolLimits {
+        file_bytes: Some(200),
+        disk_reserve: 0,
+    };
 
     fn spool(dir: &tempfile::TempDir, limits: SpoolLimits) -> Spool {
         let (spool, made) = Spool::open(dir.path().join("events"), limits);
@@ -282,7 +345,10 @@ mod tests {
 
     async fn written(spool: &Spool, client: u8, pieces: &[usize]) -> Result<SpoolFile, SpoolError> {
         let client = Ipv4Addr::new(10, 0, 0, client).into();
-        let buffer = BodyMemory::new(1 << 20).buffer(client, Purpose::Event("e".into())).await.expect("room");
+        let buffer = BodyMemory::new(1 << 20)
+            .buffer(client, Purpose::Event("e".into()))
+            .await
+            .expect("room");
         let mut writer = spool.write(&buffer).await?;
         for (number, length) in pieces.iter().enumerate() {
             let piece = vec![u8::try_from(number).expect("few pieces"); *length];
@@ -312,7 +378,10 @@ mod tests {
         let file = written(&spool, 1, &[4, 6, 1]).await.expect("fits");
         for _reader in 0..2 {
             let mut content = vec![0; 11];
-            file.open().expect("is there").read_exact_at(&mut content, 0).expect("is readable");
+            file.open()
+                .expect("is there")
+                .read_exact_at(&mut content, 0)
+                .expect("is readable");
             assert_eq!(content, [vec![0; 4], vec![1; 6], vec![2]].concat());
         }
         assert_eq!((files(&spool), file.bytes, spool.state().used), (1, 11, 11));
@@ -326,10 +395,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let spool = spool(&dir, LIMITS);
         let half = written(&spool, 1, &[50, 50]).await.expect("half of it");
-        assert!(matches!(written(&spool, 1, &[1]).await, Err(SpoolError::Full(200))));
+        assert!(matches!(
+            written(&spool, 1, &[1]).await,
+            Err(SpoolError::Full(200))
+        ));
         settled(&spool, 100).await;
         let other = written(&spool, 2, &[50]).await.expect("half of the rest");
-        assert!(matches!(written(&spool, 2, &[1]).await, Err(SpoolError::Full(200))));
+        assert!(matches!(
+            written(&spool, 2, &[1]).await,
+            Err(SpoolError::Full(200))
+        ));
         drop((half, other));
         settled(&spool, 0).await;
         assert!(written(&spool, 2, &[100]).await.is_ok());
@@ -338,9 +413,15 @@ mod tests {
     #[tokio::test]
     async fn keeps_the_disk_reserve_and_deletes_old_files() {
         let dir = tempfile::tempdir().expect("a directory");
-        let limits = SpoolLimits { disk_reserve: u64::MAX, ..LIMITS };
+        let limits = SpoolLimits {
+            disk_reserve: u64::MAX,
+            ..LIMITS
+        };
         let full = spool(&dir, limits);
-        assert!(matches!(written(&full, 1, &[1]).await, Err(SpoolError::DiskFull)));
+        assert!(matches!(
+            written(&full, 1, &[1]).await,
+            Err(SpoolError::DiskFull)
+        ));
         std::fs::write(full.dir.join("7"), "left").expect("writable");
         assert_eq!(files(&spool(&dir, LIMITS)), 0);
     }

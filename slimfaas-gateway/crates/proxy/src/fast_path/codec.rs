@@ -1,7 +1,7 @@
 //! Parses and rewrites the request and response heads of the fast path. Pure.
 //!
-//! hyper serves whatever this parser declines, so it may decline anything. An accepted request must mean the same to
-//! hyper and to the functions: `tests/fuzz` compares them.
+//! hyper serves whatever this parser declines, so it may decline anything. An accepted request must
+//! mean the same to hyper and to the functions: `tests/fuzz` compares them.
 
 use std::borrow::Cow;
 use std::mem::MaybeUninit;
@@ -15,10 +15,13 @@ use slimfaas_model::path::{self, RequestPath};
 
 use crate::headers::{is_hop_by_hop, is_reserved, prepare_response};
 use crate::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
-use crate::upstream::message::{BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header};
+use crate::upstream::message::{
+    BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,
+};
 
 pub(super) const HEADERS_MAX: usize = 64;
-/// Maximum length of a request target. With a base path prepended, longer ones may exceed the limits of servers.
+/// Maximum length of a request target. With a base path prepended, longer ones may exceed the
+/// limits of servers.
 const TARGET_BYTES_MAX: usize = 8 * 1024;
 
 /// The parsed head of a function call.
@@ -55,9 +58,10 @@ pub struct FastPathRequest {
 }
 
 impl FastPathRequest {
-    /// Parses the head at the start of `input`, and returns it with its length in bytes, or `None` if it does not
-    /// qualify for the fast path. `peer` is the client's address, and `output` is a reused buffer.
-    /// `is_own_token` recognizes the values of `Authorization` that must not be forwarded.
+    /// Parses the head at the start of `input`, and returns it with its length in bytes, or `None`
+    /// if it does not qualify for the fast path. `peer` is the client's address, and `output` is a
+    /// reused buffer. `is_own_token` recognizes the values of `Authorization` that must not be
+    /// forwarded.
     pub fn read(
         input: &[u8],
         peer: &HeaderValue,
@@ -68,27 +72,47 @@ impl FastPathRequest {
     ) -> Option<(Self, usize)> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
-        let parsing = ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
-        let (Ok(Status::Complete(head)), Some(1), Some(target)) = (parsing, parsed.version, parsed.path) else {
+        let parsing = ParserConfig::default().parse_request_with_uninit_headers(
+            &mut parsed,
+            input,
+            &mut headers,
+        );
+        let (Ok(Status::Complete(head)), Some(1), Some(target)) =
+            (parsing, parsed.version, parsed.path)
+        else {
             return None;
         };
         let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
-        let path = &target[..target.bytes().position(|byte| byte == b'?').unwrap_or(target.len())];
-        if head > header_bytes || target.len() > TARGET_BYTES_MAX || !target.bytes().all(is_common) {
+        let path = &target[..target
+            .bytes()
+            .position(|byte| byte == b'?')
+            .unwrap_or(target.len())];
+        if head > header_bytes || target.len() > TARGET_BYTES_MAX || !target.bytes().all(is_common)
+        {
             return None;
         }
         output.clear();
         output.reserve(head + 256);
         output.extend_from_slice(target.as_bytes());
-        let (RequestScan { length, traceparent, origin, closes, is_forwarded }, host) =
-            rewrite(parsed.headers, peer, is_own_token, output)?;
+        let (
+            RequestScan {
+                length,
+                traceparent,
+                origin,
+                closes,
+                is_forwarded,
+            },
+            host,
+        ) = rewrite(parsed.headers, peer, is_own_token, output)?;
         if origin.is_some() && method == Method::OPTIONS {
             // This may be a CORS preflight request.
             return None;
         }
         let headers = output.len();
         output.extend_from_slice(host);
-        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else { return None };
+        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else {
+            return None;
+        };
         let (is_by_host, is_plain) = (hosts.function_labels(host).is_some(), path::is_plain(path));
         if !is_plain && router::leaves_function(path, is_by_host) {
             return None;
@@ -102,7 +126,9 @@ impl FastPathRequest {
                 None => (path.strip_prefix(ASYNC_PREFIX)?, true),
             };
             // Only the offset is used, so the path need not be parsed.
-            let prefix = router::function_call(&method, path, rest, true).ok()?.path_offset;
+            let prefix = router::function_call(&method, path, rest, true)
+                .ok()?
+                .path_offset;
             (path.len() - rest.len()..prefix, prefix, is_async)
         };
         let request = Self {
@@ -157,37 +183,69 @@ impl FastPathRequest {
 
     /// Returns the function and path that are called, as the router would.
     pub fn call(&self) -> FunctionCall<'_> {
-        let inner = if self.lacks_slash() { "/" } else { self.text(self.prefix..self.path) };
-        let path = if self.is_plain { RequestPath::plain(inner) } else { RequestPath::new(inner) };
-        FunctionCall { name: self.name(), is_by_host: self.is_by_host, path, path_offset: self.prefix }
+        let inner = if self.lacks_slash() {
+            "/"
+        } else {
+            self.text(self.prefix..self.path)
+        };
+        let path = if self.is_plain {
+            RequestPath::plain(inner)
+        } else {
+            RequestPath::new(inner)
+        };
+        FunctionCall {
+            name: self.name(),
+            is_by_host: self.is_by_host,
+            path,
+            path_offset: self.prefix,
+        }
     }
 
     /// Returns the target and the headers of an asynchronous call, as they are stored.
     pub fn target_and_headers(&self) -> (Cow<'_, str>, Vec<(&str, &[u8])>) {
         let inner = self.text(self.prefix..self.target);
         // `/async-function/name` or `/async-function/name?query`
-        let target = if inner.starts_with('/') { Cow::from(inner) } else { format!("/{inner}").into() };
-        let traceparent = self.traceparent.iter().map(|value| ("traceparent", value.as_bytes()));
+        let target = if inner.starts_with('/') {
+            Cow::from(inner)
+        } else {
+            format!("/{inner}").into()
+        };
+        let traceparent = self
+            .traceparent
+            .iter()
+            .map(|value| ("traceparent", value.as_bytes()));
         (target, traceparent.chain(self.headers()).collect())
     }
 
     /// `X-Forwarded-For` as the client sent it.
     pub(crate) fn forwarded_for(&self) -> Option<&str> {
-        Some(std::str::from_utf8(self.header("x-forwarded-for")?).ok()?.rsplit_once(", ")?.0)
+        Some(
+            std::str::from_utf8(self.header("x-forwarded-for")?)
+                .ok()?
+                .rsplit_once(", ")?
+                .0,
+        )
     }
 
     /// Returns the first value of the function's header with this lower-case name.
     pub(crate) fn header(&self, wanted: &str) -> Option<&[u8]> {
-        self.headers().find(|(name, _)| *name == wanted).map(|(_, value)| value)
+        self.headers()
+            .find(|(name, _)| *name == wanted)
+            .map(|(_, value)| value)
     }
 
     /// Returns the headers for the function, except `Host` and `traceparent`.
     fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.bytes[self.target..self.headers].split(|byte| *byte == b'\n').filter_map(|line| {
-            let colon = line.iter().position(|byte| *byte == b':')?;
-            let name = std::str::from_utf8(&line[..colon]).expect("names of headers are ASCII");
-            Some((name, line[colon..].strip_prefix(b": ")?.strip_suffix(b"\r")?))
-        })
+        self.bytes[self.target..self.headers]
+            .split(|byte| *byte == b'\n')
+            .filter_map(|line| {
+                let colon = line.iter().position(|byte| *byte == b':')?;
+                let name = std::str::from_utf8(&line[..colon]).expect("names of headers are ASCII");
+                Some((
+                    name,
+                    line[colon..].strip_prefix(b": ")?.strip_suffix(b"\r")?,
+                ))
+            })
     }
 
     /// Writes the head for an endpoint with this `host` and `base_path`.
@@ -195,10 +253,21 @@ impl FastPathRequest {
         let inner = &self.bytes[self.prefix..self.target];
         // `/function/name` or `/function/name?query`
         let slash: &[u8] = if inner.starts_with(b"/") { b"" } else { b"/" };
-        let line = [self.method.as_str().as_bytes(), b" ", base_path.as_bytes(), slash, inner, b" HTTP/1.1\r\nhost: "];
+        let line = [
+            self.method.as_str().as_bytes(),
+            b" ",
+            base_path.as_bytes(),
+            slash,
+            inner,
+            b" HTTP/1.1\r\nhost: ",
+        ];
         line.iter().for_each(|part| output.extend_from_slice(part));
         let is_preserved = self.preserves_host && !self.host().is_empty();
-        output.extend_from_slice(if is_preserved { self.host() } else { host.as_bytes() });
+        output.extend_from_slice(if is_preserved {
+            self.host()
+        } else {
+            host.as_bytes()
+        });
         output.extend_from_slice(b"\r\n");
         if let Some(traceparent) = &self.traceparent {
             write_header(output, "traceparent", traceparent.as_bytes());
@@ -226,15 +295,23 @@ struct RequestScan {
     is_forwarded: bool,
 }
 
-/// Writes the headers for the function, and returns `Host` separately. Returns `None` if the request needs hyper.
+/// Writes the headers for the function, and returns `Host` separately. Returns `None` if the
+/// request needs hyper.
 fn rewrite<'b>(
     headers: &[Header<'b>],
     peer: &HeaderValue,
     is_own_token: impl Fn(&[u8]) -> bool,
     output: &mut BytesMut,
 ) -> Option<(RequestScan, &'b [u8])> {
-    let mut scan = RequestScan { length: 0, traceparent: None, origin: None, closes: false, is_forwarded: false };
-    let (mut host, mut has_length, mut has_chain, mut has_host, mut has_proto) = (None, false, false, false, false);
+    let mut scan = RequestScan {
+        length: 0,
+        traceparent: None,
+        origin: None,
+        closes: false,
+        is_forwarded: false,
+    };
+    let (mut host, mut has_length, mut has_chain, mut has_host, mut has_proto) =
+        (None, false, false, false, false);
     for Header { name, value } in headers {
         let start = output.len();
         output.extend_from_slice(name.as_bytes());
@@ -252,7 +329,10 @@ fn rewrite<'b>(
             b"content-length" if !has_length => {
                 has_length = true;
                 scan.length = parse_length(value)?;
-                write_value(output, &[itoa::Buffer::new().format(scan.length).as_bytes()]);
+                write_value(
+                    output,
+                    &[itoa::Buffer::new().format(scan.length).as_bytes()],
+                );
                 continue;
             }
             b"traceparent" if scan.traceparent.is_none() => {
@@ -277,7 +357,8 @@ fn rewrite<'b>(
                 has_proto = true;
                 true
             }
-            b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect" | b"origin" => return None,
+            b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect"
+            | b"origin" => return None,
             b"x-forwarded-prefix" => return None,
             b"authorization" if is_own_token(value) => return None,
             name if is_hop_by_hop(name) || is_reserved(name) => return None,
@@ -311,8 +392,8 @@ pub struct OwnHeaders {
     pub allows_origin: bool,
 }
 
-/// Writes the head of the client's response, without the final empty line. A body of unknown length is chunked.
-/// `relocate` rewrites the headers of a response that names a URL.
+/// Writes the head of the client's response, without the final empty line. A body of unknown length
+/// is chunked. `relocate` rewrites the headers of a response that names a URL.
 ///
 /// # Errors
 ///
@@ -338,14 +419,26 @@ pub fn write_response(
     match head.body {
         BodyFraming::Length(0) if *method == Method::HEAD => {
             if let Some(length) = head.length {
-                write_header(output, "content-length", itoa::Buffer::new().format(length).as_bytes());
+                write_header(
+                    output,
+                    "content-length",
+                    itoa::Buffer::new().format(length).as_bytes(),
+                );
             }
         }
-        BodyFraming::Length(0) if matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) => {}
-        BodyFraming::Length(length) => {
-            write_header(output, "content-length", itoa::Buffer::new().format(length).as_bytes())
+        BodyFraming::Length(0)
+            if matches!(
+                head.status,
+                StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+            ) => {}
+        BodyFraming::Length(length) => write_header(
+            output,
+            "content-length",
+            itoa::Buffer::new().format(length).as_bytes(),
+        ),
+        BodyFraming::Chunks(_) | BodyFraming::UntilClose => {
+            write_header(output, "transfer-encoding", b"chunked")
         }
-        BodyFraming::Chunks(_) | BodyFraming::UntilClose => write_header(output, "transfer-encoding", b"chunked"),
     }
     Ok(found)
 }
@@ -356,7 +449,8 @@ pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &s
     }
 }
 
-/// Writes the end-to-end headers. Returns false if a URL or a hop-by-hop header needs the full rewrite.
+/// Writes the end-to-end headers. Returns false if a URL or a hop-by-hop header needs the full
+/// rewrite.
 fn write_headers(headers: &[Header<'_>], output: &mut BytesMut, found: &mut OwnHeaders) -> bool {
     for Header { name, value } in headers {
         let start = output.len();
@@ -387,7 +481,10 @@ fn write_value(output: &mut BytesMut, parts: &[&[u8]]) {
 
 /// Writes all headers but the length.
 pub(crate) fn write_map(headers: &HeaderMap, output: &mut BytesMut) {
-    for (name, value) in headers.iter().filter(|(name, _)| **name != header::CONTENT_LENGTH) {
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| **name != header::CONTENT_LENGTH)
+    {
         write_header(output, name.as_str(), value.as_bytes());
     }
 }
@@ -399,10 +496,22 @@ mod tests {
 
     /// The head that the function gets.
     fn forward(input: &str) -> Option<String> {
-        let (peer, host) = (HeaderValue::from_static("192.0.2.1"), HeaderValue::from_static("pod:80"));
-        let hosts = HostRules { function_domains: vec!["apps.example".to_owned()], ..HostRules::default() };
-        let (request, _length) =
-            FastPathRequest::read(input.as_bytes(), &peer, 1000, &hosts, |_| false, &mut BytesMut::new())?;
+        let (peer, host) = (
+            HeaderValue::from_static("192.0.2.1"),
+            HeaderValue::from_static("pod:80"),
+        );
+        let hosts = HostRules {
+            function_domains: vec!["apps.example".to_owned()],
+            ..HostRules::default()
+        };
+        let (request, _length) = FastPathRequest::read(
+            input.as_bytes(),
+            &peer,
+            1000,
+            &hosts,
+            |_| false,
+            &mut BytesMut::new(),
+        )?;
         let mut output = BytesMut::new();
         request.write_head(&host, "/base", &mut output);
         Some(String::from_utf8(output.to_vec()).expect("text"))
@@ -422,9 +531,15 @@ mod tests {
 
     #[test]
     fn requests_for_a_functions_host_keep_path_and_host() {
-        let forwarded = forward("PROPFIND /function/a%20b HTTP/1.1\r\nHost: f.apps.example.:80\r\n\r\n");
+        let forwarded =
+            forward("PROPFIND /function/a%20b HTTP/1.1\r\nHost: f.apps.example.:80\r\n\r\n");
         let expected = "PROPFIND /base/function/a%20b HTTP/1.1\r\nhost: f.apps.example.:80\r\nx-forwarded-host";
-        assert!(forwarded.as_ref().is_some_and(|head| head.starts_with(expected)), "{forwarded:?}");
+        assert!(
+            forwarded
+                .as_ref()
+                .is_some_and(|head| head.starts_with(expected)),
+            "{forwarded:?}"
+        );
     }
 
     #[test]
@@ -451,29 +566,58 @@ mod tests {
             "GET /function/f HTTP/1.1\r\nSlimFaas_Element-Id: 1",
             "GET /function/f HTTP/1.1\r\nX-Forwarded-For: 1\r\nX-Forwarded-For: 2",
         ] {
-            assert_eq!(forward(&format!("{start}\r\nHost: h\r\n\r\n")), None, "{start}");
+            assert_eq!(
+                forward(&format!("{start}\r\nHost: h\r\n\r\n")),
+                None,
+                "{start}"
+            );
         }
         assert_eq!(forward("GET /function/f HTTP/1.1\r\n\r\n"), None);
         assert_eq!(forward("GET /function/f HTTP/1.1\r\nHost: h\r\n"), None);
-        assert_eq!(forward(&format!("GET /function/f HTTP/1.1\r\nHost: h\r\nX: {}\r\n\r\n", "x".repeat(1000))), None);
+        assert_eq!(
+            forward(&format!(
+                "GET /function/f HTTP/1.1\r\nHost: h\r\nX: {}\r\n\r\n",
+                "x".repeat(1000)
+            )),
+            None
+        );
     }
 
     #[track_caller]
     fn check_response(method: &Method, response: &str, expected: &str) {
         let mut output = BytesMut::new();
         let read = |head: &ResponseHead<'_, '_>| write_response(head, method, |_| (), &mut output);
-        read_response(response.as_bytes(), method, read).expect("valid").expect("complete");
+        read_response(response.as_bytes(), method, read)
+            .expect("valid")
+            .expect("complete");
         assert_eq!(output, expected.as_bytes(), "{response}");
     }
 
     #[test]
     fn responses_are_rewritten_for_the_client() {
         let get = &Method::GET;
-        let response = "HTTP/1.1 200 Fine\r\nConnection: close\r\nContent-Length: 5\r\nETag: x\r\n\r\n";
-        check_response(get, response, "HTTP/1.1 200 Fine\r\netag: x\r\ncontent-length: 5\r\n");
-        check_response(&Method::HEAD, response, "HTTP/1.1 200 Fine\r\netag: x\r\ncontent-length: 5\r\n");
+        let response =
+            "HTTP/1.1 200 Fine\r\nConnection: close\r\nContent-Length: 5\r\nETag: x\r\n\r\n";
+        check_response(
+            get,
+            response,
+            "HTTP/1.1 200 Fine\r\netag: x\r\ncontent-length: 5\r\n",
+        );
+        check_response(
+            &Method::HEAD,
+            response,
+            "HTTP/1.1 200 Fine\r\netag: x\r\ncontent-length: 5\r\n",
+        );
         let listed = "HTTP/1.0 200 OK\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\n";
-        check_response(get, listed, "HTTP/1.1 200 OK\r\nx-end: 2\r\ntransfer-encoding: chunked\r\n");
-        check_response(get, "HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n", "HTTP/1.1 204 No Content\r\n");
+        check_response(
+            get,
+            listed,
+            "HTTP/1.1 200 OK\r\nx-end: 2\r\ntransfer-encoding: chunked\r\n",
+        );
+        check_response(
+            get,
+            "HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n",
+            "HTTP/1.1 204 No Content\r\n",
+        );
     }
 }

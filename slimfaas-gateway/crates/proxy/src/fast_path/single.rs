@@ -1,7 +1,7 @@
 //! Serves one request with hyper, after which the connection returns to the fast path.
 //!
-//! hyper sees only the bytes of this request. Once they are read and the whole response is written, it has nothing left
-//! to do, and is dropped.
+//! hyper sees only the bytes of this request. Once they are read and the whole response is written,
+//! it has nothing left to do, and is dropped.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -27,13 +27,16 @@ use crate::serve_request;
 use crate::timeouts::Client;
 use crate::upstream::message::parse_length;
 
-/// The length of the request at the start of `input`, with its body. `None`: it is not known, or the connection is used
-/// for something else afterwards.
+/// The length of the request at the start of `input`, with its body. `None`: it is not known, or
+/// the connection is used for something else afterwards.
 pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
     let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
-    let parsing = ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
-    let (Ok(Status::Complete(head)), Some(1)) = (parsing, parsed.version) else { return None };
+    let parsing =
+        ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
+    let (Ok(Status::Complete(head)), Some(1)) = (parsing, parsed.version) else {
+        return None;
+    };
     if head > header_bytes || parsed.method == Some("CONNECT") {
         return None;
     }
@@ -41,7 +44,8 @@ pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
     for Header { name, value } in parsed.headers.iter() {
         if name.eq_ignore_ascii_case("content-length") && body.is_none() {
             body = Some(parse_length(value)?);
-        } else if name.eq_ignore_ascii_case("connection") && !value.eq_ignore_ascii_case(b"keep-alive")
+        } else if name.eq_ignore_ascii_case("connection")
+            && !value.eq_ignore_ascii_case(b"keep-alive")
             || ["content-length", "transfer-encoding", "upgrade", "expect"]
                 .iter()
                 .any(|it| name.eq_ignore_ascii_case(it))
@@ -52,22 +56,37 @@ pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
     body.unwrap_or(0).checked_add(head as u64)
 }
 
-/// Serves the request of this `length` at the start of `input`. Returns whether the connection can be used again.
-pub(super) async fn serve(connection: &Rc<Connection>, client: &Client, input: BytesMut, length: u64) -> bool {
+/// Serves the request of this `length` at the start of `input`. Returns whether the connection can
+/// be used again.
+pub(super) async fn serve(
+    connection: &Rc<Connection>,
+    client: &Client,
+    input: BytesMut,
+    length: u64,
+) -> bool {
     let ahead = take(connection, client, input, length);
     let is_written = Rc::new(Cell::new(false));
     let (client, buffers) = (Rc::clone(client), Rc::clone(&connection.core.buffers));
-    let request = SingleRequest { ahead, client: Rc::clone(&client), buffers, is_written: Rc::clone(&is_written) };
-    let service =
-        service_fn(|request| Box::pin(serve_request(Rc::clone(connection), request, None)).map(Ok::<_, Infallible>));
+    let request = SingleRequest {
+        ahead,
+        client: Rc::clone(&client),
+        buffers,
+        is_written: Rc::clone(&is_written),
+    };
+    let service = service_fn(|request| {
+        Box::pin(serve_request(Rc::clone(connection), request, None)).map(Ok::<_, Infallible>)
+    });
     let mut server = http1::Builder::new();
-    server.header_read_timeout(None).max_buf_size(connection.core.gateway.limits.header_bytes);
+    server
+        .header_read_timeout(None)
+        .max_buf_size(connection.core.gateway.limits.header_bytes);
     let mut serving = server.serve_connection(request, service);
     let is_open = poll_fn(|cx| match serving.poll_without_shutdown(cx) {
         Poll::Ready(_ended) => Poll::Ready(false),
         Poll::Pending => {
-            let is_over =
-                is_written.get() && client.borrow().body_left() == 0 && connection.activity.unused_since().is_some();
+            let is_over = is_written.get()
+                && client.borrow().body_left() == 0
+                && connection.activity.unused_since().is_some();
             if is_over {
                 return Poll::Ready(true);
             }
@@ -89,7 +108,11 @@ struct SingleRequest {
 }
 
 impl Read for SingleRequest {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        mut buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.ahead.is_empty() {
             let mut client = self.client.borrow_mut();
             if client.body_left() == 0 {
@@ -107,7 +130,11 @@ impl Read for SingleRequest {
 }
 
 impl Write for SingleRequest {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.is_written.set(false);
         Pin::new(&mut *self.client.borrow_mut()).poll_write(cx, bytes)
     }
@@ -144,13 +171,25 @@ mod tests {
     #[test]
     fn only_requests_of_known_length_are_single() {
         for (head, expected) in [
-            ("OPTIONS /function/f HTTP/1.1\r\nHost: h\r\nOrigin: http://o", Some(0)),
-            ("POST / HTTP/1.1\r\nContent-Length: 7\r\nConnection: Keep-Alive", Some(7)),
+            (
+                "OPTIONS /function/f HTTP/1.1\r\nHost: h\r\nOrigin: http://o",
+                Some(0),
+            ),
+            (
+                "POST / HTTP/1.1\r\nContent-Length: 7\r\nConnection: Keep-Alive",
+                Some(7),
+            ),
             ("POST / HTTP/1.1\r\nContent-Length: +7", None),
-            ("POST / HTTP/1.1\r\nContent-Length: 7\r\nContent-Length: 7", None),
+            (
+                "POST / HTTP/1.1\r\nContent-Length: 7\r\nContent-Length: 7",
+                None,
+            ),
             ("POST / HTTP/1.1\r\nTransfer-Encoding: chunked", None),
             ("POST / HTTP/1.1\r\nExpect: 100-continue", None),
-            ("GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket", None),
+            (
+                "GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket",
+                None,
+            ),
             ("GET / HTTP/1.1\r\nConnection: close", None),
             ("GET / HTTP/1.0\r\nHost: h", None),
             ("CONNECT h:1 HTTP/1.1\r\nHost: h", None),

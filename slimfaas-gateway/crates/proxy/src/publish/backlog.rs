@@ -1,4 +1,5 @@
-//! Tracks the undelivered events of each function, so that one that hangs leaves the budgets of events to the others.
+//! Tracks the undelivered events of each function, so that one that hangs leaves the budgets of
+//! events to the others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ impl EventUsage {
     }
 }
 
-/// The backlogs of all functions. An event counts in full for each, since any of them keeps it in memory.
+/// The backlogs of all functions. An event counts in full for each, since any of them keeps it in
+/// memory.
 #[derive(Clone, Default)]
 pub(super) struct EventBacklogs(Arc<Mutex<HashMap<FunctionId, EventUsage>>>);
 
@@ -40,7 +42,11 @@ impl EventBacklogs {
         let backlog = all.entry(function.clone()).or_default();
         backlog.events += 1;
         backlog.kib += kib;
-        PendingEvent { backlogs: self.clone(), function: function.clone(), kib }
+        PendingEvent {
+            backlogs: self.clone(),
+            function: function.clone(),
+            kib,
+        }
     }
 }
 
@@ -54,7 +60,9 @@ pub(super) struct PendingEvent {
 impl Drop for PendingEvent {
     fn drop(&mut self) {
         let mut all = self.backlogs.0.lock();
-        let Some(backlog) = all.get_mut(&self.function) else { return };
+        let Some(backlog) = all.get_mut(&self.function) else {
+            return;
+        };
         backlog.events -= 1;
         backlog.kib -= self.kib;
         if backlog.events == 0 {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use http::request;
 use slimfaas_model::caller::Caller;
-use slimfaas_model::delivery::{CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify};
+use slimfaas_model::delivery::{
+    CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify,
+};
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_model::visibility::Visibility;
@@ -71,12 +73,24 @@ pub(super) fn targets(function: Arc<Function>) -> Vec<DeliveryTarget> {
     }
     let mut endpoints: Vec<&Arc<Endpoint>> = Vec::with_capacity(function.endpoints.len());
     let mut seen = std::collections::HashSet::with_capacity(function.endpoints.len());
-    endpoints.extend(function.endpoints.iter().filter(|e| seen.insert(&e.direct().url)));
-    endpoints.into_iter().map(|endpoint| DeliveryTarget::Replica(Arc::clone(&function), Arc::clone(endpoint))).collect()
+    endpoints.extend(
+        function
+            .endpoints
+            .iter()
+            .filter(|e| seen.insert(&e.direct().url)),
+    );
+    endpoints
+        .into_iter()
+        .map(|endpoint| DeliveryTarget::Replica(Arc::clone(&function), Arc::clone(endpoint)))
+        .collect()
 }
 
-/// Starts a task that delivers the event, even if the publisher disconnects, until the drain's deadline.
-#[expect(clippy::disallowed_methods, reason = "a delivery's task is held by its drain watch")]
+/// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
+/// deadline.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a delivery's task is held by its drain watch"
+)]
 pub(super) fn start(
     core: &Rc<Core>,
     event: Rc<PublishedEvent>,
@@ -91,7 +105,15 @@ pub(super) fn start(
         let delivering = InProgress::count(&stats.delivering);
         let mut report = DeliveryReport::begin(&target);
         let further = drain.clone();
-        let delivery = deliver(&core, &event, target, pending, &mut report, &reports, &further);
+        let delivery = deliver(
+            &core,
+            &event,
+            target,
+            pending,
+            &mut report,
+            &reports,
+            &further,
+        );
         let outcome = tokio::select! {
             biased; // a finished delivery counts
             outcome = delivery => outcome,
@@ -124,15 +146,26 @@ async fn deliver(
         DeliveryTarget::Replica(function, endpoint) => {
             Some(attempts(core, event, Some(&function), &endpoint, report).await)
         }
-        DeliveryTarget::External(endpoint) => Some(attempts(core, event, None, &endpoint, report).await),
+        DeliveryTarget::External(endpoint) => {
+            Some(attempts(core, event, None, &endpoint, report).await)
+        }
         DeliveryTarget::Overloaded(_) => Some(DeliveryOutcome::Overloaded),
-        DeliveryTarget::Asleep(function) if function.endpoints.is_empty() && !function.spec.wake_on_event => {
+        DeliveryTarget::Asleep(function)
+            if function.endpoints.is_empty() && !function.spec.wake_on_event =>
+        {
             Some(DeliveryOutcome::Asleep)
         }
         DeliveryTarget::Asleep(function) => match awake(core, function).await {
             Ok(function) => {
                 for target in targets(function) {
-                    start(core, Rc::clone(event), target, pending.clone(), reports.clone(), drain.clone());
+                    start(
+                        core,
+                        Rc::clone(event),
+                        target,
+                        pending.clone(),
+                        reports.clone(),
+                        drain.clone(),
+                    );
                 }
                 None
             }
@@ -144,11 +177,22 @@ async fn deliver(
 /// Waits until the function is serving.
 async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, DeliveryOutcome> {
     let gateway = &core.gateway;
-    // Fewer than concurrent events, so that a function that does not start cannot use up their limit.
-    let waiting_max = gateway.limits.waiting_per_function.min(deliveries::WAITING_MAX);
+    // Fewer than concurrent events, so that a function that does not start cannot use up their
+    // limit.
+    let waiting_max = gateway
+        .limits
+        .waiting_per_function
+        .min(deliveries::WAITING_MAX);
     let timeout = function.spec.publish_calls.http_timeout;
     // No caller retries an event, so it waits even for a broken function.
-    let ready = wake::ready::<false>(&gateway.table, &*gateway.wake, function, waiting_max, timeout).await;
+    let ready = wake::ready::<false>(
+        &gateway.table,
+        &*gateway.wake,
+        function,
+        waiting_max,
+        timeout,
+    )
+    .await;
     let ready = ready.map_err(|rejection| match rejection {
         Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,
@@ -181,36 +225,50 @@ async fn attempts(
     let mut delays = policy.retry_delays.iter();
     loop {
         report.attempts += 1;
-        let (outcome, retry_after) = match attempt(core, event, function, endpoint, policy, report.attempts).await {
-            EventAttempt::Final(outcome) => {
-                report.attempts -= 1;
-                return outcome;
-            }
-            EventAttempt::Response(CompleteResponse { status, retry_after, redirect_error }) => {
-                report.status = Some(status);
-                // The path of an external subscriber may be a secret.
-                report.error = redirect_error.filter(|_| function.is_some());
-                match classify(status, &policy.retry_statuses) {
-                    ResponseClass::Success => return DeliveryOutcome::Delivered,
-                    ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
-                    ResponseClass::TransientFailure => (DeliveryOutcome::Refused, retry_after),
+        let (outcome, retry_after) =
+            match attempt(core, event, function, endpoint, policy, report.attempts).await {
+                EventAttempt::Final(outcome) => {
+                    report.attempts -= 1;
+                    return outcome;
                 }
-            }
-            // Waiting for the pod's DNS name is not an attempt.
-            EventAttempt::Failed(DeliveryOutcome::Unreachable) if endpoint.direct().is_lagging() => {
-                report.attempts -= 1;
-                let Ok(_waiting) = endpoint.deliveries.begin_wait() else { return DeliveryOutcome::Overloaded };
-                tokio::time::sleep(SERVICE_PAUSE).await;
-                continue;
-            }
-            EventAttempt::Failed(outcome) => {
-                (report.status, report.error) = (None, None);
-                (outcome, Duration::ZERO)
-            }
+                EventAttempt::Response(CompleteResponse {
+                    status,
+                    retry_after,
+                    redirect_error,
+                }) => {
+                    report.status = Some(status);
+                    // The path of an external subscriber may be a secret.
+                    report.error = redirect_error.filter(|_| function.is_some());
+                    match classify(status, &policy.retry_statuses) {
+                        ResponseClass::Success => return DeliveryOutcome::Delivered,
+                        ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
+                        ResponseClass::TransientFailure => (DeliveryOutcome::Refused, retry_after),
+                    }
+                }
+                // Waiting for the pod's DNS name is not an attempt.
+                EventAttempt::Failed(DeliveryOutcome::Unreachable)
+                    if endpoint.direct().is_lagging() =>
+                {
+                    report.attempts -= 1;
+                    let Ok(_waiting) = endpoint.deliveries.begin_wait() else {
+                        return DeliveryOutcome::Overloaded;
+                    };
+                    tokio::time::sleep(SERVICE_PAUSE).await;
+                    continue;
+                }
+                EventAttempt::Failed(outcome) => {
+                    (report.status, report.error) = (None, None);
+                    (outcome, Duration::ZERO)
+                }
+            };
+        let Some(&delay) = delays.next() else {
+            return outcome;
         };
-        let Some(&delay) = delays.next() else { return outcome };
         // A replica that postpones its events must not use up the limit that all events share.
-        let Ok(_waiting) = (retry_after > delay).then(|| endpoint.deliveries.begin_wait()).transpose() else {
+        let Ok(_waiting) = (retry_after > delay)
+            .then(|| endpoint.deliveries.begin_wait())
+            .transpose()
+        else {
             return DeliveryOutcome::Overloaded;
         };
         core.gateway.events.stats.retries.add(1, &[]);
@@ -218,7 +276,8 @@ async fn attempts(
     }
 }
 
-/// Makes one attempt, after acquiring a permit of the target, a permit for concurrent deliveries, and a slot.
+/// Makes one attempt, after acquiring a permit of the target, a permit for concurrent deliveries,
+/// and a slot.
 async fn attempt(
     core: &Core,
     event: &PublishedEvent,
@@ -228,8 +287,15 @@ async fn attempt(
     number: u32,
 ) -> EventAttempt {
     let gateway = &core.gateway;
-    let permits = async { (endpoint.deliveries.acquire().await, gateway.events.sending.acquire().await) };
-    let Ok((Ok(_permit), _sending)) = tokio::time::timeout(gateway.limits.slot_timeout, permits).await else {
+    let permits = async {
+        (
+            endpoint.deliveries.acquire().await,
+            gateway.events.sending.acquire().await,
+        )
+    };
+    let Ok((Ok(_permit), _sending)) =
+        tokio::time::timeout(gateway.limits.slot_timeout, permits).await
+    else {
         return EventAttempt::Final(DeliveryOutcome::Overloaded);
     };
     let _slot = match function {
@@ -258,20 +324,35 @@ async fn attempt(
     let endpoint = endpoint.direct();
     let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
     let id = function.map(|function| &function.id);
-    let may_call = |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));
-    let ended = match exchange::send(&core.pool, id, endpoint, &outbound, &may_call, policy.http_timeout, None).await {
+    let may_call =
+        |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));
+    let ended = match exchange::send(
+        &core.pool,
+        id,
+        endpoint,
+        &outbound,
+        &may_call,
+        policy.http_timeout,
+        None,
+    )
+    .await
+    {
         Ok(response) => EventAttempt::Response(response),
         Err(ForwardFailure::Unsent(_)) => EventAttempt::Failed(DeliveryOutcome::Unreachable),
         Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
             EventAttempt::Failed(DeliveryOutcome::TimedOut)
         }
-        Err(ForwardFailure::Final(Rejection::TargetTooLong)) => EventAttempt::Final(DeliveryOutcome::Failed),
+        Err(ForwardFailure::Final(Rejection::TargetTooLong)) => {
+            EventAttempt::Final(DeliveryOutcome::Failed)
+        }
         Err(ForwardFailure::Final(_)) => EventAttempt::Failed(DeliveryOutcome::Failed),
         Err(ForwardFailure::ClientGone) => EventAttempt::Final(DeliveryOutcome::Failed),
     };
     let result = match &ended {
         EventAttempt::Response(response) => AttemptResult::Status(response.status),
-        EventAttempt::Failed(outcome) | EventAttempt::Final(outcome) => AttemptResult::Failed(outcome.as_str()),
+        EventAttempt::Failed(outcome) | EventAttempt::Final(outcome) => {
+            AttemptResult::Failed(outcome.as_str())
+        }
     };
     trace::end_delivery(gateway, trace, Some(result));
     if let Some(function) = function {
@@ -281,7 +362,11 @@ async fn attempt(
 }
 
 /// Takes a slot at this endpoint. It counts as a call, which keeps the function awake.
-async fn slot(core: &Core, function: &Function, endpoint: &Arc<Endpoint>) -> Result<Slot, DeliveryOutcome> {
+async fn slot(
+    core: &Core,
+    function: &Function,
+    endpoint: &Arc<Endpoint>,
+) -> Result<Slot, DeliveryOutcome> {
     let gateway = &core.gateway;
     let (kind, timeout) = (slot::SlotUse::Synchronous, gateway.limits.slot_timeout);
     let slot = slot::acquire_at(&gateway.table, &function.id, endpoint, kind, timeout).await;

@@ -40,9 +40,13 @@ pub(super) struct DeliveryReport {
 impl DeliveryReport {
     pub(super) fn begin(target: &DeliveryTarget) -> Self {
         let (function, target) = match target {
-            DeliveryTarget::Replica(function, endpoint) => (Some(function), Some(Arc::clone(&endpoint.pod))),
+            DeliveryTarget::Replica(function, endpoint) => {
+                (Some(function), Some(Arc::clone(&endpoint.pod)))
+            }
             DeliveryTarget::External(endpoint) => (None, Some(Arc::clone(&endpoint.pod))),
-            DeliveryTarget::Asleep(function) | DeliveryTarget::Overloaded(function) => (Some(function), None),
+            DeliveryTarget::Asleep(function) | DeliveryTarget::Overloaded(function) => {
+                (Some(function), None)
+            }
         };
         Self {
             function: function.map(|function| Arc::clone(&function.id.name)),
@@ -76,8 +80,9 @@ struct Reports<'a> {
     deliveries: Vec<DeliveryReport>,
 }
 
-/// Waits for deliveries as long as the publisher asks for, and reports them on request. Reports for publishers from
-/// outside have neither replicas nor addresses, and with `hides_names` no functions either.
+/// Waits for deliveries as long as the publisher asks for, and reports them on request. Reports for
+/// publishers from outside have neither replicas nor addresses, and with `hides_names` no functions
+/// either.
 pub(super) async fn answer(
     event: &str,
     publisher: &Caller,
@@ -96,9 +101,14 @@ pub(super) async fn answer(
     *response.status_mut() = status;
     if preferences.representation {
         // In an order that does not depend on timing.
-        deliveries.sort_by(|a, b| (&a.namespace, &a.function, &a.target).cmp(&(&b.namespace, &b.function, &b.target)));
+        deliveries.sort_by(|a, b| {
+            (&a.namespace, &a.function, &a.target).cmp(&(&b.namespace, &b.function, &b.target))
+        });
         for delivery in &mut deliveries {
-            let is_foreign = delivery.namespace.as_deref().is_some_and(|namespace| !is_inside(publisher, namespace));
+            let is_foreign = delivery
+                .namespace
+                .as_deref()
+                .is_some_and(|namespace| !is_inside(publisher, namespace));
             if is_foreign || publisher.is_external() {
                 (delivery.target, delivery.error) = (None, None);
             }
@@ -106,12 +116,23 @@ pub(super) async fn answer(
                 (delivery.function, delivery.namespace) = (None, None);
             }
         }
-        let reports = Reports { event, complete, deliveries };
-        let text = serde_json::to_string(&reports).expect("our own types have string keys and finite numbers");
+        let reports = Reports {
+            event,
+            complete,
+            deliveries,
+        };
+        let text = serde_json::to_string(&reports)
+            .expect("our own types have string keys and finite numbers");
         *response.body_mut() = Body::full(text);
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
-        headers.insert(PREFERENCE_APPLIED, HeaderValue::from_static("return=representation"));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json; charset=utf-8"),
+        );
+        headers.insert(
+            PREFERENCE_APPLIED,
+            HeaderValue::from_static("return=representation"),
+        );
     }
     response
 }

@@ -50,8 +50,8 @@ impl DeliveryOutcome {
     }
 }
 
-/// Maximum number of event names with their own series, which bounds the cardinality. Only events with a subscriber are
-/// counted, so publishers cannot create series.
+/// Maximum number of event names with their own series, which bounds the cardinality. Only events
+/// with a subscriber are counted, so publishers cannot create series.
 const NAMES_MAX: usize = 256;
 
 /// The label of all events beyond [`NAMES_MAX`].
@@ -90,28 +90,41 @@ impl EventStats {
         });
         instruments
             .observe(Arc::clone(&stats))
-            .value("slimfaas_events_in_progress", "Events that are being delivered.", |it| {
-                it.publishing.load(Ordering::Relaxed)
-            })
-            .value("slimfaas_event_deliveries_in_progress", "Deliveries of events that have not ended.", |it| {
-                it.delivering.load(Ordering::Relaxed)
-            });
+            .value(
+                "slimfaas_events_in_progress",
+                "Events that are being delivered.",
+                |it| it.publishing.load(Ordering::Relaxed),
+            )
+            .value(
+                "slimfaas_event_deliveries_in_progress",
+                "Deliveries of events that have not ended.",
+                |it| it.delivering.load(Ordering::Relaxed),
+            );
         stats
     }
 
-    /// Counts an event that has subscribers and a complete body; returns the label of its deliveries.
+    /// Counts an event that has subscribers and a complete body; returns the label of its
+    /// deliveries.
     pub(super) fn published(&self, name: &Arc<str>) -> KeyValue {
         let mut names = self.names.lock();
-        let has_series = names.contains(name) || (names.len() < NAMES_MAX && names.insert(Arc::clone(name)));
+        let has_series =
+            names.contains(name) || (names.len() < NAMES_MAX && names.insert(Arc::clone(name)));
         drop(names);
-        let label = if has_series { KeyValue::new("event", Arc::clone(name)) } else { KeyValue::new("event", OTHERS) };
+        let label = if has_series {
+            KeyValue::new("event", Arc::clone(name))
+        } else {
+            KeyValue::new("event", OTHERS)
+        };
         self.published.add(1, std::slice::from_ref(&label));
         label
     }
 
     /// Counts a completed delivery of the event with this label.
     pub(super) fn delivered(&self, event: &KeyValue, outcome: DeliveryOutcome) {
-        self.outcomes.add(1, &[event.clone(), KeyValue::new("outcome", outcome.as_str())]);
+        self.outcomes.add(
+            1,
+            &[event.clone(), KeyValue::new("outcome", outcome.as_str())],
+        );
     }
 }
 
@@ -122,8 +135,16 @@ mod tests {
     #[test]
     fn names_beyond_the_limit_share_one_series() {
         let stats = EventStats::register(&Instruments::default());
-        let label = |number: usize| stats.published(&format!("event-{number}").into()).value.to_string();
+        let label = |number: usize| {
+            stats
+                .published(&format!("event-{number}").into())
+                .value
+                .to_string()
+        };
         let labels: BTreeSet<String> = (0..NAMES_MAX + 10).map(label).collect();
-        assert_eq!((labels.len(), &*label(0), &*label(NAMES_MAX)), (NAMES_MAX + 1, "event-0", OTHERS));
+        assert_eq!(
+            (labels.len(), &*label(0), &*label(NAMES_MAX)),
+            (NAMES_MAX + 1, "event-0", OTHERS)
+        );
     }
 }

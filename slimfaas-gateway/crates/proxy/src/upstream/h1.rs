@@ -1,5 +1,5 @@
-//! HTTP/1.1 connections to functions. The task that uses a connection writes and reads it, so that a call costs no
-//! channel and no second task.
+//! HTTP/1.1 connections to functions. The task that uses a connection writes and reads it, so that
+//! a call costs no channel and no second task.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,7 +22,8 @@ use crate::h2_limits::HEADS_MAX;
 use crate::io::poll_write_all;
 use crate::request_body::{BodyFault, RequestBody};
 
-/// Data up to this size is copied for a client that may read slowly, which frees the rest of its buffer.
+/// Data up to this size is copied for a client that may read slowly, which frees the rest of its
+/// buffer.
 const COPIED_BYTES_MAX: usize = 4 * 1024;
 
 /// A request that can be sent over HTTP/1.1, to one endpoint after the other.
@@ -41,7 +42,11 @@ pub(crate) trait H1Request {
     /// Takes back an upload of which nothing was sent.
     fn take_back(&mut self, unsent: H1Upload);
 
-    fn read(&self, head: &ResponseHead<'_, '_>, endpoint: &Endpoint) -> Result<Self::Head, Malformed>;
+    fn read(
+        &self,
+        head: &ResponseHead<'_, '_>,
+        endpoint: &Endpoint,
+    ) -> Result<Self::Head, Malformed>;
 }
 
 /// The reason why an HTTP/1.1 request got no response.
@@ -82,11 +87,22 @@ pub(crate) async fn send<R: H1Request>(
         if closes {
             upload.announce_close();
         }
-        match connection.exchange(pool, endpoint, request, &mut upload).await {
+        match connection
+            .exchange(pool, endpoint, request, &mut upload)
+            .await
+        {
             Ok((head, framing, keeps_open)) => {
                 let connection = PooledConnection::new(pool, endpoint.id, connection);
                 let upload = (!upload.is_complete()).then(|| Box::new(upload));
-                return Ok((head, H1Body { connection, upload, framing, keeps_open: keeps_open && !closes }));
+                return Ok((
+                    head,
+                    H1Body {
+                        connection,
+                        upload,
+                        framing,
+                        keeps_open: keeps_open && !closes,
+                    },
+                ));
             }
             Err(ExchangeFailure::Unsent) => {
                 request.take_back(upload);
@@ -94,16 +110,20 @@ pub(crate) async fn send<R: H1Request>(
                     return Err(H1Failure::Unsent);
                 }
             }
-            // The server may close a pooled connection just before it is used, which is not caused by the request.
+            // The server may close a pooled connection just before it is used, which is not caused
+            // by the request.
             Err(ExchangeFailure::Closed) if may_repeat => is_repeated = true,
-            Err(ExchangeFailure::Closed | ExchangeFailure::Malformed) => return Err(H1Failure::NoResponse),
+            Err(ExchangeFailure::Closed | ExchangeFailure::Malformed) => {
+                return Err(H1Failure::NoResponse);
+            }
             Err(ExchangeFailure::Body(fault)) => return Err(H1Failure::Body(fault)),
         }
     }
 }
 
-/// Returns whether the server may leave a body unread. On a persistent connection, some servers then parse it as the
-/// next request, which the gateway has not authorized and whose response another client would get (RFC 9110 §9.3.1).
+/// Returns whether the server may leave a body unread. On a persistent connection, some servers
+/// then parse it as the next request, which the gateway has not authorized and whose response
+/// another client would get (RFC 9110 §9.3.1).
 fn may_ignore_body(endpoint: &Endpoint, method: &Method) -> bool {
     endpoint.closes_after_body || !matches!(*method, Method::POST | Method::PUT | Method::PATCH)
 }
@@ -134,7 +154,9 @@ impl H1 {
         poll_fn(|cx| {
             // The response may come before all of the request was sent.
             match upload.poll_send(&mut self.stream, cx) {
-                Poll::Ready(Err(UploadFault::Body(fault))) => return Poll::Ready(Err(ExchangeFailure::Body(fault))),
+                Poll::Ready(Err(UploadFault::Body(fault))) => {
+                    return Poll::Ready(Err(ExchangeFailure::Body(fault)));
+                }
                 Poll::Ready(Err(UploadFault::Connection)) if !upload.is_begun => {
                     return Poll::Ready(Err(ExchangeFailure::Unsent));
                 }
@@ -143,16 +165,23 @@ impl H1 {
             loop {
                 match ready!(self.poll_read(pool, usize::MAX, cx)) {
                     Ok(1..) => {}
-                    Ok(0) | Err(_) if self.input.is_empty() => return Poll::Ready(Err(ExchangeFailure::Closed)),
+                    Ok(0) | Err(_) if self.input.is_empty() => {
+                        return Poll::Ready(Err(ExchangeFailure::Closed));
+                    }
                     Ok(0) | Err(_) => return Poll::Ready(Err(ExchangeFailure::Malformed)),
                 }
                 while !self.input.is_empty() {
                     let read = |head: &ResponseHead<'_, '_>| {
-                        let is_interim = head.status.is_informational() && head.status.as_u16() != 101;
-                        let read = (!is_interim).then(|| request.read(head, endpoint)).transpose()?;
+                        let is_interim =
+                            head.status.is_informational() && head.status.as_u16() != 101;
+                        let read = (!is_interim)
+                            .then(|| request.read(head, endpoint))
+                            .transpose()?;
                         Ok(read.map(|read| (read, head.body, head.keeps_open)))
                     };
-                    let Some((length, answer)) = read_response(&self.input, request.method(), read)? else {
+                    let Some((length, answer)) =
+                        read_response(&self.input, request.method(), read)?
+                    else {
                         if self.input.len() > pool.head_bytes_max() {
                             return Poll::Ready(Err(ExchangeFailure::Malformed));
                         }
@@ -207,7 +236,15 @@ enum UploadFault {
 impl H1Upload {
     /// A request whose body is in memory.
     pub(crate) fn whole(head: BytesMut, body: Bytes) -> Self {
-        Self { start: head, data: body, end: b"", body: None, is_last: true, is_begun: false, is_flushing: false }
+        Self {
+            start: head,
+            data: body,
+            end: b"",
+            body: None,
+            is_last: true,
+            is_begun: false,
+            is_flushing: false,
+        }
     }
 
     /// Creates a request with a streamed body of `length` bytes; `None` selects chunked encoding.
@@ -217,8 +254,16 @@ impl H1Upload {
         length: Option<u64>,
         trailers: Vec<http::HeaderName>,
     ) -> Self {
-        let body = Some(Box::new(UploadBody { frames, left: length, trailers }));
-        Self { body, is_last: false, ..Self::whole(head, Bytes::new()) }
+        let body = Some(Box::new(UploadBody {
+            frames,
+            left: length,
+            trailers,
+        }));
+        Self {
+            body,
+            is_last: false,
+            ..Self::whole(head, Bytes::new())
+        }
     }
 
     /// The body, of which nothing was sent.
@@ -232,10 +277,15 @@ impl H1Upload {
         self.body.is_some() || !self.data.is_empty()
     }
 
-    /// Adds `Connection: close` to the unsent head. It comes first, since some servers read only one such header.
+    /// Adds `Connection: close` to the unsent head. It comes first, since some servers read only
+    /// one such header.
     #[cold]
     fn announce_close(&mut self) {
-        let line_end = self.start.iter().position(|byte| *byte == b'\n').expect("a head has a request line");
+        let line_end = self
+            .start
+            .iter()
+            .position(|byte| *byte == b'\n')
+            .expect("a head has a request line");
         let headers = self.start.split_off(line_end + 1);
         write_header(&mut self.start, "connection", b"close");
         self.start.extend_from_slice(&headers);
@@ -250,7 +300,11 @@ impl H1Upload {
     }
 
     /// Sends as much as the connection takes. Ready once all was sent.
-    fn poll_send(&mut self, stream: &mut UpstreamStream, cx: &mut Context<'_>) -> Poll<Result<(), UploadFault>> {
+    fn poll_send(
+        &mut self,
+        stream: &mut UpstreamStream,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), UploadFault>> {
         loop {
             // The first data goes with the head, so that small requests are one packet.
             if let Some(body) = self.body.as_mut().filter(|_| !self.is_last)
@@ -259,9 +313,13 @@ impl H1Upload {
             {
                 match Pin::new(&mut body.frames).poll_frame(cx) {
                     Poll::Ready(Some(Ok(frame))) => self.add(frame)?,
-                    Poll::Ready(Some(Err(fault))) => return Poll::Ready(Err(UploadFault::Body(fault))),
+                    Poll::Ready(Some(Err(fault))) => {
+                        return Poll::Ready(Err(UploadFault::Body(fault)));
+                    }
                     Poll::Ready(None) => self.finish(HeaderMap::new())?,
-                    Poll::Pending if self.start.is_empty() && !self.is_flushing => return Poll::Pending,
+                    Poll::Pending if self.start.is_empty() && !self.is_flushing => {
+                        return Poll::Pending;
+                    }
                     Poll::Pending => {}
                 }
             }
@@ -284,7 +342,9 @@ impl H1Upload {
     }
 
     fn add(&mut self, frame: Frame<Bytes>) -> Result<(), UploadFault> {
-        let Some(body) = &mut self.body else { return Ok(()) };
+        let Some(body) = &mut self.body else {
+            return Ok(());
+        };
         let mut data = match frame.into_data() {
             Ok(data) => data,
             Err(frame) => return self.finish(frame.into_trailers().unwrap_or_default()),
@@ -297,7 +357,8 @@ impl H1Upload {
             }
             None if data.is_empty() => {}
             None => {
-                self.start.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
+                self.start
+                    .extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
                 self.end = b"\r\n";
             }
         }
@@ -307,7 +368,14 @@ impl H1Upload {
 
     /// Ends the body, with the last chunk and trailers if it is chunked.
     fn finish(&mut self, trailers: HeaderMap) -> Result<(), UploadFault> {
-        let Some(UploadBody { left, trailers: announced, .. }) = self.body.as_deref() else { return Ok(()) };
+        let Some(UploadBody {
+            left,
+            trailers: announced,
+            ..
+        }) = self.body.as_deref()
+        else {
+            return Ok(());
+        };
         if left.is_some() {
             // The server would wait for the rest.
             return Err(UploadFault::Body(BodyFault::Short));
@@ -349,15 +417,23 @@ pub(crate) struct H1Body {
 }
 
 impl H1Body {
-    /// Returns the next part of the body. Data is never empty, and stays buffered for [`Self::data`].
-    pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<BodyPart, ResponseFault>> {
+    /// Returns the next part of the body. Data is never empty, and stays buffered for
+    /// [`Self::data`].
+    pub(crate) fn poll_part(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<BodyPart, ResponseFault>> {
         self.poll_upload(cx)?;
-        let PooledConnection { connection, pool, .. } = &mut self.connection;
+        let PooledConnection {
+            connection, pool, ..
+        } = &mut self.connection;
         loop {
             match self.framing.next(&mut connection.input)? {
                 BodyPart::Data(0) => match ready!(connection.poll_read(pool, usize::MAX, cx)) {
                     Ok(1..) => {}
-                    Ok(0) if self.framing == BodyFraming::UntilClose => self.framing = BodyFraming::Length(0),
+                    Ok(0) if self.framing == BodyFraming::UntilClose => {
+                        self.framing = BodyFraming::Length(0)
+                    }
                     Ok(0) | Err(_) => return Poll::Ready(Err(ResponseFault::Closed)),
                 },
                 part => return Poll::Ready(Ok(part)),
@@ -372,32 +448,42 @@ impl H1Body {
 
     /// Sends what it can of the rest of the request.
     pub(crate) fn poll_upload(&mut self, cx: &mut Context<'_>) -> Result<(), ResponseFault> {
-        let Some(upload) = &mut self.upload else { return Ok(()) };
+        let Some(upload) = &mut self.upload else {
+            return Ok(());
+        };
         match upload.poll_send(&mut self.connection.connection.stream, cx) {
             Poll::Pending => {}
-            Poll::Ready(Err(UploadFault::Body(fault))) => return Err(ResponseFault::Request(fault)),
+            Poll::Ready(Err(UploadFault::Body(fault))) => {
+                return Err(ResponseFault::Request(fault));
+            }
             Poll::Ready(Ok(())) => self.upload = None,
-            Poll::Ready(Err(UploadFault::Connection)) => (self.upload, self.keeps_open) = (None, false),
+            Poll::Ready(Err(UploadFault::Connection)) => {
+                (self.upload, self.keeps_open) = (None, false)
+            }
         }
         Ok(())
     }
 
-    /// Returns whether the server still expects a part of the request after its complete response with `status`. An
-    /// error status or `Connection: close` declines it (RFC 9112 §9.5).
+    /// Returns whether the server still expects a part of the request after its complete response
+    /// with `status`. An error status or `Connection: close` declines it (RFC 9112 §9.5).
     pub(crate) fn expects_upload(&self, status: u16) -> bool {
         self.is_uploading() && self.keeps_open && delivery::is_success(status)
     }
 
-    /// Sends the rest of the request after a complete response, unless the server closes the connection or sends more.
+    /// Sends the rest of the request after a complete response, unless the server closes the
+    /// connection or sends more.
     ///
-    /// The connection is not reused: a server that ignores the body might take it for the next request.
+    /// The connection is not reused: a server that ignores the body might take it for the next
+    /// request.
     pub(super) async fn finish_upload(mut self) -> Result<(), ResponseFault> {
         poll_fn(|cx| -> Poll<Result<(), ResponseFault>> {
             self.poll_upload(cx)?;
             if !self.is_uploading() {
                 return Poll::Ready(Ok(()));
             }
-            let PooledConnection { connection, pool, .. } = &mut self.connection;
+            let PooledConnection {
+                connection, pool, ..
+            } = &mut self.connection;
             connection.poll_read(pool, 1, cx).map(|_declined| Ok(()))
         })
         .await
@@ -414,7 +500,10 @@ impl H1Body {
         self.framing.take(bytes);
     }
 
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         Poll::Ready(match ready!(self.poll_part(cx)) {
             Ok(BodyPart::Data(bytes)) => {
                 let data = if bytes > COPIED_BYTES_MAX {

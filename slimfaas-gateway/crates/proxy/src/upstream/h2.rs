@@ -1,4 +1,5 @@
-//! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by its requests.
+//! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by
+//! its requests.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -16,12 +17,13 @@ use super::{ForwardFailure, Outbound, body_failure, failure_of};
 use crate::h2_limits::LimitedHttp2;
 use crate::request_body::RequestBody;
 
-/// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in memory, so it must
-/// fit the budget of a connection. Adaptive windows would grow to 16 MiB.
+/// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in
+/// memory, so it must fit the budget of a connection. Adaptive windows would grow to 16 MiB.
 const STREAM_WINDOW: u32 = 64 << 10;
 const CONNECTION_WINDOW: u32 = 32 * STREAM_WINDOW;
 
-/// Bytes of a request body that are buffered for a function that does not read, besides the last piece.
+/// Bytes of a request body that are buffered for a function that does not read, besides the last
+/// piece.
 const SEND_BYTES: usize = 16 << 10;
 
 /// Runs hyper's tasks on this core.
@@ -32,7 +34,10 @@ impl<F> hyper::rt::Executor<F> for LocalExecutor
 where
     F: Future + 'static,
 {
-    #[expect(clippy::disallowed_methods, reason = "these tasks end with the connection that they serve")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "these tasks end with the connection that they serve"
+    )]
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
     }
@@ -41,9 +46,16 @@ where
 async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
     let stream = Box::pin(pool.connect(endpoint)).await.ok()?;
     let mut builder = http2::Builder::new(LocalExecutor);
-    builder.timer(TokioTimer::new()).max_send_buf_size(SEND_BYTES);
-    builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-    let (sender, driver) = builder.handshake(TokioIo::new(LimitedHttp2::to_function(stream))).await.ok()?;
+    builder
+        .timer(TokioTimer::new())
+        .max_send_buf_size(SEND_BYTES);
+    builder
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    let (sender, driver) = builder
+        .handshake(TokioIo::new(LimitedHttp2::to_function(stream)))
+        .await
+        .ok()?;
     hyper::rt::Executor::execute(&LocalExecutor, driver);
     pool.put_shared(endpoint, sender.clone());
     Some(sender)
@@ -74,7 +86,10 @@ pub(super) async fn send(
                 let (mut head, body) = response.into_parts();
                 // Clients close the connection after a response of an older version.
                 head.version = Version::HTTP_11;
-                return Ok((Response::from_parts(head, ()), FunctionBody::Http2(body, note)));
+                return Ok((
+                    Response::from_parts(head, ()),
+                    FunctionBody::Http2(body, note),
+                ));
             }
             Err(mut unsent) => match unsent.take_message() {
                 Some(request) => {
@@ -94,9 +109,16 @@ pub(super) async fn send(
 
 fn absolute(outbound: &Outbound, endpoint: &Endpoint) -> Uri {
     let mut parts = Parts::default();
-    parts.scheme = Some(if endpoint.url.is_https { Scheme::HTTPS } else { Scheme::HTTP });
-    parts.authority =
-        outbound.host.iter().chain([&endpoint.authority]).find_map(|host| host.as_bytes().try_into().ok());
+    parts.scheme = Some(if endpoint.url.is_https {
+        Scheme::HTTPS
+    } else {
+        Scheme::HTTP
+    });
+    parts.authority = outbound
+        .host
+        .iter()
+        .chain([&endpoint.authority])
+        .find_map(|host| host.as_bytes().try_into().ok());
     parts.path_and_query = outbound.head.uri.path_and_query().cloned();
     Uri::from_parts(parts).expect("scheme, authority and path make a target")
 }

@@ -70,8 +70,8 @@ pub enum BodyPart {
     End,
 }
 
-/// Parses the head of a response to `method`, and returns its length and what `read` makes of it. `None`: it is
-/// incomplete.
+/// Parses the head of a response to `method`, and returns its length and what `read` makes of it.
+/// `None`: it is incomplete.
 ///
 /// # Errors
 ///
@@ -83,9 +83,16 @@ pub fn read_response<T>(
 ) -> Result<Option<(usize, T)>, Malformed> {
     let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Response::new(&mut []);
-    let parsing = ParserConfig::default().parse_response_with_uninit_headers(&mut parsed, input, &mut headers);
-    let Status::Complete(length) = parsing.map_err(|_invalid| Malformed)? else { return Ok(None) };
-    let (Some(code), Some(reason), Some(version)) = (parsed.code, parsed.reason, parsed.version) else {
+    let parsing = ParserConfig::default().parse_response_with_uninit_headers(
+        &mut parsed,
+        input,
+        &mut headers,
+    );
+    let Status::Complete(length) = parsing.map_err(|_invalid| Malformed)? else {
+        return Ok(None);
+    };
+    let (Some(code), Some(reason), Some(version)) = (parsed.code, parsed.reason, parsed.version)
+    else {
         return Err(Malformed);
     };
     let status = StatusCode::from_u16(code).map_err(|_invalid| Malformed)?;
@@ -100,10 +107,20 @@ pub fn read_response<T>(
         (false, Some(length)) => BodyFraming::Length(length),
         (false, None) => BodyFraming::UntilClose,
     };
-    let keeps_open = scan.keeps_open && body != BodyFraming::UntilClose && !(scan.is_chunked && scan.length.is_some());
+    let keeps_open = scan.keeps_open
+        && body != BodyFraming::UntilClose
+        && !(scan.is_chunked && scan.length.is_some());
     let (headers, lists_headers) = (&*parsed.headers, scan.lists_headers);
-    read(&ResponseHead { status, reason, headers, body, length: scan.length, keeps_open, lists_headers })
-        .map(|read| Some((length, read)))
+    read(&ResponseHead {
+        status,
+        reason,
+        headers,
+        body,
+        length: scan.length,
+        keeps_open,
+        lists_headers,
+    })
+    .map(|read| Some((length, read)))
 }
 
 /// The connection options and framing that a response's headers declare.
@@ -116,7 +133,12 @@ struct ConnectionScan {
 
 impl ConnectionScan {
     fn of(headers: &[Header<'_>], is_http11: bool) -> Result<Self, Malformed> {
-        let mut scan = Self { keeps_open: is_http11, lists_headers: false, is_chunked: false, length: None };
+        let mut scan = Self {
+            keeps_open: is_http11,
+            lists_headers: false,
+            is_chunked: false,
+            length: None,
+        };
         let mut closes = false;
         for Header { name, value } in headers {
             // The lengths exclude nearly all other names.
@@ -125,7 +147,9 @@ impl ConnectionScan {
                     for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
                         match option {
                             _ if option.eq_ignore_ascii_case(b"close") => closes = true,
-                            _ if option.eq_ignore_ascii_case(b"keep-alive") => scan.keeps_open = true,
+                            _ if option.eq_ignore_ascii_case(b"keep-alive") => {
+                                scan.keeps_open = true
+                            }
                             _ => scan.lists_headers = true,
                         }
                     }
@@ -134,7 +158,11 @@ impl ConnectionScan {
                     // Some proxies make a list of repeated lengths.
                     for length in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
                         let length = parse_length(length).ok_or(Malformed)?;
-                        if scan.length.replace(length).is_some_and(|former| former != length) {
+                        if scan
+                            .length
+                            .replace(length)
+                            .is_some_and(|former| former != length)
+                        {
                             return Err(Malformed);
                         }
                     }
@@ -157,7 +185,12 @@ impl ConnectionScan {
 /// Parses a length of digits only: servers disagree on other forms, such as `+5` or `5, 5`.
 pub(crate) fn parse_length(value: &[u8]) -> Option<u64> {
     let digit = |byte: &u8| char::from(*byte).to_digit(10).map(u64::from);
-    value.get(1..)?.iter().try_fold(digit(&value[0])?, |length, byte| length.checked_mul(10)?.checked_add(digit(byte)?))
+    value
+        .get(1..)?
+        .iter()
+        .try_fold(digit(&value[0])?, |length, byte| {
+            length.checked_mul(10)?.checked_add(digit(byte)?)
+        })
 }
 
 impl BodyFraming {
@@ -166,11 +199,13 @@ impl BodyFraming {
         self == Self::Length(0)
     }
 
-    /// Removes framing from the start of `input` and returns what comes next. Data stays there for [`Self::take`].
+    /// Removes framing from the start of `input` and returns what comes next. Data stays there for
+    /// [`Self::take`].
     ///
     /// # Errors
     ///
-    /// Fails if the chunked encoding is invalid or ambiguous, or its framing exceeds the size limit.
+    /// Fails if the chunked encoding is invalid or ambiguous, or its framing exceeds the size
+    /// limit.
     pub fn next(&mut self, input: &mut BytesMut) -> Result<BodyPart, Malformed> {
         loop {
             let state = match self {
@@ -202,22 +237,34 @@ impl BodyFraming {
                         return Err(Malformed);
                     }
                     input.advance(length);
-                    *state = if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) };
+                    *state = if size == 0 {
+                        ChunkState::Trailers
+                    } else {
+                        ChunkState::Data(size)
+                    };
                 }
                 ChunkState::Trailers => {
                     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
                     let Status::Complete((length, trailers)) =
-                        httparse::parse_headers(input, &mut headers).map_err(|_invalid| Malformed)?
+                        httparse::parse_headers(input, &mut headers)
+                            .map_err(|_invalid| Malformed)?
                     else {
                         return more(input);
                     };
                     if has_other_line_end(&input[..length]) {
                         return Err(Malformed);
                     }
-                    let trailers = trailers.iter().map(owned).collect::<Result<HeaderMap, _>>()?;
+                    let trailers = trailers
+                        .iter()
+                        .map(owned)
+                        .collect::<Result<HeaderMap, _>>()?;
                     input.advance(length);
                     *self = Self::Length(0);
-                    return Ok(if trailers.is_empty() { BodyPart::End } else { BodyPart::Trailers(trailers) });
+                    return Ok(if trailers.is_empty() {
+                        BodyPart::End
+                    } else {
+                        BodyPart::Trailers(trailers)
+                    });
                 }
             }
         }
@@ -233,7 +280,10 @@ impl BodyFraming {
 
 /// Returns whether a line ends without a carriage return, which some parsers ignore.
 fn has_other_line_end(lines: &[u8]) -> bool {
-    lines.first() == Some(&b'\n') || lines.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r')
+    lines.first() == Some(&b'\n')
+        || lines
+            .windows(2)
+            .any(|pair| pair[1] == b'\n' && pair[0] != b'\r')
 }
 
 /// Returns how many of the `left` bytes have arrived.
@@ -243,7 +293,11 @@ fn available(left: u64, input: &BytesMut) -> usize {
 
 /// Asks for more input, unless the framing already exceeds its limit.
 fn more(input: &BytesMut) -> Result<BodyPart, Malformed> {
-    if input.len() > FRAMING_BYTES_MAX { Err(Malformed) } else { Ok(BodyPart::Data(0)) }
+    if input.len() > FRAMING_BYTES_MAX {
+        Err(Malformed)
+    } else {
+        Ok(BodyPart::Data(0))
+    }
 }
 
 pub(crate) fn write_header(output: &mut BytesMut, name: &str, value: &[u8]) {
@@ -255,13 +309,18 @@ pub(crate) fn write_header(output: &mut BytesMut, name: &str, value: &[u8]) {
 
 fn owned(header: &Header<'_>) -> Result<(HeaderName, HeaderValue), Malformed> {
     let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
-    HeaderValue::from_bytes(header.value).map(|value| (name, value)).map_err(|_invalid| Malformed)
+    HeaderValue::from_bytes(header.value)
+        .map(|value| (name, value))
+        .map_err(|_invalid| Malformed)
 }
 
 /// The headers of a response. Their values share one piece of memory.
 pub(crate) fn header_map(head: &ResponseHead<'_, '_>) -> Result<HeaderMap, Malformed> {
-    let mut values = BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
-    head.headers.iter().for_each(|header| values.extend_from_slice(header.value));
+    let mut values =
+        BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
+    head.headers
+        .iter()
+        .for_each(|header| values.extend_from_slice(header.value));
     let mut values = values.freeze();
     let mut map = HeaderMap::with_capacity(head.headers.len());
     for header in head.headers {
@@ -292,13 +351,28 @@ mod tests {
     fn the_head_says_where_the_body_ends() {
         let chunks = BodyFraming::Chunks(ChunkState::Size);
         check("Content-Length: 5\r\n", Ok((BodyFraming::Length(5), true)));
-        check("content-length: 5\r\nContent-Length: 5\r\n", Ok((BodyFraming::Length(5), true)));
-        check("Content-Length: 5, 5\r\n", Ok((BodyFraming::Length(5), true)));
-        check("Content-Length: 0\r\nConnection: Close\r\n", Ok((BodyFraming::Length(0), false)));
+        check(
+            "content-length: 5\r\nContent-Length: 5\r\n",
+            Ok((BodyFraming::Length(5), true)),
+        );
+        check(
+            "Content-Length: 5, 5\r\n",
+            Ok((BodyFraming::Length(5), true)),
+        );
+        check(
+            "Content-Length: 0\r\nConnection: Close\r\n",
+            Ok((BodyFraming::Length(0), false)),
+        );
         check("Transfer-Encoding: chunked\r\n", Ok((chunks, true)));
         // An intermediary may have used the length.
-        check("Transfer-Encoding: chunked\r\nContent-Length: 5\r\n", Ok((chunks, false)));
-        check("Connection: keep-alive\r\n", Ok((BodyFraming::UntilClose, false)));
+        check(
+            "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
+            Ok((chunks, false)),
+        );
+        check(
+            "Connection: keep-alive\r\n",
+            Ok((BodyFraming::UntilClose, false)),
+        );
         check(
             "Connection: close, x\r\nConnection: keep-alive\r\nContent-Length: 1\r\n",
             Ok((BodyFraming::Length(1), false)),
@@ -316,7 +390,10 @@ mod tests {
             check(ambiguous, Err(Malformed));
         }
         let length = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n";
-        assert_eq!(read(&Method::HEAD, length), Ok(Some((BodyFraming::Length(0), true))));
+        assert_eq!(
+            read(&Method::HEAD, length),
+            Ok(Some((BodyFraming::Length(0), true)))
+        );
         assert_eq!(
             read(&Method::GET, "HTTP/1.1 304 x\r\nContent-Length: 5\r\n\r\n"),
             Ok(Some((BodyFraming::Length(0), true)))
@@ -325,12 +402,19 @@ mod tests {
             read(&Method::GET, "HTTP/1.0 200 OK\r\nContent-Length: 5\r\n\r\n"),
             Ok(Some((BodyFraming::Length(5), false)))
         );
-        assert_eq!(read(&Method::GET, "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"), Err(Malformed));
+        assert_eq!(
+            read(
+                &Method::GET,
+                "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+            ),
+            Err(Malformed)
+        );
         assert_eq!(read(&Method::GET, &length[..30]), Ok(None));
         assert_eq!(read(&Method::GET, "SSH-2.0\r\n"), Err(Malformed));
     }
 
-    /// The data of a body in chunks that arrives in pieces of so many bytes, and whether it is complete.
+    /// The data of a body in chunks that arrives in pieces of so many bytes, and whether it is
+    /// complete.
     fn decode(input: &str, piece: usize) -> Result<(String, bool, HeaderMap), Malformed> {
         let (mut framing, mut received) = (BodyFraming::Chunks(ChunkState::Size), BytesMut::new());
         let (mut data, mut trailers) = (Vec::new(), HeaderMap::new());
@@ -348,7 +432,11 @@ mod tests {
                 }
             }
         }
-        Ok((String::from_utf8(data).expect("text"), framing.is_over() && received.is_empty(), trailers))
+        Ok((
+            String::from_utf8(data).expect("text"),
+            framing.is_over() && received.is_empty(),
+            trailers,
+        ))
     }
 
     #[test]
@@ -359,7 +447,10 @@ mod tests {
             assert_eq!((&*data, is_over), ("hello 0123\r\n789", true), "{piece}");
             assert_eq!(trailers["x-sum"], "1");
         }
-        assert_eq!(decode("5\r\nhel", 100), Ok(("hel".to_owned(), false, HeaderMap::new())));
+        assert_eq!(
+            decode("5\r\nhel", 100),
+            Ok(("hel".to_owned(), false, HeaderMap::new()))
+        );
     }
 
     #[test]

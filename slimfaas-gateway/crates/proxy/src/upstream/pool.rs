@@ -37,8 +37,8 @@ const SWEEPS: u32 = 8;
 /// Time for which other endpoints are preferred after a refused connection.
 const AVOIDED_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
-/// Time for which a connection to a Service is reused. It is pinned to an unknown pod, which must stop getting requests
-/// when it terminates: within the 5 seconds of a typical `preStop` hook.
+/// Time for which a connection to a Service is reused. It is pinned to an unknown pod, which must
+/// stop getting requests when it terminates: within the 5 seconds of a typical `preStop` hook.
 const SERVICE_CONNECTION_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The connections of one core.
@@ -65,13 +65,21 @@ pub(crate) struct H1 {
 
 /// Returns the time from which a connection that is opened now gets no more requests.
 fn expiry(endpoint: &Endpoint) -> Option<Instant> {
-    endpoint.url.is_service.then(|| clock::now() + SERVICE_CONNECTION_LIFETIME)
+    endpoint
+        .url
+        .is_service
+        .then(|| clock::now() + SERVICE_CONNECTION_LIFETIME)
 }
 
 impl H1 {
     pub(super) fn new(pool: &Pool, stream: UpstreamStream, endpoint: &Endpoint) -> Self {
         pool.fit_buffers();
-        Self { stream, input: BytesMut::new(), expires: expiry(endpoint), _counted: pool.admission.upstream() }
+        Self {
+            stream,
+            input: BytesMut::new(),
+            expires: expiry(endpoint),
+            _counted: pool.admission.upstream(),
+        }
     }
 
     /// Returns whether the connection can take another request.
@@ -79,11 +87,19 @@ impl H1 {
         self.expires.is_none_or(|expires| clock::now() < expires) && self.stream.is_idle()
     }
 
-    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of stream.
+    /// Appends up to `limit` received bytes to `input`, and returns their number; zero means end of
+    /// stream.
     #[inline]
-    pub(super) fn poll_read(&mut self, pool: &Pool, limit: usize, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    pub(super) fn poll_read(
+        &mut self,
+        pool: &Pool,
+        limit: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         match &mut self.stream {
-            UpstreamStream::Plain(stream) => pool.buffers.poll_read(stream, &mut self.input, limit, cx),
+            UpstreamStream::Plain(stream) => {
+                pool.buffers.poll_read(stream, &mut self.input, limit, cx)
+            }
             tls => pool.buffers.poll_fill(tls, &mut self.input, limit, cx),
         }
     }
@@ -116,7 +132,11 @@ pub(super) struct PooledConnection {
 
 impl PooledConnection {
     pub(super) fn new(pool: &Rc<Pool>, endpoint: u64, connection: Box<H1>) -> Self {
-        Self { connection, endpoint, pool: Rc::clone(pool) }
+        Self {
+            connection,
+            endpoint,
+            pool: Rc::clone(pool),
+        }
     }
 
     /// Returns the connection after a complete exchange.
@@ -153,12 +173,26 @@ impl Pool {
     /// Returns the size in bytes beyond which an incomplete response head is rejected.
     pub(super) fn head_bytes_max(&self) -> usize {
         let configured = self.limits.header_bytes;
-        if self.admission.needs_small_buffers() { configured.min(SMALL_HEAD_BYTES) } else { configured }
+        if self.admission.needs_small_buffers() {
+            configured.min(SMALL_HEAD_BYTES)
+        } else {
+            configured
+        }
     }
 
     /// Opens a connection. After a failure other endpoints are preferred for a while.
-    pub(super) async fn connect(&self, endpoint: &Endpoint) -> Result<UpstreamStream, UpstreamConnectError> {
-        let connected = self.connector.connect(&endpoint.url, endpoint.protocol, self.limits.connect_timeout).await;
+    pub(super) async fn connect(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<UpstreamStream, UpstreamConnectError> {
+        let connected = self
+            .connector
+            .connect(
+                &endpoint.url,
+                endpoint.protocol,
+                self.limits.connect_timeout,
+            )
+            .await;
         match &connected {
             Ok(_) => *endpoint.reachability.lock() = Reachability::Reachable,
             Err(error) => record_failure(endpoint, error),
@@ -178,7 +212,10 @@ impl Pool {
         let mut idle = self.h1.borrow_mut();
         let kept = idle.entry(endpoint).or_default();
         if kept.len() < self.limits.idle && self.idle.get() < self.limits.idle_total {
-            kept.push(IdleConnection { connection, since: now });
+            kept.push(IdleConnection {
+                connection,
+                since: now,
+            });
             self.idle.set(self.idle.get() + 1);
         }
         self.start_sweeping();
@@ -187,19 +224,33 @@ impl Pool {
     /// A sender of the endpoint's HTTP/2 connection, if that is open.
     pub(super) fn share(&self, endpoint: u64) -> Option<SendRequest<RequestBody>> {
         let mut shared = self.h2.borrow_mut();
-        let connection = shared.get_mut(&endpoint).filter(|shared| !shared.sender.is_closed())?;
+        let connection = shared
+            .get_mut(&endpoint)
+            .filter(|shared| !shared.sender.is_closed())?;
         connection.used = clock::now();
-        connection.expires.is_none_or(|expires| connection.used < expires).then(|| connection.sender.clone())
+        connection
+            .expires
+            .is_none_or(|expires| connection.used < expires)
+            .then(|| connection.sender.clone())
     }
 
-    pub(super) fn put_shared(self: &Rc<Self>, endpoint: &Endpoint, sender: SendRequest<RequestBody>) {
-        let connection = SharedConnection { sender, used: clock::now(), expires: expiry(endpoint) };
+    pub(super) fn put_shared(
+        self: &Rc<Self>,
+        endpoint: &Endpoint,
+        sender: SendRequest<RequestBody>,
+    ) {
+        let connection = SharedConnection {
+            sender,
+            used: clock::now(),
+            expires: expiry(endpoint),
+        };
         self.h2.borrow_mut().insert(endpoint.id, connection);
         self.start_sweeping();
     }
 
-    /// Makes the next request open a new HTTP/2 connection: the function may have disappeared, which TCP timeouts would
-    /// take many minutes to detect. Requests in flight keep their connection.
+    /// Makes the next request open a new HTTP/2 connection: the function may have disappeared,
+    /// which TCP timeouts would take many minutes to detect. Requests in flight keep their
+    /// connection.
     pub(super) fn stop_sharing(&self, endpoint: u64) {
         self.h2.borrow_mut().remove(&endpoint);
     }
@@ -210,9 +261,12 @@ impl Pool {
         }
     }
 
-    /// Closes idle connections soon after their timeout, before their servers do. The task runs while the pool has
-    /// connections.
-    #[expect(clippy::disallowed_methods, reason = "ends by itself within the idle timeout, and holds no request")]
+    /// Closes idle connections soon after their timeout, before their servers do. The task runs
+    /// while the pool has connections.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "ends by itself within the idle timeout, and holds no request"
+    )]
     fn spawn_sweep(self: &Rc<Self>) {
         let pool = Rc::clone(self);
         tokio::task::spawn_local(async move {
@@ -243,7 +297,8 @@ impl Pool {
     }
 }
 
-/// Records a failed connection attempt, and warns once if the endpoint's URL turns out to be misconfigured.
+/// Records a failed connection attempt, and warns once if the endpoint's URL turns out to be
+/// misconfigured.
 fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
     let Endpoint { pod, url, .. } = endpoint;
     tracing::debug!(%pod, address = %url.address, %error, "failed to connect");
@@ -251,12 +306,14 @@ fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
     endpoint.avoid_until(now + AVOIDED_AFTER_REFUSAL);
     let mut state = endpoint.reachability.lock();
     let (next, remedy) = match error {
-        UpstreamConnectError::Tls(_) => {
-            (Reachability::Misconfigured, "check that the port serves TLS for this host, and the CA in SSL_CERT_FILE")
-        }
-        UpstreamConnectError::Tcp(_) if url.is_service => {
-            (state.after_service_failure(now), "check that the Service exists, has this port and selects the pod")
-        }
+        UpstreamConnectError::Tls(_) => (
+            Reachability::Misconfigured,
+            "check that the port serves TLS for this host, and the CA in SSL_CERT_FILE",
+        ),
+        UpstreamConnectError::Tcp(_) if url.is_service => (
+            state.after_service_failure(now),
+            "check that the Service exists, has this port and selects the pod",
+        ),
         UpstreamConnectError::Tcp(_) => return,
     };
     let former = std::mem::replace(&mut *state, next);

@@ -15,7 +15,8 @@ use super::h1::{H1Body, ResponseFault};
 use crate::deliver::{ResponsePart, ResponseSink};
 use crate::request_body::{BodyFault, UploadNote};
 
-/// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body takes little CPU.
+/// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body
+/// takes little CPU.
 const DISCARD_BURST_BYTES: usize = 8 << 20;
 
 /// Bytes that are discarded between two pauses: 25 MiB per second.
@@ -33,12 +34,18 @@ pub(crate) enum FunctionBody {
 }
 
 impl FunctionBody {
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+    pub(crate) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         match self {
             Self::Http1(body) => body.poll_frame(cx),
             Self::Http2(body, _) => match Pin::new(&mut *body).poll_frame(cx) {
-                // hyper reports a reset with NO_ERROR as the end of the body, even without END_STREAM.
-                Poll::Ready(None) if !body.is_end_stream() => Poll::Ready(Some(Err(ResponseFault::Closed))),
+                // hyper reports a reset with NO_ERROR as the end of the body, even without
+                // END_STREAM.
+                Poll::Ready(None) if !body.is_end_stream() => {
+                    Poll::Ready(Some(Err(ResponseFault::Closed)))
+                }
                 frame => frame.map_err(ResponseFault::Http2),
             },
         }
@@ -69,14 +76,16 @@ impl FunctionBody {
         }
     }
 
-    /// Returns whether the server still expects a part of the request after its complete response with `status`. An
-    /// HTTP/2 server declines it with an error status or by resetting the stream (RFC 9113 §8.1).
+    /// Returns whether the server still expects a part of the request after its complete response
+    /// with `status`. An HTTP/2 server declines it with an error status or by resetting the stream
+    /// (RFC 9113 §8.1).
     pub(crate) fn expects_upload(&mut self, status: u16) -> bool {
         match self {
             Self::Http1(body) => body.expects_upload(status),
             // A fault stays in the note for `finish_upload`.
             Self::Http2(_, note) => {
-                (!note.is_empty() || note.try_recv() == Err(TryRecvError::Empty)) && delivery::is_success(status)
+                (!note.is_empty() || note.try_recv() == Err(TryRecvError::Empty))
+                    && delivery::is_success(status)
             }
         }
     }
@@ -100,8 +109,8 @@ impl FunctionBody {
     }
 }
 
-/// Reads a body of any size, then finishes the upload or returns the connection to the pool. `sink` gets the data for as
-/// long as its receiver exists.
+/// Reads a body of any size, then finishes the upload or returns the connection to the pool. `sink`
+/// gets the data for as long as its receiver exists.
 pub(super) async fn consume(
     mut incoming: FunctionBody,
     status: u16,
@@ -118,7 +127,8 @@ pub(super) async fn consume(
             tokio::time::sleep(DISCARD_PAUSE).await;
             allowance = DISCARD_STEP_BYTES;
         }
-        // One read can yield thousands of tiny chunks, which must not starve the core's other tasks.
+        // One read can yield thousands of tiny chunks, which must not starve the core's other
+        // tasks.
         tokio::task::coop::consume_budget().await;
     }
     if incoming.expects_upload(status) {

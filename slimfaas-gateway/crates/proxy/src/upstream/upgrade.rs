@@ -1,4 +1,5 @@
-//! Upgraded connections (WebSocket): after the function's 101, bytes are copied both ways until one side closes.
+//! Upgraded connections (WebSocket): after the function's 101, bytes are copied both ways until one
+//! side closes.
 
 use std::future::Future;
 use std::io;
@@ -14,7 +15,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 
 use super::h1::H1Body;
 
-/// Time for which one side may still send after the other has closed, so that an idle peer does not keep the slot.
+/// Time for which one side may still send after the other has closed, so that an idle peer does not
+/// keep the slot.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Maximum wait for a function's last data after the client's direction has failed.
@@ -36,21 +38,35 @@ pub(crate) struct Tunnel {
 /// The only upgrade protocol that is allowed without an annotation.
 const WEBSOCKET: &str = "websocket";
 
-/// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket or one of `others`.
-/// Other requests are forwarded without the upgrade: with `h2c`, requests in the tunnel would bypass all rules.
+/// Stores the requested upgrade in the head's extensions, if it is exactly one protocol: WebSocket
+/// or one of `others`. Other requests are forwarded without the upgrade: with `h2c`, requests in
+/// the tunnel would bypass all rules.
 pub(super) fn remember(head: &mut request::Parts, others: &[String]) {
     if head.version != Version::HTTP_11 {
         return;
     }
     let mut protocols = head.headers.get_all(header::UPGRADE).iter();
-    let (Some(protocol), None) = (protocols.next(), protocols.next()) else { return };
+    let (Some(protocol), None) = (protocols.next(), protocols.next()) else {
+        return;
+    };
     let is_allowed = protocol.to_str().is_ok_and(|name| {
-        name.eq_ignore_ascii_case(WEBSOCKET) || others.iter().any(|other| name.eq_ignore_ascii_case(other))
+        name.eq_ignore_ascii_case(WEBSOCKET)
+            || others.iter().any(|other| name.eq_ignore_ascii_case(other))
     });
     let lists_upgrade = |value: &HeaderValue| {
-        value.to_str().is_ok_and(|value| value.split(',').any(|name| name.trim().eq_ignore_ascii_case("upgrade")))
+        value.to_str().is_ok_and(|value| {
+            value
+                .split(',')
+                .any(|name| name.trim().eq_ignore_ascii_case("upgrade"))
+        })
     };
-    if is_allowed && head.headers.get_all(header::CONNECTION).iter().any(lists_upgrade) {
+    if is_allowed
+        && head
+            .headers
+            .get_all(header::CONNECTION)
+            .iter()
+            .any(lists_upgrade)
+    {
         let requested = RequestedUpgrade(protocol.clone());
         head.extensions.insert(requested);
     }
@@ -63,13 +79,15 @@ pub(super) fn is_requested(head: &request::Parts) -> bool {
 /// Adds the requested upgrade to the headers for the function, and returns its name.
 pub(super) fn announce(head: &mut request::Parts) -> Option<HeaderValue> {
     let RequestedUpgrade(protocol) = head.extensions.get::<RequestedUpgrade>()?.clone();
-    head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    head.headers
+        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     head.headers.insert(header::UPGRADE, protocol.clone());
     Some(protocol)
 }
 
 impl Tunnel {
-    /// Creates the tunnel after the function's 101. Returns `None` if the client's connection cannot be upgraded.
+    /// Creates the tunnel after the function's 101. Returns `None` if the client's connection
+    /// cannot be upgraded.
     pub(super) fn new(
         request: &mut request::Parts,
         response: &Response<()>,
@@ -77,14 +95,27 @@ impl Tunnel {
         body: H1Body,
     ) -> Option<Self> {
         let client = request.extensions.remove::<OnUpgrade>()?;
-        let protocol = response.headers().get(header::UPGRADE).cloned().unwrap_or(protocol);
+        let protocol = response
+            .headers()
+            .get(header::UPGRADE)
+            .cloned()
+            .unwrap_or(protocol);
         let (function, ahead) = body.into_connection().into_parts();
-        Some(Self { client, function, ahead, protocol })
+        Some(Self {
+            client,
+            function,
+            ahead,
+            protocol,
+        })
     }
 }
 
 /// Copies both ways until both sides have closed, or [`LINGER`] after one has.
-pub(crate) async fn relay(client: Upgraded, function: UpstreamStream, ahead: &[u8]) -> io::Result<()> {
+pub(crate) async fn relay(
+    client: Upgraded,
+    function: UpstreamStream,
+    ahead: &[u8],
+) -> io::Result<()> {
     let (from_client, to_client) = split(TokioIo::new(client));
     let (from_function, to_function) = split(function);
     let up = one_way(from_client, to_function);
@@ -103,13 +134,19 @@ pub(crate) async fn relay(client: Upgraded, function: UpstreamStream, ahead: &[u
     }
 }
 
-async fn one_way(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn one_way(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     tokio::io::copy(&mut from, &mut to).await?;
     to.shutdown().await
 }
 
 /// Waits for the other direction after `first` has ended.
-async fn rest(first: io::Result<()>, other: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+async fn rest(
+    first: io::Result<()>,
+    other: impl Future<Output = io::Result<()>>,
+) -> io::Result<()> {
     first?;
     tokio::time::timeout(LINGER, other).await.unwrap_or(Ok(()))
 }

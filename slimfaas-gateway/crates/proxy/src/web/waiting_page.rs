@@ -1,4 +1,5 @@
-//! The page that a browser gets while a function starts. It names neither the function nor the cause of a failure.
+//! The page that a browser gets while a function starts. It names neither the function nor the
+//! cause of a failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::wake::{self, Ready};
 const SHOWN_AFTER: Duration = Duration::from_secs(1);
 
 const TEMPLATE: &str = include_str!("waiting_page.html");
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:";
+const POLICY: &str =
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:";
 
 /// Wakes the function and waits briefly for it. The error is the answer for the browser.
 pub(crate) async fn wait(
@@ -28,12 +30,22 @@ pub(crate) async fn wait(
     trace: &mut Trace,
 ) -> Result<Ready, Result<Response<Body>, Rejection>> {
     let waiting_max = gateway.limits.waiting_per_function;
-    match wake::ready::<true>(&gateway.table, &*gateway.wake, Arc::clone(&function), waiting_max, SHOWN_AFTER).await {
+    match wake::ready::<true>(
+        &gateway.table,
+        &*gateway.wake,
+        Arc::clone(&function),
+        waiting_max,
+        SHOWN_AFTER,
+    )
+    .await
+    {
         Ok(ready) => {
             ready.record(gateway, trace);
             Ok(ready)
         }
-        Err(Rejection::WakeTimeout { .. } | Rejection::TooManyWaiting { .. }) => Err(Ok(page(&function, false))),
+        Err(Rejection::WakeTimeout { .. } | Rejection::TooManyWaiting { .. }) => {
+            Err(Ok(page(&function, false)))
+        }
         Err(Rejection::StartFailed) => Err(Ok(page(&function, true))),
         Err(rejection) => Err(Err(rejection)),
     }
@@ -41,16 +53,31 @@ pub(crate) async fn wait(
 
 /// Returns the page for a function that is starting, or whose start `has_failed`.
 fn page(function: &Function, has_failed: bool) -> Response<Body> {
-    let StartProgress { since, previous, .. } = *function.live.start_progress.lock();
-    let elapsed = since.map(|since| clock::now().duration_since(since)).unwrap_or_default();
+    let StartProgress {
+        since, previous, ..
+    } = *function.live.start_progress.lock();
+    let elapsed = since
+        .map(|since| clock::now().duration_since(since))
+        .unwrap_or_default();
     let (state, title, text, reload_secs) = if has_failed {
-        ("failed", "The application could not start", "This page will try again in a few seconds.".to_owned(), 10)
+        (
+            "failed",
+            "The application could not start",
+            "This page will try again in a few seconds.".to_owned(),
+            10,
+        )
     } else {
-        ("starting", "Starting the application", describe(elapsed, previous), 1)
+        (
+            "starting",
+            "Starting the application",
+            describe(elapsed, previous),
+            1,
+        )
     };
     // Without an estimate that still holds, the bar is indeterminate.
     let estimate = previous.filter(|previous| elapsed < *previous);
-    let value = estimate.map(|total| format!("value={} max={}", elapsed.as_millis(), total.as_millis()));
+    let value =
+        estimate.map(|total| format!("value={} max={}", elapsed.as_millis(), total.as_millis()));
     let html = TEMPLATE
         .replace("{state}", state)
         .replace("{title}", title)
@@ -62,9 +89,15 @@ fn page(function: &Function, has_failed: bool) -> Response<Body> {
     let headers = response.headers_mut();
     headers.insert(STATE, HeaderValue::from_static(state));
     headers.insert(header::RETRY_AFTER, HeaderValue::from(reload_secs));
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("text/html; charset=utf-8"),
+    );
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(POLICY),
+    );
     response
 }
 
@@ -91,7 +124,10 @@ mod tests {
             (30, Some(30), "Almost ready."),
             (40, Some(30), "This is taking longer"),
         ] {
-            let text = describe(Duration::from_secs(elapsed), previous.map(Duration::from_secs));
+            let text = describe(
+                Duration::from_secs(elapsed),
+                previous.map(Duration::from_secs),
+            );
             assert!(text.starts_with(start), "{text}");
         }
     }

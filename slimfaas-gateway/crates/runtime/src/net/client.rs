@@ -1,5 +1,6 @@
-//! The HTTP client outside the data path: one request on a connection of its own, so that nothing is held between
-//! requests. Callers open the connection, since they differ in TLS, identity and permitted addresses.
+//! The HTTP client outside the data path: one request on a connection of its own, so that nothing
+//! is held between requests. Callers open the connection, since they differ in TLS, identity and
+//! permitted addresses.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use tokio::task::JoinSet;
 
 use super::connect;
 
-/// The usual size of the read buffer or the HTTP/2 window, in bytes. It limits the head of an HTTP/1.1 response.
+/// The usual size of the read buffer or the HTTP/2 window, in bytes. It limits the head of an
+/// HTTP/1.1 response.
 pub const BUFFER_BYTES: u16 = u16::MAX;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +35,8 @@ pub struct OpenResponse {
     _connection: JoinSet<hyper::Result<()>>,
 }
 
-/// Sends `request` on `stream`, and waits for the head of the response. The caller sets the timeout.
+/// Sends `request` on `stream`, and waits for the head of the response. The caller sets the
+/// timeout.
 ///
 /// # Errors
 ///
@@ -47,8 +50,10 @@ pub async fn open(
     let (io, mut tasks) = (TokioIo::new(stream), JoinSet::new());
     let response = match protocol {
         UpstreamProtocol::Http1 => {
-            let (mut sender, connection) =
-                http1::Builder::new().max_buf_size(buffer_bytes.into()).handshake(io).await?;
+            let (mut sender, connection) = http1::Builder::new()
+                .max_buf_size(buffer_bytes.into())
+                .handshake(io)
+                .await?;
             tasks.spawn(connection);
             sender.send_request(request).await?
         }
@@ -61,7 +66,12 @@ pub async fn open(
         }
     };
     let (head, body) = response.into_parts();
-    Ok(OpenResponse { status: head.status, headers: head.headers, body, _connection: tasks })
+    Ok(OpenResponse {
+        status: head.status,
+        headers: head.headers,
+        body,
+        _connection: tasks,
+    })
 }
 
 impl OpenResponse {
@@ -71,7 +81,12 @@ impl OpenResponse {
     ///
     /// Fails if the body is truncated.
     pub async fn chunk(&mut self) -> hyper::Result<Option<Bytes>> {
-        Ok(self.body.frame().await.transpose()?.map(|frame| frame.into_data().unwrap_or_default()))
+        Ok(self
+            .body
+            .frame()
+            .await
+            .transpose()?
+            .map(|frame| frame.into_data().unwrap_or_default()))
     }
 
     /// Reads the whole body.
@@ -136,10 +151,18 @@ pub enum ClientError {
 pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
     let refused = || ClientError::Url(gateway.clone());
     let is_plain = gateway.path_and_query().is_none_or(|path| path == "/");
-    let host = gateway.host().filter(|_| gateway.scheme_str() == Some("http") && is_plain).ok_or_else(refused)?;
+    let host = gateway
+        .host()
+        .filter(|_| gateway.scheme_str() == Some("http") && is_plain)
+        .ok_or_else(refused)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let authority = gateway.authority().and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
-    Ok((Address::Host(host.into(), gateway.port_u16().unwrap_or(80)), authority.ok_or_else(refused)?))
+    let authority = gateway
+        .authority()
+        .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
+    Ok((
+        Address::Host(host.into(), gateway.port_u16().unwrap_or(80)),
+        authority.ok_or_else(refused)?,
+    ))
 }
 
 /// Sends one request to a gateway, and returns the status and body of the response.
@@ -152,12 +175,20 @@ pub async fn send(
     request: Request<Full<Bytes>>,
     timeout: Duration,
 ) -> Result<(StatusCode, Bytes), ClientError> {
-    tokio::time::timeout(timeout, exchange(address, request)).await.map_err(|_elapsed| ClientError::Timeout(timeout))?
+    tokio::time::timeout(timeout, exchange(address, request))
+        .await
+        .map_err(|_elapsed| ClientError::Timeout(timeout))?
 }
 
-async fn exchange(address: &Address, request: Request<Full<Bytes>>) -> Result<(StatusCode, Bytes), ClientError> {
+async fn exchange(
+    address: &Address,
+    request: Request<Full<Bytes>>,
+) -> Result<(StatusCode, Bytes), ClientError> {
     let connected = connect(address, CONNECT_TIMEOUT).await;
-    let stream = connected.map_err(|source| ClientError::Connect { address: address.clone(), source })?;
+    let stream = connected.map_err(|source| ClientError::Connect {
+        address: address.clone(),
+        source,
+    })?;
     let mut response = open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request).await?;
     Ok((response.status, response.bytes(RESPONSE_BYTES_MAX).await?))
 }
@@ -169,7 +200,9 @@ mod tests {
     #[test]
     fn gateways_are_plain_http() {
         let check = |url: &'static str, expected: Option<&str>| {
-            let found = target(&Uri::from_static(url)).ok().map(|(address, _)| address.to_string());
+            let found = target(&Uri::from_static(url))
+                .ok()
+                .map(|(address, _)| address.to_string());
             assert_eq!(found.as_deref(), expected, "{url}");
         };
         check("http://localhost:30021", Some("localhost:30021"));

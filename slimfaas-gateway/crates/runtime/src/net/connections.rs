@@ -12,7 +12,8 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// Returns the local port of each inbound connection in the network namespace of a process. `proc` is the host's procfs.
+/// Returns the local port of each inbound connection in the network namespace of a process. `proc`
+/// is the host's procfs.
 ///
 /// # Errors
 ///
@@ -31,8 +32,8 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
     Ok(open)
 }
 
-/// Counts the TCP sockets in the network namespace of a process, including listeners. This is much cheaper than
-/// counting connections.
+/// Counts the TCP sockets in the network namespace of a process, including listeners. This is much
+/// cheaper than counting connections.
 ///
 /// # Errors
 ///
@@ -40,15 +41,20 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
 pub fn sockets_of(proc: &Path, process: u32) -> io::Result<u64> {
     let dir = proc.join(process.to_string()).join("net");
     // Without IPv6, the second file does not exist.
-    let text =
-        fs::read_to_string(dir.join("sockstat"))? + &fs::read_to_string(dir.join("sockstat6")).unwrap_or_default();
+    let text = fs::read_to_string(dir.join("sockstat"))?
+        + &fs::read_to_string(dir.join("sockstat6")).unwrap_or_default();
     Ok(sockets(&text))
 }
 
 /// Sums the `inuse` counts of lines such as `TCP: inuse 8 orphan 0 …`.
 fn sockets(text: &str) -> u64 {
-    let counts = text.lines().filter_map(|line| line.strip_prefix("TCP").and_then(|line| line.split_once("inuse ")));
-    counts.filter_map(|(_, counts)| counts.split(' ').next()?.parse::<u64>().ok()).sum()
+    let counts = text.lines().filter_map(|line| {
+        line.strip_prefix("TCP")
+            .and_then(|line| line.split_once("inuse "))
+    });
+    counts
+        .filter_map(|(_, counts)| counts.split(' ').next()?.parse::<u64>().ok())
+        .sum()
 }
 
 /// Counts the open connections to a local port.
@@ -67,9 +73,13 @@ pub fn to_port(port: u16) -> io::Result<usize> {
     Ok(clients.len())
 }
 
-/// Calls `visit` with the local port, state and remote address of each TCP socket in the network namespace of a
-/// process. Streams the table, which has 150 bytes per socket.
-fn each_socket(proc: &Path, process: &str, mut visit: impl FnMut(u16, &str, &str)) -> io::Result<()> {
+/// Calls `visit` with the local port, state and remote address of each TCP socket in the network
+/// namespace of a process. Streams the table, which has 150 bytes per socket.
+fn each_socket(
+    proc: &Path,
+    process: &str,
+    mut visit: impl FnMut(u16, &str, &str),
+) -> io::Result<()> {
     for (name, may_be_missing) in [("tcp", false), ("tcp6", true)] {
         let file = match File::open(proc.join(process).join("net").join(name)) {
             // Without IPv6.
@@ -87,7 +97,8 @@ fn each_socket(proc: &Path, process: &str, mut visit: impl FnMut(u16, &str, &str
     Ok(())
 }
 
-/// Parses local port, state and remote address from a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
+/// Parses local port, state and remote address from a line such as
+/// `0: 0100007F:1F90 00000000:0000 0A …`.
 fn socket(line: &str) -> Option<(u16, &str, &str)> {
     let mut words = line.split_whitespace().skip(1);
     let (_, port) = words.next()?.rsplit_once(':')?;
@@ -106,25 +117,44 @@ mod tests {
     #[test]
     fn connections_to_servers_count() {
         let table = |rows: &[&str]| {
-            let head =
-                "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode";
+            let head = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode";
             rows.iter()
                 .enumerate()
-                .fold(head.to_owned(), |table, (at, row)| format!("{table}\n   {at}: {row} 00000000"))
+                .fold(head.to_owned(), |table, (at, row)| {
+                    format!("{table}\n   {at}: {row} 00000000")
+                })
         };
-        let server = "00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A";
+        let server =
+            "00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A";
         let proc = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
         let check = |rows: &[&str], expected| {
             fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
-            assert_eq!(to_servers_of(proc.path(), 7).expect("readable"), vec![0x1F90; expected], "{rows:?}");
+            assert_eq!(
+                to_servers_of(proc.path(), 7).expect("readable"),
+                vec![0x1F90; expected],
+                "{rows:?}"
+            );
         };
         check(&[], 0);
         check(&[server], 0);
         // An outbound connection to a database.
         check(&[server, "0200000A:D431 0300000A:1538 01"], 0);
-        check(&[server, "0000000000000000FFFF00000200000A:1F90 0000000000000000FFFF00000300000A:D431 01"], 1);
-        check(&[server, "0200000A:1F90 0300000A:D431 08", "0200000A:1F90 0300000A:D432 03"], 2);
+        check(
+            &[
+                server,
+                "0000000000000000FFFF00000200000A:1F90 0000000000000000FFFF00000300000A:D431 01",
+            ],
+            1,
+        );
+        check(
+            &[
+                server,
+                "0200000A:1F90 0300000A:D431 08",
+                "0200000A:1F90 0300000A:D432 03",
+            ],
+            2,
+        );
         check(&[server, "0200000A:1F90 0300000A:D431 06"], 0);
     }
 
@@ -142,7 +172,11 @@ mod tests {
         assert_eq!(to_port(address.port()).expect("readable"), 0);
         let client = std::net::TcpStream::connect(address).expect("accepted");
         assert_eq!(to_port(address.port()).expect("readable"), 1);
-        assert!(to_servers_of(Path::new("/proc"), std::process::id()).expect("readable").contains(&address.port()));
+        assert!(
+            to_servers_of(Path::new("/proc"), std::process::id())
+                .expect("readable")
+                .contains(&address.port())
+        );
         drop(client);
     }
 }

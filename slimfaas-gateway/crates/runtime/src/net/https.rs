@@ -39,8 +39,8 @@ pub enum TrustRootsError {
     System(io::Error),
 }
 
-/// Builds a connector for `http` and `https` URLs, which offers only HTTP/2 if `is_http2` is set, and only HTTP/1.1
-/// otherwise.
+/// Builds a connector for `http` and `https` URLs, which offers only HTTP/2 if `is_http2` is set,
+/// and only HTTP/1.1 otherwise.
 ///
 /// # Errors
 ///
@@ -55,30 +55,47 @@ pub fn connector(roots: TrustRoots<'_>, is_http2: bool) -> Result<Connector, Tru
 pub(super) fn tls(roots: TrustRoots<'_>, is_http2: bool) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has the default versions");
     let builder = match roots {
-        TrustRoots::System => builder.with_native_roots().map_err(TrustRootsError::System)?,
-        TrustRoots::File(file) => builder.with_root_certificates(
-            read(file).map_err(|reason| TrustRootsError::File(format!("{}: {reason}", file.display())))?,
-        ),
+        TrustRoots::System => builder
+            .with_native_roots()
+            .map_err(TrustRootsError::System)?,
+        TrustRoots::File(file) => builder
+            .with_root_certificates(read(file).map_err(|reason| {
+                TrustRootsError::File(format!("{}: {reason}", file.display()))
+            })?),
         TrustRoots::None => builder.with_root_certificates(RootCertStore::empty()),
-        TrustRoots::Any => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
+        TrustRoots::Any => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
     };
     let mut config = builder.with_no_client_auth();
-    config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+    config.alpn_protocols = vec![if is_http2 {
+        b"h2".to_vec()
+    } else {
+        b"http/1.1".to_vec()
+    }];
     Ok(config)
 }
 
 fn read(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
-        roots.add(certificate.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+        roots
+            .add(certificate.map_err(|error| error.to_string())?)
+            .map_err(|error| error.to_string())?;
     }
-    if roots.is_empty() { Err("no certificates found".to_owned()) } else { Ok(roots) }
+    if roots.is_empty() {
+        Err("no certificates found".to_owned())
+    } else {
+        Ok(roots)
+    }
 }
 
-/// The verifier of [`TrustRoots::Any`]. It only checks that the server has the key of its certificate.
+/// The verifier of [`TrustRoots::Any`]. It only checks that the server has the key of its
+/// certificate.
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 

@@ -1,5 +1,8 @@
 //! Socket options without a wrapper in any crate.
-#![expect(unsafe_code, reason = "getsockopt and setsockopt have no safe wrapper for these options")]
+#![expect(
+    unsafe_code,
+    reason = "getsockopt and setsockopt have no safe wrapper for these options"
+)]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -38,8 +41,8 @@ pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
     }
 }
 
-/// Makes the kernel save the SYN of accepted connections, from which the eBPF programs read the caller. Costs a few
-/// hundred bytes per connection and needs no privilege.
+/// Makes the kernel save the SYN of accepted connections, from which the eBPF programs read the
+/// caller. Costs a few hundred bytes per connection and needs no privilege.
 ///
 /// # Errors
 ///
@@ -58,7 +61,11 @@ pub fn keep_syns(socket: &impl AsFd) -> io::Result<()> {
             len,
         )
     };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Returns the number of bytes that the peer has acknowledged on this connection.
@@ -67,7 +74,8 @@ pub fn keep_syns(socket: &impl AsFd) -> io::Result<()> {
 ///
 /// Fails if `TCP_INFO` cannot be read.
 pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
-    /// The offset of `tcpi_bytes_acked` in the kernel's `struct tcp_info` (since Linux 4.1); libc's struct is shorter.
+    /// The offset of `tcpi_bytes_acked` in the kernel's `struct tcp_info` (since Linux 4.1); libc's
+    /// struct is shorter.
     const BYTES_ACKED: usize = 120;
     let mut info = [0_u8; BYTES_ACKED + size_of::<u64>()];
     let mut len = libc::socklen_t::try_from(info.len()).expect("a small length");
@@ -84,7 +92,9 @@ pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
     if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(u64::from_ne_bytes(*info.last_chunk().expect("the buffer ends with the field")))
+    Ok(u64::from_ne_bytes(
+        *info.last_chunk().expect("the buffer ends with the field"),
+    ))
 }
 
 #[cfg(test)]
@@ -97,12 +107,16 @@ mod tests {
     fn identifies_no_workload_without_an_agent() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
         keep_syns(&listener).expect("no privilege is needed");
-        let client = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
+        let client =
+            TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (accepted, _) = listener.accept().expect("the connection");
         for stream in [&client, &accepted] {
             // With a running agent, the caller is a process of the node or unknown.
             if let Some(reply) = kernel_caller(stream).expect("an answer") {
-                assert_eq!(reply.entry.namespace, slimfaas_ebpf::contract::NameDigest::NONE);
+                assert_eq!(
+                    reply.entry.namespace,
+                    slimfaas_ebpf::contract::NameDigest::NONE
+                );
             }
         }
     }
@@ -111,11 +125,14 @@ mod tests {
     fn counts_acknowledged_bytes() {
         use std::io::{Read as _, Write as _};
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
-        let mut client = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
+        let mut client =
+            TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (mut accepted, _) = listener.accept().expect("the connection");
         let before = acknowledged(&accepted).expect("a count");
         accepted.write_all(&[7; 1000]).expect("the write succeeds");
-        client.read_exact(&mut [0; 1000]).expect("the read succeeds");
+        client
+            .read_exact(&mut [0; 1000])
+            .expect("the read succeeds");
         // An acknowledgement may be delayed, but not beyond the next packet the other way.
         client.write_all(b"x").expect("the write succeeds");
         accepted.read_exact(&mut [0]).expect("the read succeeds");

@@ -22,19 +22,25 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves until it is dropped. `answer` returns the status and the text for a path.
-pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> (StatusCode, String) + Clone + Send + 'static) {
+pub async fn serve(
+    listener: TcpListener,
+    answer: impl Fn(&str) -> (StatusCode, String) + Clone + Send + 'static,
+) {
     let mut connections = JoinSet::new();
     let service = service_fn(move |request: Request<_>| {
         let (status, text) = answer(request.uri().path());
         let mut response = Response::new(text);
         *response.status_mut() = status;
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"));
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),
+        );
         std::future::ready(Ok::<_, Infallible>(response))
     });
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    server
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT);
     loop {
         tokio::select! {
             biased; // ended connections first

@@ -35,7 +35,8 @@ pub enum UpstreamConnectError {
     Tls(Box<dyn Error + Send + Sync>),
 }
 
-/// Opens connections. Root certificates are loaded at the first use of TLS, so plain HTTP needs none.
+/// Opens connections. Root certificates are loaded at the first use of TLS, so plain HTTP needs
+/// none.
 pub struct UpstreamConnector {
     roots: TrustRoots<'static>,
     http1: OnceCell<TlsConnector>,
@@ -43,13 +44,23 @@ pub struct UpstreamConnector {
 }
 
 impl UpstreamConnector {
-    /// Creates a connector that trusts the system's CAs, or any certificate if it `skips_verification`.
+    /// Creates a connector that trusts the system's CAs, or any certificate if it
+    /// `skips_verification`.
     pub fn new(skips_verification: bool) -> Self {
-        let roots = if skips_verification { TrustRoots::Any } else { TrustRoots::System };
-        Self { roots, http1: OnceCell::new(), http2: OnceCell::new() }
+        let roots = if skips_verification {
+            TrustRoots::Any
+        } else {
+            TrustRoots::System
+        };
+        Self {
+            roots,
+            http1: OnceCell::new(),
+            http2: OnceCell::new(),
+        }
     }
 
-    /// Connects to `url` within `timeout`, and then negotiates TLS for `protocol` if the URL asks for it.
+    /// Connects to `url` within `timeout`, and then negotiates TLS for `protocol` if the URL asks
+    /// for it.
     ///
     /// # Errors
     ///
@@ -60,12 +71,15 @@ impl UpstreamConnector {
         protocol: UpstreamProtocol,
         timeout: Duration,
     ) -> Result<UpstreamStream, UpstreamConnectError> {
-        let stream = super::connect(&url.address, timeout).await.map_err(UpstreamConnectError::Tcp)?;
+        let stream = super::connect(&url.address, timeout)
+            .await
+            .map_err(UpstreamConnectError::Tcp)?;
         if !url.is_https {
             return Ok(UpstreamStream::Plain(stream));
         }
         // Boxed to keep the future of plain connections small.
-        let handshake = Box::pin(self.handshake(stream, &url.address, protocol == UpstreamProtocol::H2c));
+        let handshake =
+            Box::pin(self.handshake(stream, &url.address, protocol == UpstreamProtocol::H2c));
         handshake.await.map_err(UpstreamConnectError::Tls)
     }
 
@@ -81,12 +95,15 @@ impl UpstreamConnector {
         is_http2: bool,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
         let connector = if is_http2 { &self.http2 } else { &self.http1 };
-        let connector = connector.get_or_try_init(|| load_connector(self.roots, is_http2)).await?;
+        let connector = connector
+            .get_or_try_init(|| load_connector(self.roots, is_http2))
+            .await?;
         let name = match address {
             Address::Socket(socket) => ServerName::from(socket.ip()),
             Address::Host(host, _) => ServerName::try_from(host.to_string())?,
         };
-        let mut stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
+        let mut stream =
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
         let (_, session) = stream.get_mut();
         if is_http2 && session.alpn_protocol().is_none() {
             return Err("the server does not offer HTTP/2 (ALPN)".into());
@@ -98,7 +115,9 @@ impl UpstreamConnector {
 
 async fn load_connector(roots: TrustRoots<'static>, is_http2: bool) -> io::Result<TlsConnector> {
     let config = tokio::task::spawn_blocking(move || https::tls(roots, is_http2)).await?;
-    Ok(TlsConnector::from(Arc::new(config.map_err(io::Error::other)?)))
+    Ok(TlsConnector::from(Arc::new(
+        config.map_err(io::Error::other)?,
+    )))
 }
 
 /// An open connection. Writers must flush it.
@@ -110,7 +129,8 @@ pub enum UpstreamStream {
 }
 
 impl UpstreamStream {
-    /// Returns whether the connection is still open and has no unexpected data. An idle socket needs no system call.
+    /// Returns whether the connection is still open and has no unexpected data. An idle socket
+    /// needs no system call.
     #[inline]
     pub fn is_idle(&mut self) -> bool {
         match self {
@@ -119,19 +139,28 @@ impl UpstreamStream {
             }
             Self::Tls(stream) => {
                 let mut cx = Context::from_waker(Waker::noop());
-                Pin::new(stream).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
+                Pin::new(stream)
+                    .poll_read(&mut cx, &mut ReadBuf::new(&mut [0]))
+                    .is_pending()
             }
         }
     }
 }
 
 impl AsyncRead for UpstreamStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Tls(stream) => match Pin::new(stream).poll_read(cx, buf) {
-                // Many servers omit `close_notify`. HTTP still detects a truncated body that has a length or chunks.
-                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+                // Many servers omit `close_notify`. HTTP still detects a truncated body that has a
+                // length or chunks.
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    Poll::Ready(Ok(()))
+                }
                 read => read,
             },
         }
@@ -140,7 +169,11 @@ impl AsyncRead for UpstreamStream {
 
 impl AsyncWrite for UpstreamStream {
     #[inline]
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),

@@ -9,14 +9,15 @@ use crate::clock::{self, Instant};
 /// Time for which a thread reuses a measurement of the heap, which locks all arenas.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(10);
 
-/// Size of the heap in bytes from which memory is under pressure; the initial value applies without a memory limit.
+/// Size of the heap in bytes from which memory is under pressure; the initial value applies without
+/// a memory limit.
 static PRESSURE_BYTES: AtomicU64 = AtomicU64::new(2 << 30);
 
 /// Memory limit in bytes up to which freed memory matters more than the speed of allocations.
 const SMALL_MEMORY_BYTES: u64 = 256 << 20;
 
-/// Makes the allocator retain less freed memory, if the limit of `memory` bytes is small, and sets the threshold of
-/// [`is_under_memory_pressure`].
+/// Makes the allocator retain less freed memory, if the limit of `memory` bytes is small, and sets
+/// the threshold of [`is_under_memory_pressure`].
 pub fn fit_allocator(memory: Option<u64>) {
     let Some(memory) = memory else { return };
     PRESSURE_BYTES.store(memory / 2, Ordering::Relaxed);
@@ -28,7 +29,9 @@ pub fn fit_allocator(memory: Option<u64>) {
 /// Returns whether live allocations exceed half of the memory limit. Always false without glibc.
 pub fn is_under_memory_pressure() -> bool {
     thread_local!(static LAST: Cell<Option<(Instant, u64)>> = const { Cell::new(None) });
-    let recent = LAST.get().filter(|(at, _)| clock::now() < *at + MEASUREMENT_TTL);
+    let recent = LAST
+        .get()
+        .filter(|(at, _)| clock::now() < *at + MEASUREMENT_TTL);
     let (at, bytes) = recent.unwrap_or_else(|| {
         let bytes = heap_bytes();
         (clock::now(), bytes)
@@ -51,8 +54,9 @@ fn heap_bytes() -> u64 {
     0
 }
 
-/// By default, each thread gets an arena whose free memory other threads cannot use, and the size from which blocks are
-/// returned to the kernel rises to that of the largest freed one (`mallopt(3)`).
+/// By default, each thread gets an arena whose free memory other threads cannot use, and the size
+/// from which blocks are returned to the kernel rises to that of the largest freed one
+/// (`mallopt(3)`).
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "mallopt has no safe wrapper")]
 fn retain_less() {

@@ -1,7 +1,7 @@
 //! Divides the memory and the volume among the consumers outside the store.
 //!
-//! Pure. The program takes a fixed amount of memory and the store a fifth; the rest is divided into 32 shares. Of the
-//! volume, the store leaves a sixteenth. `docs/sizing.md` lists the results.
+//! Pure. The program takes a fixed amount of memory and the store a fifth; the rest is divided into
+//! 32 shares. Of the volume, the store leaves a sixteenth. `docs/sizing.md` lists the results.
 //!
 //! | consumer | shares of memory | part of the volume |
 //! |---|---|---|
@@ -22,14 +22,17 @@ const GIB: u64 = 1 << 30;
 /// Smallest memory limit in bytes that the budgets fit.
 pub const MEMORY_BYTES_MIN: u64 = 60 * MIB;
 
-/// Memory of a connection in bytes: a full read buffer and a request in flight. A large head costs extra.
+/// Memory of a connection in bytes: a full read buffer and a request in flight. A large head costs
+/// extra.
 pub const CONNECTION_BYTES: u64 = 80 * KIB;
 
-/// Resident memory of an idle gateway in bytes. Most of it is code, which the kernel can reclaim. That is the
-/// margin for socket buffers, and for stalled connections that hold a second or third read buffer.
+/// Resident memory of an idle gateway in bytes. Most of it is code, which the kernel can reclaim.
+/// That is the margin for socket buffers, and for stalled connections that hold a second or third
+/// read buffer.
 const PROGRAM_BYTES: u64 = 23 * MIB;
 
-/// Limits that follow from the memory limit and the size of the volume; in bytes, unless they are numbers.
+/// Limits that follow from the memory limit and the size of the volume; in bytes, unless they are
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessBudget {
     /// Number of client connections.
@@ -48,18 +51,21 @@ pub struct ProcessBudget {
     pub merged_documents: usize,
     /// API documents in the store.
     pub stored_documents: u64,
-    /// Specs of queued runs of one size. A mix of sizes, with the schedules, may take eight times as much.
+    /// Specs of queued runs of one size. A mix of sizes, with the schedules, may take eight times
+    /// as much.
     pub job_specs: u64,
     /// Telemetry that waits for the collector.
     pub telemetry: usize,
     /// Samples of all scaling triggers.
     pub samples: usize,
-    /// The history in memory. Its file is up to three times as large, and exists twice while it is replaced.
+    /// The history in memory. Its file is up to three times as large, and exists twice while it is
+    /// replaced.
     pub history: usize,
 }
 
 impl ProcessBudget {
-    /// Derives the limits from the size of the volume and the memory limit of the process, both in bytes.
+    /// Derives the limits from the size of the volume and the memory limit of the process, both in
+    /// bytes.
     pub fn new(volume: u64, memory: Option<u64>) -> Self {
         let memory = memory.unwrap_or(u64::MAX).max(MEMORY_BYTES_MIN);
         let share = (memory - memory / 5 - PROGRAM_BYTES) / 32;
@@ -91,12 +97,20 @@ mod tests {
     fn shares_fit_every_memory_limit() {
         for memory in [MEMORY_BYTES_MIN, 76 * MIB, 256 * MIB, 600 * MIB, 64 * GIB] {
             let budget = ProcessBudget::new(u64::MAX, Some(memory));
-            let connections = budget.connections * CONNECTION_BYTES + budget.wide_windows as u64 * MIB;
+            let connections =
+                budget.connections * CONNECTION_BYTES + budget.wide_windows as u64 * MIB;
             let requests = 2 * budget.body_memory + budget.event_memory + 2 * budget.job_specs;
             let documents = budget.parsed_document + budget.merged_documents;
-            let others = (documents + budget.telemetry + 3 * budget.samples + 2 * budget.history) as u64;
-            assert!(PROGRAM_BYTES + memory / 5 + connections + requests + others <= memory, "{budget:?}");
-            assert!(budget.body_memory >= 2 * MIB, "an upload takes 1 MiB, and must leave room for other bodies");
+            let others =
+                (documents + budget.telemetry + 3 * budget.samples + 2 * budget.history) as u64;
+            assert!(
+                PROGRAM_BYTES + memory / 5 + connections + requests + others <= memory,
+                "{budget:?}"
+            );
+            assert!(
+                budget.body_memory >= 2 * MIB,
+                "an upload takes 1 MiB, and must leave room for other bodies"
+            );
         }
     }
 
@@ -104,15 +118,27 @@ mod tests {
     fn shares_fit_a_sixteenth_of_every_volume() {
         for volume in [8 * MIB, 10 * MIB, 2 * GIB, 1000 * GIB] {
             let budget = ProcessBudget::new(volume, None);
-            let used = budget.event_files + budget.stored_documents + 8 * budget.job_specs + 6 * budget.history as u64;
+            let used = budget.event_files
+                + budget.stored_documents
+                + 8 * budget.job_specs
+                + 6 * budget.history as u64;
             assert!(used <= volume / 16, "{budget:?}");
         }
     }
 
     #[test]
     fn connections_follow_the_memory_limit() {
-        for (memory, connections) in [(Some(0), 160), (Some(76 * MIB), 241), (Some(256 * MIB), 1163), (None, 16_384)] {
-            assert_eq!(ProcessBudget::new(u64::MAX, memory).connections, connections, "{memory:?}");
+        for (memory, connections) in [
+            (Some(0), 160),
+            (Some(76 * MIB), 241),
+            (Some(256 * MIB), 1163),
+            (None, 16_384),
+        ] {
+            assert_eq!(
+                ProcessBudget::new(u64::MAX, memory).connections,
+                connections,
+                "{memory:?}"
+            );
         }
     }
 }

@@ -12,7 +12,12 @@ fn secs(secs: u64) -> Duration {
 }
 
 fn spec(replicas_min: u32, replicas_at_start: u32) -> FunctionSpec {
-    FunctionSpec { replicas_min, replicas_at_start, idle_timeout: TIMEOUT, ..FunctionSpec::default() }
+    FunctionSpec {
+        replicas_min,
+        replicas_at_start,
+        idle_timeout: TIMEOUT,
+        ..FunctionSpec::default()
+    }
 }
 
 /// A function that has been known for long, has no replicas and was never called.
@@ -48,30 +53,58 @@ fn quiet(spec: &FunctionSpec) -> ScaleInput<'_> {
 /// Returns a recommendation of the demand rule for `replicas`.
 fn demand(replicas: u32, next: Option<u64>) -> Option<Needed> {
     let reason = DemandReason::Load;
-    let because = DemandSummary { reason, calls_per_minute: 600, call_millis: 500, slots_per_replica: 2 };
-    Some(Needed { replicas, because, next: next.map(secs) })
+    let because = DemandSummary {
+        reason,
+        calls_per_minute: 600,
+        call_millis: 500,
+        slots_per_replica: 2,
+    };
+    Some(Needed {
+        replicas,
+        because,
+        next: next.map(secs),
+    })
 }
 
 fn timeout(seconds: Option<u64>) -> ScheduleOverrides {
-    ScheduleOverrides { idle_timeout: seconds.map(secs), ..ScheduleOverrides::default() }
+    ScheduleOverrides {
+        idle_timeout: seconds.map(secs),
+        ..ScheduleOverrides::default()
+    }
 }
 
 fn blocker(kind: BlockerKind) -> Blocker {
-    Blocker { dependency: Dependency::Workload("mysql".to_owned()), kind }
+    Blocker {
+        dependency: Dependency::Workload("mysql".to_owned()),
+        kind,
+    }
 }
 
 fn dependent() -> FunctionId {
     FunctionId::new("default", "front")
 }
 
-/// The decision for a quiet function of this spec after `change`, as (replicas, reason, seconds to the deadline).
+/// The decision for a quiet function of this spec after `change`, as (replicas, reason, seconds to
+/// the deadline).
 #[track_caller]
-fn check(spec: &FunctionSpec, change: impl FnOnce(&mut ScaleInput<'_>), expected: (u32, &str, Option<u64>)) {
+fn check(
+    spec: &FunctionSpec,
+    change: impl FnOnce(&mut ScaleInput<'_>),
+    expected: (u32, &str, Option<u64>),
+) {
     let mut reading = quiet(spec);
     change(&mut reading);
     let decision = decide(&reading);
-    let got = (decision.replicas, decision.reason.to_string(), decision.next);
-    assert_eq!(got, (expected.0, expected.1.to_owned(), expected.2.map(secs)), "{reading:?}");
+    let got = (
+        decision.replicas,
+        decision.reason.to_string(),
+        decision.next,
+    );
+    assert_eq!(
+        got,
+        (expected.0, expected.1.to_owned(), expected.2.map(secs)),
+        "{reading:?}"
+    );
 }
 
 #[test]
@@ -79,18 +112,30 @@ fn unneeded_function_scales_to_the_minimum() {
     check(&spec(0, 1), |_| {}, (0, "idle", None));
     check(&spec(0, 1), |r| r.replicas_requested = 3, (0, "idle", None));
     check(&spec(2, 1), |r| r.replicas_requested = 5, (2, "idle", None));
-    check(&spec(2, 1), |r| r.replicas_requested = 2, (2, "replicas_min", None));
+    check(
+        &spec(2, 1),
+        |r| r.replicas_requested = 2,
+        (2, "replicas_min", None),
+    );
 }
 
 #[test]
 fn a_minimum_is_reached_without_any_call() {
     check(&spec(2, 1), |_| {}, (2, "replicas_min", None));
-    check(&spec(2, 1), |r| r.replicas_requested = 1, (2, "replicas_min", None));
+    check(
+        &spec(2, 1),
+        |r| r.replicas_requested = 1,
+        (2, "replicas_min", None),
+    );
 }
 
 #[test]
 fn a_call_wakes_and_keeps_awake_for_the_timeout() {
-    check(&spec(0, 2), |r| r.since_call = Some(secs(0)), (2, "call", Some(300)));
+    check(
+        &spec(0, 2),
+        |r| r.since_call = Some(secs(0)),
+        (2, "call", Some(300)),
+    );
     let called = |age: Duration| {
         move |r: &mut ScaleInput<'_>| {
             r.since_call = Some(age);
@@ -104,8 +149,15 @@ fn a_call_wakes_and_keeps_awake_for_the_timeout() {
 
 #[test]
 fn waiting_requests_wake_whatever_the_last_call() {
-    check(&spec(0, 1), |r| r.waiting = 1, (1, "waiting_requests", Some(300)));
-    let zero = FunctionSpec { idle_timeout: Duration::ZERO, ..spec(0, 1) };
+    check(
+        &spec(0, 1),
+        |r| r.waiting = 1,
+        (1, "waiting_requests", Some(300)),
+    );
+    let zero = FunctionSpec {
+        idle_timeout: Duration::ZERO,
+        ..spec(0, 1)
+    };
     check(&zero, |r| r.waiting = 1, (1, "waiting_requests", Some(1)));
     check(&zero, |r| r.since_call = Some(secs(0)), (0, "idle", None));
 }
@@ -122,7 +174,11 @@ fn nothing_goes_down_while_a_request_is_answered() {
 
 #[test]
 fn at_start_below_the_minimum_is_the_minimum() {
-    check(&spec(3, 1), |r| r.waiting = 1, (3, "waiting_requests", Some(300)));
+    check(
+        &spec(3, 1),
+        |r| r.waiting = 1,
+        (3, "waiting_requests", Some(300)),
+    );
     let below = |r: &mut ScaleInput<'_>| {
         r.replicas_requested = 1;
         r.since_call = Some(secs(10));
@@ -132,7 +188,11 @@ fn at_start_below_the_minimum_is_the_minimum() {
 
 #[test]
 fn at_start_of_zero_is_one_when_needed() {
-    check(&spec(0, 0), |r| r.waiting = 1, (1, "waiting_requests", Some(300)));
+    check(
+        &spec(0, 0),
+        |r| r.waiting = 1,
+        (1, "waiting_requests", Some(300)),
+    );
     check(&spec(0, 0), |_| {}, (0, "idle", None));
     assert_eq!(spec(0, 0).replicas_to_be_ready(), 1);
 }
@@ -162,13 +222,19 @@ fn more_than_asked_for_at_start_is_kept_while_needed() {
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
     let woken = |r: &mut ScaleInput<'_>| {
-        r.schedule =
-            ScheduleAges { since_wake: Some(secs(60)), overrides: timeout(None), change_in: Some(secs(86_340)) };
+        r.schedule = ScheduleAges {
+            since_wake: Some(secs(60)),
+            overrides: timeout(None),
+            change_in: Some(secs(86_340)),
+        };
     };
     check(&spec(0, 1), woken, (1, "schedule", Some(240)));
     let shorter = |r: &mut ScaleInput<'_>| {
-        r.schedule =
-            ScheduleAges { since_wake: Some(secs(60)), overrides: timeout(Some(60)), change_in: Some(secs(7)) };
+        r.schedule = ScheduleAges {
+            since_wake: Some(secs(60)),
+            overrides: timeout(Some(60)),
+            change_in: Some(secs(7)),
+        };
         r.replicas_requested = 1;
     };
     check(&spec(0, 1), shorter, (0, "idle", Some(7)));
@@ -189,9 +255,17 @@ fn a_schedule_wakes_and_replaces_the_timeout() {
 #[test]
 fn dependents_wake_what_they_depend_on() {
     let waiting = |r: &mut ScaleInput<'_>| r.dependents.waiting = Some(dependent());
-    check(&spec(0, 1), waiting, (1, "dependent_waiting default/front", Some(300)));
+    check(
+        &spec(0, 1),
+        waiting,
+        (1, "dependent_waiting default/front", Some(300)),
+    );
     let called = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(100), dependent()));
-    check(&spec(0, 1), called, (1, "dependent_called default/front", Some(200)));
+    check(
+        &spec(0, 1),
+        called,
+        (1, "dependent_called default/front", Some(200)),
+    );
     let long_ago = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(300), dependent()));
     check(&spec(0, 1), long_ago, (0, "idle", None));
 }
@@ -200,7 +274,14 @@ fn dependents_wake_what_they_depend_on() {
 fn any_call_wakes_those_that_ask_for_it() {
     let any = |r: &mut ScaleInput<'_>| r.since_any_call = Some(secs(1));
     check(&spec(0, 1), any, (0, "idle", None));
-    check(&FunctionSpec { wakes_with_any: true, ..spec(0, 1) }, any, (1, "any_called", Some(299)));
+    check(
+        &FunctionSpec {
+            wakes_with_any: true,
+            ..spec(0, 1)
+        },
+        any,
+        (1, "any_called", Some(299)),
+    );
 }
 
 #[test]
@@ -243,20 +324,42 @@ fn a_dependency_that_is_not_ready_holds_the_start_back() {
             r.blocked_by = Some(blocker(kind));
         }
     };
-    check(&spec(0, 1), blocked(BlockerKind::Function), (0, "blocked_by_dependency mysql", Some(300)));
-    check(&spec(0, 1), blocked(BlockerKind::Unknown), (0, "blocked_by_dependency mysql", Some(5)));
-    let mut reading = ScaleInput { waiting: 1, blocked_by: Some(blocker(BlockerKind::Other)), ..quiet(&FUNCTION) };
+    check(
+        &spec(0, 1),
+        blocked(BlockerKind::Function),
+        (0, "blocked_by_dependency mysql", Some(300)),
+    );
+    check(
+        &spec(0, 1),
+        blocked(BlockerKind::Unknown),
+        (0, "blocked_by_dependency mysql", Some(5)),
+    );
+    let mut reading = ScaleInput {
+        waiting: 1,
+        blocked_by: Some(blocker(BlockerKind::Other)),
+        ..quiet(&FUNCTION)
+    };
     assert_eq!(decide(&reading).next, Some(Duration::from_millis(200)));
     // It does not stop what runs, nor keep it.
     reading.replicas_requested = 1;
-    assert_eq!((decide(&reading).replicas, decide(&reading).reason), (1, Reason::WaitingRequests));
+    assert_eq!(
+        (decide(&reading).replicas, decide(&reading).reason),
+        (1, Reason::WaitingRequests)
+    );
     reading.waiting = 0;
-    assert_eq!((decide(&reading).replicas, decide(&reading).reason), (0, Reason::Idle));
+    assert_eq!(
+        (decide(&reading).replicas, decide(&reading).reason),
+        (0, Reason::Idle)
+    );
     // Nor is a dependency asked for ever when nothing is wanted.
     reading.replicas_requested = 0;
     assert_eq!(decide(&reading).next, None);
     let below_min = |r: &mut ScaleInput<'_>| r.blocked_by = Some(blocker(BlockerKind::Function));
-    check(&spec(2, 1), below_min, (0, "blocked_by_dependency mysql", None));
+    check(
+        &spec(2, 1),
+        below_min,
+        (0, "blocked_by_dependency mysql", None),
+    );
 }
 
 #[test]
@@ -275,37 +378,90 @@ fn demand_adds_and_removes_replicas_while_the_function_is_needed() {
     let wakes = |r: &mut ScaleInput<'_>| (r.waiting, r.demand) = (50, demand(5, Some(1)));
     check(&spec(0, 1), wakes, (5, "waiting_requests", Some(1)));
     // Demand does not keep an idle function awake.
-    let idle =
-        |r: &mut ScaleInput<'_>| (r.replicas_requested, r.since_call, r.demand) = (3, Some(TIMEOUT), demand(3, None));
+    let idle = |r: &mut ScaleInput<'_>| {
+        (r.replicas_requested, r.since_call, r.demand) = (3, Some(TIMEOUT), demand(3, None))
+    };
     check(&spec(0, 1), idle, (0, "idle", None));
 }
 
 #[test]
 fn an_autoscaler_decides_between_one_and_many() {
     let spec = spec(0, 3);
-    for (is_keda, replicas_min, started, left) in [(false, 5, 5, 0), (false, 0, 3, 2), (true, 1, 3, 2)] {
-        let autoscaler = Autoscaler { name: "fib".into(), is_keda, replicas_min };
-        let quiet = || ScaleInput { autoscaler: Some(&autoscaler), ..quiet(&spec) };
-        assert_eq!(decide(&ScaleInput { waiting: 1, ..quiet() }).replicas, started);
-        let busy = ScaleInput { replicas_requested: 2, in_flight: 1, demand: demand(9, Some(1)), ..quiet() };
+    for (is_keda, replicas_min, started, left) in
+        [(false, 5, 5, 0), (false, 0, 3, 2), (true, 1, 3, 2)]
+    {
+        let autoscaler = Autoscaler {
+            name: "fib".into(),
+            is_keda,
+            replicas_min,
+        };
+        let quiet = || ScaleInput {
+            autoscaler: Some(&autoscaler),
+            ..quiet(&spec)
+        };
+        assert_eq!(
+            decide(&ScaleInput {
+                waiting: 1,
+                ..quiet()
+            })
+            .replicas,
+            started
+        );
+        let busy = ScaleInput {
+            replicas_requested: 2,
+            in_flight: 1,
+            demand: demand(9, Some(1)),
+            ..quiet()
+        };
         let decision = decide(&busy);
         assert_eq!(decision.replicas, 2, "the autoscaler's number stays");
-        assert_eq!(decision.demand.map(|(wanted, _)| wanted), Some(9), "it can read ours");
-        let idle = decide(&ScaleInput { replicas_requested: 2, demand: demand(2, None), ..quiet() });
-        assert_eq!((idle.replicas, idle.demand.map(|(wanted, _)| wanted)), (left, Some(0)), "{autoscaler}");
+        assert_eq!(
+            decision.demand.map(|(wanted, _)| wanted),
+            Some(9),
+            "it can read ours"
+        );
+        let idle = decide(&ScaleInput {
+            replicas_requested: 2,
+            demand: demand(2, None),
+            ..quiet()
+        });
+        assert_eq!(
+            (idle.replicas, idle.demand.map(|(wanted, _)| wanted)),
+            (left, Some(0)),
+            "{autoscaler}"
+        );
         // An autoscaler that follows our number must not stop what runs when the gateway starts.
-        let found =
-            decide(&ScaleInput { replicas_requested: 2, since_seen: secs(0), demand: demand(1, None), ..quiet() });
-        assert_eq!((found.replicas, found.demand.map(|(wanted, _)| wanted)), (2, Some(2)), "{autoscaler}");
+        let found = decide(&ScaleInput {
+            replicas_requested: 2,
+            since_seen: secs(0),
+            demand: demand(1, None),
+            ..quiet()
+        });
+        assert_eq!(
+            (found.replicas, found.demand.map(|(wanted, _)| wanted)),
+            (2, Some(2)),
+            "{autoscaler}"
+        );
     }
 }
 
 #[test]
 fn an_expected_call_finds_the_function_awake() {
-    check(&spec(0, 2), |r| r.expected = Some(ExpectedCall::In(secs(40))), (0, "idle", Some(40)));
-    check(&spec(0, 2), |r| r.expected = Some(ExpectedCall::Now(secs(90))), (2, "expected_call", Some(90)));
+    check(
+        &spec(0, 2),
+        |r| r.expected = Some(ExpectedCall::In(secs(40))),
+        (0, "idle", Some(40)),
+    );
+    check(
+        &spec(0, 2),
+        |r| r.expected = Some(ExpectedCall::Now(secs(90))),
+        (2, "expected_call", Some(90)),
+    );
     let spec = spec(0, 2);
-    let due = ScaleInput { expected: Some(ExpectedCall::Now(secs(90))), ..quiet(&spec) };
+    let due = ScaleInput {
+        expected: Some(ExpectedCall::Now(secs(90))),
+        ..quiet(&spec)
+    };
     assert!(decide(&due).awaits_call, "the next gap begins with it");
     assert!(own(&due).starting, "what it depends on starts too");
 }
@@ -314,7 +470,8 @@ fn an_expected_call_finds_the_function_awake() {
 fn triggers_decide_while_the_function_runs() {
     let running = |requested, wanted, in_flight| {
         move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.replicas_ready, r.in_flight) = (requested, requested, in_flight);
+            (r.replicas_requested, r.replicas_ready, r.in_flight) =
+                (requested, requested, in_flight);
             r.triggers = Some(wanted);
         }
     };
@@ -329,11 +486,19 @@ fn triggers_decide_while_the_function_runs() {
     check(&spec(0, 2), called, (2, "waiting_requests", Some(300)));
     check(&spec(0, 1), |r| r.triggers = Some(4), (4, "triggers", None));
     let one = spec(0, 1);
-    assert!(own(&ScaleInput { triggers: Some(4), ..quiet(&one) }).starting, "what it depends on starts too");
+    assert!(
+        own(&ScaleInput {
+            triggers: Some(4),
+            ..quiet(&one)
+        })
+        .starting,
+        "what it depends on starts too"
+    );
     // With the demand rule, the larger number counts.
     let both = |triggers| {
         move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.in_flight, r.triggers, r.demand) = (1, 1, Some(triggers), demand(4, Some(1)));
+            (r.replicas_requested, r.in_flight, r.triggers, r.demand) =
+                (1, 1, Some(triggers), demand(4, Some(1)));
         }
     };
     check(&spec(0, 1), both(3), (4, "demand", Some(1)));
@@ -349,19 +514,41 @@ fn does_not_scale_up_while_a_pod_is_unschedulable() {
             r.replicas_requested = requested;
         }
     };
-    check(&spec(0, 3), unschedulable(1), (1, "unschedulable", Some(300)));
-    check(&spec(0, 3), unschedulable(3), (3, "waiting_requests", Some(300)));
+    check(
+        &spec(0, 3),
+        unschedulable(1),
+        (1, "unschedulable", Some(300)),
+    );
+    check(
+        &spec(0, 3),
+        unschedulable(3),
+        (3, "waiting_requests", Some(300)),
+    );
     // With zero requested replicas the pod is terminating, and is ignored.
-    check(&spec(0, 3), unschedulable(0), (3, "waiting_requests", Some(300)));
+    check(
+        &spec(0, 3),
+        unschedulable(0),
+        (3, "waiting_requests", Some(300)),
+    );
 }
 
 #[test]
 fn a_function_asks_for_its_dependencies_until_it_is_up() {
-    let check = |spec: &FunctionSpec, change: &dyn Fn(&mut ScaleInput<'_>), expected: (bool, bool, Option<u64>)| {
+    let check = |spec: &FunctionSpec,
+                 change: &dyn Fn(&mut ScaleInput<'_>),
+                 expected: (bool, bool, Option<u64>)| {
         let mut reading = quiet(spec);
         change(&mut reading);
         let (busy, starting, age) = expected;
-        assert_eq!(own(&reading), OwnActivity { busy, starting, since_used: age.map(secs) }, "{reading:?}");
+        assert_eq!(
+            own(&reading),
+            OwnActivity {
+                busy,
+                starting,
+                since_used: age.map(secs)
+            },
+            "{reading:?}"
+        );
     };
     let replicas = |r: &mut ScaleInput<'_>, requested, ready| {
         r.replicas_requested = requested;
@@ -369,8 +556,16 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     };
     check(&spec(0, 1), &|_| {}, (false, false, None));
     check(&spec(0, 1), &|r| r.waiting = 1, (true, true, None));
-    check(&spec(0, 1), &|r| r.since_call = Some(secs(9)), (false, true, Some(9)));
-    check(&spec(0, 1), &|r| r.since_call = Some(secs(300)), (false, false, Some(300)));
+    check(
+        &spec(0, 1),
+        &|r| r.since_call = Some(secs(9)),
+        (false, true, Some(9)),
+    );
+    check(
+        &spec(0, 1),
+        &|r| r.since_call = Some(secs(300)),
+        (false, false, Some(300)),
+    );
     check(&spec(1, 1), &|_| {}, (false, true, None));
     check(&spec(1, 1), &|r| replicas(r, 1, 0), (false, true, None));
     check(&spec(1, 1), &|r| replicas(r, 1, 1), (false, false, None));
@@ -383,14 +578,23 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
     };
     check(&spec(0, 1), &up, (true, false, Some(9)));
     // The activity of its dependents does not count as its own.
-    check(&spec(0, 1), &|r| r.dependents.waiting = Some(dependent()), (false, false, None));
+    check(
+        &spec(0, 1),
+        &|r| r.dependents.waiting = Some(dependent()),
+        (false, false, None),
+    );
 }
 
 #[test]
 fn awaits_a_call_only_if_it_would_scale_up() {
     let awaits = |spec: &FunctionSpec, requested: u32, call: Option<u64>| {
         let since_call = call.map(secs);
-        decide(&ScaleInput { replicas_requested: requested, since_call, ..quiet(spec) }).awaits_call
+        decide(&ScaleInput {
+            replicas_requested: requested,
+            since_call,
+            ..quiet(spec)
+        })
+        .awaits_call
     };
     assert!(awaits(&spec(0, 1), 0, None));
     assert!(awaits(&spec(0, 1), 1, Some(300)));
@@ -401,8 +605,14 @@ fn awaits_a_call_only_if_it_would_scale_up() {
 
 #[test]
 fn reasons_have_stable_texts() {
-    assert_eq!(Reason::BlockedByDependency(blocker(BlockerKind::Other)).as_str(), "blocked_by_dependency");
-    assert_eq!(Reason::DependentCalled(dependent()).as_str(), "dependent_called");
+    assert_eq!(
+        Reason::BlockedByDependency(blocker(BlockerKind::Other)).as_str(),
+        "blocked_by_dependency"
+    );
+    assert_eq!(
+        Reason::DependentCalled(dependent()).as_str(),
+        "dependent_called"
+    );
     assert_eq!(Reason::ReplicasMin.to_string(), "replicas_min");
 }
 
@@ -417,7 +627,10 @@ struct Case {
 
 impl Case {
     fn reading(&self) -> ScaleInput<'_> {
-        ScaleInput { spec: &self.spec, ..self.reading.clone() }
+        ScaleInput {
+            spec: &self.spec,
+            ..self.reading.clone()
+        }
     }
 
     /// Returns the same case after `by` has passed without any event.
@@ -425,7 +638,11 @@ impl Case {
         let mut case = self.clone();
         let reading = &mut case.reading;
         reading.since_seen += by;
-        for age in [&mut reading.since_call, &mut reading.since_any_call, &mut reading.schedule.since_wake] {
+        for age in [
+            &mut reading.since_call,
+            &mut reading.since_any_call,
+            &mut reading.schedule.since_wake,
+        ] {
             *age = age.map(|age| age + by);
         }
         if let Some((age, _)) = &mut reading.dependents.called {
@@ -444,22 +661,38 @@ fn few() -> impl Strategy<Value = u32> {
 }
 
 fn specs() -> impl Strategy<Value = FunctionSpec> {
-    (0..4_u32, 0..4_u32, 0..600_u64, any::<bool>()).prop_map(|(min, start, timeout, any)| FunctionSpec {
-        idle_timeout: secs(timeout),
-        wakes_with_any: any,
-        ..spec(min, start)
+    (0..4_u32, 0..4_u32, 0..600_u64, any::<bool>()).prop_map(|(min, start, timeout, any)| {
+        FunctionSpec {
+            idle_timeout: secs(timeout),
+            wakes_with_any: any,
+            ..spec(min, start)
+        }
     })
 }
 
 fn cases() -> impl Strategy<Value = Case> {
     let counts = (0..6_u32, 0..6_u32, few(), few());
-    let ages = (age(), (0..900_000_u64).prop_map(Duration::from_millis), age(), age());
-    let others = (any::<bool>(), any::<bool>(), age(), proptest::option::of(0..600_u64));
+    let ages = (
+        age(),
+        (0..900_000_u64).prop_map(Duration::from_millis),
+        age(),
+        age(),
+    );
+    let others = (
+        any::<bool>(),
+        any::<bool>(),
+        age(),
+        proptest::option::of(0..600_u64),
+    );
     (specs(), counts, ages, others).prop_map(|(spec, counts, ages, others)| {
         let (replicas_requested, replicas_ready, waiting, in_flight) = counts;
         let (since_call, since_seen, since_any_call, since_wake) = ages;
         let (awake_when_never_called, dependent_waits, dependent_called, idle_timeout) = others;
-        let schedule = ScheduleAges { since_wake, overrides: timeout(idle_timeout), change_in: None };
+        let schedule = ScheduleAges {
+            since_wake,
+            overrides: timeout(idle_timeout),
+            change_in: None,
+        };
         let waiting_dependent = (dependent_waits && since_call.is_none()).then(dependent);
         let called = dependent_called.map(|age| (age, dependent()));
         let reading = ScaleInput {
@@ -472,7 +705,10 @@ fn cases() -> impl Strategy<Value = Case> {
             since_any_call,
             awake_when_never_called,
             schedule,
-            dependents: Dependents { waiting: waiting_dependent, called },
+            dependents: Dependents {
+                waiting: waiting_dependent,
+                called,
+            },
             ..quiet(&FUNCTION)
         };
         Case { spec, reading }
@@ -570,7 +806,10 @@ proptest! {
 
 #[test]
 fn frozen_replicas_stay_for_their_time() {
-    let spec = FunctionSpec { freeze_for: Some(secs(3600)), ..FunctionSpec::default() };
+    let spec = FunctionSpec {
+        freeze_for: Some(secs(3600)),
+        ..FunctionSpec::default()
+    };
     let at = |since_call, requested, frozen: FrozenPods| {
         let since_call = Some(secs(since_call));
         decide(&ScaleInput {
@@ -583,25 +822,59 @@ fn frozen_replicas_stay_for_their_time() {
     };
     let able = FrozenPods::default;
     let used = at(299, 3, able());
-    assert_eq!((used.replicas, used.reason, used.may_freeze), (3, Reason::Call, MayFreeze::No));
+    assert_eq!(
+        (used.replicas, used.reason, used.may_freeze),
+        (3, Reason::Call, MayFreeze::No)
+    );
     // As many as a call would start.
     let unused = at(300, 3, able());
-    assert_eq!((unused.replicas, unused.reason, unused.may_freeze), (1, Reason::Frozen, MayFreeze::Yes));
-    assert_eq!((unused.needed_for, unused.frozen_for, unused.awaits_call), (None, Some(secs(3600)), true));
+    assert_eq!(
+        (unused.replicas, unused.reason, unused.may_freeze),
+        (1, Reason::Frozen, MayFreeze::Yes)
+    );
+    assert_eq!(
+        (unused.needed_for, unused.frozen_for, unused.awaits_call),
+        (None, Some(secs(3600)), true)
+    );
     let over = at(3900, 1, able());
-    assert_eq!((over.replicas, over.reason, over.may_freeze), (0, Reason::Idle, MayFreeze::No));
+    assert_eq!(
+        (over.replicas, over.reason, over.may_freeze),
+        (0, Reason::Idle, MayFreeze::No)
+    );
     // Stopped replicas are not started to be frozen.
     assert_eq!(at(400, 0, able()).replicas, 0);
-    let unable = FrozenPods { obstacle: Some("it uses devices".to_owned()), ..able() };
-    assert_eq!((at(300, 3, unable.clone()).replicas, at(300, 3, unable).may_freeze), (0, MayFreeze::No));
+    let unable = FrozenPods {
+        obstacle: Some("it uses devices".to_owned()),
+        ..able()
+    };
+    assert_eq!(
+        (
+            at(300, 3, unable.clone()).replicas,
+            at(300, 3, unable).may_freeze
+        ),
+        (0, MayFreeze::No)
+    );
     // An agent needs a moment to report a new pod.
-    let unreported = FrozenPods { unreported: 1, ..able() };
-    assert_eq!((at(309, 1, unreported.clone()).replicas, at(310, 1, unreported).replicas), (1, 0));
+    let unreported = FrozenPods {
+        unreported: 1,
+        ..able()
+    };
+    assert_eq!(
+        (
+            at(309, 1, unreported.clone()).replicas,
+            at(310, 1, unreported).replicas
+        ),
+        (1, 0)
+    );
 }
 
 #[test]
 fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
-    let spec = FunctionSpec { replicas_min: 2, freeze_for: Some(secs(1)), ..FunctionSpec::default() };
+    let spec = FunctionSpec {
+        replicas_min: 2,
+        freeze_for: Some(secs(1)),
+        ..FunctionSpec::default()
+    };
     let frozen = Some(FrozenPods::default());
     let decision = decide(&ScaleInput {
         spec: &spec,
@@ -610,22 +883,42 @@ fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
         frozen,
         ..quiet(&spec)
     });
-    assert_eq!((decision.replicas, decision.reason, decision.may_freeze), (2, Reason::ReplicasMin, MayFreeze::Yes));
+    assert_eq!(
+        (decision.replicas, decision.reason, decision.may_freeze),
+        (2, Reason::ReplicasMin, MayFreeze::Yes)
+    );
     assert_eq!(decision.frozen_for, None);
 }
 
 #[test]
 fn a_new_gateway_leaves_frozen_pods_as_they_are() {
-    let spec = FunctionSpec { freeze_for: Some(secs(3600)), ..FunctionSpec::default() };
+    let spec = FunctionSpec {
+        freeze_for: Some(secs(3600)),
+        ..FunctionSpec::default()
+    };
     let since_seen = |seconds, awake_when_never_called| {
         let since_seen = secs(seconds);
-        let frozen = Some(FrozenPods { frozen: 1, ..FrozenPods::default() });
-        let decision =
-            decide(&ScaleInput { since_seen, awake_when_never_called, frozen, replicas_requested: 1, ..quiet(&spec) });
+        let frozen = Some(FrozenPods {
+            frozen: 1,
+            ..FrozenPods::default()
+        });
+        let decision = decide(&ScaleInput {
+            since_seen,
+            awake_when_never_called,
+            frozen,
+            replicas_requested: 1,
+            ..quiet(&spec)
+        });
         (decision.replicas, decision.reason, decision.may_freeze)
     };
-    assert_eq!(since_seen(1, false), (1, Reason::FoundRunning, MayFreeze::Keep));
-    assert_eq!(since_seen(1, true), (1, Reason::NeverCalled, MayFreeze::Keep));
+    assert_eq!(
+        since_seen(1, false),
+        (1, Reason::FoundRunning, MayFreeze::Keep)
+    );
+    assert_eq!(
+        since_seen(1, true),
+        (1, Reason::NeverCalled, MayFreeze::Keep)
+    );
     assert_eq!(since_seen(300, true), (1, Reason::Frozen, MayFreeze::Yes));
 }
 
@@ -633,14 +926,30 @@ fn a_new_gateway_leaves_frozen_pods_as_they_are() {
 fn a_schedule_replaces_the_minimums() {
     let scheduled = |replicas_min, replicas_at_start, waiting| {
         move |r: &mut ScaleInput<'_>| {
-            r.schedule.overrides = ScheduleOverrides { idle_timeout: None, replicas_min, replicas_at_start };
+            r.schedule.overrides = ScheduleOverrides {
+                idle_timeout: None,
+                replicas_min,
+                replicas_at_start,
+            };
             r.waiting = waiting;
         }
     };
-    check(&spec(0, 1), scheduled(Some(2), None, 0), (2, "replicas_min", None));
+    check(
+        &spec(0, 1),
+        scheduled(Some(2), None, 0),
+        (2, "replicas_min", None),
+    );
     check(&spec(2, 1), scheduled(Some(0), None, 0), (0, "idle", None));
-    check(&spec(1, 1), scheduled(None, Some(3), 0), (1, "replicas_min", None));
-    check(&spec(1, 1), scheduled(None, Some(3), 1), (3, "waiting_requests", Some(300)));
+    check(
+        &spec(1, 1),
+        scheduled(None, Some(3), 0),
+        (1, "replicas_min", None),
+    );
+    check(
+        &spec(1, 1),
+        scheduled(None, Some(3), 1),
+        (3, "waiting_requests", Some(300)),
+    );
 }
 
 #[test]
@@ -648,7 +957,10 @@ fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
     let busy = |replicas| {
         move |r: &mut ScaleInput<'_>| {
             (r.replicas_requested, r.in_flight, r.demand) = (5, 1, demand(2, None));
-            r.grace = Some(GracePeriod { left: secs(7), replicas });
+            r.grace = Some(GracePeriod {
+                left: secs(7),
+                replicas,
+            });
         }
     };
     check(&spec(0, 1), busy(4), (4, "recent_start", Some(7)));
@@ -657,29 +969,67 @@ fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
 
 #[test]
 fn direct_connections_keep_a_function_and_its_dependencies_up() {
-    let connected = ScaleInput { is_connected: true, replicas_requested: 1, ..quiet(&FUNCTION) };
-    let Decision { replicas, reason, next, .. } = decide(&connected);
-    assert_eq!((replicas, reason, next), (1, Reason::DirectConnections, Some(FUNCTION.idle_timeout)));
+    let connected = ScaleInput {
+        is_connected: true,
+        replicas_requested: 1,
+        ..quiet(&FUNCTION)
+    };
+    let Decision {
+        replicas,
+        reason,
+        next,
+        ..
+    } = decide(&connected);
+    assert_eq!(
+        (replicas, reason, next),
+        (1, Reason::DirectConnections, Some(FUNCTION.idle_timeout))
+    );
     assert!(own(&connected).busy);
 }
 
 #[test]
 fn a_function_that_must_stay_up_has_one_replica() {
     let replicas = |replicas_requested| {
-        decide(&ScaleInput { must_stay_up: true, replicas_requested, ..quiet(&FUNCTION) }).replicas
+        decide(&ScaleInput {
+            must_stay_up: true,
+            replicas_requested,
+            ..quiet(&FUNCTION)
+        })
+        .replicas
     };
     assert_eq!([0, 1, 3].map(replicas), [1, 1, 1]);
 }
 
 #[test]
 fn a_starved_pod_gets_one_extra_replica_until_it_is_replaced() {
-    let spec = FunctionSpec { freeze_for: Some(secs(3600)), ..FunctionSpec::default() };
-    let check = |since_call, replicas_requested, has_starved_pod, was_replacing, expected: (u32, &str, bool)| {
+    let spec = FunctionSpec {
+        freeze_for: Some(secs(3600)),
+        ..FunctionSpec::default()
+    };
+    let check = |since_call,
+                 replicas_requested,
+                 has_starved_pod,
+                 was_replacing,
+                 expected: (u32, &str, bool)| {
         let (since_call, frozen) = (Some(secs(since_call)), Some(FrozenPods::default()));
-        let input =
-            ScaleInput { since_call, replicas_requested, has_starved_pod, was_replacing, frozen, ..quiet(&spec) };
+        let input = ScaleInput {
+            since_call,
+            replicas_requested,
+            has_starved_pod,
+            was_replacing,
+            frozen,
+            ..quiet(&spec)
+        };
         let decision = decide(&input);
-        assert_eq!((decision.replicas, decision.reason.as_str(), decision.has_surge), expected, "{input:?}");
+        assert_eq!(
+            (
+                decision.replicas,
+                decision.reason.as_str(),
+                decision.has_surge
+            ),
+            expected,
+            "{input:?}"
+        );
     };
     check(0, 1, true, false, (2, "replacement", false));
     check(0, 2, true, true, (2, "replacement", true));

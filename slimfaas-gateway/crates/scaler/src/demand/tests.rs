@@ -6,11 +6,23 @@ fn secs(seconds: u64) -> Duration {
 
 /// A function with one replica that was never called.
 fn quiet() -> Demand {
-    Demand { replicas_requested: 1, replicas_ready: 1, replicas_max: 100, ..Demand::default() }
+    Demand {
+        replicas_requested: 1,
+        replicas_ready: 1,
+        replicas_max: 100,
+        ..Demand::default()
+    }
 }
 
-/// Simulates `rate` calls per second that each take `duration`, for `seconds`. The cluster scales immediately.
-fn run(load: &mut Demand, memory: &mut DemandMemory, seconds: u64, rate: u64, duration: Duration) -> Needed {
+/// Simulates `rate` calls per second that each take `duration`, for `seconds`. The cluster scales
+/// immediately.
+fn run(
+    load: &mut Demand,
+    memory: &mut DemandMemory,
+    seconds: u64,
+    rate: u64,
+    duration: Duration,
+) -> Needed {
     let mut last = needed(load, memory);
     for _ in 0..seconds {
         load.at += secs(1);
@@ -37,7 +49,8 @@ fn check_replicas(offered: f64, duration: f64, slots: u32, expected: u32) {
 fn five_percent_may_wait() {
     check_replicas(0.0, 1.0, 1, 0);
     check_replicas(0.1, 1.0, 1, 1);
-    // Published tables of Erlang C: with 10 slots and a load of 8, 41 % wait, and 5.5 % longer than a call takes.
+    // Published tables of Erlang C: with 10 slots and a load of 8, 41 % wait, and 5.5 % longer than
+    // a call takes.
     check_replicas(8.0, 1.0, 1, 11);
     check_replicas(8.0, 0.1, 1, 9);
     check_replicas(8.0, 1.0, 10, 2);
@@ -53,16 +66,31 @@ fn terminates_for_huge_loads() {
 
 #[test]
 fn no_calls_need_no_replicas() {
-    let needed = needed(&Demand { replicas_requested: 0, ..quiet() }, &mut DemandMemory::default());
+    let needed = needed(
+        &Demand {
+            replicas_requested: 0,
+            ..quiet()
+        },
+        &mut DemandMemory::default(),
+    );
     assert_eq!((needed.replicas, needed.next), (0, None));
 }
 
 #[test]
 fn first_call_needs_one_replica() {
     let mut memory = DemandMemory::default();
-    let load = Demand { arrived: 1, waiting: 1, replicas_requested: 0, replicas_ready: 0, ..quiet() };
+    let load = Demand {
+        arrived: 1,
+        waiting: 1,
+        replicas_requested: 0,
+        replicas_ready: 0,
+        ..quiet()
+    };
     let needed = needed(&load, &mut memory);
-    assert_eq!((needed.replicas, needed.because.reason, needed.next), (1, DemandReason::Load, Some(DECISION_INTERVAL)));
+    assert_eq!(
+        (needed.replicas, needed.because.reason, needed.next),
+        (1, DemandReason::Load, Some(DECISION_INTERVAL))
+    );
 }
 
 #[test]
@@ -70,10 +98,18 @@ fn replicas_follow_rate_and_duration() {
     let (mut load, mut memory) = (quiet(), DemandMemory::default());
     load.slots_per_replica = Some(4);
     let few = run(&mut load, &mut memory, 120, 20, Duration::from_millis(500)).replicas;
-    // 10 slots are busy on average: 3 replicas would have 12, of which 5 % of the calls wait over a second.
+    // 10 slots are busy on average: 3 replicas would have 12, of which 5 % of the calls wait over a
+    // second.
     assert!((3..=4).contains(&few), "{few}");
     let summary = needed(&load, &mut memory).because;
-    assert_eq!((summary.calls_per_minute, summary.call_millis, summary.slots_per_replica), (1200, 500, 4));
+    assert_eq!(
+        (
+            summary.calls_per_minute,
+            summary.call_millis,
+            summary.slots_per_replica
+        ),
+        (1200, 500, 4)
+    );
     let many = run(&mut load, &mut memory, 60, 200, Duration::from_millis(500)).replicas;
     assert!((25..=30).contains(&many), "{many}");
 }
@@ -84,7 +120,10 @@ fn slower_calls_have_another_bottleneck() {
     load.slots_per_replica = Some(4);
     let before = run(&mut load, &mut memory, 120, 20, Duration::from_millis(500)).replicas;
     let after = run(&mut load, &mut memory, 120, 20, secs(10)).replicas;
-    assert!(after <= before * 4, "{before} replicas became {after}, though calls take 20 times as long");
+    assert!(
+        after <= before * 4,
+        "{before} replicas became {after}, though calls take 20 times as long"
+    );
 }
 
 #[test]
@@ -99,14 +138,23 @@ fn sparse_calls_do_not_distort_the_estimates() {
     assert_eq!(needed(&load, &mut memory).replicas, 1);
     // Nor does a pause in which the rule did not run.
     load.at += secs(30 * 24 * 3600);
-    assert_eq!(run(&mut load, &mut memory, 2, 1, Duration::from_millis(500)).replicas, 1);
+    assert_eq!(
+        run(&mut load, &mut memory, 2, 1, Duration::from_millis(500)).replicas,
+        1
+    );
 }
 
 #[test]
 fn learns_how_many_calls_a_replica_can_run() {
     let learn = |throughput: &mut Throughput, ended, busy| {
-        let counted =
-            WindowCounts { seconds: 10.0, arrived: ended, ended, busy, in_flight_change: 0.0, ready_seconds: 10.0 };
+        let counted = WindowCounts {
+            seconds: 10.0,
+            arrived: ended,
+            ended,
+            busy,
+            in_flight_change: 0.0,
+            ready_seconds: 10.0,
+        };
         throughput.learn(&counted, 10.0);
     };
     let mut throughput = Throughput::default();
@@ -129,16 +177,27 @@ fn waiting_calls_at_most_double_the_replicas() {
     let before = run(&mut load, &mut memory, 120, 20, Duration::from_millis(500)).replicas;
     load.waiting = 1_000_000;
     let after = needed(&load, &mut memory);
-    assert_eq!((after.replicas, after.because.reason), (before * 2, DemandReason::Waiting));
+    assert_eq!(
+        (after.replicas, after.because.reason),
+        (before * 2, DemandReason::Waiting)
+    );
 }
 
 #[test]
 fn ten_replicas_start_at_a_time_or_as_many_as_are_ready() {
-    let mut load = Demand { arrived: 100_000, replicas_max: 1000, ..quiet() };
+    let mut load = Demand {
+        arrived: 100_000,
+        replicas_max: 1000,
+        ..quiet()
+    };
     for (ready, expected) in [(0, 10), (1, 11), (30, 60)] {
         load.replicas_ready = ready;
         let needed = needed(&load, &mut DemandMemory::default());
-        assert_eq!((needed.replicas, needed.because.reason), (expected, DemandReason::Starting), "{ready} ready");
+        assert_eq!(
+            (needed.replicas, needed.because.reason),
+            (expected, DemandReason::Starting),
+            "{ready} ready"
+        );
     }
 }
 
@@ -148,20 +207,32 @@ fn replicas_stay_for_five_minutes() {
     load.slots_per_replica = Some(1);
     let busy = run(&mut load, &mut memory, 60, 20, Duration::from_millis(500)).replicas;
     let held = run(&mut load, &mut memory, 290, 1, Duration::from_millis(500));
-    assert_eq!((held.replicas, held.because.reason), (busy, DemandReason::Hold));
+    assert_eq!(
+        (held.replicas, held.because.reason),
+        (busy, DemandReason::Hold)
+    );
     // The first step goes to what was needed up to then, the next one is half a minute later.
     assert!(run(&mut load, &mut memory, 120, 1, Duration::from_millis(500)).replicas < 4);
 }
 
 #[test]
 fn steps_down_are_half_a_minute_apart() {
-    let (mut load, mut memory) =
-        (Demand { replicas_requested: 9, replicas_ready: 9, ..quiet() }, DemandMemory::default());
+    let (mut load, mut memory) = (
+        Demand {
+            replicas_requested: 9,
+            replicas_ready: 9,
+            ..quiet()
+        },
+        DemandMemory::default(),
+    );
     needed(&load, &mut memory);
     load.at = secs(400);
     // Another client removed a replica.
     load.replicas_requested = 8;
-    assert_eq!(needed(&load, &mut memory).because.reason, DemandReason::Hold);
+    assert_eq!(
+        needed(&load, &mut memory).because.reason,
+        DemandReason::Hold
+    );
     load.at = secs(429);
     assert_eq!(needed(&load, &mut memory).replicas, 8);
     load.at = secs(430);
@@ -170,8 +241,14 @@ fn steps_down_are_half_a_minute_apart() {
 
 #[test]
 fn found_replicas_count_as_needed() {
-    let (mut load, mut memory) =
-        (Demand { replicas_requested: 7, replicas_ready: 7, ..quiet() }, DemandMemory::default());
+    let (mut load, mut memory) = (
+        Demand {
+            replicas_requested: 7,
+            replicas_ready: 7,
+            ..quiet()
+        },
+        DemandMemory::default(),
+    );
     assert_eq!(needed(&load, &mut memory).replicas, 7);
     load.at = secs(300);
     assert_eq!(needed(&load, &mut memory).replicas, 7);
@@ -181,15 +258,52 @@ fn found_replicas_count_as_needed() {
 
 #[test]
 fn bounds_of_the_owner_win() {
-    let busy = Demand { arrived: 1000, replicas_ready: 50, ..quiet() };
+    let busy = Demand {
+        arrived: 1000,
+        replicas_ready: 50,
+        ..quiet()
+    };
     let replicas = |load: Demand| needed(&load, &mut DemandMemory::default()).replicas;
-    assert_eq!(replicas(Demand { replicas_max: 5, ..busy.clone() }), 5);
-    assert_eq!(replicas(Demand { replicas_min: 60, ..busy.clone() }), 60);
+    assert_eq!(
+        replicas(Demand {
+            replicas_max: 5,
+            ..busy.clone()
+        }),
+        5
+    );
+    assert_eq!(
+        replicas(Demand {
+            replicas_min: 60,
+            ..busy.clone()
+        }),
+        60
+    );
     // Contradictions: the minimum.
-    assert_eq!(replicas(Demand { replicas_min: 6, replicas_max: 5, ..busy.clone() }), 6);
+    assert_eq!(
+        replicas(Demand {
+            replicas_min: 6,
+            replicas_max: 5,
+            ..busy.clone()
+        }),
+        6
+    );
     // 12 calls at a time in all keep three replicas busy that run four each.
-    assert_eq!(replicas(Demand { slots_per_replica: Some(4), slots_per_function: Some(12), ..busy.clone() }), 3);
-    assert_eq!(replicas(Demand { slots_per_replica: Some(0), slots_per_function: Some(0), ..busy }), 1);
+    assert_eq!(
+        replicas(Demand {
+            slots_per_replica: Some(4),
+            slots_per_function: Some(12),
+            ..busy.clone()
+        }),
+        3
+    );
+    assert_eq!(
+        replicas(Demand {
+            slots_per_replica: Some(0),
+            slots_per_function: Some(0),
+            ..busy
+        }),
+        1
+    );
 }
 
 #[test]
@@ -210,7 +324,11 @@ fn handles_extreme_counts() {
         replicas_max: 1000,
         has_peers: true,
     };
-    let zero = Demand { start_up: Some(Duration::ZERO), slots_per_replica: Some(0), ..Demand::default() };
+    let zero = Demand {
+        start_up: Some(Duration::ZERO),
+        slots_per_replica: Some(0),
+        ..Demand::default()
+    };
     let mut memory = DemandMemory::default();
     for load in [&zero, &zero, &large, &large, &zero, &quiet(), &large, &zero] {
         assert!(needed(load, &mut memory).replicas <= 1000);

@@ -14,7 +14,13 @@ fn secs(secs: u64) -> Duration {
 }
 
 fn decision(replicas: u32, reason: Reason, needed_for: Option<u64>) -> Decision {
-    Decision { replicas, reason, needed_for: needed_for.map(secs), idle_timeout: secs(300), ..Decision::default() }
+    Decision {
+        replicas,
+        reason,
+        needed_for: needed_for.map(secs),
+        idle_timeout: secs(300),
+        ..Decision::default()
+    }
 }
 
 /// The sentence about a function with these replicas, (requested, ready), after `change`.
@@ -47,32 +53,66 @@ fn check<'a>(
     };
     change(&mut explained);
     let explanation = explain(&explained);
-    assert_eq!((explanation.state, &*explanation.text), (state, text), "{explained:?}");
+    assert_eq!(
+        (explanation.state, &*explanation.text),
+        (state, text),
+        "{explained:?}"
+    );
 }
 
 fn called(secs_ago: u64, by: Option<&'static str>) -> Option<LastCall<'static>> {
-    Some(LastCall { age: secs(secs_ago), by })
+    Some(LastCall {
+        age: secs(secs_ago),
+        by,
+    })
 }
 
 #[test]
 fn says_why_it_sleeps() {
     use FunctionState::Asleep;
     let idle = decision(0, Reason::Idle, None);
-    check((0, 0), &idle, |_| {}, (Asleep, "Asleep for 14 min. Wakes on the next request."));
-    let after = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
-    check((0, 0), &idle, |f| f.last_call = called(1200, None), (Asleep, after));
-    check((0, 0), &idle, |f| f.unchanged_for = None, (Asleep, "Asleep. Wakes on the next request."));
     check(
         (0, 0),
         &idle,
-        |f| f.scaled_by_others = true,
-        (Asleep, "Stopped by another client 14 min ago. Wakes on the next request."),
+        |_| {},
+        (Asleep, "Asleep for 14 min. Wakes on the next request."),
+    );
+    let after = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
+    check(
+        (0, 0),
+        &idle,
+        |f| f.last_call = called(1200, None),
+        (Asleep, after),
     );
     check(
         (0, 0),
         &idle,
-        |f| f.queue = QueueSummary { pending: 12, dead: 0, paused: true },
-        (Asleep, "Asleep for 14 min. 12 queued requests wait: the queue is paused."),
+        |f| f.unchanged_for = None,
+        (Asleep, "Asleep. Wakes on the next request."),
+    );
+    check(
+        (0, 0),
+        &idle,
+        |f| f.scaled_by_others = true,
+        (
+            Asleep,
+            "Stopped by another client 14 min ago. Wakes on the next request.",
+        ),
+    );
+    check(
+        (0, 0),
+        &idle,
+        |f| {
+            f.queue = QueueSummary {
+                pending: 12,
+                dead: 0,
+                paused: true,
+            }
+        },
+        (
+            Asleep,
+            "Asleep for 14 min. 12 queued requests wait: the queue is paused.",
+        ),
     );
 }
 
@@ -82,14 +122,25 @@ fn says_why_it_is_up() {
     let front = || FunctionId::new("shop", "front");
     let call = decision(1, Reason::Call, Some(300));
     let busy = "Busy: 5 requests in flight, 2 more wait for a slot.";
-    check((1, 1), &call, |f| (f.in_flight, f.waiting) = (5, 2), (Awake, busy));
-    let direct =
-        || DirectConnections { open: 2, is_unknown: false, callers: vec!["shop/web".into(), "shop/cron".into()] };
+    check(
+        (1, 1),
+        &call,
+        |f| (f.in_flight, f.waiting) = (5, 2),
+        (Awake, busy),
+    );
+    let direct = || DirectConnections {
+        open: 2,
+        is_unknown: false,
+        callers: vec!["shop/web".into(), "shop/cron".into()],
+    };
     check(
         (1, 1),
         &call,
         |f| f.direct = direct(),
-        (Awake, "In use: 2 direct connections open, from shop/web, shop/cron."),
+        (
+            Awake,
+            "In use: 2 direct connections open, from shop/web, shop/cron.",
+        ),
     );
     check(
         (1, 1),
@@ -99,11 +150,20 @@ fn says_why_it_is_up() {
             f.decision = Some((&call, secs(250)));
             f.last_call = called(180, Some("monitoring/prober"));
         },
-        (Awake, "Last request 3 min ago, by monitoring/prober. Sleeps in 2 min unless called."),
+        (
+            Awake,
+            "Last request 3 min ago, by monitoring/prober. Sleeps in 2 min unless called.",
+        ),
     );
     for (reason, text) in [
-        (Reason::Schedule, "Up because its schedule woke it. Sleeps in 1 min unless called."),
-        (Reason::DependentWaiting(front()), "Up because shop/front depends on it and is in use."),
+        (
+            Reason::Schedule,
+            "Up because its schedule woke it. Sleeps in 1 min unless called.",
+        ),
+        (
+            Reason::DependentWaiting(front()),
+            "Up because shop/front depends on it and is in use.",
+        ),
         (
             Reason::DependentCalled(front()),
             "Up because shop/front depends on it and was called. Sleeps in 1 min unless called.",
@@ -112,17 +172,33 @@ fn says_why_it_is_up() {
             Reason::AnyCalled,
             "Up because some function was called, and it wakes with any. Sleeps in 1 min unless called.",
         ),
-        (Reason::NeverCalled, "Up because it has not been called yet. Sleeps in 1 min unless called."),
+        (
+            Reason::NeverCalled,
+            "Up because it has not been called yet. Sleeps in 1 min unless called.",
+        ),
         (
             Reason::FoundRunning,
             "Was up when this gateway discovered it; no request since then. Sleeps in 1 min unless called.",
         ),
     ] {
-        check((1, 1), &decision(1, reason, Some(60)), |_| {}, (Awake, text));
+        check(
+            (1, 1),
+            &decision(1, reason, Some(60)),
+            |_| {},
+            (Awake, text),
+        );
     }
-    let minimum = FunctionSpec { replicas_min: 1, ..FunctionSpec::default() };
+    let minimum = FunctionSpec {
+        replicas_min: 1,
+        ..FunctionSpec::default()
+    };
     let kept = decision(1, Reason::ReplicasMin, None);
-    check((1, 1), &kept, |f| f.spec = &minimum, (Awake, "Always up: SlimFaas/ReplicasMin is 1."));
+    check(
+        (1, 1),
+        &kept,
+        |f| f.spec = &minimum,
+        (Awake, "Always up: SlimFaas/ReplicasMin is 1."),
+    );
     let back = "Last request 3 min ago. Goes back to 1 replica in 2 min unless called.";
     check(
         (2, 2),
@@ -134,21 +210,46 @@ fn says_why_it_is_up() {
         (1, 1),
         &decision(0, Reason::Idle, None),
         |_| {},
-        (Awake, "Not needed any more; stops as soon as all gateways agree."),
+        (
+            Awake,
+            "Not needed any more; stops as soon as all gateways agree.",
+        ),
     );
-    check((1, 1), &kept, |f| f.decision = None, (Awake, "Up. This gateway does not scale it."));
+    check(
+        (1, 1),
+        &kept,
+        |f| f.decision = None,
+        (Awake, "Up. This gateway does not scale it."),
+    );
 }
 
 #[test]
 fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
     for (reason, text) in [
-        (Reason::WaitingRequests, "Was called. Sleeps in 5 min unless called."),
-        (Reason::Schedule, "Up because its schedule woke it. Sleeps in 5 min unless called."),
-        (Reason::RecentStart, "Up: it was woken or scaled up recently. Sleeps in 5 min unless called."),
+        (
+            Reason::WaitingRequests,
+            "Was called. Sleeps in 5 min unless called.",
+        ),
+        (
+            Reason::Schedule,
+            "Up because its schedule woke it. Sleeps in 5 min unless called.",
+        ),
+        (
+            Reason::RecentStart,
+            "Up: it was woken or scaled up recently. Sleeps in 5 min unless called.",
+        ),
         // Only a forecast can outlast the inactivity timeout.
-        (Reason::ExpectedCall, "Up because a request usually comes at this time. Sleeps in 15 min unless called."),
+        (
+            Reason::ExpectedCall,
+            "Up because a request usually comes at this time. Sleeps in 15 min unless called.",
+        ),
     ] {
-        check((1, 1), &decision(1, reason, Some(600 + 300)), |_| {}, (FunctionState::Awake, text));
+        check(
+            (1, 1),
+            &decision(1, reason, Some(600 + 300)),
+            |_| {},
+            (FunctionState::Awake, text),
+        );
     }
 }
 
@@ -156,20 +257,46 @@ fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
 fn says_what_a_start_waits_for() {
     use FunctionState::Starting;
     let wake = decision(1, Reason::WaitingRequests, Some(300));
-    check((0, 0), &wake, |f| f.waiting = 1, (Starting, "About to start because a request waits for it."));
+    check(
+        (0, 0),
+        &wake,
+        |f| f.waiting = 1,
+        (Starting, "About to start because a request waits for it."),
+    );
     check(
         (1, 0),
         &wake,
-        |f| (f.unchanged_for, f.start_step) = (Some(secs(3)), Some("its process does not answer yet")),
-        (Starting, "Starting for a few seconds because a request waits for it: its process does not answer yet."),
+        |f| {
+            (f.unchanged_for, f.start_step) =
+                (Some(secs(3)), Some("its process does not answer yet"))
+        },
+        (
+            Starting,
+            "Starting for a few seconds because a request waits for it: its process does not answer yet.",
+        ),
     );
-    check((4, 1), &wake, |_| {}, (Starting, "1 of 4 replicas are ready, the others start."));
-    let blocker = |kind| Blocker { dependency: Dependency::Workload("catalog-db".to_owned()), kind };
+    check(
+        (4, 1),
+        &wake,
+        |_| {},
+        (Starting, "1 of 4 replicas are ready, the others start."),
+    );
+    let blocker = |kind| Blocker {
+        dependency: Dependency::Workload("catalog-db".to_owned()),
+        kind,
+    };
     check(
         (0, 0),
-        &decision(0, Reason::BlockedByDependency(blocker(BlockerKind::Other)), None),
+        &decision(
+            0,
+            Reason::BlockedByDependency(blocker(BlockerKind::Other)),
+            None,
+        ),
         |f| f.waiting = 2,
-        (Starting, "Waits for catalog-db, which is not ready. 2 requests wait."),
+        (
+            Starting,
+            "Waits for catalog-db, which is not ready. 2 requests wait.",
+        ),
     );
     check(
         (2, 1),
@@ -190,17 +317,70 @@ fn says_what_is_wrong_and_what_to_check() {
             (1, 0),
             &broken,
             4,
-            (Starting, "Starting for 14 min because a request waits for it: ErrImagePull: not found."),
+            (
+                Starting,
+                "Starting for 14 min because a request waits for it: ErrImagePull: not found.",
+            ),
         ),
-        ((1, 0), &broken, 5, (Attention, "Cannot start for a few seconds: ErrImagePull: not found.")),
-        ((3, 2), &broken, 660, (Attention, "Only 2 of 3 replicas ready for 11 min: ErrImagePull: not found.")),
-        ((1, 1), &broken, 660, (Attention, "A replica is not ready for 11 min: ErrImagePull: not found.")),
-        ((1, 0), &slow, 59, (Starting, "Starting for 14 min because a request waits for it: Unhealthy: probe failed.")),
-        ((1, 0), &slow, 60, (Attention, "Not ready for 1 min: Unhealthy: probe failed.")),
+        (
+            (1, 0),
+            &broken,
+            5,
+            (
+                Attention,
+                "Cannot start for a few seconds: ErrImagePull: not found.",
+            ),
+        ),
+        (
+            (3, 2),
+            &broken,
+            660,
+            (
+                Attention,
+                "Only 2 of 3 replicas ready for 11 min: ErrImagePull: not found.",
+            ),
+        ),
+        (
+            (1, 1),
+            &broken,
+            660,
+            (
+                Attention,
+                "A replica is not ready for 11 min: ErrImagePull: not found.",
+            ),
+        ),
+        (
+            (1, 0),
+            &slow,
+            59,
+            (
+                Starting,
+                "Starting for 14 min because a request waits for it: Unhealthy: probe failed.",
+            ),
+        ),
+        (
+            (1, 0),
+            &slow,
+            60,
+            (Attention, "Not ready for 1 min: Unhealthy: probe failed."),
+        ),
     ] {
-        check(replicas, &wake, |f| f.failure = Some(Failure { cause, lasts: secs(lasts) }), expected);
+        check(
+            replicas,
+            &wake,
+            |f| {
+                f.failure = Some(Failure {
+                    cause,
+                    lasts: secs(lasts),
+                })
+            },
+            expected,
+        );
     }
-    let unknown = Blocker { dependency: Dependency::Workload("catalgo".to_owned()), kind: BlockerKind::Unknown };
+    let unknown = Blocker {
+        dependency: Dependency::Workload("catalgo".to_owned()),
+        kind: BlockerKind::Unknown,
+    };
     check(
         (0, 0),
         &decision(0, Reason::BlockedByDependency(unknown), None),
@@ -214,7 +394,10 @@ fn says_what_is_wrong_and_what_to_check() {
         (0, 0),
         &wake,
         |f| f.refused = Some("deployments.apps is forbidden"),
-        (Attention, "Cannot be scaled: deployments.apps is forbidden."),
+        (
+            Attention,
+            "Cannot be scaled: deployments.apps is forbidden.",
+        ),
     );
 }
 
@@ -227,8 +410,18 @@ fn required_action_comes_first() {
     let problem = |key: &str| [Problem::new(key, "\"two\" is not a number")];
     let (annotation, hint) = (problem("SlimFaas/ReplicasMin"), problem("containerPort"));
     let text = "Check SlimFaas/ReplicasMin: \"two\" is not a number. Asleep for 14 min. Wakes on the next request.";
-    check((0, 0), &idle, |f| f.problems = &annotation, (Attention, text));
-    check((0, 0), &idle, |f| f.problems = &hint, (Asleep, "Asleep for 14 min. Wakes on the next request."));
+    check(
+        (0, 0),
+        &idle,
+        |f| f.problems = &annotation,
+        (Attention, text),
+    );
+    check(
+        (0, 0),
+        &idle,
+        |f| f.problems = &hint,
+        (Asleep, "Asleep for 14 min. Wakes on the next request."),
+    );
 }
 
 #[test]
@@ -261,9 +454,16 @@ fn times_are_those_of_the_state() {
         (since, until)
     };
     assert_eq!(times(&function), (Some(NOW - 40_000), Some(NOW + 240_000)));
-    function.failure = Some(Failure { cause: &cause, lasts: secs(20) });
+    function.failure = Some(Failure {
+        cause: &cause,
+        lasts: secs(20),
+    });
     assert_eq!(times(&function).0, Some(NOW - 20_000));
-    (function.replicas_requested, function.replicas_ready, function.failure) = (0, 0, None);
+    (
+        function.replicas_requested,
+        function.replicas_ready,
+        function.failure,
+    ) = (0, 0, None);
     assert_eq!(times(&function), (Some(NOW - 40_000), None));
 }
 
@@ -289,10 +489,20 @@ fn times_are_short() {
 #[test]
 fn demand_is_explained_by_what_was_measured() {
     let check = |calls_per_minute, call_millis, reason, expected: &str| {
-        let demand = DemandSummary { reason, calls_per_minute, call_millis, slots_per_replica: 4 };
+        let demand = DemandSummary {
+            reason,
+            calls_per_minute,
+            call_millis,
+            slots_per_replica: 4,
+        };
         assert_eq!(demanded(&demand), expected);
     };
-    check(1200, 500, DemandReason::Load, "it gets 20 requests/s of 500 ms, and a replica serves 4 at once");
+    check(
+        1200,
+        500,
+        DemandReason::Load,
+        "it gets 20 requests/s of 500 ms, and a replica serves 4 at once",
+    );
     check(
         59,
         2345,
@@ -309,15 +519,32 @@ fn demand_is_explained_by_what_was_measured() {
 
 #[test]
 fn says_that_it_is_frozen_or_why_not() {
-    let frozen =
-        Decision { frozen_for: Some(secs(7300)), may_freeze: MayFreeze::Yes, ..decision(1, Reason::Frozen, None) };
+    let frozen = Decision {
+        frozen_for: Some(secs(7300)),
+        may_freeze: MayFreeze::Yes,
+        ..decision(1, Reason::Frozen, None)
+    };
     let pods = |frozen, obstacle: Option<&str>| {
-        Some(FrozenPods { frozen, obstacle: obstacle.map(str::to_owned), ..FrozenPods::default() })
+        Some(FrozenPods {
+            frozen,
+            obstacle: obstacle.map(str::to_owned),
+            ..FrozenPods::default()
+        })
     };
     let text = "Frozen with its memory. Answers the next request within milliseconds. Stops in 2 h unless called.";
-    check((1, 1), &frozen, |f| f.frozen = pods(1, None), (FunctionState::Asleep, text));
+    check(
+        (1, 1),
+        &frozen,
+        |f| f.frozen = pods(1, None),
+        (FunctionState::Asleep, text),
+    );
     let text = "Not in use. Its pods are frozen as soon as they are quiet.";
-    check((1, 1), &frozen, |f| f.frozen = pods(0, None), (FunctionState::Awake, text));
+    check(
+        (1, 1),
+        &frozen,
+        |f| f.frozen = pods(0, None),
+        (FunctionState::Awake, text),
+    );
     let call = decision(1, Reason::Call, Some(300));
     let text = "Last request a few seconds ago. Sleeps in 5 min unless called. Its pods are not frozen when idle: it uses \
                 devices.";

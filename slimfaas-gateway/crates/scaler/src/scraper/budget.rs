@@ -73,8 +73,8 @@ impl TriggerBudget {
         }
     }
 
-    /// Delays the caller for `work` that it has done. Callers are served round-robin, a millisecond at a time, so cheap
-    /// work does not queue behind expensive work.
+    /// Delays the caller for `work` that it has done. Callers are served round-robin, a millisecond
+    /// at a time, so cheap work does not queue behind expensive work.
     pub(super) async fn throttle(&self, mut work: usize) {
         while work > 0 {
             let slice = work.min(WORK_PER_MILLISECOND);
@@ -103,6 +103,9 @@ mod tests {
             (clock::now() - began).as_millis()
         };
         let (first, second, cheap) = tokio::join!(delay(1000), delay(1000), delay(1));
-        assert!(first.max(second) >= 2000 && cheap < 10, "{first} {second} {cheap}");
+        assert!(
+            first.max(second) >= 2000 && cheap < 10,
+            "{first} {second} {cheap}"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Reads metrics in the Prometheus text format over HTTP.
 //!
-//! Functions choose the URLs of their sources. To prevent server-side request forgery (SSRF), those requests carry no
-//! identity, follow no redirect, and are not sent to addresses at which the gateway's location is a credential.
+//! Functions choose the URLs of their sources. To prevent server-side request forgery (SSRF), those
+//! requests carry no identity, follow no redirect, and are not sent to addresses at which the
+//! gateway's location is a credential.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,7 +32,8 @@ const BUFFER_BYTES: u16 = 16 << 10;
 const CONNECTION_WORK: usize = 32 << 10;
 const CHUNK_WORK: usize = 1 << 10;
 
-/// Metadata and credential services outside the link-local ranges: Alibaba Cloud, Azure, AWS (two), Google Cloud.
+/// Metadata and credential services outside the link-local ranges: Alibaba Cloud, Azure, AWS (two),
+/// Google Cloud.
 const METADATA_SERVICES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -68,7 +70,10 @@ pub(super) enum MetricsFetchError {
 
 impl MetricsClient {
     pub(super) fn new(allows_loopback: bool) -> Self {
-        Self { tls: UpstreamConnector::new(false), allows_loopback }
+        Self {
+            tls: UpstreamConnector::new(false),
+            allows_loopback,
+        }
     }
 
     /// Scrapes a source or a function's own pod. A response is accepted as a whole or not at all.
@@ -102,8 +107,15 @@ impl MetricsClient {
         Ok(parser.finish()?)
     }
 
-    async fn connect(&self, url: &Uri, is_source: bool) -> Result<UpstreamStream, MetricsFetchError> {
-        let (host, is_https) = (url.host().unwrap_or_default(), url.scheme_str() == Some("https"));
+    async fn connect(
+        &self,
+        url: &Uri,
+        is_source: bool,
+    ) -> Result<UpstreamStream, MetricsFetchError> {
+        let (host, is_https) = (
+            url.host().unwrap_or_default(),
+            url.scheme_str() == Some("https"),
+        );
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let address = Address::Host(host.trim_matches(['[', ']']).into(), port);
         let stream = if is_source {
@@ -114,7 +126,10 @@ impl MetricsClient {
         if !is_https {
             return Ok(UpstreamStream::Plain(stream));
         }
-        self.tls.handshake(stream, &address, false).await.map_err(|error| MetricsFetchError::Tls(error.to_string()))
+        self.tls
+            .handshake(stream, &address, false)
+            .await
+            .map_err(|error| MetricsFetchError::Tls(error.to_string()))
     }
 
     /// Connects to the very addresses that were checked, so that DNS cannot change them in between.
@@ -139,8 +154,13 @@ fn request(url: &Uri, is_source: bool) -> http::Result<Request<Full<Bytes>>> {
         .header(header::ACCEPT, "text/plain;version=0.0.4")
         .header(header::USER_AGENT, "slimfaas-scaler")
         .header(header::CONNECTION, "close");
-    // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the request external.
-    let request = if is_source { request.header(header::ORIGIN, "null") } else { request };
+    // Without agents, gateways know this one by its address. An opaque origin (RFC 6454) makes the
+    // request external.
+    let request = if is_source {
+        request.header(header::ORIGIN, "null")
+    } else {
+        request
+    };
     request.body(Full::default())
 }
 
@@ -150,7 +170,9 @@ fn is_forbidden(ip: IpAddr, allows_loopback: bool) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    is_link_local || METADATA_SERVICES.contains(&ip) || (!allows_loopback && (ip.is_loopback() || ip.is_unspecified()))
+    is_link_local
+        || METADATA_SERVICES.contains(&ip)
+        || (!allows_loopback && (ip.is_loopback() || ip.is_unspecified()))
 }
 
 #[cfg(test)]
@@ -160,12 +182,20 @@ mod tests {
     #[test]
     fn forbids_addresses_that_trust_their_neighbors() {
         for (addresses, on_kubernetes, elsewhere) in [
-            ("169.254.169.254 ::ffff:169.254.170.23 fe80::1 fd00:ec2::254", true, true),
+            (
+                "169.254.169.254 ::ffff:169.254.170.23 fe80::1 fd00:ec2::254",
+                true,
+                true,
+            ),
             ("127.0.0.6 ::1 ::ffff:127.0.0.1 0.0.0.0 ::", true, false),
             ("10.96.0.7 fd00::7 192.0.2.1", false, false),
         ] {
             for ip in addresses.split(' ').map(|ip| ip.parse::<IpAddr>().unwrap()) {
-                assert_eq!((is_forbidden(ip, false), is_forbidden(ip, true)), (on_kubernetes, elsewhere), "{ip}");
+                assert_eq!(
+                    (is_forbidden(ip, false), is_forbidden(ip, true)),
+                    (on_kubernetes, elsewhere),
+                    "{ip}"
+                );
             }
         }
     }

@@ -26,8 +26,8 @@ const IN_FLIGHT: &str = "slimfaas_function_queue_in_flight_items";
 const RETRY_PENDING: &str = "slimfaas_function_queue_retry_pending_items";
 
 pub(super) struct TriggerMemory {
-    /// Syntax errors, in the order of the triggers. Valid queries are parsed for each evaluation, because their
-    /// compiled form can be a thousand times as large as their text.
+    /// Syntax errors, in the order of the triggers. Valid queries are parsed for each evaluation,
+    /// because their compiled form can be a thousand times as large as their text.
     errors: Vec<Option<QueryError>>,
     /// Sources by name; `None` stands for the function's pods and the gateway.
     pub(super) sources: BTreeMap<Option<String>, ScrapedSource>,
@@ -67,7 +67,9 @@ impl TriggerMemory {
         let look_back = interval * INTERVALS_KEPT;
         let (mut needs, mut errors) = (BTreeMap::new(), Vec::new());
         for trigger in &scale.triggers {
-            let (metrics, window) = needs.entry(trigger.source.clone()).or_insert((BTreeSet::new(), look_back));
+            let (metrics, window) = needs
+                .entry(trigger.source.clone())
+                .or_insert((BTreeSet::new(), look_back));
             let query = parse(function, trigger);
             if let Ok(query) = &query {
                 metrics.extend(query.metrics.iter().cloned());
@@ -77,15 +79,32 @@ impl TriggerMemory {
         }
         let sources = needs.into_iter().map(|(name, (metrics, window))| {
             let samples = Samples::new(window);
-            (name, ScrapedSource { metrics, samples, answered: None, problem: None, is_full: false })
+            (
+                name,
+                ScrapedSource {
+                    metrics,
+                    samples,
+                    answered: None,
+                    problem: None,
+                    is_full: false,
+                },
+            )
         });
-        Self { errors, sources: sources.collect(), look_back, steps: ScaleHistory::default(), replicas: None }
+        Self {
+            errors,
+            sources: sources.collect(),
+            look_back,
+            steps: ScaleHistory::default(),
+            replicas: None,
+        }
     }
 
     /// Divides `bytes` of memory for samples among the sources.
     pub(super) fn set_limit(&mut self, bytes: usize) {
         let each = bytes / self.sources.len().max(1);
-        self.sources.values_mut().for_each(|source| source.samples.set_limit(each));
+        self.sources
+            .values_mut()
+            .for_each(|source| source.samples.set_limit(each));
     }
 
     /// Returns whether a trigger reads something else than the function's pods.
@@ -96,8 +115,13 @@ impl TriggerMemory {
     /// Returns the names of the metrics to scrape from a source.
     pub(super) fn metrics(&self, source: Option<&str>) -> BTreeSet<String> {
         let source = self.sources.get(&source.map(str::to_owned));
-        let metrics = source.map(|source| source.metrics.clone()).unwrap_or_default();
-        metrics.into_iter().filter(|metric| ![READY, IN_FLIGHT, RETRY_PENDING].contains(&&**metric)).collect()
+        let metrics = source
+            .map(|source| source.metrics.clone())
+            .unwrap_or_default();
+        metrics
+            .into_iter()
+            .filter(|metric| ![READY, IN_FLIGHT, RETRY_PENDING].contains(&&**metric))
+            .collect()
     }
 
     /// Records the result of scraping a source or one pod.
@@ -108,7 +132,9 @@ impl TriggerMemory {
         at: Tick,
         values: Result<Vec<MetricValue>, TriggerError>,
     ) {
-        let Some(known) = self.sources.get_mut(&source.map(str::to_owned)) else { return };
+        let Some(known) = self.sources.get_mut(&source.map(str::to_owned)) else {
+            return;
+        };
         let at = Duration::from_millis(at.0);
         let instance = source.is_none().then_some(pod);
         match values.and_then(|values| Ok(known.samples.record(at, instance, values)?)) {
@@ -130,37 +156,80 @@ impl TriggerMemory {
         let now = Duration::from_millis(now.0);
         self.record_queue(function, now);
         // Wake-ups do not count against the scaling policies.
-        if let Some(former) = self.replicas.replace(current).filter(|former| *former > 0 && *former != current) {
+        if let Some(former) = self
+            .replicas
+            .replace(current)
+            .filter(|former| *former > 0 && *former != current)
+        {
             self.steps.changed(now, former, current);
         }
-        let values = scale.triggers.iter().zip(&self.errors).map(|(trigger, error)| match error {
-            Some(error) => Err(TriggerError::Invalid(error.clone())),
-            None => self.value(function, trigger, now, work),
-        });
-        let values: Vec<Result<f64, TriggerError>> = values.collect();
-        self.sources.values_mut().for_each(|source| source.is_full = false);
-        let is_over_budget = values
+        let values = scale
+            .triggers
             .iter()
-            .any(|value| matches!(value, Err(TriggerError::Full(_) | TriggerError::Evaluation(EvalError::OverBudget))));
-        let readings = scale.triggers.iter().zip(&values).map(|(trigger, value)| TriggerReading {
-            metric_type: trigger.metric_type,
-            threshold: trigger.threshold,
-            is_external: trigger.source.is_some(),
-            value: value.as_ref().ok().copied(),
+            .zip(&self.errors)
+            .map(|(trigger, error)| match error {
+                Some(error) => Err(TriggerError::Invalid(error.clone())),
+                None => self.value(function, trigger, now, work),
+            });
+        let values: Vec<Result<f64, TriggerError>> = values.collect();
+        self.sources
+            .values_mut()
+            .for_each(|source| source.is_full = false);
+        let is_over_budget = values.iter().any(|value| {
+            matches!(
+                value,
+                Err(TriggerError::Full(_) | TriggerError::Evaluation(EvalError::OverBudget))
+            )
         });
+        let readings = scale
+            .triggers
+            .iter()
+            .zip(&values)
+            .map(|(trigger, value)| TriggerReading {
+                metric_type: trigger.metric_type,
+                threshold: trigger.threshold,
+                is_external: trigger.source.is_some(),
+                value: value.as_ref().ok().copied(),
+            });
         let wanted = replicas_by_triggers(&readings.collect::<Vec<_>>(), current, scale.from_zero);
         // The scaler applies the minimum for the time of day.
-        let replicas_min = function.spec.minimums().map(|(idle, _)| idle).min().unwrap_or(0);
-        let replicas = wanted.map(|wanted| self.steps.allowed(now, current, wanted, replicas_min, scale));
-        let status = |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, TriggerError>)| TriggerStatus {
-            name,
-            threshold: trigger.threshold,
-            value: value.as_ref().ok().copied(),
-            problem: value.err().map(|error| error.to_string()),
-        };
-        let triggers = scale.triggers.iter().zip(names(&scale.triggers)).zip(values).map(status).collect();
-        let sample_bytes = self.sources.values().map(|source| source.samples.bytes()).sum();
-        TriggerResult { replicas, triggers, sample_bytes, is_over_budget }
+        let replicas_min = function
+            .spec
+            .minimums()
+            .map(|(idle, _)| idle)
+            .min()
+            .unwrap_or(0);
+        let replicas = wanted.map(|wanted| {
+            self.steps
+                .allowed(now, current, wanted, replicas_min, scale)
+        });
+        let status =
+            |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, TriggerError>)| {
+                TriggerStatus {
+                    name,
+                    threshold: trigger.threshold,
+                    value: value.as_ref().ok().copied(),
+                    problem: value.err().map(|error| error.to_string()),
+                }
+            };
+        let triggers = scale
+            .triggers
+            .iter()
+            .zip(names(&scale.triggers))
+            .zip(values)
+            .map(status)
+            .collect();
+        let sample_bytes = self
+            .sources
+            .values()
+            .map(|source| source.samples.bytes())
+            .sum();
+        TriggerResult {
+            replicas,
+            triggers,
+            sample_bytes,
+            is_over_budget,
+        }
     }
 
     fn value(
@@ -170,28 +239,57 @@ impl TriggerMemory {
         now: Duration,
         work: &mut usize,
     ) -> Result<f64, TriggerError> {
-        let source = self.sources.get(&trigger.source).expect("each trigger's source has an entry");
+        let source = self
+            .sources
+            .get(&trigger.source)
+            .expect("each trigger's source has an entry");
         if source.is_full {
             return Err(SamplesFull.into());
         }
-        if source.answered.is_none_or(|answered| now.saturating_sub(answered) >= self.look_back) {
+        if source
+            .answered
+            .is_none_or(|answered| now.saturating_sub(answered) >= self.look_back)
+        {
             let is_silent = trigger.source.is_none() && !function.spec.metrics.is_on;
-            let missing = if is_silent { NOT_SCRAPED } else { "no metrics were read yet" };
-            return Err(TriggerError::Unavailable(source.problem.as_deref().unwrap_or(missing).to_owned()));
+            let missing = if is_silent {
+                NOT_SCRAPED
+            } else {
+                "no metrics were read yet"
+            };
+            return Err(TriggerError::Unavailable(
+                source.problem.as_deref().unwrap_or(missing).to_owned(),
+            ));
         }
         if *work == 0 {
             return Err(EvalError::OverBudget.into());
         }
-        Ok(eval::evaluate_within(&parse(&function.id, trigger)?, &source.samples, now, self.look_back, work)?)
+        Ok(eval::evaluate_within(
+            &parse(&function.id, trigger)?,
+            &source.samples,
+            now,
+            self.look_back,
+            work,
+        )?)
     }
 
     /// Records the gauges of the function's queue, as if its pods had served them.
     fn record_queue(&mut self, function: &Function, now: Duration) {
-        let Some(own) = self.sources.get_mut(&None) else { return };
+        let Some(own) = self.sources.get_mut(&None) else {
+            return;
+        };
         let queue = &function.live.queue;
-        let gauges = [(READY, &queue.ready), (IN_FLIGHT, &queue.running), (RETRY_PENDING, &queue.waiting)];
-        let wanted = gauges.into_iter().filter(|(metric, _)| own.metrics.contains(*metric));
-        let labels = Labels::new([("function", &*function.id.name), ("namespace", &*function.id.namespace)]);
+        let gauges = [
+            (READY, &queue.ready),
+            (IN_FLIGHT, &queue.running),
+            (RETRY_PENDING, &queue.waiting),
+        ];
+        let wanted = gauges
+            .into_iter()
+            .filter(|(metric, _)| own.metrics.contains(*metric));
+        let labels = Labels::new([
+            ("function", &*function.id.name),
+            ("namespace", &*function.id.namespace),
+        ]);
         let labels = labels.unwrap_or_default();
         let values = wanted.map(|(metric, count)| MetricValue {
             metric: metric.to_owned(),
@@ -209,13 +307,25 @@ impl TriggerMemory {
 fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
     triggers.iter().zip(1..).map(|(trigger, number)| {
         let name = &trigger.metric_name;
-        let is_alone = triggers.iter().filter(|other| other.metric_name == *name).count() == 1;
-        if is_alone && !name.is_empty() { name.clone() } else { format!("{name}{number}") }
+        let is_alone = triggers
+            .iter()
+            .filter(|other| other.metric_name == *name)
+            .count()
+            == 1;
+        if is_alone && !name.is_empty() {
+            name.clone()
+        } else {
+            format!("{name}{number}")
+        }
     })
 }
 
 pub(super) fn parse(function: &FunctionId, trigger: &ScaleTrigger) -> Result<Query, QueryError> {
-    promql::parse(&promql::replace_placeholders(&trigger.query, &function.name, &function.namespace))
+    promql::parse(&promql::replace_placeholders(
+        &trigger.query,
+        &function.name,
+        &function.namespace,
+    ))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Read access to the scraped samples, for debugging triggers. A query never changes what is scraped.
+//! Read access to the scraped samples, for debugging triggers. A query never changes what is
+//! scraped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -13,8 +14,8 @@ use crate::triggers::eval::{self, EvalError};
 use crate::triggers::promql::{self, QueryError};
 use crate::triggers::samples::Samples;
 
-/// Maximum size in bytes of the samples that one query reads. They are copied, so that the scraper does not wait for
-/// the evaluation.
+/// Maximum size in bytes of the samples that one query reads. They are copied, so that the scraper
+/// does not wait for the evaluation.
 const COPIED_BYTES_MAX: usize = 2 << 20;
 
 /// A handle to the samples of all functions. Only the gateway that scales has any. Cheap to clone.
@@ -44,19 +45,30 @@ pub enum SampleQueryError {
     #[error(transparent)]
     Invalid(#[from] QueryError),
     /// The query's metrics have too many samples.
-    #[error("the query reads more than {} bytes of samples: name one function, or fewer metrics", COPIED_BYTES_MAX)]
+    #[error(
+        "the query reads more than {} bytes of samples: name one function, or fewer metrics",
+        COPIED_BYTES_MAX
+    )]
     TooManySamples,
     /// The source is not scraped by this gateway.
-    #[error("this gateway scrapes no such source: check the function's triggers, and ask the gateway that scales")]
+    #[error(
+        "this gateway scrapes no such source: check the function's triggers, and ask the gateway that scales"
+    )]
     UnknownSource,
     /// The result is not a finite number.
-    #[error("{0} (only the gateway that scales has samples, and only of the metrics that triggers use)")]
+    #[error(
+        "{0} (only the gateway that scales has samples, and only of the metrics that triggers use)"
+    )]
     NoValue(EvalError),
 }
 
 impl SampleReader {
     /// Makes the samples of a function readable until the returned value is dropped.
-    pub(super) fn share(&self, function: &FunctionId, memory: TriggerMemory) -> Arc<Mutex<TriggerMemory>> {
+    pub(super) fn share(
+        &self,
+        function: &FunctionId,
+        memory: TriggerMemory,
+    ) -> Arc<Mutex<TriggerMemory>> {
         let memory = Arc::new(Mutex::new(memory));
         let mut all = self.0.lock();
         all.retain(|_, known| known.strong_count() > 0);
@@ -68,12 +80,14 @@ impl SampleReader {
         self.0.lock().get(function)?.upgrade()
     }
 
-    /// Evaluates a PromQL query at `at`, over what `functions` have from `source`; `None` stands for their pods and
-    /// queues. Placeholders are replaced if there is exactly one function. Blocks.
+    /// Evaluates a PromQL query at `at`, over what `functions` have from `source`; `None` stands
+    /// for their pods and queues. Placeholders are replaced if there is exactly one function.
+    /// Blocks.
     ///
     /// # Errors
     ///
-    /// Fails if the query is invalid, exceeds a limit, or has no finite result, and if the source is unknown.
+    /// Fails if the query is invalid, exceeds a limit, or has no finite result, and if the source
+    /// is unknown.
     pub fn evaluate(
         &self,
         query: &str,
@@ -82,21 +96,37 @@ impl SampleReader {
         at: Tick,
     ) -> Result<f64, SampleQueryError> {
         let query = match functions {
-            [only] => promql::parse(&promql::replace_placeholders(query, &only.name, &only.namespace))?,
+            [only] => promql::parse(&promql::replace_placeholders(
+                query,
+                &only.name,
+                &only.namespace,
+            ))?,
             _ => promql::parse(query)?,
         };
         let (mut samples, mut look_back) = (Samples::new(query.range), None::<Duration>);
         samples.set_limit(COPIED_BYTES_MAX);
-        for memory in functions.iter().filter_map(|function| self.memory(function)) {
+        for memory in functions
+            .iter()
+            .filter_map(|function| self.memory(function))
+        {
             let memory = memory.lock();
-            let Some(scraped) = memory.sources.get(&source) else { continue };
-            samples.copy_from(&scraped.samples, &query.metrics).map_err(|_full| SampleQueryError::TooManySamples)?;
+            let Some(scraped) = memory.sources.get(&source) else {
+                continue;
+            };
+            samples
+                .copy_from(&scraped.samples, &query.metrics)
+                .map_err(|_full| SampleQueryError::TooManySamples)?;
             look_back = look_back.max(Some(memory.look_back));
         }
         if source.is_some() && look_back.is_none() {
             return Err(SampleQueryError::UnknownSource);
         }
-        match eval::evaluate(&query, &samples, Duration::from_millis(at.0), look_back.unwrap_or_default()) {
+        match eval::evaluate(
+            &query,
+            &samples,
+            Duration::from_millis(at.0),
+            look_back.unwrap_or_default(),
+        ) {
             // Only triggers reject negative numbers.
             Err(EvalError::Unusable(value)) if value.is_finite() => Ok(value),
             result => result.map_err(SampleQueryError::NoValue),
@@ -106,7 +136,10 @@ impl SampleReader {
     /// Counts the samples of `functions`, from all sources. Blocks.
     pub fn count(&self, functions: &[FunctionId]) -> SampleCounts {
         let mut counts = SampleCounts::default();
-        for memory in functions.iter().filter_map(|function| self.memory(function)) {
+        for memory in functions
+            .iter()
+            .filter_map(|function| self.memory(function))
+        {
             for source in memory.lock().sources.values() {
                 counts.metrics.extend(source.metrics.iter().cloned());
                 for length in source.samples.lengths() {
@@ -127,13 +160,23 @@ mod tests {
     use super::*;
     use crate::triggers::samples::{Labels, MetricValue};
 
-    /// Shares a function whose pod has served `series` series of the metric `rps`, each with the value 1.
+    /// Shares a function whose pod has served `series` series of the metric `rps`, each with the
+    /// value 1.
     fn scraped(reader: &SampleReader, id: &FunctionId, series: usize) -> Arc<Mutex<TriggerMemory>> {
         let scale = r#"{"Triggers":[{"Query":"sum(rps)","Threshold":1}]}"#;
-        let (spec, _) = annotations::parse(&BTreeMap::from([("SlimFaas/Scale".to_owned(), scale.to_owned())]));
-        let mut memory = TriggerMemory::new(id, spec.scale.as_ref().unwrap(), Duration::from_secs(5));
-        let labels = (0..series).map(|number| Labels::new([("number", number.to_string())]).unwrap());
-        let values = labels.map(|labels| MetricValue { metric: "rps".to_owned(), labels, value: 1.0 });
+        let (spec, _) = annotations::parse(&BTreeMap::from([(
+            "SlimFaas/Scale".to_owned(),
+            scale.to_owned(),
+        )]));
+        let mut memory =
+            TriggerMemory::new(id, spec.scale.as_ref().unwrap(), Duration::from_secs(5));
+        let labels =
+            (0..series).map(|number| Labels::new([("number", number.to_string())]).unwrap());
+        let values = labels.map(|labels| MetricValue {
+            metric: "rps".to_owned(),
+            labels,
+            value: 1.0,
+        });
         memory.record(None, &id.name, Tick(1000), Ok(values.collect()));
         reader.share(id, memory)
     }
@@ -142,9 +185,17 @@ mod tests {
     fn reads_only_the_given_functions_within_the_limit() {
         let reader = SampleReader::default();
         let ids = ["a", "b", "large"].map(|name| FunctionId::new("shop", name));
-        let held = [scraped(&reader, &ids[0], 1), scraped(&reader, &ids[1], 2), scraped(&reader, &ids[2], 9000)];
-        let sum = |functions: &[FunctionId]| reader.evaluate("sum(rps)", functions, None, Tick(2000));
-        assert_eq!((sum(&ids[..1]).unwrap(), sum(&ids[..2]).unwrap()), (1.0, 3.0));
+        let held = [
+            scraped(&reader, &ids[0], 1),
+            scraped(&reader, &ids[1], 2),
+            scraped(&reader, &ids[2], 9000),
+        ];
+        let sum =
+            |functions: &[FunctionId]| reader.evaluate("sum(rps)", functions, None, Tick(2000));
+        assert_eq!(
+            (sum(&ids[..1]).unwrap(), sum(&ids[..2]).unwrap()),
+            (1.0, 3.0)
+        );
         assert_eq!(reader.count(&ids[..2]).series, 3);
         assert!(matches!(sum(&ids), Err(SampleQueryError::TooManySamples)));
         drop(held);

@@ -1,7 +1,7 @@
 //! Evaluates queries as Prometheus does, with these differences:
 //!
-//! - `rate` divides by the time between the first and the last sample, as SlimFaas (.NET) does. Prometheus
-//!   divides by the whole range, which underestimates a new pod.
+//! - `rate` divides by the time between the first and the last sample, as SlimFaas (.NET) does.
+//!   Prometheus divides by the whole range, which underestimates a new pod.
 //! - A selector without series is an error: a missing value is never zero.
 //! - The result is one number: the sum of the series, or their maximum under `max_over_time`.
 //!
@@ -17,7 +17,8 @@ use super::samples::{Labels, Sample, Samples};
 /// Smaller relative differences between the buckets of a histogram are rounding errors.
 const BUCKET_TOLERANCE: f64 = 1e-12;
 
-/// Maximum work of all triggers of a function in one round: several usual queries over 10,000 series.
+/// Maximum work of all triggers of a function in one round: several usual queries over 10,000
+/// series.
 pub(crate) const WORK_MAX: usize = 64 << 20;
 
 /// Work of one step for one series, without its labels and samples.
@@ -37,7 +38,8 @@ pub enum Value {
 pub enum EvalError {
     /// The selector of this metric found no series with enough recent samples.
     NoSeries(String),
-    /// Series exist, but an operator found no pairs with equal labels, or a histogram has no buckets.
+    /// Series exist, but an operator found no pairs with equal labels, or a histogram has no
+    /// buckets.
     NoResult,
     /// The result is negative, infinite or not a number.
     Unusable(f64),
@@ -48,21 +50,39 @@ pub enum EvalError {
 impl fmt::Display for EvalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoSeries(metric) => write!(f, "no series of `{metric}` matches and has enough recent samples"),
-            Self::NoResult => write!(f, "the result is empty: no series have equal labels, or a histogram has no `le`"),
-            Self::Unusable(value) => write!(f, "the result is {value}; expected a finite number that is not negative"),
-            Self::OverBudget => write!(f, "the evaluation budget is exceeded: use fewer series or simpler queries"),
+            Self::NoSeries(metric) => write!(
+                f,
+                "no series of `{metric}` matches and has enough recent samples"
+            ),
+            Self::NoResult => write!(
+                f,
+                "the result is empty: no series have equal labels, or a histogram has no `le`"
+            ),
+            Self::Unusable(value) => write!(
+                f,
+                "the result is {value}; expected a finite number that is not negative"
+            ),
+            Self::OverBudget => write!(
+                f,
+                "the evaluation budget is exceeded: use fewer series or simpler queries"
+            ),
         }
     }
 }
 
 impl std::error::Error for EvalError {}
 
-/// The number that a trigger compares with its threshold. Instant selectors ignore samples older than `look_back`.
+/// The number that a trigger compares with its threshold. Instant selectors ignore samples older
+/// than `look_back`.
 ///
 /// # Errors
 /// Fails if there is no usable number; then the trigger must not lead to fewer replicas.
-pub fn evaluate(query: &Query, samples: &Samples, now: Duration, look_back: Duration) -> Result<f64, EvalError> {
+pub fn evaluate(
+    query: &Query,
+    samples: &Samples,
+    now: Duration,
+    look_back: Duration,
+) -> Result<f64, EvalError> {
     let mut work = WORK_MAX;
     evaluate_within(query, samples, now, look_back, &mut work)
 }
@@ -75,10 +95,20 @@ pub(crate) fn evaluate_within(
     look_back: Duration,
     work: &mut usize,
 ) -> Result<f64, EvalError> {
-    let mut evaluation = Evaluation { samples, now, look_back, work, held_bytes: 0 };
+    let mut evaluation = Evaluation {
+        samples,
+        now,
+        look_back,
+        work,
+        held_bytes: 0,
+    };
     evaluation.charge(query.work)?;
     let value = evaluation.number(&query.root)?;
-    if value.is_finite() && value >= 0.0 { Ok(value) } else { Err(EvalError::Unusable(value)) }
+    if value.is_finite() && value >= 0.0 {
+        Ok(value)
+    } else {
+        Err(EvalError::Unusable(value))
+    }
 }
 
 /// Evaluates a query without reducing its series to one number.
@@ -92,7 +122,14 @@ pub fn evaluate_series(
     look_back: Duration,
 ) -> Result<Value, EvalError> {
     let mut work = WORK_MAX;
-    Evaluation { samples, now, look_back, work: &mut work, held_bytes: 0 }.value(&query.root)
+    Evaluation {
+        samples,
+        now,
+        look_back,
+        work: &mut work,
+        held_bytes: 0,
+    }
+    .value(&query.root)
 }
 
 struct Evaluation<'a> {
@@ -108,11 +145,20 @@ struct Evaluation<'a> {
 impl Evaluation<'_> {
     fn charge(&mut self, work: usize) -> Result<(), EvalError> {
         *self.work = self.work.saturating_sub(work);
-        if *self.work == 0 { Err(EvalError::OverBudget) } else { Ok(()) }
+        if *self.work == 0 {
+            Err(EvalError::OverBudget)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Evaluates both sides of an operator. Nested operators may hold as much memory as the samples may.
-    fn operands(&mut self, left: &Expression, right: &Expression) -> Result<(Value, Value), EvalError> {
+    /// Evaluates both sides of an operator. Nested operators may hold as much memory as the samples
+    /// may.
+    fn operands(
+        &mut self,
+        left: &Expression,
+        right: &Expression,
+    ) -> Result<(Value, Value), EvalError> {
         let (left, held_before) = (self.value(left)?, self.held_bytes);
         self.held_bytes += left.size(size_of::<(Labels, f64)>());
         if self.held_bytes > self.samples.limit() {
@@ -128,7 +174,11 @@ impl Evaluation<'_> {
             Value::Number(number) => Ok(number),
             Value::Series(series) => {
                 let values = series.into_iter().map(|(_, value)| value);
-                let combine = if is_peak(expression) { f64::max } else { |a, b| a + b };
+                let combine = if is_peak(expression) {
+                    f64::max
+                } else {
+                    |a, b| a + b
+                };
                 values.reduce(combine).ok_or(EvalError::NoResult)
             }
         }
@@ -139,7 +189,11 @@ impl Evaluation<'_> {
         let value = match expression {
             Expression::Number(number) => Value::Number(*number),
             Expression::Negate(of) => self.value(of)?.map(|value| -value),
-            Expression::Binary { operator, left, right } => {
+            Expression::Binary {
+                operator,
+                left,
+                right,
+            } => {
                 let (left, right) = self.operands(left, right)?;
                 combine(left, right, |a, b| match operator {
                     Operator::Add => a + b,
@@ -148,12 +202,16 @@ impl Evaluation<'_> {
                     Operator::Divide => a / b,
                 })
             }
-            Expression::Selector(selector) => {
-                self.select(selector, self.look_back, |samples| Some(samples.last()?.value))?
-            }
-            Expression::OverTime { function, selector, range } => {
-                self.select(selector, *range, |samples| over_time(*function, samples, now, *range))?
-            }
+            Expression::Selector(selector) => self.select(selector, self.look_back, |samples| {
+                Some(samples.last()?.value)
+            })?,
+            Expression::OverTime {
+                function,
+                selector,
+                range,
+            } => self.select(selector, *range, |samples| {
+                over_time(*function, samples, now, *range)
+            })?,
             Expression::Aggregate { by, grouping, of } => {
                 let of = self.value(of)?;
                 self.charge(of.size(0) * grouping.labels.len())?;
@@ -163,11 +221,20 @@ impl Evaluation<'_> {
                 }
             }
             Expression::Extreme { is_max, of } => {
-                let numbers = of.iter().map(|of| self.number(of)).collect::<Result<Vec<f64>, _>>()?;
+                let numbers = of
+                    .iter()
+                    .map(|of| self.number(of))
+                    .collect::<Result<Vec<f64>, _>>()?;
                 let combine = if *is_max { f64::max } else { f64::min };
                 // `f64::max` ignores a NaN, which here hides a problem.
                 let is_nan = numbers.iter().any(|number| number.is_nan());
-                Value::Number(numbers.into_iter().reduce(combine).filter(|_| !is_nan).unwrap_or(f64::NAN))
+                Value::Number(
+                    numbers
+                        .into_iter()
+                        .reduce(combine)
+                        .filter(|_| !is_nan)
+                        .unwrap_or(f64::NAN),
+                )
             }
             Expression::HistogramQuantile { quantile, buckets } => {
                 let quantile = self.number(quantile)?;
@@ -203,7 +270,11 @@ impl Evaluation<'_> {
             self.charge(samples.len())?;
             series.extend(value(&samples).map(|value| (labels.clone(), value)));
         }
-        if series.is_empty() { Err(EvalError::NoSeries(selector.metric.clone())) } else { Ok(Value::Series(series)) }
+        if series.is_empty() {
+            Err(EvalError::NoSeries(selector.metric.clone()))
+        } else {
+            Ok(Value::Series(series))
+        }
     }
 }
 
@@ -212,16 +283,22 @@ impl Value {
     fn size(&self, per_series: usize) -> usize {
         match self {
             Self::Number(_) => 0,
-            Self::Series(series) => series.iter().map(|(labels, _)| per_series + labels.bytes()).sum(),
+            Self::Series(series) => series
+                .iter()
+                .map(|(labels, _)| per_series + labels.bytes())
+                .sum(),
         }
     }
 
     fn map(self, change: impl Fn(f64) -> f64) -> Self {
         match self {
             Self::Number(number) => Self::Number(change(number)),
-            Self::Series(series) => {
-                Self::Series(series.into_iter().map(|(labels, value)| (labels, change(value))).collect())
-            }
+            Self::Series(series) => Self::Series(
+                series
+                    .into_iter()
+                    .map(|(labels, value)| (labels, change(value)))
+                    .collect(),
+            ),
         }
     }
 }
@@ -252,7 +329,12 @@ fn combine(left: Value, right: Value, operator: impl Fn(f64, f64) -> f64) -> Val
     }
 }
 
-fn over_time(function: RangeFunction, samples: &[Sample], now: Duration, range: Duration) -> Option<f64> {
+fn over_time(
+    function: RangeFunction,
+    samples: &[Sample],
+    now: Duration,
+    range: Duration,
+) -> Option<f64> {
     let values = samples.iter().map(|sample| sample.value);
     match function {
         RangeFunction::Max => values.reduce(f64::max),
@@ -270,31 +352,60 @@ fn over_time(function: RangeFunction, samples: &[Sample], now: Duration, range: 
     }
 }
 
-/// Returns a counter's increase between its first and last sample, and the seconds between them. A smaller value than
-/// the one before is a counter reset.
+/// Returns a counter's increase between its first and last sample, and the seconds between them. A
+/// smaller value than the one before is a counter reset.
 fn growth(samples: &[Sample]) -> Option<(f64, f64)> {
-    let [first, .., last] = samples else { return None };
-    let resets = samples.windows(2).filter(|two| two[1].value < two[0].value).map(|two| two[0].value);
+    let [first, .., last] = samples else {
+        return None;
+    };
+    let resets = samples
+        .windows(2)
+        .filter(|two| two[1].value < two[0].value)
+        .map(|two| two[0].value);
     let growth = last.value - first.value + resets.sum::<f64>();
     Some((growth, (last.at_millis - first.at_millis) as f64 / 1000.0))
 }
 
-/// The seconds before the first and after the last sample for which Prometheus assumes the same growth: up to the ends
-/// of the range if they are about one interval away, else half an interval; but not to where the counter was negative.
-fn extrapolated(samples: &[Sample], growth: f64, covered: f64, now: Duration, range: Duration) -> f64 {
-    let [first, .., last] = samples else { return 0.0 };
+/// The seconds before the first and after the last sample for which Prometheus assumes the same
+/// growth: up to the ends of the range if they are about one interval away, else half an interval;
+/// but not to where the counter was negative.
+fn extrapolated(
+    samples: &[Sample],
+    growth: f64,
+    covered: f64,
+    now: Duration,
+    range: Duration,
+) -> f64 {
+    let [first, .., last] = samples else {
+        return 0.0;
+    };
     let interval = covered / (samples.len() - 1) as f64;
     let end = now.as_millis() as f64 / 1000.0;
-    let limited = |gap: f64| if gap >= interval * 1.1 { interval / 2.0 } else { gap };
+    let limited = |gap: f64| {
+        if gap >= interval * 1.1 {
+            interval / 2.0
+        } else {
+            gap
+        }
+    };
     let before = limited(first.at_millis as f64 / 1000.0 - (end - range.as_secs_f64()));
-    let since_zero = if growth > 0.0 && first.value >= 0.0 { covered * first.value / growth } else { before };
+    let since_zero = if growth > 0.0 && first.value >= 0.0 {
+        covered * first.value / growth
+    } else {
+        before
+    };
     before.min(since_zero) + limited(end - last.at_millis as f64 / 1000.0)
 }
 
-fn aggregate(by: Aggregation, grouping: &Grouping, series: Vec<(Labels, f64)>) -> Vec<(Labels, f64)> {
+fn aggregate(
+    by: Aggregation,
+    grouping: &Grouping,
+    series: Vec<(Labels, f64)>,
+) -> Vec<(Labels, f64)> {
     let mut groups: BTreeMap<Labels, Vec<f64>> = BTreeMap::new();
     for (labels, value) in series {
-        let group = labels.filter(|name| grouping.labels.iter().any(|label| label == name) != grouping.without);
+        let group = labels
+            .filter(|name| grouping.labels.iter().any(|label| label == name) != grouping.without);
         groups.entry(group).or_default().push(value);
     }
     let combine = |values: Vec<f64>| {
@@ -308,7 +419,10 @@ fn aggregate(by: Aggregation, grouping: &Grouping, series: Vec<(Labels, f64)>) -
             Aggregation::Max => values.fold(f64::NAN, f64::max),
         }
     };
-    groups.into_iter().map(|(labels, values)| (labels, combine(values))).collect()
+    groups
+        .into_iter()
+        .map(|(labels, values)| (labels, combine(values)))
+        .collect()
 }
 
 /// One quantile for each histogram: series that differ in nothing but `le`.
@@ -318,16 +432,27 @@ fn histogram_quantiles(quantile: f64, series: Vec<(Labels, f64)>) -> Vec<(Labels
         if let Ok(bound) = labels.get("le").parse::<f64>()
             && !bound.is_nan()
         {
-            histograms.entry(labels.filter(|name| name != "le")).or_default().push((bound, count));
+            histograms
+                .entry(labels.filter(|name| name != "le"))
+                .or_default()
+                .push((bound, count));
         }
     }
-    histograms.into_iter().map(|(labels, buckets)| (labels, bucket_quantile(quantile, buckets))).collect()
+    histograms
+        .into_iter()
+        .map(|(labels, buckets)| (labels, bucket_quantile(quantile, buckets)))
+        .collect()
 }
 
-/// Interpolates within the bucket of the quantile. `buckets`: upper bounds, and how many observations are not above.
+/// Interpolates within the bucket of the quantile. `buckets`: upper bounds, and how many
+/// observations are not above.
 fn bucket_quantile(quantile: f64, mut buckets: Vec<(f64, f64)>) -> f64 {
     if quantile.is_nan() || !(0.0..=1.0).contains(&quantile) {
-        return if quantile < 0.0 { f64::NEG_INFINITY } else { quantile * f64::INFINITY };
+        return if quantile < 0.0 {
+            f64::NEG_INFINITY
+        } else {
+            quantile * f64::INFINITY
+        };
     }
     buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     // The same bound, written differently.
@@ -346,7 +471,9 @@ fn bucket_quantile(quantile: f64, mut buckets: Vec<(f64, f64)>) -> f64 {
         }
         *count = highest;
     }
-    let [.., second_last, (f64::INFINITY, observations)] = *buckets else { return f64::NAN };
+    let [.., second_last, (f64::INFINITY, observations)] = *buckets else {
+        return f64::NAN;
+    };
     if observations == 0.0 {
         return f64::NAN;
     }

@@ -23,21 +23,37 @@ pub(crate) struct TriggerReading {
     pub value: Option<f64>,
 }
 
-/// Returns the replicas that the triggers ask for; at least the current ones if a trigger is unavailable.
+/// Returns the replicas that the triggers ask for; at least the current ones if a trigger is
+/// unavailable.
 ///
-/// At zero replicas the result is `None`, unless `from_zero` is set and an external trigger has a value above zero.
-pub(crate) fn replicas_by_triggers(triggers: &[TriggerReading], current: u32, from_zero: bool) -> Option<u32> {
+/// At zero replicas the result is `None`, unless `from_zero` is set and an external trigger has a
+/// value above zero.
+pub(crate) fn replicas_by_triggers(
+    triggers: &[TriggerReading],
+    current: u32,
+    from_zero: bool,
+) -> Option<u32> {
     if current == 0 {
-        let external = triggers.iter().filter(|trigger| from_zero && trigger.is_external);
-        return external.filter_map(|trigger| trigger.replicas(0)).max().filter(|replicas| *replicas > 0);
+        let external = triggers
+            .iter()
+            .filter(|trigger| from_zero && trigger.is_external);
+        return external
+            .filter_map(|trigger| trigger.replicas(0))
+            .max()
+            .filter(|replicas| *replicas > 0);
     }
     // An unavailable trigger never scales down.
-    triggers.iter().map(|trigger| trigger.replicas(current).unwrap_or(current)).max()
+    triggers
+        .iter()
+        .map(|trigger| trigger.replicas(current).unwrap_or(current))
+        .max()
 }
 
 impl TriggerReading {
     fn replicas(&self, current: u32) -> Option<u32> {
-        let value = self.value.filter(|value| value.is_finite() && *value >= 0.0)?;
+        let value = self
+            .value
+            .filter(|value| value.is_finite() && *value >= 0.0)?;
         if !self.threshold.is_finite() || self.threshold <= 0.0 {
             return None;
         }
@@ -67,12 +83,14 @@ struct Wanted {
 }
 
 impl ScaleHistory {
-    /// The replicas that `Behavior` and the limits allow now. `now` is the time since any fixed moment.
+    /// The replicas that `Behavior` and the limits allow now. `now` is the time since any fixed
+    /// moment.
     ///
-    /// - Up: at most the lowest number wanted in the window of `ScaleUp`; down: at least the highest in that of
-    ///   `ScaleDown`, as HPA does. A new history goes below what it finds only after that window.
-    /// - With several policies, the most permissive applies to scale-up and the least permissive to scale-down, as in
-    ///   SlimFaas (.NET).
+    /// - Up: at most the lowest number wanted in the window of `ScaleUp`; down: at least the
+    ///   highest in that of `ScaleDown`, as HPA does. A new history goes below what it finds only
+    ///   after that window.
+    /// - With several policies, the most permissive applies to scale-up and the least permissive to
+    ///   scale-down, as in SlimFaas (.NET).
     pub(crate) fn allowed(
         &mut self,
         now: Duration,
@@ -81,27 +99,54 @@ impl ScaleHistory {
         replicas_min: u32,
         spec: &ScaleSpec,
     ) -> u32 {
-        let limited = |replicas: u32| replicas.min(spec.replicas_max.unwrap_or(u32::MAX)).max(replicas_min);
+        let limited = |replicas: u32| {
+            replicas
+                .min(spec.replicas_max.unwrap_or(u32::MAX))
+                .max(replicas_min)
+        };
         let wanted = limited(wanted);
-        let in_window = |window: Duration| self.wanted.iter().filter(move |past| now.saturating_sub(past.at) < window);
-        let lowest = in_window(spec.scale_up.stabilization).map(|past| past.lowest).min().unwrap_or(wanted);
-        let highest = in_window(spec.scale_down.stabilization).map(|past| past.highest).max().unwrap_or(wanted);
+        let in_window = |window: Duration| {
+            self.wanted
+                .iter()
+                .filter(move |past| now.saturating_sub(past.at) < window)
+        };
+        let lowest = in_window(spec.scale_up.stabilization)
+            .map(|past| past.lowest)
+            .min()
+            .unwrap_or(wanted);
+        let highest = in_window(spec.scale_down.stabilization)
+            .map(|past| past.highest)
+            .max()
+            .unwrap_or(wanted);
         let is_new = self.wanted.is_empty() && !spec.scale_down.stabilization.is_zero();
-        let highest = if is_new { highest.max(current) } else { highest };
+        let highest = if is_new {
+            highest.max(current)
+        } else {
+            highest
+        };
         self.remember(now, wanted, if is_new { highest } else { wanted });
 
         let target = current.clamp(lowest.min(wanted), highest.max(wanted));
         let target = if target > current {
-            let limits = spec.scale_up.policies.iter().map(|policy| self.limit(now, current, policy, true));
+            let limits = spec
+                .scale_up
+                .policies
+                .iter()
+                .map(|policy| self.limit(now, current, policy, true));
             target.min(limits.max().unwrap_or(target).max(current))
         } else {
-            let limits = spec.scale_down.policies.iter().map(|policy| self.limit(now, current, policy, false));
+            let limits = spec
+                .scale_down
+                .policies
+                .iter()
+                .map(|policy| self.limit(now, current, policy, false));
             target.max(limits.max().unwrap_or(target).min(current))
         };
         limited(target)
     }
 
-    /// Records a change that the triggers asked for and the cluster accepted. Wake-ups do not count.
+    /// Records a change that the triggers asked for and the cluster accepted. Wake-ups do not
+    /// count.
     pub(crate) fn changed(&mut self, now: Duration, from: u32, to: u32) {
         let change = i64::from(to) - i64::from(from);
         expire(&mut self.changes, now, |(at, _)| *at);
@@ -118,13 +163,21 @@ impl ScaleHistory {
                 last.lowest = last.lowest.min(lowest);
                 last.highest = last.highest.max(highest);
             }
-            _ => self.wanted.push_back(Wanted { at: now, lowest, highest }),
+            _ => self.wanted.push_back(Wanted {
+                at: now,
+                lowest,
+                highest,
+            }),
         }
     }
 
-    /// The replicas up or down to which one policy allows to go, counted from those at the start of its period.
+    /// The replicas up or down to which one policy allows to go, counted from those at the start of
+    /// its period.
     fn limit(&self, now: Duration, current: u32, policy: &ScalePolicy, is_up: bool) -> u32 {
-        let recent = self.changes.iter().filter(|(at, _)| now.saturating_sub(*at) < policy.period);
+        let recent = self
+            .changes
+            .iter()
+            .filter(|(at, _)| now.saturating_sub(*at) < policy.period);
         let start = (i64::from(current) - recent.map(|(_, change)| change).sum::<i64>()).max(0);
         let value = i64::from(policy.value);
         let allowance = match policy.kind {
@@ -133,14 +186,21 @@ impl ScaleHistory {
             // At least one, or a percentage would never leave zero or remove the last replica.
             PolicyKind::Percent => (start * value + 99).div_euclid(100).max(1),
         };
-        let limit = if is_up { start + allowance } else { start - allowance };
+        let limit = if is_up {
+            start + allowance
+        } else {
+            start - allowance
+        };
         u32::try_from(limit.max(0)).unwrap_or(u32::MAX)
     }
 }
 
 /// Removes what no window or period covers any more.
 fn expire<T>(history: &mut VecDeque<T>, now: Duration, at: impl Fn(&T) -> Duration) {
-    while history.front().is_some_and(|oldest| now.saturating_sub(at(oldest)) >= HISTORY_MAX) {
+    while history
+        .front()
+        .is_some_and(|oldest| now.saturating_sub(at(oldest)) >= HISTORY_MAX)
+    {
         history.pop_front();
     }
 }

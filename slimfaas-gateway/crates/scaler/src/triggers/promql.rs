@@ -11,8 +11,8 @@ use regex_automata::nfa::thompson::pikevm::PikeVM;
 use regex_automata::nfa::thompson::{NFA, WhichCaptures};
 use regex_automata::util::syntax;
 
-/// Numbers, selectors, operators, calls, parentheses and labels of one query. Bounds the recursion and the work here
-/// and in `eval`.
+/// Numbers, selectors, operators, calls, parentheses and labels of one query. Bounds the recursion
+/// and the work here and in `eval`.
 const STEPS_MAX: usize = 128;
 const QUERY_BYTES_MAX: usize = 4096;
 /// Compiled size of all regular expressions of one query; a character needs about 32 bytes.
@@ -23,8 +23,18 @@ const FUNCTIONS: &str = "rate, increase, max_over_time, min_over_time, avg_over_
                          histogram_quantile";
 
 /// Keywords that are not supported. `on` and `ignoring` look like functions.
-const KEYWORDS: &[&str] =
-    &["offset", "and", "or", "unless", "on", "ignoring", "group_left", "group_right", "bool", "atan2"];
+const KEYWORDS: &[&str] = &[
+    "offset",
+    "and",
+    "or",
+    "unless",
+    "on",
+    "ignoring",
+    "group_left",
+    "group_right",
+    "bool",
+    "atan2",
+];
 
 /// A parsed query, and what it needs.
 #[derive(Clone, Debug)]
@@ -170,9 +180,12 @@ impl fmt::Display for QueryError {
 
 impl Error for QueryError {}
 
-/// Replaces `${app}` and `${namespace}`, which the queries in the documentation of SlimFaas (.NET) contain.
+/// Replaces `${app}` and `${namespace}`, which the queries in the documentation of SlimFaas (.NET)
+/// contain.
 pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str) -> String {
-    query.replace("${app}", function).replace("${namespace}", namespace)
+    query
+        .replace("${app}", function)
+        .replace("${namespace}", namespace)
 }
 
 /// Parses a query.
@@ -180,15 +193,29 @@ pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str)
 /// # Errors
 /// Fails if the query is malformed, too long, or uses an unsupported construct.
 pub fn parse(text: &str) -> Result<Query, QueryError> {
-    let mut parser = Parser { text, at: 0, steps: 0, metrics: BTreeSet::new(), range: Duration::ZERO, regex_bytes: 0 };
+    let mut parser = Parser {
+        text,
+        at: 0,
+        steps: 0,
+        metrics: BTreeSet::new(),
+        range: Duration::ZERO,
+        regex_bytes: 0,
+    };
     if text.len() > QUERY_BYTES_MAX {
-        return Err(parser.error(format!("the query is too long: allowed are {QUERY_BYTES_MAX} bytes")));
+        return Err(parser.error(format!(
+            "the query is too long: allowed are {QUERY_BYTES_MAX} bytes"
+        )));
     }
     let root = parser.expression(0)?;
     if parser.peek().is_some() {
         return Err(parser.unexpected("an operator"));
     }
-    Ok(Query { root, metrics: parser.metrics, range: parser.range, work: 64 * text.len() + 8 * parser.regex_bytes })
+    Ok(Query {
+        root,
+        metrics: parser.metrics,
+        range: parser.range,
+        work: 64 * text.len() + 8 * parser.regex_bytes,
+    })
 }
 
 struct Parser<'a> {
@@ -205,7 +232,10 @@ type Parsed<T> = Result<T, QueryError>;
 
 impl<'a> Parser<'a> {
     fn error_at(&self, at: usize, problem: impl Into<String>) -> QueryError {
-        QueryError { column: self.text[..at].chars().count() + 1, problem: problem.into() }
+        QueryError {
+            column: self.text[..at].chars().count() + 1,
+            problem: problem.into(),
+        }
     }
 
     fn error(&self, problem: impl Into<String>) -> QueryError {
@@ -235,7 +265,9 @@ impl<'a> Parser<'a> {
     fn step(&mut self) -> Parsed<()> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
-            let problem = format!("the query is too long: allowed are {STEPS_MAX} values, operators, calls and labels");
+            let problem = format!(
+                "the query is too long: allowed are {STEPS_MAX} values, operators, calls and labels"
+            );
             return Err(self.error(problem));
         }
         Ok(())
@@ -256,7 +288,11 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, wanted: char) -> Parsed<()> {
-        if self.take(wanted) { Ok(()) } else { Err(self.unexpected(&format!("`{wanted}`"))) }
+        if self.take(wanted) {
+            Ok(())
+        } else {
+            Err(self.unexpected(&format!("`{wanted}`")))
+        }
     }
 
     fn take_while(&mut self, is_part: impl Fn(char) -> bool) -> &'a str {
@@ -294,7 +330,11 @@ impl<'a> Parser<'a> {
             self.step()?;
             self.at += 1;
             let right = self.expression(own + 1)?;
-            left = Expression::Binary { operator, left: Box::new(left), right: Box::new(right) };
+            left = Expression::Binary {
+                operator,
+                left: Box::new(left),
+                right: Box::new(right),
+            };
         }
     }
 
@@ -335,7 +375,10 @@ impl<'a> Parser<'a> {
         let rest = self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.'));
         match self.text[start..end].parse() {
             Ok(number) if rest.is_empty() => Ok(Expression::Number(number)),
-            _ => Err(self.error_at(start, format!("`{}` is not a decimal number", &self.text[start..self.at]))),
+            _ => Err(self.error_at(
+                start,
+                format!("`{}` is not a decimal number", &self.text[start..self.at]),
+            )),
         }
     }
 
@@ -378,7 +421,8 @@ impl<'a> Parser<'a> {
                 return Err(self.error_at(start, format!("`{name}` is not supported")));
             }
             _ => {
-                let problem = format!("the function `{name}` is not supported; supported are {FUNCTIONS}");
+                let problem =
+                    format!("the function `{name}` is not supported; supported are {FUNCTIONS}");
                 return Err(self.error_at(start, problem));
             }
         };
@@ -403,7 +447,11 @@ impl<'a> Parser<'a> {
         self.expect(']')?;
         self.expect(')')?;
         self.range = self.range.max(range);
-        Ok(Expression::OverTime { function, selector, range })
+        Ok(Expression::OverTime {
+            function,
+            selector,
+            range,
+        })
     }
 
     fn histogram_quantile(&mut self) -> Parsed<Expression> {
@@ -415,7 +463,10 @@ impl<'a> Parser<'a> {
         self.expect(',')?;
         let buckets = self.series("histogram_quantile")?;
         self.expect(')')?;
-        Ok(Expression::HistogramQuantile { quantile: Box::new(quantile), buckets: Box::new(buckets) })
+        Ok(Expression::HistogramQuantile {
+            quantile: Box::new(quantile),
+            buckets: Box::new(buckets),
+        })
     }
 
     fn series(&mut self, function: &str) -> Parsed<Expression> {
@@ -428,14 +479,23 @@ impl<'a> Parser<'a> {
         Ok(of)
     }
 
-    fn aggregate(&mut self, start: usize, by: Aggregation, before: Option<Grouping>) -> Parsed<Expression> {
+    fn aggregate(
+        &mut self,
+        start: usize,
+        by: Aggregation,
+        before: Option<Grouping>,
+    ) -> Parsed<Expression> {
         self.expect('(')?;
         let mut of = vec![self.expression(0)?];
         while self.take(',') {
             of.push(self.expression(0)?);
         }
         self.expect(')')?;
-        let after = if before.is_none() { self.grouping()? } else { None };
+        let after = if before.is_none() {
+            self.grouping()?
+        } else {
+            None
+        };
         let grouping = before.or(after);
         let is_max = matches!(by, Aggregation::Max);
         match of.pop() {
@@ -443,13 +503,20 @@ impl<'a> Parser<'a> {
                 if only.is_number() {
                     return Err(self.error_at(start, "an aggregation needs series, found a number"));
                 }
-                Ok(Expression::Aggregate { by, grouping: grouping.unwrap_or_default(), of: Box::new(only) })
+                Ok(Expression::Aggregate {
+                    by,
+                    grouping: grouping.unwrap_or_default(),
+                    of: Box::new(only),
+                })
             }
             Some(last) if grouping.is_none() && (is_max || matches!(by, Aggregation::Min)) => {
                 of.push(last);
                 Ok(Expression::Extreme { is_max, of })
             }
-            _ => Err(self.error_at(start, "only min and max, without `by` and `without`, have several arguments")),
+            _ => Err(self.error_at(
+                start,
+                "only min and max, without `by` and `without`, have several arguments",
+            )),
         }
     }
 
@@ -483,7 +550,9 @@ impl<'a> Parser<'a> {
         match self.word() {
             "" => Err(self.unexpected("the name of a label")),
             "__name__" => Err(self.error_at(start, "the label `__name__` is not supported")),
-            name if name.contains(':') => Err(self.error_at(start, format!("`{name}` is not the name of a label"))),
+            name if name.contains(':') => {
+                Err(self.error_at(start, format!("`{name}` is not the name of a label")))
+            }
             name => Ok(name.to_owned()),
         }
     }
@@ -500,16 +569,27 @@ impl<'a> Parser<'a> {
             self.expect('}')?;
         }
         self.metrics.insert(metric.to_owned());
-        Ok(Selector { metric: metric.to_owned(), matchers })
+        Ok(Selector {
+            metric: metric.to_owned(),
+            matchers,
+        })
     }
 
     fn matcher(&mut self) -> Parsed<Matcher> {
         self.step()?;
         let label = self.label()?;
         self.peek();
-        let operators = [("=~", false, true), ("!~", true, true), ("!=", true, false), ("=", false, false)];
+        let operators = [
+            ("=~", false, true),
+            ("!~", true, true),
+            ("!=", true, false),
+            ("=", false, false),
+        ];
         let rest = &self.text[self.at..];
-        let Some((sign, is_negated, is_regex)) = operators.into_iter().find(|(sign, ..)| rest.starts_with(sign)) else {
+        let Some((sign, is_negated, is_regex)) = operators
+            .into_iter()
+            .find(|(sign, ..)| rest.starts_with(sign))
+        else {
             return Err(self.error("expected `=`, `!=`, `=~` or `!~`"));
         };
         self.at += sign.len();
@@ -517,18 +597,25 @@ impl<'a> Parser<'a> {
         let start = self.at;
         let text = self.string()?;
         let pattern = if is_regex {
-            let regex = anchored(&text, REGEX_BYTES_MAX.saturating_sub(self.regex_bytes))
-                .map_err(|problem| self.error_at(start, format!("invalid regular expression: {problem}")))?;
+            let regex = anchored(&text, REGEX_BYTES_MAX.saturating_sub(self.regex_bytes)).map_err(
+                |problem| self.error_at(start, format!("invalid regular expression: {problem}")),
+            )?;
             self.regex_bytes += regex.get_nfa().memory_usage();
             Pattern::Regex(regex)
         } else {
             Pattern::Text(text)
         };
-        Ok(Matcher { label, is_negated, pattern })
+        Ok(Matcher {
+            label,
+            is_negated,
+            pattern,
+        })
     }
 
     fn string(&mut self) -> Parsed<String> {
-        let Some(quote @ ('"' | '\'' | '`')) = self.peek() else { return Err(self.unexpected("a text in quotes")) };
+        let Some(quote @ ('"' | '\'' | '`')) = self.peek() else {
+            return Err(self.unexpected("a text in quotes"));
+        };
         let start = self.at;
         let mut text = String::new();
         let mut characters = self.text[start + 1..].char_indices();
@@ -545,7 +632,11 @@ impl<'a> Parser<'a> {
                     Some((_, 'n')) => text.push('\n'),
                     Some((_, 't')) => text.push('\t'),
                     Some((_, 'r')) => text.push('\r'),
-                    _ => return Err(self.error_at(at, r"unsupported escape; write a backslash as \\")),
+                    _ => {
+                        return Err(
+                            self.error_at(at, r"unsupported escape; write a backslash as \\")
+                        );
+                    }
                 },
                 _ => text.push(character),
             }
@@ -568,9 +659,15 @@ impl<'a> Parser<'a> {
                 "d" => 86_400_000,
                 _ => 0,
             };
-            let millis = digits.parse().ok().and_then(|count: u64| count.checked_mul(unit));
+            let millis = digits
+                .parse()
+                .ok()
+                .and_then(|count: u64| count.checked_mul(unit));
             let Some(millis) = millis.filter(|_| 0 < unit && unit < last) else {
-                return Err(self.error_at(start, "expected a duration in ms, s, m, h or d, like 5m or 1h30m"));
+                return Err(self.error_at(
+                    start,
+                    "expected a duration in ms, s, m, h or d, like 5m or 1h30m",
+                ));
             };
             sum = sum.saturating_add(Duration::from_millis(millis));
             last = unit;
@@ -585,21 +682,31 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Compiles a pattern that matches whole values only, as in Prometheus. It matches bytes: Unicode classes take
-/// kilobytes and milliseconds each before `bytes_max` applies.
+/// Compiles a pattern that matches whole values only, as in Prometheus. It matches bytes: Unicode
+/// classes take kilobytes and milliseconds each before `bytes_max` applies.
 fn anchored(pattern: &str, bytes_max: usize) -> Result<PikeVM, String> {
     // `u` would enable Unicode, and `x` could hide it. Prometheus has neither.
-    if pattern.split("(?").skip(1).any(|rest| rest.trim_start_matches(|c| "imsRU-".contains(c)).starts_with(['u', 'x']))
-    {
+    if pattern.split("(?").skip(1).any(|rest| {
+        rest.trim_start_matches(|c| "imsRU-".contains(c))
+            .starts_with(['u', 'x'])
+    }) {
         return Err("the flags u and x are not supported".to_owned());
     }
     let mut builder = PikeVM::builder();
     builder.syntax(syntax::Config::new().unicode(false).utf8(false));
-    builder.thompson(NFA::config().utf8(false).which_captures(WhichCaptures::Implicit).nfa_size_limit(Some(bytes_max)));
+    builder.thompson(
+        NFA::config()
+            .utf8(false)
+            .which_captures(WhichCaptures::Implicit)
+            .nfa_size_limit(Some(bytes_max)),
+    );
     let compile = |pattern: &str| {
         builder.build(pattern).map_err(|error| {
             let text = error.source().map(ToString::to_string).unwrap_or_default();
-            let problem = text.lines().last().unwrap_or("the query's regular expressions are too large; shorten them");
+            let problem = text
+                .lines()
+                .last()
+                .unwrap_or("the query's regular expressions are too large; shorten them");
             problem.trim_start_matches("error: ").to_owned()
         })
     };

@@ -1,6 +1,8 @@
-//! Scraped metrics: a streaming parser for the Prometheus text format, and the series' samples within a time window.
+//! Scraped metrics: a streaming parser for the Prometheus text format, and the series' samples
+//! within a time window.
 //!
-//! Pods are not trusted: a response is limited in bytes, line length and series, and is taken as a whole or not at all.
+//! Pods are not trusted: a response is limited in bytes, line length and series, and is taken as a
+//! whole or not at all.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -11,7 +13,8 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const SERIES_MAX: usize = 10_000;
 
-/// Approximate memory limit of one [`Samples`]: 5 minutes of 10,000 series that are scraped every 5 seconds.
+/// Approximate memory limit of one [`Samples`]: 5 minutes of 10,000 series that are scraped every 5
+/// seconds.
 pub(crate) const STORED_BYTES_MAX: usize = 16 << 20;
 /// Memory accounted for a series, without its labels and samples.
 const SERIES_BYTES: usize = 256;
@@ -24,21 +27,35 @@ const KEPT_BYTE_WORK: usize = 8;
 /// Ends each name and each value in the text of [`Labels`].
 const END: char = '\0';
 
-/// The labels of a series, without the metric's name, sorted by name. Labels with an empty value count as absent.
+/// The labels of a series, without the metric's name, sorted by name. Labels with an empty value
+/// count as absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Labels(Arc<str>);
 
 impl Labels {
-    /// Builds a label set; returns `None` if a name occurs twice, or a text contains a NUL character.
-    pub fn new<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Option<Self> {
+    /// Builds a label set; returns `None` if a name occurs twice, or a text contains a NUL
+    /// character.
+    pub fn new<N: AsRef<str>, V: AsRef<str>>(
+        pairs: impl IntoIterator<Item = (N, V)>,
+    ) -> Option<Self> {
         let mut pairs: Vec<(N, V)> = pairs.into_iter().collect();
         pairs.sort_unstable_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
-        let is_twice = pairs.windows(2).any(|two| two[0].0.as_ref() == two[1].0.as_ref());
+        let is_twice = pairs
+            .windows(2)
+            .any(|two| two[0].0.as_ref() == two[1].0.as_ref());
         let has_end = |text: &str| text.contains(END);
-        if is_twice || pairs.iter().any(|(name, value)| has_end(name.as_ref()) || has_end(value.as_ref())) {
+        if is_twice
+            || pairs
+                .iter()
+                .any(|(name, value)| has_end(name.as_ref()) || has_end(value.as_ref()))
+        {
             return None;
         }
-        Some(Self::from_sorted(pairs.iter().map(|(name, value)| (name.as_ref(), value.as_ref()))))
+        Some(Self::from_sorted(
+            pairs
+                .iter()
+                .map(|(name, value)| (name.as_ref(), value.as_ref())),
+        ))
     }
 
     fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
@@ -60,7 +77,9 @@ impl Labels {
 
     /// Returns a label's value, which is empty if the label is absent.
     pub fn get(&self, name: &str) -> &str {
-        self.iter().find(|(own, _)| *own == name).map_or("", |(_, value)| value)
+        self.iter()
+            .find(|(own, _)| *own == name)
+            .map_or("", |(_, value)| value)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -111,9 +130,16 @@ pub enum ScrapeError {
 impl fmt::Display for ScrapeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ResponseTooLarge => write!(f, "the response is larger than {RESPONSE_BYTES_MAX} bytes"),
-            Self::LineTooLong(line) => write!(f, "line {line} is longer than {LINE_BYTES_MAX} bytes"),
-            Self::TooManySeries => write!(f, "more than {SERIES_MAX} series have a name that a trigger uses"),
+            Self::ResponseTooLarge => {
+                write!(f, "the response is larger than {RESPONSE_BYTES_MAX} bytes")
+            }
+            Self::LineTooLong(line) => {
+                write!(f, "line {line} is longer than {LINE_BYTES_MAX} bytes")
+            }
+            Self::TooManySeries => write!(
+                f,
+                "more than {SERIES_MAX} series have a name that a trigger uses"
+            ),
             Self::Full => write!(f, "{SamplesFull}"),
             Self::Malformed(line, problem) => write!(f, "line {line}: {problem}"),
         }
@@ -144,7 +170,15 @@ impl<'a> ScrapeParser<'a> {
 
     /// Creates a parser whose memory is limited to `kept_bytes_max`.
     pub(crate) fn with_limit(wanted: &'a BTreeSet<String>, kept_bytes_max: usize) -> Self {
-        Self { wanted, bytes: 0, partial: Vec::new(), lines: 0, readings: Vec::new(), kept_bytes: 0, kept_bytes_max }
+        Self {
+            wanted,
+            bytes: 0,
+            partial: Vec::new(),
+            lines: 0,
+            readings: Vec::new(),
+            kept_bytes: 0,
+            kept_bytes_max,
+        }
     }
 
     /// Returns the work so far, in the units of `eval`.
@@ -203,8 +237,16 @@ impl<'a> ScrapeParser<'a> {
             return Err(ScrapeError::LineTooLong(self.lines));
         }
         let line = line.trim_ascii();
-        let name = &line[..line.iter().position(|byte| b"{ \t".contains(byte)).unwrap_or(line.len())];
-        let Some(name) = str::from_utf8(name).ok().filter(|name| self.wanted.contains(*name)) else { return Ok(()) };
+        let name = &line[..line
+            .iter()
+            .position(|byte| b"{ \t".contains(byte))
+            .unwrap_or(line.len())];
+        let Some(name) = str::from_utf8(name)
+            .ok()
+            .filter(|name| self.wanted.contains(*name))
+        else {
+            return Ok(());
+        };
         if self.readings.len() == SERIES_MAX {
             return Err(ScrapeError::TooManySeries);
         }
@@ -213,14 +255,20 @@ impl<'a> ScrapeParser<'a> {
             return Err(ScrapeError::Full);
         }
         let malformed = |problem| ScrapeError::Malformed(self.lines, problem);
-        let rest = str::from_utf8(&line[name.len()..]).map_err(|_invalid| malformed("is not UTF-8"))?;
+        let rest =
+            str::from_utf8(&line[name.len()..]).map_err(|_invalid| malformed("is not UTF-8"))?;
         let (labels, value) = read_series(rest).map_err(malformed)?;
-        self.readings.push(MetricValue { metric: name.to_owned(), labels, value });
+        self.readings.push(MetricValue {
+            metric: name.to_owned(),
+            labels,
+            value,
+        });
         Ok(())
     }
 }
 
-/// Parses the labels and value after a metric's name. A timestamp is ignored: samples get the time of the scrape.
+/// Parses the labels and value after a metric's name. A timestamp is ignored: samples get the time
+/// of the scrape.
 fn read_series(text: &str) -> Result<(Labels, f64), &'static str> {
     let mut rest = text.trim_start();
     let mut labels = Vec::new();
@@ -241,19 +289,28 @@ fn read_series(text: &str) -> Result<(Labels, f64), &'static str> {
     }
     let is_name = |name: &str| {
         let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        name.chars().all(is_part) && !name.starts_with(|c: char| c.is_ascii_digit()) && !name.is_empty()
+        name.chars().all(is_part)
+            && !name.starts_with(|c: char| c.is_ascii_digit())
+            && !name.is_empty()
     };
     if !labels.iter().all(|(name, _)| is_name(name)) {
         return Err("the name of a label is invalid");
     }
     let labels = Labels::new(labels).ok_or("a label occurs twice or contains a NUL character")?;
     let mut words = rest.split_ascii_whitespace();
-    let value = words.next().and_then(|word| word.parse().ok()).ok_or("the value is not a number")?;
+    let value = words
+        .next()
+        .and_then(|word| word.parse().ok())
+        .ok_or("the value is not a number")?;
     // `#` starts an exemplar of OpenMetrics.
     let is_number = |word: &str| word.parse::<f64>().is_ok();
     match words.next() {
-        Some(word) if !word.starts_with('#') && !is_number(word) => Err("the timestamp is not a number"),
-        Some(word) if is_number(word) && words.next().is_some_and(|next| !next.starts_with('#')) => {
+        Some(word) if !word.starts_with('#') && !is_number(word) => {
+            Err("the timestamp is not a number")
+        }
+        Some(word)
+            if is_number(word) && words.next().is_some_and(|next| !next.starts_with('#')) =>
+        {
             Err("text follows the timestamp")
         }
         _ => Ok((labels, value)),
@@ -262,7 +319,9 @@ fn read_series(text: &str) -> Result<(Labels, f64), &'static str> {
 
 /// Returns the value and what follows its closing quote.
 fn read_label_value(text: &str) -> Result<(String, &str), &'static str> {
-    let text = text.strip_prefix('"').ok_or("the value of a label has no opening quote")?;
+    let text = text
+        .strip_prefix('"')
+        .ok_or("the value of a label has no opening quote")?;
     let mut value = String::new();
     let mut characters = text.char_indices();
     while let Some((at, character)) = characters.next() {
@@ -288,7 +347,8 @@ pub(crate) struct Sample {
     pub value: f64,
 }
 
-/// The series that the triggers of one function use, from one source, with their samples within `window`.
+/// The series that the triggers of one function use, from one source, with their samples within
+/// `window`.
 #[derive(Debug)]
 pub struct Samples {
     window: Duration,
@@ -313,9 +373,16 @@ impl fmt::Display for SamplesFull {
 impl std::error::Error for SamplesFull {}
 
 impl Samples {
-    /// Creates a store that keeps samples for `window`: the longest range or look-back time of the queries.
+    /// Creates a store that keeps samples for `window`: the longest range or look-back time of the
+    /// queries.
     pub fn new(window: Duration) -> Self {
-        Self { window, series: BTreeMap::new(), bytes: 0, bytes_max: STORED_BYTES_MAX, expire_at: Duration::ZERO }
+        Self {
+            window,
+            series: BTreeMap::new(),
+            bytes: 0,
+            bytes_max: STORED_BYTES_MAX,
+            expire_at: Duration::ZERO,
+        }
     }
 
     /// Limits the memory to `bytes`, and drops all samples if they need more.
@@ -339,7 +406,8 @@ impl Samples {
 
     /// Adds what was scraped at `at`. `instance` tells the series of one pod from those of another.
     ///
-    /// Samples that are not newer than the last one of their series, such as duplicates in one response, are ignored.
+    /// Samples that are not newer than the last one of their series, such as duplicates in one
+    /// response, are ignored.
     ///
     /// # Errors
     /// Fails, and adds nothing, if the memory limit would be exceeded.
@@ -353,24 +421,46 @@ impl Samples {
             self.expire(at);
             self.expire_at = at + self.window / 8;
         }
-        let own_labels = |labels: &Labels| instance.map_or_else(|| labels.clone(), |name| labels.with_instance(name));
+        let own_labels = |labels: &Labels| {
+            instance.map_or_else(|| labels.clone(), |name| labels.with_instance(name))
+        };
         let readings: Vec<MetricValue> = readings
             .into_iter()
-            .map(|reading| MetricValue { labels: own_labels(&reading.labels), ..reading })
+            .map(|reading| MetricValue {
+                labels: own_labels(&reading.labels),
+                ..reading
+            })
             .collect();
         let is_known = |reading: &MetricValue| {
-            self.series.get(&reading.metric).is_some_and(|series| series.contains_key(&reading.labels))
+            self.series
+                .get(&reading.metric)
+                .is_some_and(|series| series.contains_key(&reading.labels))
         };
         let added = readings.iter().map(|reading| {
-            SAMPLE_BYTES + if is_known(reading) { 0 } else { series_bytes(&reading.metric, &reading.labels) }
+            SAMPLE_BYTES
+                + if is_known(reading) {
+                    0
+                } else {
+                    series_bytes(&reading.metric, &reading.labels)
+                }
         });
         if self.bytes + added.sum::<usize>() > self.bytes_max {
             return Err(SamplesFull);
         }
         let at_millis = millis(at);
-        for MetricValue { metric, labels, value } in readings {
+        for MetricValue {
+            metric,
+            labels,
+            value,
+        } in readings
+        {
             let bytes = series_bytes(&metric, &labels);
-            let samples = self.series.entry(metric).or_default().entry(labels).or_default();
+            let samples = self
+                .series
+                .entry(metric)
+                .or_default()
+                .entry(labels)
+                .or_default();
             if samples.is_empty() {
                 self.bytes += bytes;
             }
@@ -382,15 +472,23 @@ impl Samples {
         Ok(())
     }
 
-    /// Adds the series of `metrics` in `other`. Fails, with some of them added, at the memory limit.
-    pub(crate) fn copy_from(&mut self, other: &Self, metrics: &BTreeSet<String>) -> Result<(), SamplesFull> {
+    /// Adds the series of `metrics` in `other`. Fails, with some of them added, at the memory
+    /// limit.
+    pub(crate) fn copy_from(
+        &mut self,
+        other: &Self,
+        metrics: &BTreeSet<String>,
+    ) -> Result<(), SamplesFull> {
         for metric in metrics {
             for (labels, samples) in other.series.get(metric).into_iter().flatten() {
                 self.bytes += series_bytes(metric, labels) + samples.len() * SAMPLE_BYTES;
                 if self.bytes > self.bytes_max {
                     return Err(SamplesFull);
                 }
-                self.series.entry(metric.clone()).or_default().insert(labels.clone(), samples.clone());
+                self.series
+                    .entry(metric.clone())
+                    .or_default()
+                    .insert(labels.clone(), samples.clone());
             }
         }
         Ok(())
@@ -398,11 +496,16 @@ impl Samples {
 
     /// Returns the number of samples of each series.
     pub(crate) fn lengths(&self) -> impl Iterator<Item = usize> {
-        self.series.values().flat_map(BTreeMap::values).map(VecDeque::len)
+        self.series
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(VecDeque::len)
     }
 
     fn expire(&mut self, now: Duration) {
-        let Some(start) = now.checked_sub(self.window).map(millis) else { return };
+        let Some(start) = now.checked_sub(self.window).map(millis) else {
+            return;
+        };
         let mut freed = 0;
         for (metric, series) in &mut self.series {
             series.retain(|labels, samples| {
@@ -420,8 +523,8 @@ impl Samples {
         self.bytes -= freed;
     }
 
-    /// The series of `metric` with their samples in the `range` that ends `now`. Its start is excluded, as in
-    /// Prometheus.
+    /// The series of `metric` with their samples in the `range` that ends `now`. Its start is
+    /// excluded, as in Prometheus.
     pub(super) fn select(
         &self,
         metric: &str,
@@ -430,11 +533,16 @@ impl Samples {
     ) -> impl Iterator<Item = (&Labels, impl DoubleEndedIterator<Item = &Sample> + Clone)> {
         let start = now.checked_sub(range).map(millis);
         let end = millis(now);
-        self.series.get(metric).into_iter().flatten().map(move |(labels, samples)| {
-            let first = samples.partition_point(|sample| start.is_some_and(|start| sample.at_millis <= start));
-            let last = samples.partition_point(|sample| sample.at_millis <= end);
-            (labels, samples.range(first..last.max(first)))
-        })
+        self.series
+            .get(metric)
+            .into_iter()
+            .flatten()
+            .map(move |(labels, samples)| {
+                let first = samples
+                    .partition_point(|sample| start.is_some_and(|start| sample.at_millis <= start));
+                let last = samples.partition_point(|sample| sample.at_millis <= end);
+                (labels, samples.range(first..last.max(first)))
+            })
     }
 }
 

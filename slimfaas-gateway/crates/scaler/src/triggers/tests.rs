@@ -10,8 +10,8 @@ use super::eval::{EvalError, evaluate};
 use super::policy::{ScaleHistory, TriggerReading, replicas_by_triggers};
 use super::promql::{parse, replace_placeholders};
 use super::samples::{
-    LINE_BYTES_MAX, Labels, MetricValue, RESPONSE_BYTES_MAX, SERIES_MAX, Samples, SamplesFull, ScrapeError,
-    ScrapeParser,
+    LINE_BYTES_MAX, Labels, MetricValue, RESPONSE_BYTES_MAX, SERIES_MAX, Samples, SamplesFull,
+    ScrapeError, ScrapeParser,
 };
 
 const fn secs(count: u64) -> Duration {
@@ -27,38 +27,80 @@ fn check_rejected(query: &str, expected: &str) {
 
 #[test]
 fn names_what_is_not_supported_and_where() {
-    check_rejected("", "column 1: expected a number, a selector or a function, found the end of the query");
+    check_rejected(
+        "",
+        "column 1: expected a number, a selector or a function, found the end of the query",
+    );
     check_rejected("sum(x) > 5", "column 8: comparisons are not supported");
     check_rejected("x offset 5m", "column 3: `offset` is not supported");
-    check_rejected("rate(x[5m] offset 5m)", "column 12: `offset` is not supported");
+    check_rejected(
+        "rate(x[5m] offset 5m)",
+        "column 12: `offset` is not supported",
+    );
     check_rejected("x @ 5", "column 3: the modifier `@`");
     check_rejected("x or y", "column 3: `or`");
     check_rejected("x * on (pod) y", "column 5: `on`");
     check_rejected("x / ignoring (pod) y", "`ignoring`");
     check_rejected("2 ^ x", "column 3: the operator `^`");
     check_rejected("max_over_time(x[5m:1m])", "column 19: subqueries");
-    check_rejected("rate(sum(x)[5m])", "column 9: expected a selector with a range");
-    check_rejected("x[5m]", "column 2: a range is supported only after a selector in a call");
-    check_rejected("topk(3, x)", "column 1: the function `topk` is not supported; supported are rate, ");
-    check_rejected("{__name__='x'}", "column 1: a selector needs the name of a metric");
+    check_rejected(
+        "rate(sum(x)[5m])",
+        "column 9: expected a selector with a range",
+    );
+    check_rejected(
+        "x[5m]",
+        "column 2: a range is supported only after a selector in a call",
+    );
+    check_rejected(
+        "topk(3, x)",
+        "column 1: the function `topk` is not supported; supported are rate, ",
+    );
+    check_rejected(
+        "{__name__='x'}",
+        "column 1: a selector needs the name of a metric",
+    );
     check_rejected("x{__name__='x'}", "column 3: the label `__name__`");
-    check_rejected("rate(x)", "column 7: expected a range, like [5m], found `)`");
+    check_rejected(
+        "rate(x)",
+        "column 7: expected a range, like [5m], found `)`",
+    );
     check_rejected("rate(x[5])", "column 8: expected a duration");
     check_rejected("rate(x[1m1h])", "column 8: expected a duration");
     check_rejected("rate(x[0s])", "column 8: a range is longer than 0");
-    check_rejected("rate(x[99999999999999999999d])", "column 8: expected a duration");
+    check_rejected(
+        "rate(x[99999999999999999999d])",
+        "column 8: expected a duration",
+    );
     check_rejected("sum(5)", "column 1: an aggregation needs series");
     check_rejected("sum(x, y)", "column 1: only min and max");
-    check_rejected("histogram_quantile(x, y)", "the first argument of histogram_quantile is a number");
+    check_rejected(
+        "histogram_quantile(x, y)",
+        "the first argument of histogram_quantile is a number",
+    );
     check_rejected("0x1f", "column 1: `0x1f` is not a decimal number");
-    check_rejected("é", "column 1: expected a number, a selector or a function, found `é`");
+    check_rejected(
+        "é",
+        "column 1: expected a number, a selector or a function, found `é`",
+    );
     check_rejected("x{a='é', b=5}", "column 12: expected a text in quotes");
-    check_rejected(r#"x{a="\d"}"#, r"column 6: unsupported escape; write a backslash as \\");
+    check_rejected(
+        r#"x{a="\d"}"#,
+        r"column 6: unsupported escape; write a backslash as \\",
+    );
     check_rejected("x{a='b}", "column 5: the text has no closing quote");
-    check_rejected("x{a=~'(b'}", "column 6: invalid regular expression: unclosed group");
+    check_rejected(
+        "x{a=~'(b'}",
+        "column 6: invalid regular expression: unclosed group",
+    );
     check_rejected("x{a=~'b)|(c'}", "column 6: invalid regular expression");
-    check_rejected("x{a=~'((\\\\w{50}){50}){50}'}", "column 6: invalid regular expression: the query's regular");
-    check_rejected(&"x{a=~'b{500}'} + ".repeat(9), "regular expressions are too large");
+    check_rejected(
+        "x{a=~'((\\\\w{50}){50}){50}'}",
+        "column 6: invalid regular expression: the query's regular",
+    );
+    check_rejected(
+        &"x{a=~'b{500}'} + ".repeat(9),
+        "regular expressions are too large",
+    );
     check_rejected("x{a=~'(?iu).'}", "the flags u and x");
     check_rejected("(x", "column 3: expected `)`, found the end of the query");
     check_rejected("x)", "column 2: expected an operator, found `)`");
@@ -67,19 +109,34 @@ fn names_what_is_not_supported_and_where() {
 #[test]
 fn long_queries_do_not_exhaust_the_stack() {
     let parse_all = || {
-        for part in ["(", "-", "+", "sum(", "1+", "1-(", "min(1,", "histogram_quantile("] {
+        for part in [
+            "(",
+            "-",
+            "+",
+            "sum(",
+            "1+",
+            "1-(",
+            "min(1,",
+            "histogram_quantile(",
+        ] {
             check_rejected(&part.repeat(1_000_000), "the query is too long");
             check_rejected(&part.repeat(200), "values, operators, calls and labels");
             // As deep as it gets.
             for depth in 20..130 {
                 let closed = part.matches('(').count() * depth;
-                if let Ok(query) = parse(&format!("{}x{}", part.repeat(depth), ")".repeat(closed))) {
+                if let Ok(query) = parse(&format!("{}x{}", part.repeat(depth), ")".repeat(closed)))
+                {
                     evaluate(&query, &Samples::new(secs(1)), secs(9), secs(9)).unwrap_err();
                 }
             }
         }
     };
-    std::thread::Builder::new().stack_size(1 << 20).spawn(parse_all).unwrap().join().unwrap();
+    std::thread::Builder::new()
+        .stack_size(1 << 20)
+        .spawn(parse_all)
+        .unwrap()
+        .join()
+        .unwrap();
 }
 
 /// Two pods, scraped every 5 seconds until second 100. Pod b is 20 seconds old.
@@ -96,8 +153,14 @@ fn samples() -> Samples {
                 at * 3,
                 at * 2
             );
-            let wanted = ["pending", "calls_total", "latency_bucket", "idle", "broken"].map(str::to_owned).into();
-            let readings = ScrapeParser::new(&wanted).push(text.as_bytes()).unwrap().finish().unwrap();
+            let wanted = ["pending", "calls_total", "latency_bucket", "idle", "broken"]
+                .map(str::to_owned)
+                .into();
+            let readings = ScrapeParser::new(&wanted)
+                .push(text.as_bytes())
+                .unwrap()
+                .finish()
+                .unwrap();
             samples.record(secs(at), Some(pod), readings).unwrap();
         }
     }
@@ -124,7 +187,10 @@ fn results_are_one_number() {
     check_result("max(sum(pending), 150)", Ok(200.0));
     check_result("min(pending)", Ok(100.0));
     check_result("count by (queue) (pending)", Ok(2.0));
-    check_result("histogram_quantile(0.25, sum by (le) (rate(latency_bucket[1m])))", Ok(0.5));
+    check_result(
+        "histogram_quantile(0.25, sum by (le) (rate(latency_bucket[1m])))",
+        Ok(0.5),
+    );
     // A new pod counts with its real rate, not with a third of it.
     check_result("rate(calls_total[1m])", Ok(6.0));
 }
@@ -145,13 +211,18 @@ fn missing_and_unusable_values_are_errors() {
     check_result("max(sum(broken), 5)", Err(EvalError::Unusable(f64::NAN)));
     let query = parse("pending").unwrap();
     assert_eq!(evaluate(&query, &samples(), secs(114), secs(15)), Ok(200.0));
-    assert_eq!(evaluate(&query, &samples(), secs(115), secs(15)), missing("pending"));
+    assert_eq!(
+        evaluate(&query, &samples(), secs(115), secs(15)),
+        missing("pending")
+    );
 }
 
 #[test]
 fn placeholders_become_the_function() {
-    let query = "sum(slimfaas_function_queue_ready_items{function=\"${app}\",namespace=\"${namespace}\"})";
-    let expected = "sum(slimfaas_function_queue_ready_items{function=\"resize\",namespace=\"default\"})";
+    let query =
+        "sum(slimfaas_function_queue_ready_items{function=\"${app}\",namespace=\"${namespace}\"})";
+    let expected =
+        "sum(slimfaas_function_queue_ready_items{function=\"resize\",namespace=\"default\"})";
     assert_eq!(replace_placeholders(query, "resize", "default"), expected);
 }
 
@@ -162,19 +233,43 @@ fn scrape(text: &[u8]) -> Result<Vec<MetricValue>, ScrapeError> {
 
 #[track_caller]
 fn check_line(text: &str, labels: &[(&str, &str)], value: f64) {
-    let expected = MetricValue { metric: "x".into(), labels: Labels::new(labels.iter().copied()).unwrap(), value };
+    let expected = MetricValue {
+        metric: "x".into(),
+        labels: Labels::new(labels.iter().copied()).unwrap(),
+        value,
+    };
     assert_eq!(scrape(text.as_bytes()), Ok(vec![expected]), "{text}");
 }
 
 #[test]
 fn reads_the_text_format() {
     check_line("x 1", &[], 1.0);
-    check_line("# HELP x A text.\n# TYPE x gauge\n\n x  +Inf 1700000000000 \r\n", &[], f64::INFINITY);
+    check_line(
+        "# HELP x A text.\n# TYPE x gauge\n\n x  +Inf 1700000000000 \r\n",
+        &[],
+        f64::INFINITY,
+    );
     check_line("x{} 1e3\n", &[], 1000.0);
-    check_line("x { b = \"2\" , a=\"1\", } -.5\n", &[("a", "1"), ("b", "2")], -0.5);
-    check_line("x{a=\"\\\\ \\n \\\" \\d } é\",c=\"\"}2", &[("a", "\\ \n \" \\d } é")], 2.0);
-    check_line("x{le=\"1\"} 2 # {trace_id=\"a b\"} 0.67 1.5\n# EOF\n", &[("le", "1")], 2.0);
-    check_line("other{broken 5\nxy 3\nx 1\n\"x\" 4\n{\"x\"} 4\n\u{fffd} 1", &[], 1.0);
+    check_line(
+        "x { b = \"2\" , a=\"1\", } -.5\n",
+        &[("a", "1"), ("b", "2")],
+        -0.5,
+    );
+    check_line(
+        "x{a=\"\\\\ \\n \\\" \\d } é\",c=\"\"}2",
+        &[("a", "\\ \n \" \\d } é")],
+        2.0,
+    );
+    check_line(
+        "x{le=\"1\"} 2 # {trace_id=\"a b\"} 0.67 1.5\n# EOF\n",
+        &[("le", "1")],
+        2.0,
+    );
+    check_line(
+        "other{broken 5\nxy 3\nx 1\n\"x\" 4\n{\"x\"} 4\n\u{fffd} 1",
+        &[],
+        1.0,
+    );
 }
 
 #[test]
@@ -190,31 +285,63 @@ fn drops_a_malformed_response_as_a_whole() {
         ("x{a} 1", "a label has no `=`"),
         ("x{,} 1", "a label has no `=`"),
         ("x{1a=\"1\"} 1", "the name of a label is invalid"),
-        ("x{a=\"1\",a=\"2\"} 1", "a label occurs twice or contains a NUL character"),
-        ("x{a=\"\0\"} 1", "a label occurs twice or contains a NUL character"),
+        (
+            "x{a=\"1\",a=\"2\"} 1",
+            "a label occurs twice or contains a NUL character",
+        ),
+        (
+            "x{a=\"\0\"} 1",
+            "a label occurs twice or contains a NUL character",
+        ),
     ] {
-        assert_eq!(scrape(format!("x 1\n{line}\nx 2\n").as_bytes()), Err(ScrapeError::Malformed(2, problem)), "{line}");
+        assert_eq!(
+            scrape(format!("x 1\n{line}\nx 2\n").as_bytes()),
+            Err(ScrapeError::Malformed(2, problem)),
+            "{line}"
+        );
     }
-    assert_eq!(scrape(b"x{a=\"\xff\"} 1"), Err(ScrapeError::Malformed(1, "is not UTF-8")));
+    assert_eq!(
+        scrape(b"x{a=\"\xff\"} 1"),
+        Err(ScrapeError::Malformed(1, "is not UTF-8"))
+    );
 }
 
 #[test]
 fn responses_are_limited() {
     let line = |length: usize| format!("#{}", "-".repeat(length - 1));
     assert_eq!(scrape(line(LINE_BYTES_MAX).as_bytes()), Ok(vec![]));
-    assert_eq!(scrape(line(LINE_BYTES_MAX + 1).as_bytes()), Err(ScrapeError::LineTooLong(1)));
-    assert_eq!(scrape(format!("\n{}\n", line(LINE_BYTES_MAX + 1)).as_bytes()), Err(ScrapeError::LineTooLong(2)));
+    assert_eq!(
+        scrape(line(LINE_BYTES_MAX + 1).as_bytes()),
+        Err(ScrapeError::LineTooLong(1))
+    );
+    assert_eq!(
+        scrape(format!("\n{}\n", line(LINE_BYTES_MAX + 1)).as_bytes()),
+        Err(ScrapeError::LineTooLong(2))
+    );
 
-    let series = |count: usize| (0..count).map(|index| format!("x{{a=\"{index}\"}} 1\n")).collect::<String>();
-    assert_eq!(scrape(series(SERIES_MAX).as_bytes()).map(|readings| readings.len()), Ok(SERIES_MAX));
-    assert_eq!(scrape(series(SERIES_MAX + 1).as_bytes()), Err(ScrapeError::TooManySeries));
+    let series = |count: usize| {
+        (0..count)
+            .map(|index| format!("x{{a=\"{index}\"}} 1\n"))
+            .collect::<String>()
+    };
+    assert_eq!(
+        scrape(series(SERIES_MAX).as_bytes()).map(|readings| readings.len()),
+        Ok(SERIES_MAX)
+    );
+    assert_eq!(
+        scrape(series(SERIES_MAX + 1).as_bytes()),
+        Err(ScrapeError::TooManySeries)
+    );
 
     let wanted = BTreeSet::new();
     let mut parser = ScrapeParser::new(&wanted);
     for _ in 0..RESPONSE_BYTES_MAX / 1024 {
         parser = parser.push(&[b'\n'; 1024]).unwrap();
     }
-    assert_eq!(parser.push(b"\n").unwrap_err(), ScrapeError::ResponseTooLarge);
+    assert_eq!(
+        parser.push(b"\n").unwrap_err(),
+        ScrapeError::ResponseTooLarge
+    );
 }
 
 #[test]
@@ -222,16 +349,27 @@ fn stored_samples_are_limited_and_expire() {
     let mut samples = Samples::new(secs(60));
     let readings = |round: u64| {
         let labels = |index: usize| Labels::new([("id", format!("{round} {index}"))]).unwrap();
-        (0..SERIES_MAX).map(|index| MetricValue { metric: "x".into(), labels: labels(index), value: 1.0 }).collect()
+        (0..SERIES_MAX)
+            .map(|index| MetricValue {
+                metric: "x".into(),
+                labels: labels(index),
+                value: 1.0,
+            })
+            .collect()
     };
     // A pod that invents series with each scrape.
-    let full = (1..100).find(|round| samples.record(secs(*round), None, readings(*round)) == Err(SamplesFull)).unwrap();
+    let full = (1..100)
+        .find(|round| samples.record(secs(*round), None, readings(*round)) == Err(SamplesFull))
+        .unwrap();
     assert!(full > 2, "full after {full} scrapes");
     let count = parse("count(x)").unwrap();
     let stored = (full - 1) as f64 * SERIES_MAX as f64;
     assert_eq!(evaluate(&count, &samples, secs(full), secs(60)), Ok(stored));
     samples.record(secs(full + 100), None, readings(0)).unwrap();
-    assert_eq!(evaluate(&count, &samples, secs(full + 100), secs(60)), Ok(SERIES_MAX as f64));
+    assert_eq!(
+        evaluate(&count, &samples, secs(full + 100), secs(60)),
+        Ok(SERIES_MAX as f64)
+    );
 }
 
 #[test]
@@ -239,14 +377,20 @@ fn evaluation_is_limited_in_work_and_memory() {
     let mut samples = Samples::new(secs(60));
     samples.set_limit(200_000);
     let line = format!("x{{a=\"é{}\"}} 1", "b".repeat(60_000));
-    samples.record(secs(1), None, scrape(line.as_bytes()).unwrap()).unwrap();
+    samples
+        .record(secs(1), None, scrape(line.as_bytes()).unwrap())
+        .unwrap();
     for (query, expected) in [
         ("x + x + x + x + x", Ok(5.0)),
         ("x + (x + (x + (x + x)))", Err(EvalError::OverBudget)),
         ("x{a=~'é.*'}", Ok(1.0)),
         ("x{a=~'.*b.{600}'}", Err(EvalError::OverBudget)),
     ] {
-        assert_eq!(evaluate(&parse(query).unwrap(), &samples, secs(1), secs(5)), expected, "{query}");
+        assert_eq!(
+            evaluate(&parse(query).unwrap(), &samples, secs(1), secs(5)),
+            expected,
+            "{query}"
+        );
     }
     samples.set_limit(50_000);
     assert_eq!(samples.bytes(), 0, "a smaller share applies at once");
@@ -256,14 +400,32 @@ fn evaluation_is_limited_in_work_and_memory() {
 fn a_pod_cannot_pose_as_another() {
     let mut samples = Samples::new(secs(60));
     let labels = Labels::new([("instance", "a")]).unwrap();
-    samples.record(secs(1), Some("b"), vec![MetricValue { metric: "x".into(), labels, value: 1.0 }]).unwrap();
+    samples
+        .record(
+            secs(1),
+            Some("b"),
+            vec![MetricValue {
+                metric: "x".into(),
+                labels,
+                value: 1.0,
+            }],
+        )
+        .unwrap();
     let result = |query: &str| evaluate(&parse(query).unwrap(), &samples, secs(1), secs(5));
     assert_eq!(result("x{instance='b',exported_instance='a'}"), Ok(1.0));
-    assert_eq!(result("x{instance='a'}"), Err(EvalError::NoSeries("x".into())));
+    assert_eq!(
+        result("x{instance='a'}"),
+        Err(EvalError::NoSeries("x".into()))
+    );
 }
 
 const fn trigger(metric_type: MetricType, value: Option<f64>, threshold: f64) -> TriggerReading {
-    TriggerReading { metric_type, threshold, is_external: false, value }
+    TriggerReading {
+        metric_type,
+        threshold,
+        is_external: false,
+        value,
+    }
 }
 
 #[test]
@@ -276,33 +438,69 @@ fn triggers_ask_for_replicas() {
         (vec![average(Some(0.0), 10.0)], 5, Some(0)),
         (vec![average(Some(1.1), 0.1)], 1, Some(11)),
         (vec![total(Some(15.0), 10.0)], 4, Some(6)),
-        (vec![average(Some(20.0), 10.0), average(Some(40.0), 10.0)], 1, Some(4)),
+        (
+            vec![average(Some(20.0), 10.0), average(Some(40.0), 10.0)],
+            1,
+            Some(4),
+        ),
         // Unavailable triggers hold the count, and others may still raise it.
         (vec![average(None, 10.0)], 5, Some(5)),
         (vec![average(Some(f64::NAN), 10.0)], 5, Some(5)),
         (vec![average(Some(-1.0), 10.0)], 5, Some(5)),
         (vec![average(Some(100.0), 0.0)], 5, Some(5)),
-        (vec![average(Some(20.0), 10.0), average(None, 10.0)], 5, Some(5)),
-        (vec![average(Some(90.0), 10.0), average(None, 10.0)], 5, Some(9)),
+        (
+            vec![average(Some(20.0), 10.0), average(None, 10.0)],
+            5,
+            Some(5),
+        ),
+        (
+            vec![average(Some(90.0), 10.0), average(None, 10.0)],
+            5,
+            Some(9),
+        ),
         (vec![average(Some(f64::MAX), 1e-9)], 5, Some(u32::MAX)),
     ] {
-        assert_eq!(replicas_by_triggers(&triggers, current, false), expected, "{triggers:?}");
+        assert_eq!(
+            replicas_by_triggers(&triggers, current, false),
+            expected,
+            "{triggers:?}"
+        );
     }
 }
 
 #[test]
 fn only_external_triggers_start_a_function() {
     let own = trigger(MetricType::AverageValue, Some(50.0), 10.0);
-    let external = |value| TriggerReading { is_external: true, value, ..own };
-    assert_eq!(replicas_by_triggers(&[own, external(Some(30.0))], 0, true), Some(3));
-    assert_eq!(replicas_by_triggers(&[own, external(Some(30.0))], 0, false), None);
-    assert_eq!(replicas_by_triggers(&[own, external(Some(0.0))], 0, true), None);
+    let external = |value| TriggerReading {
+        is_external: true,
+        value,
+        ..own
+    };
+    assert_eq!(
+        replicas_by_triggers(&[own, external(Some(30.0))], 0, true),
+        Some(3)
+    );
+    assert_eq!(
+        replicas_by_triggers(&[own, external(Some(30.0))], 0, false),
+        None
+    );
+    assert_eq!(
+        replicas_by_triggers(&[own, external(Some(0.0))], 0, true),
+        None
+    );
     assert_eq!(replicas_by_triggers(&[own, external(None)], 0, true), None);
 }
 
 fn behavior(window: u64, policies: &[(PolicyKind, u32, u64)]) -> ScaleBehavior {
-    let policy = |&(kind, value, period)| ScalePolicy { kind, value, period: secs(period) };
-    ScaleBehavior { stabilization: secs(window), policies: policies.iter().map(policy).collect() }
+    let policy = |&(kind, value, period)| ScalePolicy {
+        kind,
+        value,
+        period: secs(period),
+    };
+    ScaleBehavior {
+        stabilization: secs(window),
+        policies: policies.iter().map(policy).collect(),
+    }
 }
 
 fn spec(scale_up: ScaleBehavior, scale_down: ScaleBehavior) -> ScaleSpec {
@@ -318,13 +516,17 @@ fn spec(scale_up: ScaleBehavior, scale_down: ScaleBehavior) -> ScaleSpec {
     }
 }
 
-/// Each step: the second, the wanted replicas, and those that are allowed, which the cluster then accepts.
+/// Each step: the second, the wanted replicas, and those that are allowed, which the cluster then
+/// accepts.
 #[track_caller]
 fn check_steps(spec: &ScaleSpec, mut current: u32, steps: &[(u64, u32, u32)]) {
     let mut history = ScaleHistory::default();
     for &(at, wanted, expected) in steps {
         let allowed = history.allowed(secs(at), current, wanted, 0, spec);
-        assert_eq!(allowed, expected, "{wanted} wanted, {current} present at {at}");
+        assert_eq!(
+            allowed, expected,
+            "{wanted} wanted, {current} present at {at}"
+        );
         if allowed != current {
             history.changed(secs(at), current, allowed);
         }
@@ -338,20 +540,63 @@ fn behavior_limits_the_speed() {
     let up = [(Percent, 100, 15), (Pods, 4, 15)];
     let defaults = spec(behavior(0, &up), behavior(300, &[(Percent, 100, 15)]));
     // By the policy that allows most; the sum of changes within the period counts.
-    check_steps(&defaults, 1, &[(0, 50, 5), (5, 50, 5), (14, 50, 5), (15, 50, 10), (30, 50, 20), (45, 50, 40)]);
+    check_steps(
+        &defaults,
+        1,
+        &[
+            (0, 50, 5),
+            (5, 50, 5),
+            (14, 50, 5),
+            (15, 50, 10),
+            (30, 50, 20),
+            (45, 50, 40),
+        ],
+    );
     check_steps(&defaults, 0, &[(0, 50, 4)]);
     // Down to the highest number wanted in 300 s; what a new leader finds counts too.
-    check_steps(&defaults, 9, &[(0, 0, 9), (100, 6, 9), (299, 0, 9), (300, 0, 6), (399, 0, 6), (400, 0, 0)]);
-    check_steps(&defaults, 9, &[(0, 200, 18), (20, 200, 36), (40, 200, 72), (60, 200, 100)]);
+    check_steps(
+        &defaults,
+        9,
+        &[
+            (0, 0, 9),
+            (100, 6, 9),
+            (299, 0, 9),
+            (300, 0, 6),
+            (399, 0, 6),
+            (400, 0, 0),
+        ],
+    );
+    check_steps(
+        &defaults,
+        9,
+        &[(0, 200, 18), (20, 200, 36), (40, 200, 72), (60, 200, 100)],
+    );
 
-    let slow = spec(behavior(60, &[(Percent, 10, 60)]), behavior(0, &[(Percent, 50, 10), (Pods, 2, 10)]));
+    let slow = spec(
+        behavior(60, &[(Percent, 10, 60)]),
+        behavior(0, &[(Percent, 50, 10), (Pods, 2, 10)]),
+    );
     // A percentage never blocks the first replica or the last one.
     check_steps(&slow, 0, &[(0, 5, 1), (59, 5, 1), (60, 5, 2)]);
-    check_steps(&slow, 9, &[(0, 0, 7), (5, 0, 7), (10, 0, 5), (20, 0, 3), (30, 0, 1), (40, 0, 0)]);
+    check_steps(
+        &slow,
+        9,
+        &[
+            (0, 0, 7),
+            (5, 0, 7),
+            (10, 0, 5),
+            (20, 0, 3),
+            (30, 0, 1),
+            (40, 0, 0),
+        ],
+    );
     // Up only to the lowest number wanted in 60 s.
     check_steps(&slow, 5, &[(0, 5, 5), (30, 9, 5), (59, 9, 5), (60, 9, 6)]);
 
-    let blocked = spec(behavior(0, &[(Pods, 20, 15)]), behavior(0, &[(Pods, 0, 10)]));
+    let blocked = spec(
+        behavior(0, &[(Pods, 20, 15)]),
+        behavior(0, &[(Pods, 0, 10)]),
+    );
     check_steps(&blocked, 0, &[(0, 8, 8), (100, 0, 8)]);
 }
 

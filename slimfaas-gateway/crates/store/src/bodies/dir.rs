@@ -1,8 +1,8 @@
-//! The directory of body files: `<id>` is a complete body, `<id>.part` and `<id>.fetch` are incomplete ones, and
-//! `<id>.damaged` did not match its digest.
+//! The directory of body files: `<id>` is a complete body, `<id>.part` and `<id>.fetch` are
+//! incomplete ones, and `<id>.damaged` did not match its digest.
 //!
-//! Functions that return an [`io::Result`] block; others, and drops, do not. A file gets its final name after a sync,
-//! so a file with that name is complete even after a crash.
+//! Functions that return an [`io::Result`] block; others, and drops, do not. A file gets its final
+//! name after a sync, so a file with that name is complete even after a crash.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -57,7 +57,9 @@ struct OverQuota;
 
 /// Returns whether a write failed because of the directory's quota, as opposed to a full disk.
 pub(super) fn is_over_quota(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|source| source.is::<OverQuota>())
+    error
+        .get_ref()
+        .is_some_and(|source| source.is::<OverQuota>())
 }
 
 /// Direction in which a body is transferred.
@@ -82,7 +84,14 @@ impl Directory {
     /// Returns a directory that is created at its first use.
     pub(super) fn new(path: PathBuf, quota: u64) -> Self {
         let (usage, names, abandoned, dirty) = Default::default();
-        Self { path, quota, usage, names, abandoned, dirty }
+        Self {
+            path,
+            quota,
+            usage,
+            names,
+            abandoned,
+            dirty,
+        }
     }
 
     /// Prepares the directory if necessary, and removes abandoned files.
@@ -114,7 +123,10 @@ impl Directory {
         }
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
-            if [PART, FETCH].iter().any(|suffix| path.extension().is_some_and(|found| found == *suffix)) {
+            if [PART, FETCH]
+                .iter()
+                .any(|suffix| path.extension().is_some_and(|found| found == *suffix))
+            {
                 private::if_exists(std::fs::remove_file(path))?;
             } else {
                 private::restrict(&path)?;
@@ -129,7 +141,8 @@ impl Directory {
         (usage.complete_files, usage.complete_bytes)
     }
 
-    /// Lists complete bodies with their sizes. Corrects the totals, which a restore or an operator may have outdated.
+    /// Lists complete bodies with their sizes. Corrects the totals, which a restore or an operator
+    /// may have outdated.
     pub(super) fn list(&self) -> io::Result<BTreeMap<RequestId, u64>> {
         let _names = self.lock_clean()?;
         self.recount()
@@ -147,33 +160,49 @@ impl Directory {
 
     /// Corrupt files that were set aside, with their sizes.
     pub(super) fn list_corrupt(&self) -> io::Result<BTreeMap<RequestId, u64>> {
-        self.each(|name| name.to_str()?.strip_suffix(CORRUPT)?.strip_suffix('.').and_then(RequestId::parse))
+        self.each(|name| {
+            name.to_str()?
+                .strip_suffix(CORRUPT)?
+                .strip_suffix('.')
+                .and_then(RequestId::parse)
+        })
     }
 
-    fn each(&self, id: impl Fn(&OsStr) -> Option<RequestId>) -> io::Result<BTreeMap<RequestId, u64>> {
+    fn each(
+        &self,
+        id: impl Fn(&OsStr) -> Option<RequestId>,
+    ) -> io::Result<BTreeMap<RequestId, u64>> {
         let mut found = BTreeMap::new();
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
-            let Some(id) = id(&entry.file_name()) else { continue };
+            let Some(id) = id(&entry.file_name()) else {
+                continue;
+            };
             // Without metadata it was just removed.
-            found.extend(private::if_exists(entry.metadata())?.map(|metadata| (id, metadata.len())));
+            found
+                .extend(private::if_exists(entry.metadata())?.map(|metadata| (id, metadata.len())));
         }
         Ok(found)
     }
 
     pub(super) fn has(&self, id: RequestId, file: BodyFile) -> io::Result<bool> {
-        Ok(private::if_exists(std::fs::metadata(self.whole(id)))?.is_some_and(|metadata| metadata.len() == file.bytes))
+        Ok(private::if_exists(std::fs::metadata(self.whole(id)))?
+            .is_some_and(|metadata| metadata.len() == file.bytes))
     }
 
     /// Reads the whole file and compares its digest.
     pub(super) fn verify(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
-        let Some(mut file) = private::if_exists(File::open(self.whole(id)))? else { return Ok(FileCheck::Absent) };
+        let Some(mut file) = private::if_exists(File::open(self.whole(id)))? else {
+            return Ok(FileCheck::Absent);
+        };
         let (mut hash, mut bytes, mut buffer) = (Context::new(&SHA256), 0_u64, vec![0; READ_BYTES]);
         loop {
             let read = match file.read(&mut buffer) {
                 Ok(read) => read,
                 // Disks and file systems with checksums report corruption like this.
-                Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => {
+                Err(error)
+                    if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) =>
+                {
                     return Ok(FileCheck::Corrupt);
                 }
                 Err(error) => return Err(error),
@@ -200,9 +229,17 @@ impl Directory {
     }
 
     /// Reads up to `max` bytes at `offset`. Returns `None` if there is no such file.
-    pub(super) fn read(&self, id: RequestId, offset: u64, max: usize) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = private::if_exists(File::open(self.whole(id)))? else { return Ok(None) };
-        let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
+    pub(super) fn read(
+        &self,
+        id: RequestId,
+        offset: u64,
+        max: usize,
+    ) -> io::Result<Option<Vec<u8>>> {
+        let Some(file) = private::if_exists(File::open(self.whole(id)))? else {
+            return Ok(None);
+        };
+        let left =
+            usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; left.min(max)];
         file.read_exact_at(&mut bytes, offset)?;
         Ok(Some(bytes))
@@ -223,8 +260,13 @@ impl Directory {
         Ok(())
     }
 
-    /// Moves complete and synced bodies here from another directory of the volume, as far as it has them.
-    pub(super) fn adopt(&self, from: &Path, mut ids: impl Iterator<Item = RequestId>) -> io::Result<()> {
+    /// Moves complete and synced bodies here from another directory of the volume, as far as it has
+    /// them.
+    pub(super) fn adopt(
+        &self,
+        from: &Path,
+        mut ids: impl Iterator<Item = RequestId>,
+    ) -> io::Result<()> {
         let _names = self.lock_clean()?;
         let rename = |id: RequestId| std::fs::rename(from.join(id.to_string()), self.whole(id));
         let moved = ids.try_for_each(|id| private::if_exists(rename(id)).map(drop));
@@ -262,8 +304,9 @@ impl Directory {
         usage.complete_bytes = usage.complete_bytes.saturating_sub(bytes);
     }
 
-    /// Accounts for bytes before they are written. Uploads leave a quarter of the quota to fetches. Those are never
-    /// rejected: their requests are acknowledged, and the limits of the queue bound them.
+    /// Accounts for bytes before they are written. Uploads leave a quarter of the quota to fetches.
+    /// Those are never rejected: their requests are acknowledged, and the limits of the queue bound
+    /// them.
     fn reserve(&self, bytes: u64, transfer: Transfer) -> Result<(), OverQuota> {
         let mut usage = self.usage.lock();
         let used = usage.complete_bytes + usage.corrupt_bytes + usage.partial_bytes;
@@ -289,10 +332,25 @@ pub(super) struct PartialBody {
 }
 
 impl PartialBody {
-    pub(super) fn create(dir: &Arc<Directory>, id: RequestId, transfer: Transfer) -> io::Result<Self> {
+    pub(super) fn create(
+        dir: &Arc<Directory>,
+        id: RequestId,
+        transfer: Transfer,
+    ) -> io::Result<Self> {
         dir.clean()?;
-        let path = dir.named(id, if transfer == Transfer::Pushed { PART } else { FETCH });
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        let path = dir.named(
+            id,
+            if transfer == Transfer::Pushed {
+                PART
+            } else {
+                FETCH
+            },
+        );
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
         Ok(Self {
             dir: Arc::clone(dir),
             id,
@@ -312,7 +370,9 @@ impl PartialBody {
 
     /// Appends data. After a failure the body must be dropped.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.dir.reserve(bytes.len() as u64, self.transfer).map_err(io::Error::other)?;
+        self.dir
+            .reserve(bytes.len() as u64, self.transfer)
+            .map_err(io::Error::other)?;
         self.written += bytes.len() as u64;
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
@@ -328,7 +388,10 @@ impl PartialBody {
     pub(super) fn content(&self) -> BodyFile {
         let digest = self.hash.clone().finish();
         let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
-        BodyFile { digest, bytes: self.written }
+        BodyFile {
+            digest,
+            bytes: self.written,
+        }
     }
 
     /// Syncs the file and gives it its final name.
@@ -345,7 +408,10 @@ impl PartialBody {
 impl Drop for PartialBody {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.dir.abandoned.lock().push((std::mem::take(&mut self.path), self.written));
+            self.dir
+                .abandoned
+                .lock()
+                .push((std::mem::take(&mut self.path), self.written));
             self.dir.dirty.notify_one();
         }
     }
@@ -367,7 +433,9 @@ mod tests {
 
     fn names(scratch: &tempfile::TempDir) -> Vec<String> {
         let entries = std::fs::read_dir(scratch.path().join("bodies")).unwrap();
-        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }
@@ -384,18 +452,29 @@ mod tests {
         let mut part = PartialBody::create(&dir, id(1), Transfer::Pushed).unwrap();
         part.append(b"ab").unwrap();
         part.append(b"c").unwrap();
-        assert_eq!((part.written(), names(&scratch)), (3, vec![format!("{}.part", id(1))]));
+        assert_eq!(
+            (part.written(), names(&scratch)),
+            (3, vec![format!("{}.part", id(1))])
+        );
         let file = part.finish().unwrap();
         // The digest is that of `sha256sum`.
-        assert_eq!((file.bytes, &file.digest[..4]), (3, &[0xba, 0x78, 0x16, 0xbf][..]));
-        assert_eq!((names(&scratch), dir.totals()), (vec![id(1).to_string()], (1, 3)));
+        assert_eq!(
+            (file.bytes, &file.digest[..4]),
+            (3, &[0xba, 0x78, 0x16, 0xbf][..])
+        );
+        assert_eq!(
+            (names(&scratch), dir.totals()),
+            (vec![id(1).to_string()], (1, 3))
+        );
         assert!(dir.has(id(1), file).unwrap());
         assert!(!dir.has(id(1), BodyFile { bytes: 4, ..file }).unwrap());
         assert_eq!(dir.list().unwrap(), [(id(1), 3)].into());
         assert_eq!(dir.read(id(1), 1, 9).unwrap().unwrap(), b"bc");
         assert_eq!(dir.read(id(1), 9, 9).unwrap().unwrap(), b"");
         assert_eq!(dir.read(id(2), 0, 9).unwrap(), None);
-        let FileCheck::Intact(mut verified) = dir.verify(id(1), file).unwrap() else { panic!("it is intact") };
+        let FileCheck::Intact(mut verified) = dir.verify(id(1), file).unwrap() else {
+            panic!("it is intact")
+        };
         let mut text = String::new();
         verified.read_to_string(&mut text).unwrap();
         assert_eq!(text, "abc");
@@ -416,7 +495,10 @@ mod tests {
         std::mem::forget(PartialBody::create(&dir, id(1), Transfer::Fetched).unwrap());
         let dir = Directory::new(scratch.path().join("bodies"), 0);
         dir.clean().unwrap();
-        assert_eq!((names(&scratch), dir.totals()), (vec![id(2).to_string()], (1, 5)));
+        assert_eq!(
+            (names(&scratch), dir.totals()),
+            (vec![id(2).to_string()], (1, 5))
+        );
         assert!(dir.has(id(2), whole).unwrap());
     }
 
@@ -428,13 +510,25 @@ mod tests {
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[999] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Corrupt));
+        assert!(matches!(
+            dir.verify(id(1), file).unwrap(),
+            FileCheck::Corrupt
+        ));
         std::fs::write(&path, &bytes[..999]).unwrap();
-        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Corrupt));
+        assert!(matches!(
+            dir.verify(id(1), file).unwrap(),
+            FileCheck::Corrupt
+        ));
         dir.set_aside(id(1)).unwrap();
         assert_eq!(names(&scratch), [format!("{}.damaged", id(1))]);
-        assert_eq!((dir.list().unwrap().len(), dir.list_corrupt().unwrap()), (0, [(id(1), 999)].into()));
-        assert!(matches!(dir.verify(id(1), file).unwrap(), FileCheck::Absent));
+        assert_eq!(
+            (dir.list().unwrap().len(), dir.list_corrupt().unwrap()),
+            (0, [(id(1), 999)].into())
+        );
+        assert!(matches!(
+            dir.verify(id(1), file).unwrap(),
+            FileCheck::Absent
+        ));
         dir.remove(id(1)).unwrap();
         assert_eq!(names(&scratch), [""; 0]);
     }
@@ -448,7 +542,10 @@ mod tests {
         };
         put(&dir, id(1), &[0; 200]);
         let partial = write(2, Transfer::Pushed, 100).unwrap();
-        assert!(write(3, Transfer::Pushed, 1).is_err_and(|error| is_over_quota(&error) && !is_full(&error)));
+        assert!(
+            write(3, Transfer::Pushed, 1)
+                .is_err_and(|error| is_over_quota(&error) && !is_full(&error))
+        );
         assert!(write(3, Transfer::Fetched, 100).is_ok());
         drop(partial);
         dir.remove(id(1)).unwrap();

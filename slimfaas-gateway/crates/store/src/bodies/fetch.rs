@@ -51,11 +51,21 @@ enum FetchOutcome {
 }
 
 /// The verified file of a body, at its beginning.
-pub(super) async fn open(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<std::fs::File, Missing> {
+pub(super) async fn open(
+    shared: &Arc<BodiesShared>,
+    id: RequestId,
+    file: BodyFile,
+) -> Result<std::fs::File, Missing> {
     loop {
-        match shared.on_disk(move |dir| dir.verify(id, file)).await.map_err(|error| failed(&error))? {
+        match shared
+            .on_disk(move |dir| dir.verify(id, file))
+            .await
+            .map_err(|error| failed(&error))?
+        {
             FileCheck::Intact(opened) => return Ok(opened),
-            FileCheck::Corrupt => set_aside(shared, id).await.map_err(|error| failed(&error))?,
+            FileCheck::Corrupt => set_aside(shared, id)
+                .await
+                .map_err(|error| failed(&error))?,
             FileCheck::Absent => {}
         }
         obtain(shared, id, file).await?;
@@ -73,10 +83,18 @@ pub(super) async fn set_aside(shared: &Arc<BodiesShared>, id: RequestId) -> io::
 }
 
 /// Returns once the file is in the directory.
-pub(super) async fn obtain(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
+pub(super) async fn obtain(
+    shared: &Arc<BodiesShared>,
+    id: RequestId,
+    file: BodyFile,
+) -> Result<(), Missing> {
     loop {
         let settled = shared.settled.notified();
-        if shared.on_disk(move |dir| dir.has(id, file)).await.map_err(|error| failed(&error))? {
+        if shared
+            .on_disk(move |dir| dir.has(id, file))
+            .await
+            .map_err(|error| failed(&error))?
+        {
             return Ok(());
         }
         if !shared.is_incoming(id)
@@ -111,7 +129,9 @@ impl Drop for Claim<'_> {
 
 /// Tries one peer after the other.
 async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Result<(), Missing> {
-    shared.check_room(file.bytes).map_err(|error| failed(&error))?;
+    shared
+        .check_room(file.bytes)
+        .map_err(|error| failed(&error))?;
     let mut others = shared.others();
     // Ready peers come first, rotated by id to spread the load.
     others.sort_by_key(|peer| !peer.ready);
@@ -139,14 +159,22 @@ async fn fetch(shared: &Arc<BodiesShared>, id: RequestId, file: BodyFile) -> Res
                     "received a corrupt body of a queued request; trying the next peer"
                 );
                 // Asks the peer to verify its file.
-                let _unanswered = call(client, peer, ReadCall::Suspect { id, file }).await.is_none();
+                let _unanswered = call(client, peer, ReadCall::Suspect { id, file })
+                    .await
+                    .is_none();
             }
             FetchOutcome::Failed(error) => return Err(failed(&error)),
         }
     }
     let voters = shared.store.voters();
-    let all_denied = voters.values().all(|name| **name == *shared.name || denied.iter().any(|by| **by == **name));
-    Err(if all_denied { Missing::Nowhere } else { Missing::Unreachable })
+    let all_denied = voters
+        .values()
+        .all(|name| **name == *shared.name || denied.iter().any(|by| **by == **name));
+    Err(if all_denied {
+        Missing::Nowhere
+    } else {
+        Missing::Unreachable
+    })
 }
 
 async fn ask(
@@ -156,21 +184,32 @@ async fn ask(
     id: RequestId,
     file: BodyFile,
 ) -> FetchOutcome {
-    let created = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched)).await;
+    let created = shared
+        .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Fetched))
+        .await;
     let mut part = match created {
         Ok(part) => part,
         Err(error) => return FetchOutcome::Failed(error),
     };
     while part.written() < file.bytes {
-        let wanted = usize::try_from(file.bytes - part.written()).unwrap_or(PART_BYTES).min(PART_BYTES);
-        let read = ReadCall::Part { id, offset: part.written(), max: u32::try_from(wanted).unwrap_or(u32::MAX) };
+        let wanted = usize::try_from(file.bytes - part.written())
+            .unwrap_or(PART_BYTES)
+            .min(PART_BYTES);
+        let read = ReadCall::Part {
+            id,
+            offset: part.written(),
+            max: u32::try_from(wanted).unwrap_or(u32::MAX),
+        };
         let data = match call(client, peer, read).await {
             Some(ReadReply::Part(data)) if !data.is_empty() && data.len() <= wanted => data,
             Some(ReadReply::Part(_)) => return FetchOutcome::Corrupt,
             Some(ReadReply::Absent) => return FetchOutcome::Absent,
             Some(ReadReply::Missing(_)) | None => return FetchOutcome::Unreachable,
         };
-        match shared.on_disk(move |_| part.append(&data).map(|()| part)).await {
+        match shared
+            .on_disk(move |_| part.append(&data).map(|()| part))
+            .await
+        {
             Ok(appended) => part = appended,
             Err(error) => return FetchOutcome::Failed(error),
         }
@@ -188,14 +227,28 @@ async fn call(client: &PeerClient, peer: &Peer, read: ReadCall) -> Option<ReadRe
     let payload = read.encode();
     for _ in 0..CALLS_MAX {
         let deadline = clock::now() + CALL_TIMEOUT;
-        match client.call(peer.address, CallKind::BodyRead, Bytes::clone(&payload), deadline).await {
+        match client
+            .call(
+                peer.address,
+                CallKind::BodyRead,
+                Bytes::clone(&payload),
+                deadline,
+            )
+            .await
+        {
             Ok(answer) => return ReadReply::decode(answer).ok(),
-            Err(error) => tracing::debug!(peer = %peer.name, %error, "failed to fetch a body from a peer"),
+            Err(error) => {
+                tracing::debug!(peer = %peer.name, %error, "failed to fetch a body from a peer")
+            }
         }
     }
     None
 }
 
 fn failed(error: &io::Error) -> Missing {
-    if is_full(error) { Missing::Full } else { Missing::Failed(error.to_string()) }
+    if is_full(error) {
+        Missing::Full
+    } else {
+        Missing::Failed(error.to_string())
+    }
 }

@@ -36,15 +36,26 @@ impl BodyHold {
         Self(bodies.clone())
     }
 
-    /// Holds only these bodies from now on, so that a slow backup does not fill the disk with later ones.
+    /// Holds only these bodies from now on, so that a slow backup does not fill the disk with later
+    /// ones.
     pub(crate) fn narrow(&self, held: BTreeSet<RequestId>) {
         let Self(bodies) = self;
-        let former = std::mem::replace(&mut *bodies.0.held.lock(), HeldBodies { held, ..HeldBodies::default() });
-        former.deferred.into_iter().for_each(|id| bodies.release(id));
+        let former = std::mem::replace(
+            &mut *bodies.0.held.lock(),
+            HeldBodies {
+                held,
+                ..HeldBodies::default()
+            },
+        );
+        former
+            .deferred
+            .into_iter()
+            .for_each(|id| bodies.release(id));
     }
 
-    /// Replaces the bodies of a closed store by the files in `from` that are named after `ids`. Both sets are durable
-    /// while `commit` replaces the store, so a crash leaves only surplus files, for the sweep. Blocks.
+    /// Replaces the bodies of a closed store by the files in `from` that are named after `ids`.
+    /// Both sets are durable while `commit` replaces the store, so a crash leaves only surplus
+    /// files, for the sweep. Blocks.
     pub(crate) fn replace(
         &self,
         from: &Path,
@@ -56,8 +67,14 @@ impl BodyHold {
         // The new store may need bodies that the former one has released.
         shared.held.lock().deferred.clear();
         commit()?;
-        let files = shared.dir.list()?.into_keys().chain(shared.dir.list_corrupt()?.into_keys());
-        files.filter(|id| !ids.contains(id)).try_for_each(|id| shared.dir.remove(id))
+        let files = shared
+            .dir
+            .list()?
+            .into_keys()
+            .chain(shared.dir.list_corrupt()?.into_keys());
+        files
+            .filter(|id| !ids.contains(id))
+            .try_for_each(|id| shared.dir.remove(id))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Makes the directory match the state: fetches missing bodies, and removes files without a request.
+//! Makes the directory match the state: fetches missing bodies, and removes files without a
+//! request.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,11 +26,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a report of a missing body, to batch further reports.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// Age at which a file without a request is removed. A file precedes its request by at most 90 seconds: the last sync
-/// and the proposal.
+/// Age at which a file without a request is removed. A file precedes its request by at most 90
+/// seconds: the last sync and the proposal.
 const ORPHAN_AGE: Duration = Duration::from_secs(15 * 60);
 
-/// Replaces [`ORPHAN_AGE`] while such files take more than an eighth of the quota, and so crowd out uploads.
+/// Replaces [`ORPHAN_AGE`] while such files take more than an eighth of the quota, and so crowd out
+/// uploads.
 const CROWDING_ORPHAN_AGE: Duration = Duration::from_secs(2 * 60);
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,7 +63,8 @@ async fn clean(shared: &BodiesShared) {
 
 async fn reconcile(shared: &Arc<BodiesShared>) {
     let mut orphans = Orphans::default();
-    // After a restart the state may not name the newest bodies yet. Without a leader it cannot catch up.
+    // After a restart the state may not name the newest bodies yet. Without a leader it cannot
+    // catch up.
     let _seen = shared.store.catch_up(CATCH_UP_TIMEOUT).await.is_ok();
     loop {
         shared.drop_silent();
@@ -95,8 +98,14 @@ impl Orphans {
         age: Duration,
     ) -> Vec<RequestId> {
         let former = std::mem::take(&mut self.0);
-        self.0 = files.into_iter().map(|id| (id, former.get(&id).copied().unwrap_or(now))).collect();
-        let old = self.0.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= age);
+        self.0 = files
+            .into_iter()
+            .map(|id| (id, former.get(&id).copied().unwrap_or(now)))
+            .collect();
+        let old = self
+            .0
+            .iter()
+            .filter(|(_, since)| now.saturating_duration_since(**since) >= age);
         old.map(|(id, _)| *id).collect()
     }
 }
@@ -111,26 +120,38 @@ struct Differences {
 }
 
 /// Removes old orphans, and returns the missing bodies.
-async fn compare(shared: &Arc<BodiesShared>, orphans: &mut Orphans) -> io::Result<Vec<(RequestId, BodyFile)>> {
+async fn compare(
+    shared: &Arc<BodiesShared>,
+    orphans: &mut Orphans,
+) -> io::Result<Vec<(RequestId, BodyFile)>> {
     let of = Arc::clone(shared);
     let found = shared.on_disk(move |_| of.differences()).await?;
     let is_crowded = found.orphans.values().sum::<u64>() > shared.dir.quota / 8;
-    let age = if is_crowded { CROWDING_ORPHAN_AGE } else { ORPHAN_AGE };
+    let age = if is_crowded {
+        CROWDING_ORPHAN_AGE
+    } else {
+        ORPHAN_AGE
+    };
     let old = orphans.update(found.orphans.into_keys(), clock::now(), age);
     if !old.is_empty() {
         sweep(shared, old).await;
     }
-    shared.stats.missing.store(found.missing.len() as u64, Ordering::Relaxed);
+    shared
+        .stats
+        .missing
+        .store(found.missing.len() as u64, Ordering::Relaxed);
     Ok(found.missing)
 }
 
 impl BodiesShared {
     fn differences(&self) -> io::Result<Differences> {
-        // The files first: a body that arrives meanwhile is only looked for again, and one that is removed is not
-        // missing.
+        // The files first: a body that arrives meanwhile is only looked for again, and one that is
+        // removed is not missing.
         let (files, corrupt) = (self.dir.list()?, self.dir.list_corrupt()?);
-        let mut found =
-            Differences { missing: Vec::new(), orphans: corrupt.into_iter().chain(files.clone()).collect() };
+        let mut found = Differences {
+            missing: Vec::new(),
+            orphans: corrupt.into_iter().chain(files.clone()).collect(),
+        };
         let mut from = RequestId([0; 16]);
         loop {
             let page = self.store.bodies(from, PAGE).map_err(io::Error::other)?;
@@ -140,7 +161,10 @@ impl BodiesShared {
                     found.missing.push((*id, *file));
                 }
             }
-            match page.last().and_then(|(last, _)| u128::from_be_bytes(last.0).checked_add(1)) {
+            match page
+                .last()
+                .and_then(|(last, _)| u128::from_be_bytes(last.0).checked_add(1))
+            {
                 Some(next) if page.len() == PAGE => from = RequestId(next.to_be_bytes()),
                 _ => return Ok(found),
             }
@@ -174,7 +198,9 @@ async fn catch_up(shared: &Arc<BodiesShared>) {
                     continue;
                 }
             }
-            Err(error) => tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to compare request bodies with queued requests; will retry")
+            }
         }
         if shared.store.me() == run {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -202,20 +228,33 @@ async fn repair(shared: &Arc<BodiesShared>, missing: Vec<(RequestId, BodyFile)>)
         }
         obtained.err()
     });
-    let failures: Vec<Missing> =
-        futures::stream::iter(fetches).buffer_unordered(FETCHES).filter_map(std::future::ready).collect().await;
-    shared.stats.missing.store(failures.len() as u64, Ordering::Relaxed);
+    let failures: Vec<Missing> = futures::stream::iter(fetches)
+        .buffer_unordered(FETCHES)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
+    shared
+        .stats
+        .missing
+        .store(failures.len() as u64, Ordering::Relaxed);
     if let Some(failure) = failures.first() {
         tracing::warn!(missing = failures.len(), %failure, "failed to fetch bodies of queued requests; will retry");
     } else if total > 0 {
-        tracing::info!(fetched = total, "fetched all missing bodies of queued requests");
+        tracing::info!(
+            fetched = total,
+            "fetched all missing bodies of queued requests"
+        );
     }
     failures
 }
 
 /// Counts the bodies of acknowledged requests that this node lacks, and starts fetching them.
 pub(super) async fn missing(shared: &Arc<BodiesShared>) -> io::Result<u64> {
-    shared.store.catch_up(MISSING_TIMEOUT).await.map_err(io::Error::other)?;
+    shared
+        .store
+        .catch_up(MISSING_TIMEOUT)
+        .await
+        .map_err(io::Error::other)?;
     let missing = lacking(shared).await?;
     if !missing.is_empty() {
         shared.incomplete.notify_one();
@@ -239,7 +278,15 @@ pub(super) async fn hand_over(shared: &Arc<BodiesShared>) {
 /// Returns whether a peer is up and lacks bodies, or does not know.
 async fn lacks(client: &PeerClient, peer: &Peer) -> bool {
     let deadline = clock::now() + 2 * MISSING_TIMEOUT;
-    match client.call(peer.address, CallKind::BodyRead, ReadCall::Missing.encode(), deadline).await {
+    match client
+        .call(
+            peer.address,
+            CallKind::BodyRead,
+            ReadCall::Missing.encode(),
+            deadline,
+        )
+        .await
+    {
         Ok(answer) => ReadReply::decode(answer) != Ok(ReadReply::Missing(0)),
         Err(error) => matches!(error, CallError::Failed(_)),
     }
@@ -258,7 +305,10 @@ mod tests {
         assert_eq!(orphans.update([id(1)], minutes(10), ORPHAN_AGE), []);
         // File 2 had a request meanwhile, so its age starts again.
         assert_eq!(orphans.update([id(1), id(2)], minutes(14), ORPHAN_AGE), []);
-        assert_eq!(orphans.update([id(1), id(2)], minutes(15), ORPHAN_AGE), [id(1)]);
+        assert_eq!(
+            orphans.update([id(1), id(2)], minutes(15), ORPHAN_AGE),
+            [id(1)]
+        );
         assert_eq!(orphans.update([id(2)], minutes(28), ORPHAN_AGE), []);
         assert_eq!(orphans.update([id(2)], minutes(29), ORPHAN_AGE), [id(2)]);
     }

@@ -19,8 +19,8 @@ use super::{BodiesShared, fetch, maintenance};
 /// Maximum number of bodies that peers send concurrently. Each peer sends at most `UPLOADS_MAX`.
 const INCOMING_MAX: usize = 512;
 
-/// An incoming body without any call for this long is dropped. Peers call more often even if their client sends
-/// nothing.
+/// An incoming body without any call for this long is dropped. Peers call more often even if their
+/// client sends nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Idle time after which an incoming body is fetched instead of awaited.
@@ -42,9 +42,15 @@ pub(super) struct BodyReads(pub(super) Arc<BodiesShared>);
 impl PeerService for BodyWrites {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let write = WriteCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let write = WriteCall::decode(request)
+                .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
             let written = match write {
-                WriteCall::Part { id, offset, expected, data } => self.0.take(id, offset, expected, data).await,
+                WriteCall::Part {
+                    id,
+                    offset,
+                    expected,
+                    data,
+                } => self.0.take(id, offset, expected, data).await,
                 WriteCall::Finish { id, file } => self.0.finish(id, file).await,
                 WriteCall::Discard { id } => self.0.discard(id).await,
             };
@@ -64,13 +70,16 @@ impl PeerService for BodyWrites {
 impl PeerService for BodyReads {
     fn serve(&self, _from: Arc<str>, request: Bytes) -> ServiceFuture<'_> {
         Box::pin(async move {
-            let read = ReadCall::decode(request).map_err(|error| ServiceError(format!("the call {}", error.0)))?;
+            let read = ReadCall::decode(request)
+                .map_err(|error| ServiceError(format!("the call {}", error.0)))?;
             let found = match read {
                 ReadCall::Part { id, offset, max } => self.0.read_part(id, offset, max).await,
                 ReadCall::Missing => maintenance::missing(&self.0).await.map(ReadReply::Missing),
                 ReadCall::Suspect { id, file } => self.0.verify(id, file).await,
             };
-            found.map(|found| found.encode()).map_err(|error| ServiceError(error.to_string()))
+            found
+                .map(|found| found.encode())
+                .map_err(|error| ServiceError(error.to_string()))
         })
     }
 }
@@ -90,8 +99,12 @@ impl IncomingBody {
         if coming.is_none() && offset == 0 {
             *coming = Some(PartialBody::create(&shared.dir, id, Transfer::Pushed)?);
         }
-        let Some(part) = &mut *coming else { return Ok(WriteReply::Unknown) };
-        let done = WriteReply::Done { node: shared.node() };
+        let Some(part) = &mut *coming else {
+            return Ok(WriteReply::Unknown);
+        };
+        let done = WriteReply::Done {
+            node: shared.node(),
+        };
         if end <= part.written() {
             // A repeated call, whose first answer was lost.
             return Ok(done);
@@ -111,9 +124,13 @@ impl IncomingBody {
     fn finish(&self, shared: &BodiesShared, file: BodyFile) -> io::Result<WriteReply> {
         // Locked until the file has its name, so that a discard waits for it.
         let mut coming = self.part.lock();
-        let Some(part) = coming.take_if(|part| part.content() == file) else { return Ok(WriteReply::Unknown) };
+        let Some(part) = coming.take_if(|part| part.content() == file) else {
+            return Ok(WriteReply::Unknown);
+        };
         part.finish()?;
-        Ok(WriteReply::Done { node: shared.node() })
+        Ok(WriteReply::Done {
+            node: shared.node(),
+        })
     }
 
     /// Drops the incomplete file. Blocks until a write in progress has ended.
@@ -122,7 +139,8 @@ impl IncomingBody {
     }
 
     fn touch(&self) {
-        self.touched.store(Tick::of(clock::now()).0, Ordering::Relaxed);
+        self.touched
+            .store(Tick::of(clock::now()).0, Ordering::Relaxed);
     }
 
     fn silence(&self) -> Duration {
@@ -131,10 +149,20 @@ impl IncomingBody {
 }
 
 impl BodiesShared {
-    async fn take(self: &Arc<Self>, id: RequestId, offset: u64, expected: u64, data: Bytes) -> io::Result<WriteReply> {
-        let Some(incoming) = self.incoming(id, offset) else { return Ok(WriteReply::Unknown) };
+    async fn take(
+        self: &Arc<Self>,
+        id: RequestId,
+        offset: u64,
+        expected: u64,
+        data: Bytes,
+    ) -> io::Result<WriteReply> {
+        let Some(incoming) = self.incoming(id, offset) else {
+            return Ok(WriteReply::Unknown);
+        };
         let shared = Arc::clone(self);
-        let taken = self.on_disk(move |_| incoming.take(&shared, id, offset, expected, &data)).await;
+        let taken = self
+            .on_disk(move |_| incoming.take(&shared, id, offset, expected, &data))
+            .await;
         if taken.is_err() {
             // The peer sends no more, so a delivery must not wait for the rest.
             self.incoming.lock().remove(&id);
@@ -152,7 +180,10 @@ impl BodiesShared {
         if offset != 0 || all.len() >= INCOMING_MAX || self.was_released(id) {
             return None;
         }
-        let incoming = Arc::new(IncomingBody { part: Mutex::default(), touched: AtomicU64::new(0) });
+        let incoming = Arc::new(IncomingBody {
+            part: Mutex::default(),
+            touched: AtomicU64::new(0),
+        });
         incoming.touch();
         all.insert(id, Arc::clone(&incoming));
         Some(incoming)
@@ -168,7 +199,9 @@ impl BodiesShared {
             };
             let written = match written {
                 // A repeated call, whose first answer was lost; or this node has fetched the body.
-                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(WriteReply::Done { node: shared.node() }),
+                Ok(WriteReply::Unknown) if shared.dir.has(id, file)? => Ok(WriteReply::Done {
+                    node: shared.node(),
+                }),
                 written => written,
             };
             shared.incoming.lock().remove(&id);
@@ -187,7 +220,12 @@ impl BodiesShared {
         Ok(WriteReply::Done { node: self.node() })
     }
 
-    async fn read_part(self: &Arc<Self>, id: RequestId, offset: u64, max: u32) -> io::Result<ReadReply> {
+    async fn read_part(
+        self: &Arc<Self>,
+        id: RequestId,
+        offset: u64,
+        max: u32,
+    ) -> io::Result<ReadReply> {
         let max = usize::try_from(max).unwrap_or(PART_BYTES).min(PART_BYTES);
         let read = self.on_disk(move |dir| dir.read(id, offset, max)).await?;
         Ok(read.map_or(ReadReply::Absent, |bytes| ReadReply::Part(bytes.into())))
@@ -208,12 +246,17 @@ impl BodiesShared {
 
     /// Returns whether a peer is sending the body.
     pub(super) fn is_incoming(&self, id: RequestId) -> bool {
-        self.incoming.lock().get(&id).is_some_and(|incoming| incoming.silence() < STALLED_AFTER)
+        self.incoming
+            .lock()
+            .get(&id)
+            .is_some_and(|incoming| incoming.silence() < STALLED_AFTER)
     }
 
     /// Removes incoming bodies whose peers are silent.
     pub(super) fn drop_silent(&self) {
-        self.incoming.lock().retain(|_, incoming| incoming.silence() < SILENCE_MAX);
+        self.incoming
+            .lock()
+            .retain(|_, incoming| incoming.silence() < SILENCE_MAX);
     }
 }
 

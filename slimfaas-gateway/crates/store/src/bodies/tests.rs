@@ -17,6 +17,11 @@ impl Bodies {
     }
 
     fn failures(&self, reason: &str) -> u64 {
-        read(&self.0.stats.failures[UploadFailure::ALL.iter().position(|(_, name)| *name == reason).unwrap()])
+        read(
+            &self.0.stats.failures[UploadFailure::ALL
+                .iter()
+                .position(|(_, name)| *name == reason)
+                .unwrap()],
+        )
     }
 }

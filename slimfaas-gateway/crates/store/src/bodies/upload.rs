@@ -1,4 +1,5 @@
-//! Stores the body of a new request: on this node's disk and on its peers' at the same time, until a majority has it.
+//! Stores the body of a new request: on this node's disk and on its peers' at the same time, until
+//! a majority has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,8 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for the Raft membership after startup.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Data of a slow client is sent after this time even if it fills no part, so that peers keep the upload.
+/// Data of a slow client is sent after this time even if it fills no part, so that peers keep the
+/// upload.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum wait for lagging peers after the body is stored. The upload keeps its permit meanwhile.
@@ -34,13 +36,15 @@ const LAGGARDS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Parts that wait for a peer while one is being sent.
 const QUEUED_PARTS: usize = 2;
 
-/// Maximum delay of a part by a peer that is not needed for a majority. A slower peer fetches the body later.
+/// Maximum delay of a part by a peer that is not needed for a majority. A slower peer fetches the
+/// body later.
 const LAG_MAX: Duration = Duration::from_secs(2);
 
 /// Replaces [`LAG_MAX`] for a peer that has not answered its last call.
 const SILENT_LAG_MAX: Duration = Duration::from_millis(250);
 
-/// Maximum delay of a part by a peer that is needed for a majority: longer than an election or a short partition.
+/// Maximum delay of a part by a peer that is needed for a majority: longer than an election or a
+/// short partition.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum wait for a peer's last sync.
@@ -82,8 +86,8 @@ enum Piece {
     End,
 }
 
-/// A body on the disks of a majority, before its request is stored. If it is dropped, the body remains until the sweep
-/// knows whether a request names it.
+/// A body on the disks of a majority, before its request is stored. If it is dropped, the body
+/// remains until the sweep knows whether a request names it.
 pub struct StoredBody {
     /// Length and digest of the body.
     pub file: BodyFile,
@@ -107,7 +111,8 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// Fails if the quota is reached, the disk is full or failing, or a majority can no longer store the body.
+    /// Fails if the quota is reached, the disk is full or failing, or a majority can no longer
+    /// store the body.
     pub async fn write(&mut self, data: Bytes) -> Result<(), UploadError> {
         match self.pieces.send(Piece::Data(data)).await {
             Ok(()) => Ok(()),
@@ -119,14 +124,17 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// Fails if the quota is reached, the disk is full or failing, or no majority has stored the body.
+    /// Fails if the quota is reached, the disk is full or failing, or no majority has stored the
+    /// body.
     pub async fn finish(mut self) -> Result<StoredBody, UploadError> {
         let stored = async {
             let _ended = self.pieces.send(Piece::End).await.is_err();
             self.end().await
         };
         // The disk may hang, and the caller holds memory that cannot be revoked.
-        tokio::time::timeout(2 * FINISH_TIMEOUT, stored).await.unwrap_or(Err(UploadError::Failed))
+        tokio::time::timeout(2 * FINISH_TIMEOUT, stored)
+            .await
+            .unwrap_or(Err(UploadError::Failed))
     }
 
     async fn end(&mut self) -> Result<StoredBody, UploadError> {
@@ -156,36 +164,73 @@ pub(super) async fn begin(
     begun
 }
 
-async fn try_begin(shared: &Arc<BodiesShared>, id: RequestId, expected: u64) -> Result<Upload, UploadError> {
+async fn try_begin(
+    shared: &Arc<BodiesShared>,
+    id: RequestId,
+    expected: u64,
+) -> Result<Upload, UploadError> {
     let permit = tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&shared.permits).acquire_owned());
-    let permit = permit.await.map_err(|_elapsed| UploadError::Busy)?.map_err(|_closed| UploadError::Failed)?;
+    let permit = permit
+        .await
+        .map_err(|_elapsed| UploadError::Busy)?
+        .map_err(|_closed| UploadError::Failed)?;
     let mut role = shared.store.role();
-    let _known = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0)).await.is_ok();
+    let _known = tokio::time::timeout(VOTERS_TIMEOUT, role.wait_for(|role| role.voters > 0))
+        .await
+        .is_ok();
     if !is_majority_possible(shared) {
         return Err(UploadError::NoMajority);
     }
-    shared.check_room(expected).map_err(|error| failed(&error))?;
-    let part = shared.on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed)).await;
+    shared
+        .check_room(expected)
+        .map_err(|error| failed(&error))?;
+    let part = shared
+        .on_disk(move |dir| PartialBody::create(dir, id, Transfer::Pushed))
+        .await;
     let part = part.map_err(|error| failed(&error))?;
     let (pieces, pieces_out) = mpsc::channel(1);
     let (done, done_out) = oneshot::channel();
-    let task = UploadTask { id, part, expected, pieces: pieces_out, done, _permit: permit };
-    shared.uploads.send(task).map_err(|_ended| UploadError::Failed)?;
-    Ok(Upload { pieces, done: done_out })
+    let task = UploadTask {
+        id,
+        part,
+        expected,
+        pieces: pieces_out,
+        done,
+        _permit: permit,
+    };
+    shared
+        .uploads
+        .send(task)
+        .map_err(|_ended| UploadError::Failed)?;
+    Ok(Upload {
+        pieces,
+        done: done_out,
+    })
 }
 
 /// Runs an upload until the body is stored and its request's outcome is known.
 pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
-    let UploadTask { id, part, expected, pieces, done, _permit } = task;
+    let UploadTask {
+        id,
+        part,
+        expected,
+        pieces,
+        done,
+        _permit,
+    } = task;
     let mut copies = BodyCopies::begin(&shared);
     let failure = match receive(&mut copies, id, part, expected, pieces).await {
         Ok(file) => {
             let (is_kept, is_kept_out) = oneshot::channel();
             let is_wanted = done.send(Ok(StoredBody { file, is_kept })).is_ok();
-            // If it is not known whether the request was stored, the body is kept for the sweep to decide.
+            // If it is not known whether the request was stored, the body is kept for the sweep to
+            // decide.
             if is_wanted && is_kept_out.await.unwrap_or(true) {
                 add(&shared.stats.stored);
-                if tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards()).await.is_err() {
+                if tokio::time::timeout(LAGGARDS_TIMEOUT, copies.finish_laggards())
+                    .await
+                    .is_err()
+                {
                     cov_mark::hit!(lagging_peer_times_out);
                 }
                 return;
@@ -193,7 +238,9 @@ pub(super) async fn run(shared: Arc<BodiesShared>, task: UploadTask) {
             UploadFailure::NotStored
         }
         Err(error) => {
-            let _gone = done.send(Err(error.unwrap_or(UploadError::Failed))).is_err();
+            let _gone = done
+                .send(Err(error.unwrap_or(UploadError::Failed)))
+                .is_err();
             error.map_or(UploadFailure::Abandoned, UploadError::as_failure)
         }
     };
@@ -215,7 +262,9 @@ async fn receive(
         match tokio::time::timeout(FLUSH_INTERVAL, pieces.recv()).await {
             Ok(Some(Piece::Data(mut data))) => {
                 while !data.is_empty() {
-                    let fits = (PART_HEAD_BYTES + PART_BYTES).saturating_sub(buffer.len()).min(data.len());
+                    let fits = (PART_HEAD_BYTES + PART_BYTES)
+                        .saturating_sub(buffer.len())
+                        .min(data.len());
                     buffer.extend_from_slice(&data.split_to(fits));
                     if buffer.len() >= PART_HEAD_BYTES + PART_BYTES {
                         part = write(copies, id, part, expected, &mut buffer).await?;
@@ -253,13 +302,21 @@ async fn write(
     Ok(part)
 }
 
-async fn finish(copies: &mut BodyCopies, id: RequestId, part: PartialBody) -> Result<BodyFile, UploadError> {
+async fn finish(
+    copies: &mut BodyCopies,
+    id: RequestId,
+    part: PartialBody,
+) -> Result<BodyFile, UploadError> {
     let file = part.content();
     let end = WriteCall::Finish { id, file }.encode();
     let shared = Arc::clone(&copies.shared);
     let (finished, ()) = tokio::join!(shared.on_disk(move |_| part.finish()), copies.send(&end));
     finished.map_err(|error| failed(&error))?;
-    if copies.reach_majority().await { Ok(file) } else { Err(copies.failure) }
+    if copies.reach_majority().await {
+        Ok(file)
+    } else {
+        Err(copies.failure)
+    }
 }
 
 fn failed(error: &io::Error) -> UploadError {
@@ -292,11 +349,19 @@ enum Majority {
     Impossible,
 }
 
-/// Compares the voters with the nodes that have `stored` the body and the `candidates` that may still get it.
-fn majority(voters: &BTreeMap<u64, String>, stored: &BTreeSet<u64>, candidates: &BTreeSet<Arc<str>>) -> Majority {
+/// Compares the voters with the nodes that have `stored` the body and the `candidates` that may
+/// still get it.
+fn majority(
+    voters: &BTreeMap<u64, String>,
+    stored: &BTreeSet<u64>,
+    candidates: &BTreeSet<Arc<str>>,
+) -> Majority {
     let needed = voters.len() / 2 + 1;
     let have = voters.keys().filter(|node| stored.contains(node)).count();
-    let may = voters.iter().filter(|(node, name)| stored.contains(node) || candidates.contains(name.as_str())).count();
+    let may = voters
+        .iter()
+        .filter(|(node, name)| stored.contains(node) || candidates.contains(name.as_str()))
+        .count();
     if have >= needed {
         Majority::Reached
     } else if may >= needed {
@@ -309,7 +374,10 @@ fn majority(voters: &BTreeMap<u64, String>, stored: &BTreeSet<u64>, candidates: 
 /// Returns whether a majority could store a new upload if all listed peers are up.
 fn is_majority_possible(shared: &BodiesShared) -> bool {
     let peers = shared.others().into_iter().map(|peer| peer.name);
-    let candidates = peers.filter(|_| shared.client.is_some()).chain([Arc::clone(&shared.name)]).collect();
+    let candidates = peers
+        .filter(|_| shared.client.is_some())
+        .chain([Arc::clone(&shared.name)])
+        .collect();
     majority(&shared.store.voters(), &BTreeSet::new(), &candidates) != Majority::Impossible
 }
 
@@ -343,13 +411,25 @@ impl BodyCopies {
             stored: BTreeSet::new(),
             failure: UploadError::NoMajority,
         };
-        let Some(client) = &shared.client else { return copies };
+        let Some(client) = &shared.client else {
+            return copies;
+        };
         for peer in shared.others() {
             let (parts, out) = mpsc::channel(QUEUED_PARTS);
             let answers = Arc::new(AtomicBool::new(false));
             let (client, to, answer) = (client.clone(), peer.address, Arc::clone(&answers));
-            let task = copies.tasks.spawn(async move { (to, push(&client, to, out, &answer).await) });
-            copies.open.insert(to, BodyCopy { name: peer.name, parts, answers, task });
+            let task = copies
+                .tasks
+                .spawn(async move { (to, push(&client, to, out, &answer).await) });
+            copies.open.insert(
+                to,
+                BodyCopy {
+                    name: peer.name,
+                    parts,
+                    answers,
+                    task,
+                },
+            );
             copies.addresses.push(to);
         }
         copies
@@ -360,13 +440,20 @@ impl BodyCopies {
         self.collect_ended();
         let addresses: Vec<_> = self.open.keys().copied().collect();
         for to in addresses {
-            let Some(copy) = self.open.get(&to) else { continue };
+            let Some(copy) = self.open.get(&to) else {
+                continue;
+            };
             let timeout = match self.majority(Some(to)) {
                 Majority::Impossible => STALL_MAX,
-                Majority::Reached | Majority::Possible if copy.answers.load(Ordering::Relaxed) => LAG_MAX,
+                Majority::Reached | Majority::Possible if copy.answers.load(Ordering::Relaxed) => {
+                    LAG_MAX
+                }
                 Majority::Reached | Majority::Possible => SILENT_LAG_MAX,
             };
-            if !matches!(tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await, Ok(Ok(()))) {
+            if !matches!(
+                tokio::time::timeout(timeout, copy.parts.send(payload.clone())).await,
+                Ok(Ok(()))
+            ) {
                 tracing::debug!(peer = %copy.name, "peer is too slow for an upload; it will fetch the body later");
                 copy.task.abort();
                 self.open.remove(&to);
@@ -395,23 +482,32 @@ impl BodyCopies {
 
     /// Waits for peers that still answer.
     async fn finish_laggards(&mut self) {
-        self.open.values().filter(|copy| !copy.answers.load(Ordering::Relaxed)).for_each(|copy| copy.task.abort());
+        self.open
+            .values()
+            .filter(|copy| !copy.answers.load(Ordering::Relaxed))
+            .for_each(|copy| copy.task.abort());
         while self.tasks.join_next().await.is_some() {}
     }
 
     /// Removes the copies. Unreachable peers remove theirs in a sweep.
     async fn discard(mut self, payload: Bytes) {
         self.tasks.shutdown().await;
-        let Some(client) = &self.shared.client else { return };
+        let Some(client) = &self.shared.client else {
+            return;
+        };
         let deadline = clock::now() + CALL_TIMEOUT;
-        let calls = self.addresses.iter().map(|to| client.call(*to, CallKind::BodyWrite, payload.clone(), deadline));
+        let calls = self
+            .addresses
+            .iter()
+            .map(|to| client.call(*to, CallKind::BodyWrite, payload.clone(), deadline));
         futures::future::join_all(calls).await;
     }
 
     /// Evaluates the majority, assuming that the peer `without` does not get the body.
     fn majority(&self, without: Option<SocketAddr>) -> Majority {
         let open = self.open.iter().filter(|(to, _)| Some(**to) != without);
-        let mut candidates: BTreeSet<Arc<str>> = open.map(|(_, copy)| Arc::clone(&copy.name)).collect();
+        let mut candidates: BTreeSet<Arc<str>> =
+            open.map(|(_, copy)| Arc::clone(&copy.name)).collect();
         let voters = self.shared.store.voters();
         // The voter with this node's name may be its former disk.
         if voters.contains_key(&self.shared.node()) {
@@ -449,8 +545,14 @@ async fn push(
 ) -> Option<WriteReply> {
     while let Some(part) = parts.recv().await {
         let is_end = wire::is_finish(&part);
-        let (stall, call) = if is_end { (FINISH_TIMEOUT, FINISH_TIMEOUT) } else { (STALL_MAX, CALL_TIMEOUT) };
-        let reply = tokio::time::timeout(stall, push_part(client, to, part, call, answers)).await.ok()?;
+        let (stall, call) = if is_end {
+            (FINISH_TIMEOUT, FINISH_TIMEOUT)
+        } else {
+            (STALL_MAX, CALL_TIMEOUT)
+        };
+        let reply = tokio::time::timeout(stall, push_part(client, to, part, call, answers))
+            .await
+            .ok()?;
         if is_end || !matches!(reply, Some(WriteReply::Done { .. })) {
             return reply;
         }
@@ -467,7 +569,14 @@ async fn push_part(
     answers: &AtomicBool,
 ) -> Option<WriteReply> {
     loop {
-        let called = client.call(to, CallKind::BodyWrite, part.clone(), clock::now() + timeout).await;
+        let called = client
+            .call(
+                to,
+                CallKind::BodyWrite,
+                part.clone(),
+                clock::now() + timeout,
+            )
+            .await;
         answers.store(called.is_ok(), Ordering::Relaxed);
         match called {
             Ok(answer) => return WriteReply::decode(answer).ok(),
@@ -486,9 +595,15 @@ mod tests {
 
     #[track_caller]
     fn check(voters: &[(u64, &str)], stored: &[u64], candidates: &[&str], expected: Majority) {
-        let voters = voters.iter().map(|(node, name)| (*node, (*name).to_owned())).collect();
+        let voters = voters
+            .iter()
+            .map(|(node, name)| (*node, (*name).to_owned()))
+            .collect();
         let candidates = candidates.iter().map(|name| Arc::from(*name)).collect();
-        assert_eq!(majority(&voters, &stored.iter().copied().collect(), &candidates), expected);
+        assert_eq!(
+            majority(&voters, &stored.iter().copied().collect(), &candidates),
+            expected
+        );
     }
 
     #[test]

@@ -5,8 +5,8 @@ use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
-/// Bytes of a body in one call. Uploads hold about four of them in memory; smaller ones would make the overhead of a
-/// call noticeable.
+/// Bytes of a body in one call. Uploads hold about four of them in memory; smaller ones would make
+/// the overhead of a call noticeable.
 pub(super) const PART_BYTES: usize = 256 << 10;
 
 /// Bytes that precede the data of [`WriteCall::Part`].
@@ -16,7 +16,12 @@ pub(super) const PART_HEAD_BYTES: usize = 1 + 16 + 8 + 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteCall {
     /// Appends data. `expected` is the length of the body in bytes, as far as it is known.
-    Part { id: RequestId, offset: u64, expected: u64, data: Bytes },
+    Part {
+        id: RequestId,
+        offset: u64,
+        expected: u64,
+        data: Bytes,
+    },
     /// The body is complete. Answered once it is on the disk.
     Finish { id: RequestId, file: BodyFile },
     /// The upload failed, or its request was rejected.
@@ -39,7 +44,11 @@ pub(super) enum WriteReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadCall {
     /// Reads up to `max` bytes at `offset`.
-    Part { id: RequestId, offset: u64, max: u32 },
+    Part {
+        id: RequestId,
+        offset: u64,
+        max: u32,
+    },
     /// Asks how many bodies the peer lacks, and has it fetch them now.
     Missing,
     /// The peer's content did not match the digest: it should verify its file.
@@ -67,7 +76,12 @@ impl WriteCall {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(64);
         match self {
-            Self::Part { id, offset, expected, data } => {
+            Self::Part {
+                id,
+                offset,
+                expected,
+                data,
+            } => {
                 let mut part = Self::part(*id, *offset, *expected);
                 part.extend_from_slice(data);
                 return part.freeze();
@@ -90,11 +104,25 @@ impl WriteCall {
         let mut reader = Reader::new(bytes.clone());
         let write = match reader.byte()? {
             1 => {
-                let (id, offset, expected) = (RequestId::read(&mut reader)?, reader.fixed()?, reader.fixed()?);
-                return Ok(Self::Part { id, offset, expected, data: bytes.slice(PART_HEAD_BYTES..) });
+                let (id, offset, expected) = (
+                    RequestId::read(&mut reader)?,
+                    reader.fixed()?,
+                    reader.fixed()?,
+                );
+                return Ok(Self::Part {
+                    id,
+                    offset,
+                    expected,
+                    data: bytes.slice(PART_HEAD_BYTES..),
+                });
             }
-            2 => Self::Finish { id: RequestId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
-            3 => Self::Discard { id: RequestId::read(&mut reader)? },
+            2 => Self::Finish {
+                id: RequestId::read(&mut reader)?,
+                file: BodyFile::read(&mut reader)?,
+            },
+            3 => Self::Discard {
+                id: RequestId::read(&mut reader)?,
+            },
             _ => return Err(DecodeError("has an unknown kind of call")),
         };
         reader.end()?;
@@ -120,7 +148,9 @@ impl WriteReply {
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes);
         let written = match reader.byte()? {
-            0 => Self::Done { node: reader.fixed()? },
+            0 => Self::Done {
+                node: reader.fixed()?,
+            },
             1 => Self::Full,
             2 => Self::Unknown,
             3 => Self::OverQuota,
@@ -154,9 +184,16 @@ impl ReadCall {
     pub(super) fn decode(bytes: Bytes) -> Result<Self> {
         let mut reader = Reader::new(bytes);
         let read = match reader.byte()? {
-            1 => Self::Part { id: RequestId::read(&mut reader)?, offset: reader.number()?, max: reader.narrow()? },
+            1 => Self::Part {
+                id: RequestId::read(&mut reader)?,
+                offset: reader.number()?,
+                max: reader.narrow()?,
+            },
             2 => Self::Missing,
-            3 => Self::Suspect { id: RequestId::read(&mut reader)?, file: BodyFile::read(&mut reader)? },
+            3 => Self::Suspect {
+                id: RequestId::read(&mut reader)?,
+                file: BodyFile::read(&mut reader)?,
+            },
             _ => return Err(DecodeError("has an unknown kind of call")),
         };
         reader.end()?;
@@ -199,44 +236,79 @@ mod tests {
     use super::*;
 
     const ID: RequestId = RequestId([9; 16]);
-    const FILE: BodyFile = BodyFile { digest: [7; 32], bytes: 1 << 40 };
+    const FILE: BodyFile = BodyFile {
+        digest: [7; 32],
+        bytes: 1 << 40,
+    };
 
     #[test]
     fn decodes_what_was_encoded() {
         let data = Bytes::from_static(b"data");
         for write in [
-            WriteCall::Part { id: ID, offset: 1 << 40, expected: 0, data: data.clone() },
-            WriteCall::Part { id: ID, offset: 0, expected: u64::MAX, data: Bytes::new() },
+            WriteCall::Part {
+                id: ID,
+                offset: 1 << 40,
+                expected: 0,
+                data: data.clone(),
+            },
+            WriteCall::Part {
+                id: ID,
+                offset: 0,
+                expected: u64::MAX,
+                data: Bytes::new(),
+            },
             WriteCall::Finish { id: ID, file: FILE },
             WriteCall::Discard { id: ID },
         ] {
             assert_eq!(WriteCall::decode(write.encode()), Ok(write));
         }
-        for written in [WriteReply::Done { node: u64::MAX }, WriteReply::Full, WriteReply::Unknown] {
+        for written in [
+            WriteReply::Done { node: u64::MAX },
+            WriteReply::Full,
+            WriteReply::Unknown,
+        ] {
             assert_eq!(WriteReply::decode(written.encode()), Ok(written));
         }
         for read in [
-            ReadCall::Part { id: ID, offset: 1 << 40, max: 5 },
+            ReadCall::Part {
+                id: ID,
+                offset: 1 << 40,
+                max: 5,
+            },
             ReadCall::Missing,
             ReadCall::Suspect { id: ID, file: FILE },
         ] {
             assert_eq!(ReadCall::decode(read.encode()), Ok(read));
         }
-        for found in [ReadReply::Part(data), ReadReply::Part(Bytes::new()), ReadReply::Absent, ReadReply::Missing(3)] {
+        for found in [
+            ReadReply::Part(data),
+            ReadReply::Part(Bytes::new()),
+            ReadReply::Absent,
+            ReadReply::Missing(3),
+        ] {
             assert_eq!(ReadReply::decode(found.encode()), Ok(found));
         }
     }
 
     #[test]
     fn rejects_truncated_calls() {
-        let part = WriteCall::Part { id: ID, offset: 0, expected: 0, data: Bytes::new() }.encode();
+        let part = WriteCall::Part {
+            id: ID,
+            offset: 0,
+            expected: 0,
+            data: Bytes::new(),
+        }
+        .encode();
         assert_eq!(part.len(), PART_HEAD_BYTES);
         assert!(WriteCall::decode(part.slice(..PART_HEAD_BYTES - 1)).is_err());
         let finish = WriteCall::Finish { id: ID, file: FILE }.encode();
         assert!(WriteCall::decode(finish.slice(..finish.len() - 1)).is_err());
         for bytes in [&[][..], &[9]] {
             let bytes = Bytes::copy_from_slice(bytes);
-            assert!(WriteCall::decode(bytes.clone()).is_err() && WriteReply::decode(bytes.clone()).is_err());
+            assert!(
+                WriteCall::decode(bytes.clone()).is_err()
+                    && WriteReply::decode(bytes.clone()).is_err()
+            );
             assert!(ReadCall::decode(bytes.clone()).is_err() && ReadReply::decode(bytes).is_err());
         }
     }

@@ -1,6 +1,7 @@
 //! The operations of `slimfaas store`, in a running gateway or on the files of a stopped one.
 //!
-//! `checks` decides whether an operation is safe, `export` writes a backup, and `import` builds a store from one.
+//! `checks` decides whether an operation is safe, `export` writes a backup, and `import` builds a
+//! store from one.
 
 mod checks;
 mod export;
@@ -62,7 +63,8 @@ impl From<io::Error> for AdminError {
     }
 }
 
-/// Inspects, backs up and repairs one member's store. Cheap to clone. Its operations block: see [`StoreAdmin::spawn`].
+/// Inspects, backs up and repairs one member's store. Cheap to clone. Its operations block: see
+/// [`StoreAdmin::spawn`].
 #[derive(Clone)]
 pub struct StoreAdmin {
     store: Store,
@@ -76,24 +78,41 @@ pub struct StoreAdmin {
 }
 
 impl StoreAdmin {
-    /// Administers a store that runs on the current runtime, and removes the rest of an interrupted restore.
+    /// Administers a store that runs on the current runtime, and removes the rest of an interrupted
+    /// restore.
     ///
     /// # Errors
     ///
     /// Fails if the store has no directory.
     pub fn new(store: Store, bodies: Bodies) -> io::Result<Self> {
-        let volume = store.inner.volume().ok_or(io::ErrorKind::Unsupported)?.clone();
-        if let Err(error) = private::if_exists(std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR))) {
+        let volume = store
+            .inner
+            .volume()
+            .ok_or(io::ErrorKind::Unsupported)?
+            .clone();
+        if let Err(error) =
+            private::if_exists(std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR)))
+        {
             tracing::warn!(%error, "failed to remove the rest of an interrupted restore");
         }
         let exclusive = Arc::new(Semaphore::new(1));
-        Ok(Self { store, bodies, volume, runtime: Handle::current(), exclusive, offline: None })
+        Ok(Self {
+            store,
+            bodies,
+            volume,
+            runtime: Handle::current(),
+            exclusive,
+            offline: None,
+        })
     }
 
     /// Takes the store's worker, so that the store never runs and its files stay closed.
     #[must_use]
     pub fn offline(self, worker: StoreWorker) -> Self {
-        Self { offline: Some(Arc::new(worker)), ..self }
+        Self {
+            offline: Some(Arc::new(worker)),
+            ..self
+        }
     }
 
     /// Returns the volume of the store.
@@ -102,22 +121,29 @@ impl StoreAdmin {
     }
 
     /// Runs operations on a blocking thread of the store's runtime.
-    pub fn spawn<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> JoinHandle<T> {
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> JoinHandle<T> {
         let admin = self.clone();
         self.runtime.spawn_blocking(move || work(&admin))
     }
 
     /// Asks all members for their status. In a running gateway, it does not wait for the disk.
     pub fn status(&self) -> ClusterStatus {
-        if self.offline.is_some() { self.survey().status } else { self.poll_members() }
+        if self.offline.is_some() {
+            self.survey().status
+        } else {
+            self.poll_members()
+        }
     }
 
     /// Replaces the store by a backup, as the only voter of a new cluster.
     ///
     /// # Errors
     ///
-    /// Fails without a change if the backup is unusable or does not fit; and, unless `force` is set, if the store holds
-    /// work.
+    /// Fails without a change if the backup is unusable or does not fit; and, unless `force` is
+    /// set, if the store holds work.
     pub fn restore(&self, input: impl Read, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let mut reader = BackupReader::new(input)?;
@@ -125,22 +151,32 @@ impl StoreAdmin {
         self.approve(checks::restore, force)?;
         let staged = import::stage(&mut reader, &self.volume, self.options())?;
         let approval = self.approve(checks::restore, force)?;
-        let replaced = self.known_clusters(&approval.survey).chain([reader.summary.header.cluster]);
+        let replaced = self
+            .known_clusters(&approval.survey)
+            .chain([reader.summary.header.cluster]);
         bootstrap_successor(&staged.files, &self.options().name, replaced.collect())?;
         staged.files.close();
         let hold = BodyHold::all(&self.bodies);
         self.change(approval, move |admin| {
-            Ok(hold.replace(staged.dir.path(), &staged.bodies, || files::commit_restore(&admin.volume.dir))?)
+            Ok(hold.replace(staged.dir.path(), &staged.bodies, || {
+                files::commit_restore(&admin.volume.dir)
+            })?)
         })?;
-        tracing::warn!(force, requests = reader.summary.header.requests, "restored a backup as a new cluster");
+        tracing::warn!(
+            force,
+            requests = reader.summary.header.requests,
+            "restored a backup as a new cluster"
+        );
         Ok(())
     }
 
-    /// Makes this member the only voter of a new cluster that has its whole log, like etcd's `--force-new-cluster`.
+    /// Makes this member the only voter of a new cluster that has its whole log, like etcd's
+    /// `--force-new-cluster`.
     ///
     /// # Errors
     ///
-    /// Fails if the files are unusable; and, unless `force` is set, if the cluster works or a peer has a better copy.
+    /// Fails if the files are unusable; and, unless `force` is set, if the cluster works or a peer
+    /// has a better copy.
     pub fn recover(&self, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let approval = self.approve(checks::recover, force)?;
@@ -158,19 +194,27 @@ impl StoreAdmin {
     ///
     /// # Errors
     ///
-    /// Fails if the files cannot be deleted; and, unless `force` is set, if work or the quorum would be lost.
+    /// Fails if the files cannot be deleted; and, unless `force` is set, if work or the quorum
+    /// would be lost.
     pub fn reset(&self, force: bool) -> Result<(), AdminError> {
         let _permit = self.begin()?;
         let mut approval = self.approve(checks::reset, force)?;
         if approval.survey.has_other_majority(MemberStatus::can_store) {
-            self.runtime.block_on(self.bodies.hand_over(HAND_OVER_TIMEOUT));
+            self.runtime
+                .block_on(self.bodies.hand_over(HAND_OVER_TIMEOUT));
             approval = self.approve(checks::reset, force)?;
         }
         self.change(approval, |admin| {
             let dir = &admin.volume.dir;
-            Ok(BodyHold::all(&admin.bodies).replace(dir, &BTreeSet::new(), || files::reset(dir))?)
+            Ok(
+                BodyHold::all(&admin.bodies)
+                    .replace(dir, &BTreeSet::new(), || files::reset(dir))?,
+            )
         })?;
-        tracing::warn!(force, "deleted this gateway's store on an administrator's request");
+        tracing::warn!(
+            force,
+            "deleted this gateway's store on an administrator's request"
+        );
         Ok(())
     }
 
@@ -182,27 +226,51 @@ impl StoreAdmin {
         let refused = |reason: &str| AdminError::Refused(reason.to_owned());
         // The operation would take effect whenever the disk returns, long after its checks.
         if self.store.check_responsive().is_err() {
-            return Err(refused("this gateway's disk hangs: check its volume, or use another gateway"));
+            return Err(refused(
+                "this gateway's disk hangs: check its volume, or use another gateway",
+            ));
         }
         let permit = Arc::clone(&self.exclusive).try_acquire_owned();
-        permit.map_err(|_taken| refused("another backup or repair is in progress on this gateway: try again later"))
+        permit.map_err(|_taken| {
+            refused("another backup or repair is in progress on this gateway: try again later")
+        })
     }
 
     /// Returns whether a leader has confirmed that reads include all acknowledged requests.
     fn catch_up(&self) -> bool {
         self.offline.is_none()
             && !self.store.shared().has(ProblemKind::NoLeader)
-            && self.runtime.block_on(self.store.catch_up(LEADER_TIMEOUT)).is_ok()
+            && self
+                .runtime
+                .block_on(self.store.catch_up(LEADER_TIMEOUT))
+                .is_ok()
     }
 
-    /// Calls the peers. The monitor's reports may predate a command that was just run on one of them.
+    /// Calls the peers. The monitor's reports may predate a command that was just run on one of
+    /// them.
     fn poll_members(&self) -> ClusterStatus {
-        let (me, links) = (self.store.status(), PeerLinks::new(self.options(), UNSET, UNSET));
+        let (me, links) = (
+            self.store.status(),
+            PeerLinks::new(self.options(), UNSET, UNSET),
+        );
         let listed = links.peers.borrow().clone();
-        let calls = listed.iter().filter(|peer| peer.name != links.name).map(|peer| links.hello(peer, me.has_log));
-        let peers: Vec<_> = self.runtime.block_on(join_all(calls)).into_iter().flatten().collect();
-        let names = listed.iter().map(|peer| peer.name.to_string()).chain(self.store.voters().into_values());
-        let silent = names.filter(|name| peers.iter().chain([&me]).all(|member| member.name != *name)).collect();
+        let calls = listed
+            .iter()
+            .filter(|peer| peer.name != links.name)
+            .map(|peer| links.hello(peer, me.has_log));
+        let peers: Vec<_> = self
+            .runtime
+            .block_on(join_all(calls))
+            .into_iter()
+            .flatten()
+            .collect();
+        let names = listed
+            .iter()
+            .map(|peer| peer.name.to_string())
+            .chain(self.store.voters().into_values());
+        let silent = names
+            .filter(|name| peers.iter().chain([&me]).all(|member| member.name != *name))
+            .collect();
         ClusterStatus { me, peers, silent }
     }
 
@@ -220,12 +288,16 @@ impl StoreAdmin {
             survey.status.me.free_bytes = self.volume.free().ok();
         }
         let known = survey.clone();
-        self.read_files(move |admin, source| Ok(admin.describe(&source.files, known)?)).unwrap_or_else(|error| {
-            if let AdminError::Files(error) = &error {
-                survey.status.me.problems.push(error.into());
-            }
-            StoreSurvey { content: StoreContent::Unreadable(error.to_string()), ..survey }
-        })
+        self.read_files(move |admin, source| Ok(admin.describe(&source.files, known)?))
+            .unwrap_or_else(|error| {
+                if let AdminError::Files(error) = &error {
+                    survey.status.me.problems.push(error.into());
+                }
+                StoreSurvey {
+                    content: StoreContent::Unreadable(error.to_string()),
+                    ..survey
+                }
+            })
     }
 
     /// Completes a survey from the files.
@@ -254,7 +326,11 @@ impl StoreAdmin {
                 ..me.clone()
             };
         }
-        survey.content = match me.problems.iter().find(|problem| problem.kind == ProblemKind::Corrupt) {
+        survey.content = match me
+            .problems
+            .iter()
+            .find(|problem| problem.kind == ProblemKind::Corrupt)
+        {
             Some(corruption) => StoreContent::Unreadable(corruption.message.clone()),
             None if files.has_work()? => StoreContent::Work,
             None => StoreContent::Empty,
@@ -262,7 +338,8 @@ impl StoreAdmin {
         Ok(survey)
     }
 
-    /// Returns the clusters that a new one replaces: those of the members, and the one on the orchestrator's record.
+    /// Returns the clusters that a new one replaces: those of the members, and the one on the
+    /// orchestrator's record.
     fn known_clusters(&self, survey: &StoreSurvey) -> impl Iterator<Item = u64> {
         let recorded = match &self.options().desired.borrow().store {
             RecordedStore::Found(record) => Some(record.cluster),
@@ -272,7 +349,10 @@ impl StoreAdmin {
     }
 
     fn approve(&self, check: SafetyCheck, force: bool) -> Result<Approval, AdminError> {
-        let approval = Approval { survey: self.survey(), check: (!force).then_some(check) };
+        let approval = Approval {
+            survey: self.survey(),
+            check: (!force).then_some(check),
+        };
         approval.check().map(|()| approval)
     }
 
@@ -302,12 +382,22 @@ impl StoreAdmin {
             return read(self, &node.source);
         }
         self.with_closed_files(|admin| {
-            read(admin, &SnapshotSource { files: Arc::new(admin.open_files()?), volume: Some(admin.volume.clone()) })
+            read(
+                admin,
+                &SnapshotSource {
+                    files: Arc::new(admin.open_files()?),
+                    volume: Some(admin.volume.clone()),
+                },
+            )
         })
     }
 
     fn open_files(&self) -> tables::Result<StoreFiles> {
-        StoreFiles::open(&self.volume.dir, &self.options().name, &self.options().budget)
+        StoreFiles::open(
+            &self.volume.dir,
+            &self.options().name,
+            &self.options().budget,
+        )
     }
 
     fn with_closed_files<T: Send + 'static>(
@@ -321,7 +411,9 @@ impl StoreAdmin {
         };
         match self.offline {
             Some(_) => work(&self.volume),
-            None => self.runtime.block_on(self.store.inner.with_closed_files(work))?,
+            None => self
+                .runtime
+                .block_on(self.store.inner.with_closed_files(work))?,
         }
     }
 }
@@ -334,21 +426,52 @@ struct Approval {
 
 impl Approval {
     fn check(&self) -> Result<(), AdminError> {
-        self.check.map_or(Ok(()), |check| check(&self.survey)).map_err(AdminError::Refused)
+        self.check
+            .map_or(Ok(()), |check| check(&self.survey))
+            .map_err(AdminError::Refused)
     }
 }
 
-/// Makes closed files those of the only voter of a new cluster, in one transaction. Its membership follows the whole
-/// log, and so commits it: a survivor may not know which of its entries were acknowledged.
-fn bootstrap_successor(files: &StoreFiles, name: &str, replaced: BTreeSet<u64>) -> tables::Result<()> {
+/// Makes closed files those of the only voter of a new cluster, in one transaction. Its membership
+/// follows the whole log, and so commits it: a survivor may not know which of its entries were
+/// acknowledged.
+fn bootstrap_successor(
+    files: &StoreFiles,
+    name: &str,
+    replaced: BTreeSet<u64>,
+) -> tables::Result<()> {
     let purged = files.image()?.progress()?.purged;
-    let SavedLog { vote, last, committed, .. } = files.log.load(purged, |_, _| {})?;
+    let SavedLog {
+        vote,
+        last,
+        committed,
+        ..
+    } = files.log.load(purged, |_, _| {})?;
     let (cluster, replaces) = (Entropy.next_u64().max(1), Vec::from_iter(replaced));
-    let identity = NodeIdentity { cluster, replaces, ..NodeIdentity::new(name) };
-    let term = vote.map(|vote| vote.leader_id.term).max(last.map(|last| last.leader_id.term)).unwrap_or(0) + 1;
-    let log_id = LogId::new(CommittedLeaderId::new(term, identity.node), last.next_index());
-    let members = BTreeMap::from([(identity.node, RaftMember { name: name.to_owned() })]);
-    let payload = EntryPayload::Membership(Membership::new(vec![BTreeSet::from([identity.node])], members));
+    let identity = NodeIdentity {
+        cluster,
+        replaces,
+        ..NodeIdentity::new(name)
+    };
+    let term = vote
+        .map(|vote| vote.leader_id.term)
+        .max(last.map(|last| last.leader_id.term))
+        .unwrap_or(0)
+        + 1;
+    let log_id = LogId::new(
+        CommittedLeaderId::new(term, identity.node),
+        last.next_index(),
+    );
+    let members = BTreeMap::from([(
+        identity.node,
+        RaftMember {
+            name: name.to_owned(),
+        },
+    )]);
+    let payload = EntryPayload::Membership(Membership::new(
+        vec![BTreeSet::from([identity.node])],
+        members,
+    ));
     let log = files.log.begin()?;
     log.save_identity(&identity)?;
     log.save_vote(&Vote::new(term, identity.node))?;

@@ -1,14 +1,17 @@
-//! Initializes a node without a log: it bootstraps a cluster, or waits until the leader of an existing one adds it.
+//! Initializes a node without a log: it bootstraps a cluster, or waits until the leader of an
+//! existing one adds it.
 //!
-//! Two nodes must never both bootstrap. A node does so only if no other node is listed, or if its own name is the first
-//! of all that are listed and no other node has a log. The first node is waited for however long it is away: it may
-//! have a log, and what it stored would be lost to a cluster that the others bootstrap meanwhile. The first node waits
-//! in the same way for the voters of a store that the orchestrator has on record, and for other nodes only while they
-//! run: there may be no room for them. Nodes that are not desired never bootstrap.
+//! Two nodes must never both bootstrap. A node does so only if no other node is listed, or if its
+//! own name is the first of all that are listed and no other node has a log. The first node is
+//! waited for however long it is away: it may have a log, and what it stored would be lost to a
+//! cluster that the others bootstrap meanwhile. The first node waits in the same way for the voters
+//! of a store that the orchestrator has on record, and for other nodes only while they run: there
+//! may be no room for them. Nodes that are not desired never bootstrap.
 //!
-//! Lists may lag, so that two new nodes each have one without the other. A node therefore counts the peers that called
-//! it too, and reports that it has a log as soon as it has decided to bootstrap. Of two nodes that decide at the same
-//! time, one calls the other before or after the other's decision.
+//! Lists may lag, so that two new nodes each have one without the other. A node therefore counts
+//! the peers that called it too, and reports that it has a log as soon as it has decided to
+//! bootstrap. Of two nodes that decide at the same time, one calls the other before or after the
+//! other's decision.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,10 +30,12 @@ use crate::status::{ProblemKind, StoreProblem};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Maximum wait of the first new node for listed peers that are not running: their pods may be unschedulable.
+/// Maximum wait of the first new node for listed peers that are not running: their pods may be
+/// unschedulable.
 const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Time after which the reason for waiting is reported as a problem. New nodes find each other sooner.
+/// Time after which the reason for waiting is reported as a problem. New nodes find each other
+/// sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// Peers that called within this time, several of their polls, may be about to bootstrap.
@@ -47,28 +52,52 @@ enum BootstrapPeer {
 }
 
 /// The peers that keep this node from bootstrapping a cluster.
-fn blocked_by<'a>(name: &str, peers: &'a BTreeMap<String, BootstrapPeer>, desired: &'a DesiredNodes) -> Vec<&'a str> {
+fn blocked_by<'a>(
+    name: &str,
+    peers: &'a BTreeMap<String, BootstrapPeer>,
+    desired: &'a DesiredNodes,
+) -> Vec<&'a str> {
     let blocks = |(peer, state): &(&String, &BootstrapPeer)| match state {
         BootstrapPeer::HasLog | BootstrapPeer::Silent => true,
         BootstrapPeer::Absent if desired.recorded_voters().any(|voter| voter == *peer) => true,
         BootstrapPeer::HasNone | BootstrapPeer::Absent => peer.as_str() < name,
     };
-    // Waiting for a voter that cannot return with its volume would block a new installation forever.
+    // Waiting for a voter that cannot return with its volume would block a new installation
+    // forever.
     let may_return = |voter: &&String| !desired.are_ephemeral && !desired.exclude(voter);
-    let unlisted = desired.recorded_voters().filter(|voter| *voter != name && !peers.contains_key(*voter));
-    peers.iter().filter(blocks).map(|(peer, _)| peer).chain(unlisted.filter(may_return)).map(String::as_str).collect()
+    let unlisted = desired
+        .recorded_voters()
+        .filter(|voter| *voter != name && !peers.contains_key(*voter));
+    peers
+        .iter()
+        .filter(blocks)
+        .map(|(peer, _)| peer)
+        .chain(unlisted.filter(may_return))
+        .map(String::as_str)
+        .collect()
 }
 
 /// Returns why this node must not bootstrap a cluster now, and the next step.
-fn reason_to_wait(name: &str, peers: &BTreeMap<String, BootstrapPeer>, desired: &DesiredNodes) -> Option<String> {
+fn reason_to_wait(
+    name: &str,
+    peers: &BTreeMap<String, BootstrapPeer>,
+    desired: &DesiredNodes,
+) -> Option<String> {
     if desired.exclude(name) {
-        return Some("not in the list of gateways; nothing is stored here until it is added".to_owned());
+        return Some(
+            "not in the list of gateways; nothing is stored here until it is added".to_owned(),
+        );
     }
     if peers.values().any(|peer| *peer == BootstrapPeer::HasLog) {
-        return Some("not a member yet: see `slimfaas store status` for the state of the peers".to_owned());
+        return Some(
+            "not a member yet: see `slimfaas store status` for the state of the peers".to_owned(),
+        );
     }
     if desired.store == RecordedStore::Unknown {
-        return Some("store not initialized; cannot read whether one exists: check the API server".to_owned());
+        return Some(
+            "store not initialized; cannot read whether one exists: check the API server"
+                .to_owned(),
+        );
     }
     let awaited = blocked_by(name, peers, desired).join(", ");
     let reason = format!(
@@ -103,18 +132,26 @@ pub(super) async fn run(context: StoreContext, options: BootstrapOptions) {
         let is_listed = !peers.is_empty() || waited >= options.after;
         for (peer, has_log) in links.recent_hellos(RECENT_HELLO) {
             let known = peers.entry(peer).or_insert(BootstrapPeer::HasNone);
-            *known = if has_log { BootstrapPeer::HasLog } else { *known };
+            *known = if has_log {
+                BootstrapPeer::HasLog
+            } else {
+                *known
+            };
         }
         let reason = reason_to_wait(&name, &peers, &links.desired.borrow());
         if !is_listed || reason.is_some() {
             let reason = reason.filter(|_| waited >= REPORT_AFTER);
-            *context.shared.lost.lock() = reason.map(|reason| StoreProblem::new(ProblemKind::NoLeader, reason));
+            *context.shared.lost.lock() =
+                reason.map(|reason| StoreProblem::new(ProblemKind::NoLeader, reason));
         } else if options.corrupt_files.is_empty() {
             // No await between the decision and this.
             links.is_bootstrapping.store(true, Ordering::Release);
             return bootstrap(&context, name).await;
         } else {
-            let (files, advice) = (files::listed(&options.corrupt_files), files::CORRUPTION_ADVICE);
+            let (files, advice) = (
+                files::listed(&options.corrupt_files),
+                files::CORRUPTION_ADVICE,
+            );
             let message = format!("no peer has the content of the corrupt files {files}. {advice}");
             *context.shared.lost.lock() = Some(StoreProblem::new(ProblemKind::Corrupt, message));
         }
@@ -127,21 +164,30 @@ async fn elect_single_voter(context: &StoreContext) {
     let is_alone = {
         let metrics = context.raft.metrics();
         let metrics = metrics.borrow();
-        metrics.membership_config.voter_ids().eq([context.links.node])
+        metrics
+            .membership_config
+            .voter_ids()
+            .eq([context.links.node])
     };
     if is_alone && context.raft.trigger().elect().await.is_err() {
         tracing::warn!("failed to trigger an election");
     }
 }
 
-async fn query_peers(links: &PeerLinks, listed: &[Peer], is_grace_over: bool) -> BTreeMap<String, BootstrapPeer> {
+async fn query_peers(
+    links: &PeerLinks,
+    listed: &[Peer],
+    is_grace_over: bool,
+) -> BTreeMap<String, BootstrapPeer> {
     let mut peers = BTreeMap::new();
     for peer in listed.iter().filter(|peer| peer.name != links.name) {
         let state = match links.hello(peer, false).await {
             Some(status) if status.has_log => BootstrapPeer::HasLog,
             Some(_) => BootstrapPeer::HasNone,
             // A peer that runs may bootstrap as soon as it can.
-            None if is_grace_over && !peer.ready && peer.address == NOWHERE => BootstrapPeer::Absent,
+            None if is_grace_over && !peer.ready && peer.address == NOWHERE => {
+                BootstrapPeer::Absent
+            }
             None => BootstrapPeer::Silent,
         };
         peers.insert(peer.name.to_string(), state);
@@ -165,7 +211,9 @@ async fn bootstrap(context: &StoreContext, name: String) {
     let members = BTreeMap::from([(context.links.node, RaftMember { name })]);
     match context.raft.initialize(members).await {
         Ok(()) => tracing::info!("bootstrapped a cluster of one node"),
-        Err(error) => tracing::warn!(%error, "bootstrap failed: the cluster was already initialized by a peer"),
+        Err(error) => {
+            tracing::warn!(%error, "bootstrap failed: the cluster was already initialized by a peer")
+        }
     }
 }
 
@@ -177,8 +225,15 @@ mod tests {
 
     #[track_caller]
     fn check(peers: &[(&str, BootstrapPeer)], expected: &[&str]) {
-        let peers = peers.iter().map(|(name, peer)| ((*name).to_owned(), *peer)).collect();
-        assert_eq!(blocked_by("b", &peers, &DesiredNodes::default()), expected, "{peers:?}");
+        let peers = peers
+            .iter()
+            .map(|(name, peer)| ((*name).to_owned(), *peer))
+            .collect();
+        assert_eq!(
+            blocked_by("b", &peers, &DesiredNodes::default()),
+            expected,
+            "{peers:?}"
+        );
     }
 
     #[test]
@@ -187,10 +242,22 @@ mod tests {
         let names = ["a", "b", "c", "d"];
         let check = |replicas: usize, are_ephemeral, peers: &[BootstrapPeer], expected: &[&str]| {
             let mut desired = DesiredNodes::named(names.into_iter().take(replicas).map(Into::into));
-            let record = StoreRecord { cluster: 7, voters: ["a", "b", "c"].map(str::to_owned).into() };
+            let record = StoreRecord {
+                cluster: 7,
+                voters: ["a", "b", "c"].map(str::to_owned).into(),
+            };
             (desired.store, desired.are_ephemeral) = (RecordedStore::Found(record), are_ephemeral);
-            let peers = names.into_iter().skip(1).map(str::to_owned).zip(peers.iter().copied()).collect();
-            assert_eq!(blocked_by("a", &peers, &desired), expected, "{peers:?} {desired:?}");
+            let peers = names
+                .into_iter()
+                .skip(1)
+                .map(str::to_owned)
+                .zip(peers.iter().copied())
+                .collect();
+            assert_eq!(
+                blocked_by("a", &peers, &desired),
+                expected,
+                "{peers:?} {desired:?}"
+            );
         };
         check(3, false, &[], &["b", "c"]);
         check(3, false, &[HasNone, Absent], &["c"]);
@@ -214,11 +281,23 @@ mod tests {
     fn only_one_of_several_new_nodes_bootstraps() {
         check(&[], &[]);
         check(&[("c", BootstrapPeer::HasNone)], &[]);
-        check(&[("a", BootstrapPeer::HasNone), ("c", BootstrapPeer::HasNone)], &["a"]);
+        check(
+            &[("a", BootstrapPeer::HasNone), ("c", BootstrapPeer::HasNone)],
+            &["a"],
+        );
         check(&[("c", BootstrapPeer::HasLog)], &["c"]);
-        check(&[("c", BootstrapPeer::HasNone), ("d", BootstrapPeer::Silent)], &["d"]);
-        check(&[("c", BootstrapPeer::HasNone), ("d", BootstrapPeer::Absent)], &[]);
+        check(
+            &[("c", BootstrapPeer::HasNone), ("d", BootstrapPeer::Silent)],
+            &["d"],
+        );
+        check(
+            &[("c", BootstrapPeer::HasNone), ("d", BootstrapPeer::Absent)],
+            &[],
+        );
         // It may be the one that has the log.
-        check(&[("a", BootstrapPeer::Absent), ("c", BootstrapPeer::HasNone)], &["a"]);
+        check(
+            &[("a", BootstrapPeer::Absent), ("c", BootstrapPeer::HasNone)],
+            &["a"],
+        );
     }
 }

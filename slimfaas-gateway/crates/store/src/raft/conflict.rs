@@ -1,10 +1,11 @@
 //! Detects a leader that lacks entries which this node has committed.
 //!
-//! Raft rules that out (leader completeness, §5.4 of the paper) unless a voter forgets its log, for example because an
-//! older copy of its volume was restored. Following such a leader would erase acknowledged requests.
+//! Raft rules that out (leader completeness, §5.4 of the paper) unless a voter forgets its log, for
+//! example because an older copy of its volume was restored. Following such a leader would erase
+//! acknowledged requests.
 //!
-//! A snapshot has no entries to compare, so the state records the first entry of each recent leader, like Kafka's
-//! leader epochs (KIP-101).
+//! A snapshot has no entries to compare, so the state records the first entry of each recent
+//! leader, like Kafka's leader epochs (KIP-101).
 
 use bytes::Bytes;
 use slimfaas_model::codec::{self, Reader};
@@ -15,10 +16,12 @@ use crate::state::tables::{Result, Row, StateTable, TableError, Tables};
 
 const EPOCHS_KEY: &[u8] = b"epochs";
 
-/// Number of leaders whose first entry is recorded; they fit one page. This is one of the apply rules.
+/// Number of leaders whose first entry is recorded; they fit one page. This is one of the apply
+/// rules.
 pub(super) const EPOCHS_KEPT: usize = 200;
 
-/// Returns whether a log that has the entry `theirs` cannot have the entry `committed`: leaders ascend along a log.
+/// Returns whether a log that has the entry `theirs` cannot have the entry `committed`: leaders
+/// ascend along a log.
 pub(super) fn excludes(theirs: &LogId, committed: &LogId) -> bool {
     theirs.index <= committed.index && theirs.leader_id > committed.leader_id
         || theirs.index >= committed.index && theirs.leader_id < committed.leader_id
@@ -26,16 +29,27 @@ pub(super) fn excludes(theirs: &LogId, committed: &LogId) -> bool {
 
 /// Records the first entry of a leader.
 pub(super) fn record_epoch(tables: &mut impl Tables, first: LogId) -> Result<()> {
-    let known = tables.value(StateTable::Meta, EPOCHS_KEY)?.map(decode).transpose();
-    let mut epochs = known.map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY))?.unwrap_or_default();
+    let known = tables
+        .value(StateTable::Meta, EPOCHS_KEY)?
+        .map(decode)
+        .transpose();
+    let mut epochs = known
+        .map_err(TableError::undecodable(StateTable::Meta, EPOCHS_KEY))?
+        .unwrap_or_default();
     epochs.push(first);
     let kept = &epochs[epochs.len().saturating_sub(EPOCHS_KEPT)..];
-    tables.put(StateTable::Meta, EPOCHS_KEY, &wire::encoded(0, |writer| writer.list(kept.iter(), wire::write_log_id)))
+    tables.put(
+        StateTable::Meta,
+        EPOCHS_KEY,
+        &wire::encoded(0, |writer| writer.list(kept.iter(), wire::write_log_id)),
+    )
 }
 
 /// Returns the first entries of leaders, if these rows of a snapshot record them.
 pub(super) fn epochs_in(rows: &[(StateTable, Row)]) -> codec::Result<Vec<LogId>> {
-    let row = rows.iter().find(|(table, (key, _))| *table == StateTable::Meta && key == EPOCHS_KEY);
+    let row = rows
+        .iter()
+        .find(|(table, (key, _))| *table == StateTable::Meta && key == EPOCHS_KEY);
     row.map_or(Ok(Vec::new()), |(_, (_, value))| decode(value.clone()))
 }
 
@@ -52,8 +66,16 @@ mod tests {
     #[test]
     fn an_entry_excludes_a_committed_one_if_leaders_would_descend() {
         let id = |term, index| LogId::new(CommittedLeaderId::new(term, 1), index);
-        for (term, expected) in [(4, [false, true, true]), (5, [false; 3]), (6, [true, true, false])] {
-            assert_eq!([9, 10, 11].map(|index| excludes(&id(term, index), &id(5, 10))), expected, "term {term}");
+        for (term, expected) in [
+            (4, [false, true, true]),
+            (5, [false; 3]),
+            (6, [true, true, false]),
+        ] {
+            assert_eq!(
+                [9, 10, 11].map(|index| excludes(&id(term, index), &id(5, 10))),
+                expected,
+                "term {term}"
+            );
         }
     }
 }

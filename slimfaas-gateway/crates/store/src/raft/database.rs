@@ -1,7 +1,8 @@
-//! Access to a redb file, shared by the log and the state: transactions, checksums and large values.
+//! Access to a redb file, shared by the log and the state: transactions, checksums and large
+//! values.
 //!
-//! Every value ends with a checksum of its key and itself, which is checked whenever it is read. redb checks its pages
-//! only when it opens a file.
+//! Every value ends with a checksum of its key and itself, which is checked whenever it is read.
+//! redb checks its pages only when it opens a file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use parking_lot::RwLock;
 pub use redb::StorageBackend;
 use redb::backends::FileBackend;
 use redb::{
-    Builder, CompactionError, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
-    TableDefinition, WriteTransaction,
+    Builder, CompactionError, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable,
+    StorageError, TableDefinition, WriteTransaction,
 };
 use slimfaas_model::codec::{self, Reader};
 
@@ -21,8 +22,9 @@ use crate::state::tables::{Result, StateTable, TableError};
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// Size of the parts of a large value, so that each fills a page of 16 KiB with its key. redb rounds a value up to a
-/// power of two of contiguous pages, which would waste up to half of the file and fragment the rest.
+/// Size of the parts of a large value, so that each fills a page of 16 KiB with its key. redb
+/// rounds a value up to a power of two of contiguous pages, which would waste up to half of the
+/// file and fragment the rest.
 const PART_BYTES: usize = (16 << 10) - 48;
 
 pub(super) const CHECKSUM_MISMATCH: &str = "has a checksum mismatch: the data on disk is corrupt";
@@ -37,7 +39,8 @@ impl<T: ReadableTable<&'static [u8], &'static [u8]>> ReadTable for T {}
 /// The table of named values that describe a file.
 const PROPERTIES: TableName<'static> = TableDefinition::new("properties");
 
-type OpenBackend = Arc<dyn Fn(&Builder) -> std::result::Result<redb::Database, DatabaseError> + Send + Sync>;
+type OpenBackend =
+    Arc<dyn Fn(&Builder) -> std::result::Result<redb::Database, DatabaseError> + Send + Sync>;
 
 /// Replaces the store's files, for tests and simulations.
 #[derive(Clone)]
@@ -47,11 +50,16 @@ pub struct StoreBackend {
 }
 
 impl StoreBackend {
-    /// Replaces `store.redb` by `state`, and `log.redb` by `log`. They are cloned each time the store is opened.
+    /// Replaces `store.redb` by `state`, and `log.redb` by `log`. They are cloned each time the
+    /// store is opened.
     pub fn new<B: StorageBackend + Clone>(state: B, log: B) -> Self {
-        let open =
-            |backend: B| -> OpenBackend { Arc::new(move |builder| builder.create_with_backend(backend.clone())) };
-        Self { state: open(state), log: open(log) }
+        let open = |backend: B| -> OpenBackend {
+            Arc::new(move |builder| builder.create_with_backend(backend.clone()))
+        };
+        Self {
+            state: open(state),
+            log: open(log),
+        }
     }
 }
 
@@ -65,7 +73,9 @@ impl Database {
             // redb cannot open a partly created file.
             let unfinished = path.with_extension("new");
             private::if_exists(std::fs::remove_file(&unfinished))?;
-            Builder::new().create_with_backend(FileBackend::new(private::open(&unfinished)?)?)?.close()?;
+            Builder::new()
+                .create_with_backend(FileBackend::new(private::open(&unfinished)?)?)?
+                .close()?;
             std::fs::rename(&unfinished, path)?;
             path.parent().map_or(Ok(()), private::sync_dir)?;
         }
@@ -77,22 +87,42 @@ impl Database {
         open: impl FnOnce(&Builder) -> std::result::Result<redb::Database, DatabaseError>,
         cache_bytes: usize,
     ) -> Result<Self> {
-        let database = open(Builder::new().set_cache_size(cache_bytes).set_check_integrity_on_open(true))?;
+        let database = open(
+            Builder::new()
+                .set_cache_size(cache_bytes)
+                .set_check_integrity_on_open(true),
+        )?;
         Ok(Self(RwLock::new(Some(database))))
     }
 
     /// Begins a read transaction. It must be short: until it ends, every commit takes new pages.
     pub(super) fn read(&self) -> Result<ReadTransaction> {
-        Ok(self.0.read().as_ref().ok_or(StorageError::DatabaseClosed)?.begin_read()?)
+        Ok(self
+            .0
+            .read()
+            .as_ref()
+            .ok_or(StorageError::DatabaseClosed)?
+            .begin_read()?)
     }
 
     pub(super) fn write(&self) -> Result<WriteTransaction> {
-        Ok(self.0.read().as_ref().ok_or(StorageError::DatabaseClosed)?.begin_write()?)
+        Ok(self
+            .0
+            .read()
+            .as_ref()
+            .ok_or(StorageError::DatabaseClosed)?
+            .begin_write()?)
     }
 
     /// Returns free pages to the file system. Returns false if a transaction prevented that.
     pub(super) fn compact(&self) -> Result<bool> {
-        match self.0.write().as_mut().ok_or(StorageError::DatabaseClosed)?.compact() {
+        match self
+            .0
+            .write()
+            .as_mut()
+            .ok_or(StorageError::DatabaseClosed)?
+            .compact()
+        {
             Ok(_has_moved_pages) => Ok(true),
             Err(CompactionError::TransactionInProgress) => Ok(false),
             Err(error) => Err(error.into()),
@@ -116,7 +146,12 @@ macro_rules! from_redb {
 }
 
 from_redb!(StorageError, DatabaseError, CompactionError, std::io::Error);
-from_redb!(redb::TableError, redb::TransactionError, redb::CommitError, redb::SetDurabilityError);
+from_redb!(
+    redb::TableError,
+    redb::TransactionError,
+    redb::CommitError,
+    redb::SetDurabilityError
+);
 
 fn table_error(error: redb::Error) -> TableError {
     use std::io::ErrorKind::{InvalidData, UnexpectedEof};
@@ -140,7 +175,9 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 
 /// Returns the checksum with which a stored value ends.
 pub(super) fn stored_checksum(stored: &[u8]) -> u32 {
-    stored.last_chunk().map_or(0, |checksum| u32::from_be_bytes(*checksum))
+    stored
+        .last_chunk()
+        .map_or(0, |checksum| u32::from_be_bytes(*checksum))
 }
 
 /// Returns a value as it is stored.
@@ -160,7 +197,8 @@ pub(super) fn part_key(key: &[u8], part: u16) -> Vec<u8> {
     [key, &part.to_be_bytes()].concat()
 }
 
-/// Stores a large value under a key that has none. All such keys of a table must have the same length.
+/// Stores a large value under a key that has none. All such keys of a table must have the same
+/// length.
 pub(super) fn put_parts(table: &mut WriteTable<'_>, key: &[u8], value: &[u8]) -> Result<()> {
     for (number, part) in (0..).zip(sealed(key, value).chunks(PART_BYTES)) {
         table.insert(&*part_key(key, number), part)?;
@@ -172,7 +210,9 @@ pub(super) fn put_parts(table: &mut WriteTable<'_>, key: &[u8], value: &[u8]) ->
 pub(super) fn read_parts(table: &impl ReadTable, key: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut stored = Vec::new();
     for number in 0..u16::MAX {
-        let Some(part) = table.get(&*part_key(key, number))? else { break };
+        let Some(part) = table.get(&*part_key(key, number))? else {
+            break;
+        };
         stored.extend_from_slice(part.value());
         if part.value().len() < PART_BYTES {
             break;
@@ -184,7 +224,10 @@ pub(super) fn read_parts(table: &impl ReadTable, key: &[u8]) -> Result<Option<Ve
 
 pub(super) fn remove_parts(table: &mut WriteTable<'_>, key: &[u8]) -> Result<()> {
     for number in 0..u16::MAX {
-        if table.remove(&*part_key(key, number))?.is_none_or(|part| part.value().len() < PART_BYTES) {
+        if table
+            .remove(&*part_key(key, number))?
+            .is_none_or(|part| part.value().len() < PART_BYTES)
+        {
             break;
         }
     }
@@ -202,15 +245,25 @@ pub(super) fn read_value<T>(
     key: &[u8],
     read: impl FnOnce(&mut Reader) -> codec::Result<T>,
 ) -> Result<Option<T>> {
-    let Some(stored) = table.get(key)? else { return Ok(None) };
+    let Some(stored) = table.get(key)? else {
+        return Ok(None);
+    };
     let value = verified(key, stored.value().to_vec());
-    let mut reader = Reader::new(value.ok_or_else(|| TableError::corrupt(StateTable::Meta, key, CHECKSUM_MISMATCH))?);
+    let mut reader = Reader::new(
+        value.ok_or_else(|| TableError::corrupt(StateTable::Meta, key, CHECKSUM_MISMATCH))?,
+    );
     let decoded = read(&mut reader).and_then(|value| reader.end().map(|()| value));
-    decoded.map(Some).map_err(TableError::undecodable(StateTable::Meta, key))
+    decoded
+        .map(Some)
+        .map_err(TableError::undecodable(StateTable::Meta, key))
 }
 
 pub(super) fn put_property(transaction: &WriteTransaction, name: &str, value: &[u8]) -> Result<()> {
-    put_value(&mut transaction.open_table(PROPERTIES)?, name.as_bytes(), value)
+    put_value(
+        &mut transaction.open_table(PROPERTIES)?,
+        name.as_bytes(),
+        value,
+    )
 }
 
 pub(super) fn property<T>(
@@ -246,14 +299,34 @@ mod tests {
 
     #[test]
     fn large_values_round_trip_and_fill_their_pages() {
-        let database = Database::open_with(|builder| builder.create_with_backend(InMemoryBackend::new()), 0).unwrap();
+        let database = Database::open_with(
+            |builder| builder.create_with_backend(InMemoryBackend::new()),
+            0,
+        )
+        .unwrap();
         let transaction = database.write().unwrap();
-        let (mut table, key) = (transaction.open_table(TableName::new("parts")).unwrap(), [7; 17]);
-        for length in [0, 1, PART_BYTES - CHECKSUM_BYTES, PART_BYTES, 2 * PART_BYTES - CHECKSUM_BYTES, 132_000] {
+        let (mut table, key) = (
+            transaction.open_table(TableName::new("parts")).unwrap(),
+            [7; 17],
+        );
+        for length in [
+            0,
+            1,
+            PART_BYTES - CHECKSUM_BYTES,
+            PART_BYTES,
+            2 * PART_BYTES - CHECKSUM_BYTES,
+            132_000,
+        ] {
             let value = vec![3; length];
             put_parts(&mut table, &key, &value).unwrap();
-            assert_eq!(verified(&key, read_parts(&table, &key).unwrap().unwrap()).unwrap(), value);
-            assert!(table.stats().unwrap().fragmented_bytes() < 16 << 10, "{length}");
+            assert_eq!(
+                verified(&key, read_parts(&table, &key).unwrap().unwrap()).unwrap(),
+                value
+            );
+            assert!(
+                table.stats().unwrap().fragmented_bytes() < 16 << 10,
+                "{length}"
+            );
             remove_parts(&mut table, &key).unwrap();
             assert!(table.is_empty().unwrap(), "{length}");
         }

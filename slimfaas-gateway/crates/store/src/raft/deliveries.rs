@@ -1,5 +1,5 @@
-//! Limits the memory of the requests that this process is delivering. Functions choose their own concurrency, and
-//! clients the size of the requests.
+//! Limits the memory of the requests that this process is delivering. Functions choose their own
+//! concurrency, and clients the size of the requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,24 +32,44 @@ pub(super) struct DeliveryPermit {
 
 impl DeliveryMemory {
     pub(super) fn new(bytes: u64) -> Arc<Mutex<Self>> {
-        Arc::new(Mutex::new(Self { free: bytes, used: BTreeMap::new() }))
+        Arc::new(Mutex::new(Self {
+            free: bytes,
+            used: BTreeMap::new(),
+        }))
     }
 }
 
 impl DeliveryPermit {
-    /// Returns `None` if the request's function would use more than is free, so that some remains for the others.
-    pub(super) fn acquire(memory: &Arc<Mutex<DeliveryMemory>>, queued: &QueuedRequest) -> Option<Self> {
-        let response = if queued.receivers() > 0 { INLINE_RESPONSE_BYTES_MAX as u64 } else { 0 };
-        let bytes =
-            DELIVERY_BYTES + response + queued.position.bytes + queued.body_file.map_or(0, |_| FILE_BUFFER_BYTES);
+    /// Returns `None` if the request's function would use more than is free, so that some remains
+    /// for the others.
+    pub(super) fn acquire(
+        memory: &Arc<Mutex<DeliveryMemory>>,
+        queued: &QueuedRequest,
+    ) -> Option<Self> {
+        let response = if queued.receivers() > 0 {
+            INLINE_RESPONSE_BYTES_MAX as u64
+        } else {
+            0
+        };
+        let bytes = DELIVERY_BYTES
+            + response
+            + queued.position.bytes
+            + queued.body_file.map_or(0, |_| FILE_BUFFER_BYTES);
         let (mut locked, function) = (memory.lock(), queued.function);
-        let used = Some(locked.used.get(&function).unwrap_or(&0) + bytes).filter(|used| *used <= locked.free)?;
+        let used = Some(locked.used.get(&function).unwrap_or(&0) + bytes)
+            .filter(|used| *used <= locked.free)?;
         locked.used.insert(function, used);
         locked.free -= bytes;
-        Some(Self { memory: Arc::clone(memory), function, bytes, request: Vec::new() })
+        Some(Self {
+            memory: Arc::clone(memory),
+            function,
+            bytes,
+            request: Vec::new(),
+        })
     }
 
-    /// Returns a copy of the request that holds this permit. A slice would keep its whole log entry in memory.
+    /// Returns a copy of the request that holds this permit. A slice would keep its whole log entry
+    /// in memory.
     pub(super) fn attach(mut self, request: &[u8]) -> Bytes {
         self.request = request.to_vec();
         Bytes::from_owner(self)
@@ -81,8 +101,13 @@ mod tests {
     fn a_function_leaves_memory_for_others() {
         let memory = DeliveryMemory::new(16 * DELIVERY_BYTES);
         let acquire_all = |function| {
-            let queued = QueuedRequest { function, ..QueuedRequest::default() };
-            Vec::from_iter(std::iter::from_fn(|| Some(DeliveryPermit::acquire(&memory, &queued)?.attach(b"request"))))
+            let queued = QueuedRequest {
+                function,
+                ..QueuedRequest::default()
+            };
+            Vec::from_iter(std::iter::from_fn(|| {
+                Some(DeliveryPermit::acquire(&memory, &queued)?.attach(b"request"))
+            }))
         };
         let held = [1, 2, 3].map(acquire_all);
         assert_eq!(held.each_ref().map(Vec::len), [8, 4, 2]);

@@ -1,12 +1,14 @@
 //! The election timer.
 //!
-//! This replaces openraft's election timer, which draws a node's timeout once per process and checks it at fixed ticks:
-//! two followers with close timeouts then collided in one election after the other. Here every timeout is drawn anew.
-//! And of two candidates, the one with more of the log goes first: the other cannot win, and each of its attempts takes
-//! a term in which the first one cannot win either.
+//! This replaces openraft's election timer, which draws a node's timeout once per process and
+//! checks it at fixed ticks: two followers with close timeouts then collided in one election after
+//! the other. Here every timeout is drawn anew. And of two candidates, the one with more of the log
+//! goes first: the other cannot win, and each of its attempts takes a term in which the first one
+//! cannot win either.
 //!
-//! An election takes three syncs in sequence. Timeouts therefore do not run while this node writes, allow for the speed
-//! of its disk, and grow after failed attempts, as the disks of its peers may be slower.
+//! An election takes three syncs in sequence. Timeouts therefore do not run while this node writes,
+//! allow for the speed of its disk, and grow after failed attempts, as the disks of its peers may
+//! be slower.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +23,15 @@ use tokio::sync::Notify;
 use super::shared::StoreShared;
 use super::types::{Entropy, LogId, Types};
 
-/// A node rejects vote requests for this long after its last contact with a leader. It is three and a half
-/// heartbeats.
+/// A node rejects vote requests for this long after its last contact with a leader. It is three and
+/// a half heartbeats.
 pub(super) const LEASE: Duration = Duration::from_millis(350);
 
 /// Margin added to the lease, because peers last heard from the leader at slightly different times.
 const LEASE_MARGIN: Duration = Duration::from_millis(20);
 
-/// Timeouts are spread over this range. A vote takes two syncs and a round trip, a small part of it.
+/// Timeouts are spread over this range. A vote takes two syncs and a round trip, a small part of
+/// it.
 const TIMEOUT_SPREAD: Duration = Duration::from_millis(250);
 
 /// Minimum wait for votes before the next attempt.
@@ -40,8 +43,8 @@ const SLOW_WRITE: Duration = Duration::from_millis(50);
 /// Timeouts double with each further attempt, up to this many times.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// A timer that fires this late means that the process was suspended, and received no heartbeats. The election timeout
-/// starts again.
+/// A timer that fires this late means that the process was suspended, and received no heartbeats.
+/// The election timeout starts again.
 const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
 
 /// Observations about leaders and candidates from calls with peers.
@@ -64,7 +67,8 @@ impl ElectionState {
         *self.contact.lock() = Some(clock::now());
     }
 
-    /// Records when a majority last answered this node as their leader, and returns the last contact.
+    /// Records when a majority last answered this node as their leader, and returns the last
+    /// contact.
     pub(super) fn heard_from_quorum(&self, at: Option<Instant>) -> Option<Instant> {
         let mut contact = self.contact.lock();
         *contact = at.max(*contact);
@@ -84,11 +88,13 @@ impl ElectionState {
     }
 
     fn is_lease_over(&self) -> bool {
-        self.leader_seen.lock().is_none_or(|seen| clock::now().saturating_duration_since(seen) > LEASE)
+        self.leader_seen
+            .lock()
+            .is_none_or(|seen| clock::now().saturating_duration_since(seen) > LEASE)
     }
 
-    /// Records an incoming vote request. If this node will grant the vote, it does not become a candidate while the
-    /// vote is being written.
+    /// Records an incoming vote request. If this node will grant the vote, it does not become a
+    /// candidate while the vote is being written.
     pub(super) fn before_vote(&self, request: &VoteRequest<u64>, last: Option<LogId>) {
         if self.is_lease_over() && request.last_log_id >= last {
             self.saw_leader();
@@ -131,29 +137,45 @@ enum ElectionPhase {
     Candidate,
 }
 
-/// Returns the factor of timeouts after this many elections that this node started without a leader resulting.
+/// Returns the factor of timeouts after this many elections that this node started without a leader
+/// resulting.
 fn backoff(attempts: u32) -> u32 {
     1 << attempts.saturating_sub(1).min(DOUBLINGS_MAX)
 }
 
-fn election_timeout(phase: ElectionPhase, attempts: u32, sync_time: Duration, random: u64) -> Duration {
+fn election_timeout(
+    phase: ElectionPhase,
+    attempts: u32,
+    sync_time: Duration,
+    random: u64,
+) -> Duration {
     let spread = (TIMEOUT_SPREAD + 2 * sync_time).max(backoff(attempts) * TIMEOUT_SPREAD);
     let spread = u64::try_from(spread.as_micros()).expect("a few seconds");
     let base = match phase {
         ElectionPhase::Following => LEASE + LEASE_MARGIN,
         ElectionPhase::Candidate => VOTE_TIMEOUT,
     };
-    (base + 2 * sync_time).max(backoff(attempts) * VOTE_TIMEOUT) + Duration::from_micros(random % spread)
+    (base + 2 * sync_time).max(backoff(attempts) * VOTE_TIMEOUT)
+        + Duration::from_micros(random % spread)
 }
 
 /// Triggers elections while there is no contact with a leader. Returns when Raft has ended.
-pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>, shared: Arc<StoreShared>) {
+pub(super) async fn run(
+    raft: Raft<Types>,
+    node: u64,
+    state: Arc<ElectionState>,
+    shared: Arc<StoreShared>,
+) {
     let leads = || raft.metrics().borrow().current_leader == Some(node);
     let mut server = raft.server_metrics();
     let (mut since, mut phase) = (clock::now(), ElectionPhase::Following);
     let (mut attempts, mut contact) = (0, None);
     loop {
-        if server.wait_for(|now| now.current_leader != Some(node)).await.is_err() {
+        if server
+            .wait_for(|now| now.current_leader != Some(node))
+            .await
+            .is_err()
+        {
             return;
         }
         if std::mem::replace(&mut contact, state.last_contact()) != contact {
@@ -175,12 +197,22 @@ pub(super) async fn run(raft: Raft<Types>, node: u64, state: Arc<ElectionState>,
         let was_suspended = now > until + SUSPENDED_AFTER;
         // The candidate was rejected before there was a leader.
         let is_outdated = is_ahead && !state.is_lease_over();
-        let is_voter = || server.borrow().membership_config.voter_ids().any(|voter| voter == node);
+        let is_voter = || {
+            server
+                .borrow()
+                .membership_config
+                .voter_ids()
+                .any(|voter| voter == node)
+        };
         if let Some(seen) = state.leader_since(since) {
             (since, phase) = (seen, ElectionPhase::Following);
         } else if was_suspended || is_outdated || !is_voter() || leads() {
             (since, phase) = (now, ElectionPhase::Following);
-        } else if let Some(busy) = shared.disk.busy_until().filter(|busy| *busy > since + SLOW_WRITE && !is_ahead) {
+        } else if let Some(busy) = shared
+            .disk
+            .busy_until()
+            .filter(|busy| *busy > since + SLOW_WRITE && !is_ahead)
+        {
             since = busy;
         } else {
             (since, phase, attempts) = (now, ElectionPhase::Candidate, attempts.saturating_add(1));
@@ -202,8 +234,14 @@ mod tests {
     fn timeouts_allow_for_slow_disks() {
         let sync = Duration::from_millis(500);
         for phase in [ElectionPhase::Following, ElectionPhase::Candidate] {
-            assert!(election_timeout(phase, 0, sync, 0) > 2 * sync, "this node's disk");
-            assert!(election_timeout(phase, 4, Duration::ZERO, 0) > 2 * sync, "a peer's disk");
+            assert!(
+                election_timeout(phase, 0, sync, 0) > 2 * sync,
+                "this node's disk"
+            );
+            assert!(
+                election_timeout(phase, 4, Duration::ZERO, 0) > 2 * sync,
+                "a peer's disk"
+            );
             assert!(election_timeout(phase, u32::MAX, sync, u64::MAX) < 8 * sync);
         }
     }
@@ -213,10 +251,16 @@ mod tests {
         let election_timeout = |phase, random| election_timeout(phase, 0, Duration::ZERO, random);
         for random in [0, 1, 12_345_678, u64::MAX] {
             let first = election_timeout(ElectionPhase::Following, random);
-            assert!(first > LEASE && first < LEASE + LEASE_MARGIN + TIMEOUT_SPREAD, "{first:?}");
+            assert!(
+                first > LEASE && first < LEASE + LEASE_MARGIN + TIMEOUT_SPREAD,
+                "{first:?}"
+            );
             assert!(election_timeout(ElectionPhase::Candidate, random) >= VOTE_TIMEOUT);
         }
-        assert_ne!(election_timeout(ElectionPhase::Candidate, 1000), election_timeout(ElectionPhase::Candidate, 2000));
+        assert_ne!(
+            election_timeout(ElectionPhase::Candidate, 1000),
+            election_timeout(ElectionPhase::Candidate, 2000)
+        );
     }
 
     fn log(index: u64) -> Option<LogId> {
@@ -226,7 +270,11 @@ mod tests {
     /// Returns whether the state has recorded a leader, being behind, and being ahead.
     fn noted(state: &ElectionState) -> (bool, bool, bool) {
         let ahead = state.ahead.notified().now_or_never().is_some();
-        (state.leader_seen.lock().is_some(), state.behind.lock().is_some(), ahead)
+        (
+            state.leader_seen.lock().is_some(),
+            state.behind.lock().is_some(),
+            ahead,
+        )
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! The files in the store's directory: creates and opens them, and handles corrupt, missing and outdated ones. All
-//! functions block.
+//! The files in the store's directory: creates and opens them, and handles corrupt, missing and
+//! outdated ones. All functions block.
 //!
-//! A node with peers sets corrupt files aside and joins the cluster again as a new node: it no longer knows its votes
-//! and acknowledged entries. A node without peers opens no store until an administrator has restored or reset it.
+//! A node with peers sets corrupt files aside and joins the cluster again as a new node: it no
+//! longer knows its votes and acknowledged entries. A node without peers opens no store until an
+//! administrator has restored or reset it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,20 +34,27 @@ const PAIR: &str = "pair";
 pub(super) const STATE_FILE: &str = "store.redb";
 pub(super) const LOG_FILE: &str = "log.redb";
 
-/// The log of format 2. Its presence identifies that format without opening, and so changing, a database.
+/// The log of format 2. Its presence identifies that format without opening, and so changing, a
+/// database.
 const FORMAT_2_LOG_FILE: &str = "store.log";
 
-/// The directory in which a restore builds its files, and its name once they must replace the present ones.
+/// The directory in which a restore builds its files, and its name once they must replace the
+/// present ones.
 pub(super) const STAGING_DIR: &str = "restore.new";
 const RESTORED_DIR: &str = "restore.ready";
 
-/// Corrupt files and the names under which they are kept. The state is last: if the renaming is interrupted, the
-/// missing log is detected at the next start.
-const ASIDE: [(&str, &str); 2] = [(LOG_FILE, "log.redb.corrupt"), (STATE_FILE, "store.redb.corrupt")];
+/// Corrupt files and the names under which they are kept. The state is last: if the renaming is
+/// interrupted, the missing log is detected at the next start.
+const ASIDE: [(&str, &str); 2] = [
+    (LOG_FILE, "log.redb.corrupt"),
+    (STATE_FILE, "store.redb.corrupt"),
+];
 
 /// Problems that a restart must not forget, and the files that hold their messages.
-const MARKS: [(ProblemKind, &str); 2] =
-    [(ProblemKind::Corrupt, "store.corrupt"), (ProblemKind::LogConflict, "store.conflict")];
+const MARKS: [(ProblemKind, &str); 2] = [
+    (ProblemKind::Corrupt, "store.corrupt"),
+    (ProblemKind::LogConflict, "store.conflict"),
+];
 
 pub(super) const CORRUPTION_ADVICE: &str = "Restore a backup with `slimfaas store restore --force FILE`, or start with \
                                             an empty store with `slimfaas store reset --force`";
@@ -64,7 +72,8 @@ impl StoreFiles {
             return Err(TableError::OldFormat(dir.display().to_string()));
         }
         let (state_file, log_file) = (dir.join(STATE_FILE), dir.join(LOG_FILE));
-        let missing = |file: &Path| TableError::CorruptFile(format!("{} is missing", file.display()));
+        let missing =
+            |file: &Path| TableError::CorruptFile(format!("{} is missing", file.display()));
         let open = |file: &Path, cache_bytes| {
             Database::open(file, cache_bytes).map_err(|error| match error {
                 TableError::CorruptFile(why) => {
@@ -84,19 +93,32 @@ impl StoreFiles {
         Self::of(state, open(&log_file, budget.log_cache)?, name)
     }
 
-    pub(super) fn open_backend(backend: &StoreBackend, name: &str, budget: &StoreBudget) -> Result<Self> {
+    pub(super) fn open_backend(
+        backend: &StoreBackend,
+        name: &str,
+        budget: &StoreBudget,
+    ) -> Result<Self> {
         let state = Database::open_with(&*backend.state, budget.state_cache)?;
-        Self::of(state, Database::open_with(&*backend.log, budget.log_cache)?, name)
+        Self::of(
+            state,
+            Database::open_with(&*backend.log, budget.log_cache)?,
+            name,
+        )
     }
 
     fn of(state: Database, log: Database, name: &str) -> Result<Self> {
-        let files = Self { state, log: Arc::new(LogDatabase::new(log)) };
+        let files = Self {
+            state,
+            log: Arc::new(LogDatabase::new(log)),
+        };
         if !is_initialized(&files.state)? && files.log.is_unused()? {
             files.initialize(name)?;
         }
         let pair = |file: &Database| database::property(&file.read()?, PAIR, Reader::fixed);
         if pair(&files.state)? != pair(&files.log.database)? {
-            return Err(TableError::CorruptFile(format!("{STATE_FILE} and {LOG_FILE} belong to different stores")));
+            return Err(TableError::CorruptFile(format!(
+                "{STATE_FILE} and {LOG_FILE} belong to different stores"
+            )));
         }
         Ok(files)
     }
@@ -129,7 +151,8 @@ impl StoreFiles {
                 return Ok(true);
             }
         }
-        Ok(image.first(StateTable::QueuedRequests, &[])?.is_some() || jobs_plan::view(&image)?.has_work())
+        Ok(image.first(StateTable::QueuedRequests, &[])?.is_some()
+            || jobs_plan::view(&image)?.has_work())
     }
 
     pub(super) fn close(&self) {
@@ -144,14 +167,19 @@ fn is_initialized(state: &Database) -> Result<bool> {
     match database::property(&transaction, FORMAT, Reader::byte)? {
         Some(FORMAT_VERSION) => Ok(true),
         None if transaction.list_tables()?.next().is_none() => Ok(false),
-        _ => Err(TableError::OtherVersion { location: STATE_FILE.to_owned(), problem: "has an unknown format" }),
+        _ => Err(TableError::OtherVersion {
+            location: STATE_FILE.to_owned(),
+            problem: "has an unknown format",
+        }),
     }
 }
 
 /// Records a problem for the next start, if it is one that opening the files would not reveal.
 pub(super) fn mark(dir: &Path, problem: &StoreProblem) -> io::Result<()> {
     let mark = MARKS.iter().find(|(kind, _)| *kind == problem.kind);
-    mark.map_or(Ok(()), |(_, file)| std::fs::write(dir.join(file), &problem.message))
+    mark.map_or(Ok(()), |(_, file)| {
+        std::fs::write(dir.join(file), &problem.message)
+    })
 }
 
 /// Returns the recorded problem of the present files.
@@ -178,8 +206,8 @@ pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
     unmark(dir)
 }
 
-/// Lists the corrupt files that were set aside. While there are any, the node does not bootstrap a cluster, which
-/// would replace their content by an empty store.
+/// Lists the corrupt files that were set aside. While there are any, the node does not bootstrap a
+/// cluster, which would replace their content by an empty store.
 pub(super) fn aside_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     existing(dir, ASIDE.map(|(_, aside)| aside))
 }
@@ -192,7 +220,8 @@ pub(super) fn delete_aside(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes the closed store, so that the node starts as a new one. Body files are left to their sweep.
+/// Deletes the closed store, so that the node starts as a new one. Body files are left to their
+/// sweep.
 pub(super) fn reset(dir: &Path) -> io::Result<()> {
     remove(dir, [LOG_FILE, STATE_FILE, FORMAT_2_LOG_FILE])?;
     delete_aside(dir)?;
@@ -200,7 +229,8 @@ pub(super) fn reset(dir: &Path) -> io::Result<()> {
     private::sync_dir(dir)
 }
 
-/// Replaces the closed store by the staged one. After the first rename, a crash only delays that until the next start.
+/// Replaces the closed store by the staged one. After the first rename, a crash only delays that
+/// until the next start.
 pub(super) fn commit_restore(dir: &Path) -> io::Result<()> {
     std::fs::rename(dir.join(STAGING_DIR), dir.join(RESTORED_DIR))?;
     finish_restore(dir)
@@ -224,7 +254,9 @@ pub(super) fn finish_restore(dir: &Path) -> io::Result<()> {
 }
 
 fn remove<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<()> {
-    existing(dir, names)?.iter().try_for_each(std::fs::remove_file)
+    existing(dir, names)?
+        .iter()
+        .try_for_each(std::fs::remove_file)
 }
 
 fn existing<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<Vec<PathBuf>> {
@@ -238,5 +270,9 @@ fn existing<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<Vec<Path
 }
 
 pub(super) fn listed(files: &[PathBuf]) -> String {
-    files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" and ")
+    files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect::<Vec<_>>()
+        .join(" and ")
 }

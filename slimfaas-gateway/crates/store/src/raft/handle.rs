@@ -56,13 +56,21 @@ impl StoreInner {
     ) -> io::Result<T> {
         let volume = self.volume().ok_or(io::ErrorKind::Unsupported)?.clone();
         let (done, result) = oneshot::channel();
-        let _stopped = self.tasks.send(Box::new(move || drop(done.send(work(&volume))))).await.is_err();
-        result.await.map_err(|_dropped| io::Error::other(StoreError::Stopped))
+        let _stopped = self
+            .tasks
+            .send(Box::new(move || drop(done.send(work(&volume)))))
+            .await
+            .is_err();
+        result
+            .await
+            .map_err(|_dropped| io::Error::other(StoreError::Stopped))
     }
 
     /// Returns this member's report. It waits for neither Raft nor the disk.
     pub(super) fn status(&self) -> MemberStatus {
-        let Self { options, shared, .. } = self;
+        let Self {
+            options, shared, ..
+        } = self;
         let closed = MemberStatus {
             name: options.name.to_string(),
             has_log: true,
@@ -75,7 +83,11 @@ impl StoreInner {
             ..MemberStatus::default()
         };
         let Ok(node) = self.node() else { return closed };
-        let (links, role, last) = (&node.context.links, shared.role.borrow().clone(), *shared.durable.borrow());
+        let (links, role, last) = (
+            &node.context.links,
+            shared.role.borrow().clone(),
+            *shared.durable.borrow(),
+        );
         let (requests, request_bytes) = shared.totals();
         let applied = shared.applied.lock();
         let (index, digest) = applied.digests.back().copied().unwrap_or_default();

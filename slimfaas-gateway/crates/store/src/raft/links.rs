@@ -63,14 +63,20 @@ pub(super) struct CallHeader {
 impl CallHeader {
     pub(super) fn write(&self, writer: &mut Writer) {
         writer.byte(self.kind);
-        [self.cluster, self.from, self.to].into_iter().for_each(|number| writer.fixed(number));
+        [self.cluster, self.from, self.to]
+            .into_iter()
+            .for_each(|number| writer.fixed(number));
     }
 
     /// The header of a call, and the rest of it.
     pub(super) fn read(payload: Bytes) -> Result<(Self, Bytes), DecodeError> {
         let mut reader = Reader::new(payload.clone());
-        let header =
-            Self { kind: reader.byte()?, cluster: reader.fixed()?, from: reader.fixed()?, to: reader.fixed()? };
+        let header = Self {
+            kind: reader.byte()?,
+            cluster: reader.fixed()?,
+            from: reader.fixed()?,
+            to: reader.fixed()?,
+        };
         Ok((header, payload.slice(HEADER_BYTES..)))
     }
 }
@@ -145,15 +151,23 @@ impl PeerLinks {
         let now = clock::now();
         let mut hellos = self.hellos.lock();
         hellos.retain(|_, (at, _)| now.saturating_duration_since(*at) <= within);
-        hellos.iter().map(|(name, (_, has_log))| (name.clone(), *has_log)).collect()
+        hellos
+            .iter()
+            .map(|(name, (_, has_log))| (name.clone(), *has_log))
+            .collect()
     }
 
     /// Tells a peer this node's name and whether it has a log, and returns the peer's status.
     pub(super) async fn hello(&self, peer: &Peer, has_log: bool) -> Option<MemberStatus> {
         let body = (self.name.to_string(), has_log).to_row();
-        let answer = self.call_at(peer.address, UNSET, kind::HELLO, &body, HELLO_TIMEOUT).await.ok()?;
+        let answer = self
+            .call_at(peer.address, UNSET, kind::HELLO, &body, HELLO_TIMEOUT)
+            .await
+            .ok()?;
         // Another gateway may have the address by now.
-        MemberStatus::read(&mut Reader::new(answer)).ok().filter(|status| status.name == *peer.name)
+        MemberStatus::read(&mut Reader::new(answer))
+            .ok()
+            .filter(|status| status.name == *peer.name)
     }
 
     /// Calls a node at the current address of its name: pods return with other addresses.
@@ -165,9 +179,16 @@ impl PeerLinks {
         body: &[u8],
         timeout: Duration,
     ) -> Result<Bytes, RaftCallError> {
-        let address = self.peers.borrow().iter().find(|peer| &*peer.name == name).map(|peer| peer.address);
+        let address = self
+            .peers
+            .borrow()
+            .iter()
+            .find(|peer| &*peer.name == name)
+            .map(|peer| peer.address);
         let Some(address) = address else {
-            return Err(RaftCallError::NotServed(format!("peer {name} has no address now")));
+            return Err(RaftCallError::NotServed(format!(
+                "peer {name} has no address now"
+            )));
         };
         let answer = self.call_at(address, node, kind, body, timeout).await?;
         self.saw(node);
@@ -184,25 +205,44 @@ impl PeerLinks {
         timeout: Duration,
     ) -> Result<Bytes, RaftCallError> {
         let mut writer = Writer::with_capacity(body.len() + HEADER_BYTES);
-        CallHeader { kind, cluster: self.cluster(), from: self.node, to: node }.write(&mut writer);
+        CallHeader {
+            kind,
+            cluster: self.cluster(),
+            from: self.node,
+            to: node,
+        }
+        .write(&mut writer);
         writer.raw(body);
-        let lane = if kind == kind::SNAPSHOT { Lane::Snapshot } else { Lane::Raft };
-        let called = self.transport.call(address, lane, writer.0.into(), timeout).await;
+        let lane = if kind == kind::SNAPSHOT {
+            Lane::Snapshot
+        } else {
+            Lane::Raft
+        };
+        let called = self
+            .transport
+            .call(address, lane, writer.0.into(), timeout)
+            .await;
         let answer = called.map_err(|error| match error {
             TransportError::NotSent(_) => RaftCallError::NotServed(error.to_string()),
             TransportError::NotAnswered(_) => RaftCallError::Unknown(error.to_string()),
         })?;
-        let refused = |what: &str| Err(RaftCallError::NotServed(format!("peer at {address} {what}")));
+        let refused = |what: &str| {
+            Err(RaftCallError::NotServed(format!(
+                "peer at {address} {what}"
+            )))
+        };
         match answer.first() {
             Some(0) => Ok(answer.slice(1..)),
             Some(1) => refused("is another node than before, and not a member yet"),
             Some(2) => refused("belongs to another cluster"),
             Some(3) => refused("is not the leader"),
             Some(6) => refused("cannot use its disk"),
-            Some(5) => {
-                Err(RaftCallError::Unsupported(format!("peer at {address} has a version that rejects the call")))
-            }
-            _ => Err(RaftCallError::Failed(format!("peer at {address} failed to serve the call"))),
+            Some(5) => Err(RaftCallError::Unsupported(format!(
+                "peer at {address} has a version that rejects the call"
+            ))),
+            _ => Err(RaftCallError::Failed(format!(
+                "peer at {address} failed to serve the call"
+            ))),
         }
     }
 }

@@ -1,15 +1,15 @@
 //! The log for openraft.
 //!
-//! **The leader writes in parallel with its followers.** openraft sends an entry only after the leader's disk has
-//! synced it, so that every commit waits for two disks in sequence. Here, entries that this node appends as the leader
-//! are reported as written at once. This is safe because no effect of counting the leader leaves this node before its
-//! disk has synced:
+//! **The leader writes in parallel with its followers.** openraft sends an entry only after the
+//! leader's disk has synced it, so that every commit waits for two disks in sequence. Here, entries
+//! that this node appends as the leader are reported as written at once. This is safe because no
+//! effect of counting the leader leaves this node before its disk has synced:
 //! - entries are applied, and so answered, only once they are durable here (`writer.rs`);
 //! - the commit index sent to followers never exceeds what is durable here (`network.rs`);
-//! - votes go through the same writer in order, so a former leader's log is durable before it votes or follows in
-//!   another term;
-//! - a restarted node never resumes the leadership of its term (`read_vote`), so that no index of a term is written
-//!   twice with different content.
+//! - votes go through the same writer in order, so a former leader's log is durable before it votes
+//!   or follows in another term;
+//! - a restarted node never resumes the leadership of its term (`read_vote`), so that no index of a
+//!   term is written twice with different content.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -17,7 +17,9 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::{
+    AnyError, EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, StorageIOError,
+};
 use parking_lot::Mutex;
 
 use super::log_database::LogDatabase;
@@ -45,33 +47,65 @@ struct LogCache {
 }
 
 impl RaftLog {
-    pub(super) fn new(database: Arc<LogDatabase>, disk: Arc<WriterHandle>, shared: Arc<StoreShared>, me: u64) -> Self {
+    pub(super) fn new(
+        database: Arc<LogDatabase>,
+        disk: Arc<WriterHandle>,
+        shared: Arc<StoreShared>,
+        me: u64,
+    ) -> Self {
         let (purged, last) = (*shared.purged.borrow(), *shared.durable.borrow());
-        let memory = LogCache { purged, last, entries: BTreeMap::new(), bytes: 0 };
-        Self { me, database, disk, shared, memory: Arc::new(Mutex::new(memory)) }
+        let memory = LogCache {
+            purged,
+            last,
+            entries: BTreeMap::new(),
+            bytes: 0,
+        };
+        Self {
+            me,
+            database,
+            disk,
+            shared,
+            memory: Arc::new(Mutex::new(memory)),
+        }
     }
 
-    /// Reads consecutive entries up to about `bytes_max`, from the first that openraft has not purged. If the writer
-    /// has purged that one, only cached entries are returned.
-    async fn read(&self, from: u64, below: u64, bytes_max: usize) -> Result<Vec<LogEntry>, StorageError> {
+    /// Reads consecutive entries up to about `bytes_max`, from the first that openraft has not
+    /// purged. If the writer has purged that one, only cached entries are returned.
+    async fn read(
+        &self,
+        from: u64,
+        below: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<LogEntry>, StorageError> {
         // Memory first: entries are evicted only after they were written.
         let (cached, stored) = {
             let memory = self.memory.lock();
-            let (from, below) = (from.max(memory.purged.next_index()), below.min(memory.last.next_index()));
+            let (from, below) = (
+                from.max(memory.purged.next_index()),
+                below.min(memory.last.next_index()),
+            );
             if from >= below {
                 return Ok(Vec::new());
             }
-            let cached: Vec<LogEntry> = memory.entries.range(from..below).map(|(_, entry)| entry.clone()).collect();
+            let cached: Vec<LogEntry> = memory
+                .entries
+                .range(from..below)
+                .map(|(_, entry)| entry.clone())
+                .collect();
             let end = cached.first().map_or(below, |entry| entry.log_id.index);
             (cached, from..end)
         };
         let mut entries = Vec::new();
         if !stored.is_empty() {
             let (database, range) = (Arc::clone(&self.database), stored.clone());
-            entries = self.shared.blocking(move || database.entries(range, bytes_max)).await.map_err(|error| {
-                self.shared.read_failed(&error);
-                StorageIOError::read_logs(AnyError::new(&error))
-            })?;
+            entries = self
+                .shared
+                .blocking(move || database.entries(range, bytes_max))
+                .await
+                .map_err(|error| {
+                    self.shared.read_failed(&error);
+                    StorageIOError::read_logs(AnyError::new(&error))
+                })?;
             if !entries.is_empty() && (entries.len() as u64) < stored.end - stored.start {
                 return Ok(entries);
             }
@@ -98,7 +132,13 @@ impl LogCache {
     /// Drops the oldest durable entries until the rest fits.
     fn evict(&mut self, durable: Option<u64>, bytes_max: usize) {
         while self.bytes > bytes_max {
-            let Some(first) = self.entries.first_entry().filter(|first| Some(*first.key()) <= durable) else { return };
+            let Some(first) = self
+                .entries
+                .first_entry()
+                .filter(|first| Some(*first.key()) <= durable)
+            else {
+                return;
+            };
             self.bytes -= wire::entry_size(&first.remove());
         }
     }
@@ -136,12 +176,18 @@ impl RaftLogReader<Types> for RaftLog {
         self.read(from, below, usize::MAX).await
     }
 
-    /// Reads entries for a follower, which assumes that the first one is at `start`. If that was purged meanwhile,
-    /// nothing is returned, and openraft sends a heartbeat. openraft does not check where the entries begin
-    /// (databendlabs/openraft#1795).
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
+    /// Reads entries for a follower, which assumes that the first one is at `start`. If that was
+    /// purged meanwhile, nothing is returned, and openraft sends a heartbeat. openraft does not
+    /// check where the entries begin (databendlabs/openraft#1795).
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<LogEntry>, StorageError> {
         let entries = self.read(start, end, 2 * self.shared.budget.entry).await?;
-        let is_whole = entries.first().is_some_and(|first| first.log_id.index == start);
+        let is_whole = entries
+            .first()
+            .is_some_and(|first| first.log_id.index == start);
         Ok(if is_whole { entries } else { Vec::new() })
     }
 }
@@ -151,7 +197,10 @@ impl RaftLogStorage<Types> for RaftLog {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
         let memory = self.memory.lock();
-        Ok(LogState { last_purged_log_id: memory.purged, last_log_id: memory.last })
+        Ok(LogState {
+            last_purged_log_id: memory.purged,
+            last_log_id: memory.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -159,23 +208,33 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.disk.ask(|done| Job::Log(LogChange::SaveVote(*vote, done))).await;
+        let saved = self
+            .disk
+            .ask(|done| Job::Log(LogChange::SaveVote(*vote, done)))
+            .await;
         saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
         *self.shared.vote.lock() = Some(*vote);
         Ok(())
     }
 
-    /// A leadership ends with its process. Entries that it reported as written may be lost, and their indices must not
-    /// get other content in the same term.
+    /// A leadership ends with its process. Entries that it reported as written may be lost, and
+    /// their indices must not get other content in the same term.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let vote = *self.shared.vote.lock();
         Ok(vote.map(|vote| match vote.leader_id.node_id == self.me {
-            true => Vote { committed: false, ..vote },
+            true => Vote {
+                committed: false,
+                ..vote
+            },
             false => vote,
         }))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<Types>,
+    ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -187,14 +246,25 @@ impl RaftLogStorage<Types> for RaftLog {
             let mut is_own = true;
             for entry in entries {
                 stored.push(entry.clone());
-                is_own &= leads(self.me, vote, &entry) && !matches!(entry.payload, EntryPayload::Membership(_));
+                is_own &= leads(self.me, vote, &entry)
+                    && !matches!(entry.payload, EntryPayload::Membership(_));
                 memory.push(entry);
             }
-            memory.evict(self.shared.durable.borrow().map(|durable| durable.index), self.shared.budget.log_cache);
+            memory.evict(
+                self.shared.durable.borrow().map(|durable| durable.index),
+                self.shared.budget.log_cache,
+            );
             is_own
         };
-        let (now, later) = if is_own { (Some(callback), None) } else { (None, Some(callback)) };
-        let submitted = self.disk.submit(Job::Log(LogChange::Append { entries: stored, flushed: later }));
+        let (now, later) = if is_own {
+            (Some(callback), None)
+        } else {
+            (None, Some(callback))
+        };
+        let submitted = self.disk.submit(Job::Log(LogChange::Append {
+            entries: stored,
+            flushed: later,
+        }));
         submitted.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
         if let Some(callback) = now {
             callback.log_io_completed(Ok(()));
@@ -203,7 +273,9 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let before = self.read(log_id.index.saturating_sub(1), log_id.index, usize::MAX).await?;
+        let before = self
+            .read(log_id.index.saturating_sub(1), log_id.index, usize::MAX)
+            .await?;
         let previous = before.last().map(|entry| entry.log_id);
         let last = {
             let mut memory = self.memory.lock();
@@ -211,7 +283,10 @@ impl RaftLogStorage<Types> for RaftLog {
             memory.last = previous.or(memory.purged.max(*self.shared.purged.borrow()));
             memory.last
         };
-        let done = self.disk.ask(|done| Job::Log(LogChange::Truncate(last, done))).await;
+        let done = self
+            .disk
+            .ask(|done| Job::Log(LogChange::Truncate(last, done)))
+            .await;
         done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }
 
@@ -225,8 +300,8 @@ impl RaftLogStorage<Types> for RaftLog {
         if Some(log_id) <= *self.shared.purged.borrow() {
             return Ok(());
         }
-        // openraft purges as soon as it has requested the installation of a snapshot. Entries that it appended before
-        // that is durable would leave a gap in the log after a crash.
+        // openraft purges as soon as it has requested the installation of a snapshot. Entries that
+        // it appended before that is durable would leave a gap in the log after a crash.
         let done = self.disk.change(StateChange::AwaitInstall(log_id)).await;
         done.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)).into())
     }

@@ -1,5 +1,6 @@
-//! `log.redb`: the Raft log, this node's vote and its identity. One transaction with one sync stores all that is
-//! pending. The state has a file of its own, so that its pages are not written with each entry.
+//! `log.redb`: the Raft log, this node's vote and its identity. One transaction with one sync
+//! stores all that is pending. The state has a file of its own, so that its pages are not written
+//! with each entry.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +19,8 @@ use super::wire;
 use crate::state::tables::{Result, TableError};
 use crate::status::UNSET;
 
-/// Maps an index to the entry, followed by the last entry that was known to be committed when it was written.
+/// Maps an index to the entry, followed by the last entry that was known to be committed when it
+/// was written.
 const ENTRIES: TableName<'static> = TableName::new("entries");
 
 const VOTE: &str = "vote";
@@ -37,11 +39,16 @@ record! {
 }
 
 impl NodeIdentity {
-    /// Generates a node id. The upper half identifies the name, for operators. The random lower half makes each disk
-    /// another node: a pod that lost its disk must not vote as the node that it was.
+    /// Generates a node id. The upper half identifies the name, for operators. The random lower
+    /// half makes each disk another node: a pod that lost its disk must not vote as the node that
+    /// it was.
     pub(super) fn new(name: &str) -> Self {
         let node = u64::from(crc32fast::hash(name.as_bytes())) << 32 | Entropy.next_u64() >> 32;
-        Self { node, cluster: UNSET, replaces: Vec::new() }
+        Self {
+            node,
+            cluster: UNSET,
+            replaces: Vec::new(),
+        }
     }
 }
 
@@ -62,7 +69,8 @@ struct LogFront {
     pins: BTreeMap<u64, u32>,
 }
 
-/// Keeps the entries that the state needed at its creation. Unlike a transaction, it does not keep pages.
+/// Keeps the entries that the state needed at its creation. Unlike a transaction, it does not keep
+/// pages.
 pub(super) struct LogPin {
     pub(super) log: Arc<LogDatabase>,
     first: u64,
@@ -86,26 +94,44 @@ pub(super) struct LogTransaction<'a> {
 
 impl LogDatabase {
     pub(super) fn new(database: Database) -> Self {
-        Self { database, front: Mutex::default() }
+        Self {
+            database,
+            front: Mutex::default(),
+        }
     }
 
-    /// Checks that the entries follow `purged` without a gap, and passes the index and size of each part to `count`.
-    pub(super) fn load(&self, purged: Option<LogId>, mut count: impl FnMut(u64, usize)) -> Result<SavedLog> {
+    /// Checks that the entries follow `purged` without a gap, and passes the index and size of each
+    /// part to `count`.
+    pub(super) fn load(
+        &self,
+        purged: Option<LogId>,
+        mut count: impl FnMut(u64, usize),
+    ) -> Result<SavedLog> {
         let transaction = self.database.read()?;
         let table = transaction.open_table(ENTRIES)?;
         let first = purged.map_or(0, |purged| purged.index + 1);
         let mut next = first;
         for row in table.range::<&[u8]>(&first.to_be_bytes()[..]..)? {
             let (key, part) = row?;
-            let index = key.value().first_chunk().map_or(u64::MAX, |index| u64::from_be_bytes(*index));
+            let index = key
+                .value()
+                .first_chunk()
+                .map_or(u64::MAX, |index| u64::from_be_bytes(*index));
             if index > next {
-                return Err(TableError::CorruptLog { index: next, problem: "is missing" });
+                return Err(TableError::CorruptLog {
+                    index: next,
+                    problem: "is missing",
+                });
             }
             next = index + 1;
             count(index, part.value().len());
         }
         self.release(first);
-        let last = if next > first { read_entry(&table, next - 1)? } else { None };
+        let last = if next > first {
+            read_entry(&table, next - 1)?
+        } else {
+            None
+        };
         Ok(SavedLog {
             identity: self.identity()?,
             vote: database::property(&transaction, VOTE, wire::read_vote)?,
@@ -124,12 +150,15 @@ impl LogDatabase {
         Ok(database::property(&self.database.read()?, VOTE, wire::read_vote)?.is_none())
     }
 
-    /// Reads consecutive entries from the start of the range, until one is missing or they exceed `bytes_max`.
+    /// Reads consecutive entries from the start of the range, until one is missing or they exceed
+    /// `bytes_max`.
     pub(super) fn entries(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>> {
         let table = self.database.read()?.open_table(ENTRIES)?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for index in range {
-            let Some((entry, _)) = read_entry(&table, index)? else { break };
+            let Some((entry, _)) = read_entry(&table, index)? else {
+                break;
+            };
             bytes += wire::entry_size(&entry);
             entries.push(entry);
             if bytes >= bytes_max {
@@ -141,28 +170,45 @@ impl LogDatabase {
 
     /// Returns the commands of an entry, or `None` if it is not in the log or has none.
     pub(super) fn content(&self, index: u64) -> Result<Option<Bytes>> {
-        Ok(self.entries(index..index.saturating_add(1), 0)?.pop().and_then(|entry| match entry.payload {
-            EntryPayload::Normal(content) => Some(content.0),
-            EntryPayload::Blank | EntryPayload::Membership(_) => None,
-        }))
+        Ok(self
+            .entries(index..index.saturating_add(1), 0)?
+            .pop()
+            .and_then(|entry| match entry.payload {
+                EntryPayload::Normal(content) => Some(content.0),
+                EntryPayload::Blank | EntryPayload::Membership(_) => None,
+            }))
     }
 
     /// Returns the index and the commands of all later entries, from one read transaction.
-    pub(super) fn contents_after(&self, last: Option<LogId>) -> Result<impl Iterator<Item = Result<(u64, Bytes)>>> {
+    pub(super) fn contents_after(
+        &self,
+        last: Option<LogId>,
+    ) -> Result<impl Iterator<Item = Result<(u64, Bytes)>>> {
         let table = self.database.read()?.open_table(ENTRIES)?;
-        let entries = (last.next_index()..).map_while(move |index| read_entry(&table, index).transpose());
+        let entries =
+            (last.next_index()..).map_while(move |index| read_entry(&table, index).transpose());
         Ok(entries.filter_map(|read| match read {
-            Ok((LogEntry { log_id, payload: EntryPayload::Normal(content) }, _)) => Some(Ok((log_id.index, content.0))),
+            Ok((
+                LogEntry {
+                    log_id,
+                    payload: EntryPayload::Normal(content),
+                },
+                _,
+            )) => Some(Ok((log_id.index, content.0))),
             Ok(_) => None,
             Err(error) => Some(Err(error)),
         }))
     }
 
     pub(super) fn begin(&self) -> Result<LogTransaction<'_>> {
-        Ok(LogTransaction { log: self, transaction: self.database.write()? })
+        Ok(LogTransaction {
+            log: self,
+            transaction: self.database.write()?,
+        })
     }
 
-    /// Lets a later transaction delete the entries below an index, which the durable state must not need.
+    /// Lets a later transaction delete the entries below an index, which the durable state must not
+    /// need.
     pub(super) fn release(&self, below: u64) {
         self.front.lock().released = below;
     }
@@ -171,21 +217,31 @@ impl LogDatabase {
         let mut front = self.front.lock();
         let first = front.released;
         *front.pins.entry(first).or_default() += 1;
-        LogPin { log: Arc::clone(self), first }
+        LogPin {
+            log: Arc::clone(self),
+            first,
+        }
     }
 }
 
 fn read_entry(table: &impl ReadTable, index: u64) -> Result<Option<(LogEntry, Option<LogId>)>> {
     let key = index.to_be_bytes();
-    let Some(stored) = database::read_parts(table, &key)? else { return Ok(None) };
-    let value = database::verified(&key, stored).ok_or(TableError::CorruptLog { index, problem: CHECKSUM_MISMATCH })?;
+    let Some(stored) = database::read_parts(table, &key)? else {
+        return Ok(None);
+    };
+    let value = database::verified(&key, stored).ok_or(TableError::CorruptLog {
+        index,
+        problem: CHECKSUM_MISMATCH,
+    })?;
     let mut reader = Reader::new(value);
-    let read = wire::read_entry(&mut reader).and_then(|entry| Ok((entry, reader.option(wire::read_log_id)?)));
+    let read = wire::read_entry(&mut reader)
+        .and_then(|entry| Ok((entry, reader.option(wire::read_log_id)?)));
     read.map(Some).map_err(TableError::undecodable_entry(index))
 }
 
 impl LogTransaction<'_> {
-    /// Appends entries behind the last one. `committed` is stored with them, which costs no further page.
+    /// Appends entries behind the last one. `committed` is stored with them, which costs no further
+    /// page.
     pub(super) fn append(&self, entries: &[LogEntry], committed: Option<LogId>) -> Result<()> {
         let mut table = self.transaction.open_table(ENTRIES)?;
         entries.iter().try_for_each(|entry| {
@@ -199,11 +255,18 @@ impl LogTransaction<'_> {
 
     pub(super) fn delete(&self, range: Range<u64>) -> Result<()> {
         let (start, end) = (range.start.to_be_bytes(), range.end.to_be_bytes());
-        Ok(self.transaction.open_table(ENTRIES)?.retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?)
+        Ok(self
+            .transaction
+            .open_table(ENTRIES)?
+            .retain_in::<&[u8], _>(&start[..]..&end[..], |_, _| false)?)
     }
 
     pub(super) fn save_vote(&self, vote: &Vote) -> Result<()> {
-        database::put_property(&self.transaction, VOTE, &wire::encoded(24, |writer| wire::write_vote(writer, vote)))
+        database::put_property(
+            &self.transaction,
+            VOTE,
+            &wire::encoded(24, |writer| wire::write_vote(writer, vote)),
+        )
     }
 
     pub(super) fn save_identity(&self, identity: &NodeIdentity) -> Result<()> {
@@ -227,7 +290,10 @@ impl LogTransaction<'_> {
 impl Drop for LogPin {
     fn drop(&mut self) {
         let mut front = self.log.front.lock();
-        front.pins.entry(self.first).and_modify(|readers| *readers -= 1);
+        front
+            .pins
+            .entry(self.first)
+            .and_modify(|readers| *readers -= 1);
         front.pins.retain(|_, readers| *readers > 0);
     }
 }

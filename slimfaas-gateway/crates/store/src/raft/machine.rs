@@ -1,4 +1,5 @@
-//! The state machine for openraft. Building a snapshot is free: the state is copied only when a peer needs it.
+//! The state machine for openraft. Building a snapshot is free: the state is copied only when a
+//! peer needs it.
 
 use std::sync::Arc;
 
@@ -7,7 +8,9 @@ use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOE
 
 use super::shared::StoreShared;
 use super::snapshot::{self, SnapshotImage, SnapshotSource};
-use super::types::{EntryReplies, LogEntry, LogId, SnapshotMeta, StorageError, StoredMembership, Types};
+use super::types::{
+    EntryReplies, LogEntry, LogId, SnapshotMeta, StorageError, StoredMembership, Types,
+};
 use super::writer::{Job, StateChange, WriterHandle};
 use crate::state::snapshot::rows_of;
 
@@ -30,15 +33,26 @@ impl StateMachine {
         let shown = self.disk.make_readable(&self.shared).await;
         shown.map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
         let snapshot = Box::new(SnapshotImage::Stored(self.source.clone()));
-        Ok(Snapshot { meta: snapshot::meta(last, membership), snapshot })
+        Ok(Snapshot {
+            meta: snapshot::meta(last, membership),
+            snapshot,
+        })
     }
 
     /// Receives the state of another store in this process, as openraft's storage tests do.
-    async fn copy(&self, source: &SnapshotSource) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn copy(
+        &self,
+        source: &SnapshotSource,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let (mut spooled, mut fresh) = (source.spool()?, true);
         while !spooled.is_done() {
             let rows = rows_of(spooled.next_chunk()?)?;
-            self.disk.change(StateChange::Receive { rows, fresh: std::mem::take(&mut fresh) }).await?;
+            self.disk
+                .change(StateChange::Receive {
+                    rows,
+                    fresh: std::mem::take(&mut fresh),
+                })
+                .await?;
         }
         Ok(())
     }
@@ -85,15 +99,16 @@ impl RaftStateMachine<Types> for StateMachine {
         let _received = match *snapshot {
             SnapshotImage::Received(received) => Some(received),
             SnapshotImage::Stored(source) => {
-                self.copy(&source)
-                    .await
-                    .map_err(|error| StorageIOError::write_snapshot(None, AnyError::error(error)))?;
+                self.copy(&source).await.map_err(|error| {
+                    StorageIOError::write_snapshot(None, AnyError::error(error))
+                })?;
                 None
             }
         };
         let meta = Box::new(meta.clone());
         let installed = self.disk.change(StateChange::Install(meta)).await;
-        installed.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)).into())
+        installed
+            .map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)).into())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {

@@ -1,11 +1,12 @@
-//! Raft membership. The leader reconciles it with the desired nodes ([`DesiredNodes`]): new nodes are learners until
-//! they have the log, then voters; those that a scale-down removed, or that returned with another disk, are removed.
+//! Raft membership. The leader reconciles it with the desired nodes ([`DesiredNodes`]): new nodes
+//! are learners until they have the log, then voters; those that a scale-down removed, or that
+//! returned with another disk, are removed.
 //!
-//! A node that stops or is silent, for however long, remains a voter (for an even number of voters see
-//! `StoreNode::leave`). Otherwise an orderly stop of all nodes would shrink the voters to the last one, and the loss of
-//! its disk would lose everything. Only a scale-down shrinks the voters, as soon as it is known, while the removed
-//! nodes still run and help to commit the change; and only if the remaining ones are a working majority with the whole
-//! log by themselves.
+//! A node that stops or is silent, for however long, remains a voter (for an even number of voters
+//! see `StoreNode::leave`). Otherwise an orderly stop of all nodes would shrink the voters to the
+//! last one, and the loss of its disk would lose everything. Only a scale-down shrinks the voters,
+//! as soon as it is known, while the removed nodes still run and help to commit the change; and
+//! only if the remaining ones are a working majority with the whole log by themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,11 +62,12 @@ impl Departures {
 struct MembershipView {
     /// The leader.
     me: u64,
-    /// The leader's name, if the membership has another: its files were moved, or restored while it was stopped.
+    /// The leader's name, if the membership has another: its files were moved, or restored while it
+    /// was stopped.
     new_name: Option<String>,
     voters: BTreeSet<u64>,
-    /// The future voters of a change that a former leader did not complete. Until it is completed, two majorities are
-    /// needed.
+    /// The future voters of a change that a former leader did not complete. Until it is completed,
+    /// two majorities are needed.
     begun: Option<BTreeSet<u64>>,
     /// All members by name, voters or not.
     members: BTreeMap<u64, String>,
@@ -91,7 +93,9 @@ impl MembershipView {
 
     /// Returns whether these voters could commit by themselves at once.
     fn is_working_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        let is_up = |node: &&u64| self.is_present(**node) && (**node == self.me || self.caught_up.contains(node));
+        let is_up = |node: &&u64| {
+            self.is_present(**node) && (**node == self.me || self.caught_up.contains(node))
+        };
         voters.iter().filter(is_up).count() * 2 > voters.len()
     }
 }
@@ -117,13 +121,24 @@ fn plan(now: &MembershipView) -> Option<MembershipChange> {
     if let Some(voters) = &now.begun {
         return Some(MembershipChange::Vote(voters.clone()));
     }
-    let remaining: BTreeSet<u64> = now.voters.iter().copied().filter(|node| !now.leaves(*node)).collect();
+    let remaining: BTreeSet<u64> = now
+        .voters
+        .iter()
+        .copied()
+        .filter(|node| !now.leaves(*node))
+        .collect();
     if remaining != now.voters && now.is_working_majority(&remaining) {
         return Some(MembershipChange::Vote(remaining));
     }
-    let newcomer = now.present.iter().find(|(_, node)| !now.members.contains_key(node) && !now.leaving.contains(node));
+    let newcomer = now
+        .present
+        .iter()
+        .find(|(_, node)| !now.members.contains_key(node) && !now.leaving.contains(node));
     if let Some((name, node)) = newcomer {
-        return Some(MembershipChange::AddLearner { node: *node, name: name.clone() });
+        return Some(MembershipChange::AddLearner {
+            node: *node,
+            name: name.clone(),
+        });
     }
     // Another node has the name now: the former disk is lost.
     let is_replaced = |node: &u64| {
@@ -132,19 +147,33 @@ fn plan(now: &MembershipView) -> Option<MembershipChange> {
     };
     let may_vote = |node: &u64| now.caught_up.contains(node) && !now.leaves(*node);
     let ready: BTreeSet<u64> = now.present.values().copied().filter(may_vote).collect();
-    let mut wanted: BTreeSet<u64> = now.voters.iter().copied().filter(|node| !is_replaced(node)).collect();
+    let mut wanted: BTreeSet<u64> = now
+        .voters
+        .iter()
+        .copied()
+        .filter(|node| !is_replaced(node))
+        .collect();
     let lost = now.voters.len() - wanted.len();
     wanted.extend(&ready);
-    // Two voters are worse than one, as the failure of either stops both. An even number is skipped if more nodes are
-    // listed.
+    // Two voters are worse than one, as the failure of either stops both. An even number is skipped
+    // if more nodes are listed.
     let is_odd_later = wanted.len().is_multiple_of(2) && now.listed.len() + 1 > wanted.len();
-    if wanted != now.voters && (lost > 0 || !is_odd_later) && (lost == 0 || wanted.len() >= now.voters.len()) {
+    if wanted != now.voters
+        && (lost > 0 || !is_odd_later)
+        && (lost == 0 || wanted.len() >= now.voters.len())
+    {
         return Some(MembershipChange::Vote(wanted));
     }
     // A surplus node remains a learner while it runs, as it still delivers.
-    let is_gone = |node: u64| now.leaving.contains(&node) || now.surplus.contains(&node) && !now.is_present(node);
-    let is_useless = |node: &&u64| !now.voters.contains(node) && (is_replaced(node) || is_gone(**node));
-    now.members.keys().find(is_useless).map(|node| MembershipChange::Forget(*node))
+    let is_gone = |node: u64| {
+        now.leaving.contains(&node) || now.surplus.contains(&node) && !now.is_present(node)
+    };
+    let is_useless =
+        |node: &&u64| !now.voters.contains(node) && (is_replaced(node) || is_gone(**node));
+    now.members
+        .keys()
+        .find(is_useless)
+        .map(|node| MembershipChange::Forget(*node))
 }
 
 pub(super) async fn run(context: StoreContext, departures: Departures) {
@@ -175,11 +204,14 @@ pub(super) async fn run(context: StoreContext, departures: Departures) {
             view.listed = view.present.keys().cloned().collect();
         }
         let change = plan(&view);
-        // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can sleep.
-        raft.runtime_config().tick(change.is_some() || view.members.keys().ne([&view.me]));
+        // Ticks only send heartbeats. A leader without peers needs none, and an idle laptop can
+        // sleep.
+        raft.runtime_config()
+            .tick(change.is_some() || view.members.keys().ne([&view.me]));
         if let Some(change) = change {
             tracing::info!(?change, "changing the store's membership");
-            if let Ok(Err(error)) = tokio::time::timeout(CHANGE_TIMEOUT, apply(raft, change)).await {
+            if let Ok(Err(error)) = tokio::time::timeout(CHANGE_TIMEOUT, apply(raft, change)).await
+            {
                 tracing::warn!(error, "failed to change the store's membership; will retry");
             }
         }
@@ -195,14 +227,24 @@ async fn observe(
     leaving: BTreeSet<u64>,
 ) -> MembershipView {
     let membership = metrics.membership_config.membership();
-    let members: BTreeMap<u64, String> = membership.nodes().map(|(id, member)| (*id, member.name.clone())).collect();
+    let members: BTreeMap<u64, String> = membership
+        .nodes()
+        .map(|(id, member)| (*id, member.name.clone()))
+        .collect();
     let others = || listed.iter().filter(|peer| peer.name != links.name);
     let mut present = BTreeMap::new();
     for peer in others() {
-        let status = links.hello(peer, true).await.filter(|status| may_join(links, status));
+        let status = links
+            .hello(peer, true)
+            .await
+            .filter(|status| may_join(links, status));
         present.extend(status.map(|status| (status.name, status.node)));
     }
-    let surplus = members.iter().filter(|(_, name)| desired.exclude(name)).map(|(node, _)| *node).collect();
+    let surplus = members
+        .iter()
+        .filter(|(_, name)| desired.exclude(name))
+        .map(|(node, _)| *node)
+        .collect();
     let begun = match membership.get_joint_config().as_slice() {
         [_, .., last] => Some(last.clone()),
         _ => None,
@@ -210,11 +252,16 @@ async fn observe(
     let last = metrics.last_log_index.unwrap_or(0);
     let replication = metrics.replication.iter().flatten();
     let caught_up = replication
-        .filter(|(_, matching)| matching.is_some_and(|matching| matching.index + LEARNER_LAG_MAX >= last))
+        .filter(|(_, matching)| {
+            matching.is_some_and(|matching| matching.index + LEARNER_LAG_MAX >= last)
+        })
         .map(|(node, _)| *node);
     MembershipView {
         me: links.node,
-        new_name: members.get(&links.node).filter(|name| ***name != *links.name).map(|_| links.name.to_string()),
+        new_name: members
+            .get(&links.node)
+            .filter(|name| ***name != *links.name)
+            .map(|_| links.name.to_string()),
         voters: membership.voter_ids().collect(),
         begun,
         caught_up: caught_up.collect(),
@@ -233,13 +280,23 @@ fn may_join(links: &PeerLinks, peer: &MemberStatus) -> bool {
 
 async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), String> {
     let applied = match change {
-        MembershipChange::AddLearner { node, name } => raft.add_learner(node, RaftMember { name }, false).await,
-        MembershipChange::Vote(voters) => raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await,
+        MembershipChange::AddLearner { node, name } => {
+            raft.add_learner(node, RaftMember { name }, false).await
+        }
+        MembershipChange::Vote(voters) => {
+            raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
+                .await
+        }
         MembershipChange::Rename(node, name) => {
-            raft.change_membership(ChangeMembers::SetNodes([(node, RaftMember { name })].into()), false).await
+            raft.change_membership(
+                ChangeMembers::SetNodes([(node, RaftMember { name })].into()),
+                false,
+            )
+            .await
         }
         MembershipChange::Forget(node) => {
-            raft.change_membership(ChangeMembers::RemoveNodes([node].into()), false).await
+            raft.change_membership(ChangeMembers::RemoveNodes([node].into()), false)
+                .await
         }
     };
     applied.map(drop).map_err(|error| error.to_string())
@@ -249,16 +306,27 @@ async fn apply(raft: &Raft<Types>, change: MembershipChange) -> Result<(), Strin
 mod tests {
     use super::*;
 
-    /// Node 1 is `a`, and leads. Upper-case letters are voters, lower-case ones learners that have the log.
+    /// Node 1 is `a`, and leads. Upper-case letters are voters, lower-case ones learners that have
+    /// the log.
     fn view(members: &str, present: &[(&str, u64)]) -> MembershipView {
         let number = |char: char| u64::from(char.to_ascii_lowercase() as u8 - b'a' + 1);
         let name = |char: char| char.to_ascii_lowercase().to_string();
         MembershipView {
             me: 1,
-            voters: members.chars().filter(char::is_ascii_uppercase).map(number).collect(),
-            members: members.chars().map(|char| (number(char), name(char))).collect(),
+            voters: members
+                .chars()
+                .filter(char::is_ascii_uppercase)
+                .map(number)
+                .collect(),
+            members: members
+                .chars()
+                .map(|char| (number(char), name(char)))
+                .collect(),
             caught_up: members.chars().map(number).collect(),
-            present: present.iter().map(|(name, node)| ((*name).to_owned(), *node)).collect(),
+            present: present
+                .iter()
+                .map(|(name, node)| ((*name).to_owned(), *node))
+                .collect(),
             listed: present.iter().map(|(name, _)| (*name).to_owned()).collect(),
             ..MembershipView::default()
         }
@@ -277,15 +345,30 @@ mod tests {
     fn grows_from_one_to_three_voters_in_one_step() {
         let peers = [("b", 2), ("c", 3)];
         check(&view("A", &[]), None);
-        check(&view("A", &peers), Some(MembershipChange::AddLearner { node: 2, name: "b".to_owned() }));
-        check(&view("Ab", &peers), Some(MembershipChange::AddLearner { node: 3, name: "c".to_owned() }));
+        check(
+            &view("A", &peers),
+            Some(MembershipChange::AddLearner {
+                node: 2,
+                name: "b".to_owned(),
+            }),
+        );
+        check(
+            &view("Ab", &peers),
+            Some(MembershipChange::AddLearner {
+                node: 3,
+                name: "c".to_owned(),
+            }),
+        );
         check(&view("Abc", &peers), vote(&[1, 2, 3]));
         check(&view("ABC", &peers), None);
     }
 
     #[test]
     fn a_sole_voter_corrects_its_name_before_peers_join() {
-        let moved = MembershipView { new_name: Some("z".to_owned()), ..view("A", &[("a", 2)]) };
+        let moved = MembershipView {
+            new_name: Some("z".to_owned()),
+            ..view("A", &[("a", 2)])
+        };
         check(&moved, Some(MembershipChange::Rename(1, "z".to_owned())));
     }
 
@@ -305,7 +388,13 @@ mod tests {
     fn replaces_a_node_that_lost_its_disk() {
         let peers = [("b", 9), ("c", 3)];
         let mut now = view("ABC", &peers);
-        check(&now, Some(MembershipChange::AddLearner { node: 9, name: "b".to_owned() }));
+        check(
+            &now,
+            Some(MembershipChange::AddLearner {
+                node: 9,
+                name: "b".to_owned(),
+            }),
+        );
         now.members.insert(9, "b".to_owned());
         check(&now, None);
         now.caught_up.insert(9);
@@ -362,7 +451,13 @@ mod tests {
         // The only remaining one has lost its disk, and has to catch up first.
         let mut now = view("ABC", &[("b", 2), ("c", 9)]);
         now.surplus = [1, 2].into();
-        check(&now, Some(MembershipChange::AddLearner { node: 9, name: "c".to_owned() }));
+        check(
+            &now,
+            Some(MembershipChange::AddLearner {
+                node: 9,
+                name: "c".to_owned(),
+            }),
+        );
         now.members.insert(9, "c".to_owned());
         check(&now, None);
         now.caught_up.insert(9);
@@ -386,6 +481,12 @@ mod tests {
         now.leaving = [3].into();
         check(&now, None);
         now.leaving = BTreeSet::new();
-        check(&now, Some(MembershipChange::AddLearner { node: 3, name: "c".to_owned() }));
+        check(
+            &now,
+            Some(MembershipChange::AddLearner {
+                node: 3,
+                name: "c".to_owned(),
+            }),
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Watches the disk and the peers, whether or not the files are open, and acts on the conclusions of `status`.
+//! Watches the disk and the peers, whether or not the files are open, and acts on the conclusions
+//! of `status`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +30,15 @@ const OPENING_MAX: Duration = Duration::from_secs(30);
 /// Time without a leader after which that is a problem; several elections.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(5);
 
-/// A replaced store is deleted after it was empty for this long, so that its other members have the last commit too.
+/// A replaced store is deleted after it was empty for this long, so that its other members have the
+/// last commit too.
 const EMPTY_FOR: Duration = Duration::from_secs(2);
 
 /// Free bytes that compaction needs for its own commits.
 const RECLAIM_FREE_BYTES: u64 = 256 << 10;
 
-/// Poll interval of a node without peers, and of a volume with ample space, so that an idle laptop can sleep.
+/// Poll interval of a node without peers, and of a volume with ample space, so that an idle laptop
+/// can sleep.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Measuring the volume takes at most one part in this many of the time.
@@ -43,7 +46,13 @@ const MEASURE_PAUSE_FACTOR: u32 = 50;
 
 /// Runs until it is dropped.
 pub(super) async fn run(inner: &StoreInner) {
-    tokio::join!(poll_peers(inner), report_problems(inner), watch_volume(inner), agree(inner), join_successor(inner));
+    tokio::join!(
+        poll_peers(inner),
+        report_problems(inner),
+        watch_volume(inner),
+        agree(inner),
+        join_successor(inner)
+    );
 }
 
 async fn poll_peers(inner: &StoreInner) {
@@ -53,8 +62,15 @@ async fn poll_peers(inner: &StoreInner) {
         let (listed, has_log) = (peers.borrow_and_update().clone(), inner.status().has_log);
         let others = listed.iter().filter(|peer| peer.name != links.name);
         let reports = join_all(others.map(|peer| links.hello(peer, has_log))).await;
-        let interval = if reports.is_empty() { IDLE_INTERVAL } else { POLL_INTERVAL };
-        inner.shared.reports.send_replace(Some(reports.into_iter().flatten().collect()));
+        let interval = if reports.is_empty() {
+            IDLE_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        inner
+            .shared
+            .reports
+            .send_replace(Some(reports.into_iter().flatten().collect()));
         tokio::select! {
             biased;
             () = changed_or_pending(&mut peers) => {}
@@ -66,8 +82,13 @@ async fn poll_peers(inner: &StoreInner) {
 
 async fn report_problems(inner: &StoreInner) {
     let shared = &inner.shared;
-    let (mut reports, mut node, mut me) = (shared.reports.subscribe(), inner.node.subscribe(), shared.me.subscribe());
-    let (mut digests, mut opening_since, mut logged) = (DigestComparison::default(), clock::now(), Vec::new());
+    let (mut reports, mut node, mut me) = (
+        shared.reports.subscribe(),
+        inner.node.subscribe(),
+        shared.me.subscribe(),
+    );
+    let (mut digests, mut opening_since, mut logged) =
+        (DigestComparison::default(), clock::now(), Vec::new());
     loop {
         let peers = reports.borrow_and_update().clone();
         if !matches!(*node.borrow(), NodeState::Opening) {
@@ -78,7 +99,9 @@ async fn report_problems(inner: &StoreInner) {
             (NodeState::Closed(problem), _) => Err(problem.clone()),
             _ if clock::now() > opening_since + OPENING_MAX => Err(StoreProblem::new(
                 ProblemKind::DiskStalled,
-                format!("the files are not open after {OPENING_MAX:?}: check the volume and its node"),
+                format!(
+                    "the files are not open after {OPENING_MAX:?}: check the volume and its node"
+                ),
             )),
             // Also until the peers were asked, as one may have another store.
             _ => Err(StoreProblem::opening()),
@@ -89,11 +112,16 @@ async fn report_problems(inner: &StoreInner) {
         };
         problems.sort_by_key(|problem| problem.kind);
         // Whether a problem has ended is known only after opening.
-        if problems.iter().all(|problem| problem.kind != ProblemKind::Opening) {
+        if problems
+            .iter()
+            .all(|problem| problem.kind != ProblemKind::Opening)
+        {
             log_changes(&logged, &problems);
             logged.clone_from(&problems);
         }
-        shared.problems.send_if_modified(|known| std::mem::replace(known, problems) != *known);
+        shared
+            .problems
+            .send_if_modified(|known| std::mem::replace(known, problems) != *known);
         tokio::select! {
             biased;
             () = changed_or_pending(&mut node) => {}
@@ -110,7 +138,8 @@ fn problems_of(
     digests: &mut DigestComparison,
 ) -> Vec<StoreProblem> {
     let (context, shared) = (&node.context, &node.context.shared);
-    let mut problems = Vec::from_iter(status::other_cluster(me, peers).or_else(|| missing_peers(node, me, peers)));
+    let mut problems =
+        Vec::from_iter(status::other_cluster(me, peers).or_else(|| missing_peers(node, me, peers)));
     if shared.is_catching_up() {
         let message = "this gateway may lack requests or large bodies, and copies them once there is a leader: keep \
                        the other gateways and their volumes until then";
@@ -124,13 +153,17 @@ fn problems_of(
         problems.push(StoreProblem::new(ProblemKind::DiskFull, message));
     }
     if shared.disk.writing_for() > STALLED_AFTER {
-        let message = format!("a write has not returned for {STALLED_AFTER:?}: check the volume and its node");
+        let message = format!(
+            "a write has not returned for {STALLED_AFTER:?}: check the volume and its node"
+        );
         problems.push(StoreProblem::new(ProblemKind::DiskStalled, message));
     }
     let lost = shared.lost.lock().clone().filter(|_| !me.has_log);
     if lost.is_some() {
         problems.extend(lost);
-    } else if clock::now() > context.last_quorum_contact().unwrap_or(node.opened_at) + LEADERLESS_AFTER {
+    } else if clock::now()
+        > context.last_quorum_contact().unwrap_or(node.opened_at) + LEADERLESS_AFTER
+    {
         problems.push(status::no_leader(me, peers, &context.voters()));
     }
     digests.compare(me, peers, |index| shared.applied.lock().digest_at(index));
@@ -138,24 +171,45 @@ fn problems_of(
     problems
 }
 
-fn missing_peers(node: &StoreNode, me: &MemberStatus, peers: &[MemberStatus]) -> Option<StoreProblem> {
+fn missing_peers(
+    node: &StoreNode,
+    me: &MemberStatus,
+    peers: &[MemberStatus],
+) -> Option<StoreProblem> {
     let (links, voters) = (&node.context.links, node.context.voters());
     let mut missing: Vec<String> = Vec::new();
     if node.is_recovering.load(Ordering::Relaxed) && voters.contains_key(&me.node) {
         let (listed, desired) = (links.peers.borrow().clone(), links.desired.borrow().clone());
-        missing.extend(listed.iter().map(|peer| &peer.name).chain(desired.names()).map(ToString::to_string));
-        missing.retain(|name| *name != me.name && !desired.exclude(name) && voters.values().all(|voter| voter != name));
+        missing.extend(
+            listed
+                .iter()
+                .map(|peer| &peer.name)
+                .chain(desired.names())
+                .map(ToString::to_string),
+        );
+        missing.retain(|name| {
+            *name != me.name && !desired.exclude(name) && voters.values().all(|voter| voter != name)
+        });
     }
-    node.is_recovering.store(!missing.is_empty(), Ordering::Relaxed);
+    node.is_recovering
+        .store(!missing.is_empty(), Ordering::Relaxed);
     status::missing_peers(me, peers, voters.len(), &missing)
 }
 
 fn log_changes(before: &[StoreProblem], now: &[StoreProblem]) {
     let matters = |problem: &&StoreProblem| problem.kind != ProblemKind::CatchingUp;
-    for StoreProblem { kind, message } in now.iter().filter(matters).filter(|problem| !before.contains(problem)) {
+    for StoreProblem { kind, message } in now
+        .iter()
+        .filter(matters)
+        .filter(|problem| !before.contains(problem))
+    {
         tracing::error!(problem = kind.as_str(), "store impaired: {message}");
     }
-    for ended in before.iter().filter(matters).filter(|ended| now.iter().all(|problem| problem.kind != ended.kind)) {
+    for ended in before
+        .iter()
+        .filter(matters)
+        .filter(|ended| now.iter().all(|problem| problem.kind != ended.kind))
+    {
         tracing::info!(problem = ended.kind.as_str(), "store problem resolved");
     }
 }
@@ -166,21 +220,35 @@ struct DigestComparison {
     me: u64,
     /// The previous reports, whose index this node may have reached only since.
     previous: Vec<MemberStatus>,
-    /// Names and ids of the peers that differed. They stay until one of the two nodes is reset: states that are equal
-    /// again were still reached by different rules.
+    /// Names and ids of the peers that differed. They stay until one of the two nodes is reset:
+    /// states that are equal again were still reached by different rules.
     differing: BTreeMap<String, u64>,
 }
 
 impl DigestComparison {
-    fn compare(&mut self, me: &MemberStatus, peers: &[MemberStatus], digest_at: impl Fn(u64) -> Option<u64>) {
+    fn compare(
+        &mut self,
+        me: &MemberStatus,
+        peers: &[MemberStatus],
+        digest_at: impl Fn(u64) -> Option<u64>,
+    ) {
         if self.me != me.node {
-            *self = Self { me: me.node, ..Self::default() };
+            *self = Self {
+                me: me.node,
+                ..Self::default()
+            };
         }
         let previous = std::mem::replace(&mut self.previous, peers.to_vec());
-        for peer in previous.iter().chain(peers).filter(|peer| peer.node != UNSET) {
-            self.differing.retain(|name, node| *name != peer.name || *node == peer.node);
+        for peer in previous
+            .iter()
+            .chain(peers)
+            .filter(|peer| peer.node != UNSET)
+        {
+            self.differing
+                .retain(|name, node| *name != peer.name || *node == peer.node);
             let is_comparable = peer.cluster == me.cluster && peer.applied > 0;
-            if is_comparable && digest_at(peer.applied).is_some_and(|digest| digest != peer.digest) {
+            if is_comparable && digest_at(peer.applied).is_some_and(|digest| digest != peer.digest)
+            {
                 self.differing.insert(peer.name.clone(), peer.node);
             }
         }
@@ -189,13 +257,25 @@ impl DigestComparison {
 
 /// Measures the free space, and shrinks the files when it runs out.
 async fn watch_volume(inner: &StoreInner) {
-    let (Some(volume), shared) = (inner.volume(), &inner.shared) else { return };
+    let (Some(volume), shared) = (inner.volume(), &inner.shared) else {
+        return;
+    };
     loop {
         // A voter has the log again. Its body files are not waited for, as they need this space.
-        let has_rejoined = matches!(*shared.role.borrow(), Role { votes: true, leader: Some(_), .. });
+        let has_rejoined = matches!(
+            *shared.role.borrow(),
+            Role {
+                votes: true,
+                leader: Some(_),
+                ..
+            }
+        );
         if has_rejoined && shared.is_below_reserve() {
             let dir = volume.dir.clone();
-            let _retried_next_time = shared.blocking(move || files::delete_aside(&dir)).await.is_err();
+            let _retried_next_time = shared
+                .blocking(move || files::delete_aside(&dir))
+                .await
+                .is_err();
         }
         let (volume, began) = (volume.clone(), clock::now());
         let free = shared.blocking(move || volume.free()).await.ok();
@@ -207,17 +287,29 @@ async fn watch_volume(inner: &StoreInner) {
             && free >= Some(RECLAIM_FREE_BYTES)
             && let Ok(node) = inner.node()
         {
-            let _closed = node.context.disk.change(StateChange::Reclaim).await.is_err();
+            let _closed = node
+                .context
+                .disk
+                .change(StateChange::Reclaim)
+                .await
+                .is_err();
         }
-        let interval =
-            if free > Some(shared.budget.reserve.saturating_add(1 << 30)) { IDLE_INTERVAL } else { POLL_INTERVAL };
+        let interval = if free > Some(shared.budget.reserve.saturating_add(1 << 30)) {
+            IDLE_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
         tokio::time::sleep(pause.clamp(interval, STALLED_AFTER)).await;
     }
 }
 
-/// Proposes the cluster version and the limits of the queue that suit all members, if this node leads.
+/// Proposes the cluster version and the limits of the queue that suit all members, if this node
+/// leads.
 async fn agree(inner: &StoreInner) {
-    let (mut registered, mut reports) = (inner.shared.peers.subscribe(), inner.shared.reports.subscribe());
+    let (mut registered, mut reports) = (
+        inner.shared.peers.subscribe(),
+        inner.shared.reports.subscribe(),
+    );
     loop {
         tokio::select! {
             biased;
@@ -225,20 +317,35 @@ async fn agree(inner: &StoreInner) {
             () = changed_or_pending(&mut registered) => {}
             () = changed_or_pending(&mut reports) => {}
         }
-        let Some(node) = inner.node().ok().filter(|node| node.context.leads()) else { continue };
+        let Some(node) = inner.node().ok().filter(|node| node.context.leads()) else {
+            continue;
+        };
         let (me, peers) = (inner.status(), inner.shared.peer_reports());
         let membership = Arc::clone(&node.context.raft.metrics().borrow().membership_config);
         let report = |id: u64| peers.iter().chain([&me]).find(|member| member.node == id);
         let members: Vec<_> = membership.nodes().map(|(id, _)| report(*id)).collect();
         let current = inner.shared.applied.lock().quota;
-        let quota = me.quota.and_then(|own| status::next_quota(current, own, &members));
+        let quota = me
+            .quota
+            .and_then(|own| status::next_quota(current, own, &members));
         if let Some(quota) = quota {
-            let _retried_next_time = node.context.command(Command::Limits(quota), PROPOSE_TIMEOUT).await.is_err();
+            let _retried_next_time = node
+                .context
+                .command(Command::Limits(quota), PROPOSE_TIMEOUT)
+                .await
+                .is_err();
         }
         if let Some(version) = status::next_version(me.version, &members)
-            && node.context.command(Command::Version(version), PROPOSE_TIMEOUT).await.is_ok()
+            && node
+                .context
+                .command(Command::Version(version), PROPOSE_TIMEOUT)
+                .await
+                .is_ok()
         {
-            tracing::info!(version, "raised the cluster version; releases without it can no longer use the store");
+            tracing::info!(
+                version,
+                "raised the cluster version; releases without it can no longer use the store"
+            );
         }
     }
 }
@@ -247,7 +354,11 @@ async fn agree(inner: &StoreInner) {
 async fn join_successor(inner: &StoreInner) {
     let mut problems = inner.shared.problems.subscribe();
     loop {
-        wait_or_pending(&mut problems, |all| all.iter().any(|problem| problem.kind == ProblemKind::Replaced)).await;
+        wait_or_pending(&mut problems, |all| {
+            all.iter()
+                .any(|problem| problem.kind == ProblemKind::Replaced)
+        })
+        .await;
         tokio::time::sleep(POLL_INTERVAL).await;
         if !is_replaced_and_empty(inner).await {
             continue;
@@ -274,10 +385,15 @@ async fn join_successor(inner: &StoreInner) {
 }
 
 async fn is_replaced_and_empty(inner: &StoreInner) -> bool {
-    let (me, Ok(node)) = (inner.status(), inner.node()) else { return false };
+    let (me, Ok(node)) = (inner.status(), inner.node()) else {
+        return false;
+    };
     if !me.has(ProblemKind::Replaced) || me.requests > 0 {
         return false;
     }
     let files = Arc::clone(&node.source.files);
-    matches!(inner.shared.blocking(move || files.has_work()).await, Ok(false))
+    matches!(
+        inner.shared.blocking(move || files.has_work()).await,
+        Ok(false)
+    )
 }

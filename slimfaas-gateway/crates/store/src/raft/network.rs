@@ -5,9 +5,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::error::{
+    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
+};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
 use openraft::{AnyError, OptionalSend, Snapshot};
 use parking_lot::Mutex;
 use slimfaas_model::codec::{Reader, Writer};
@@ -21,18 +25,20 @@ use super::types::{LogId, RaftMember, Types, Vote};
 use super::wire;
 use crate::status::ProblemKind;
 
-/// Heartbeat interval, and the shortest timeout of `AppendEntries`: a lost call is repeated before an election starts.
+/// Heartbeat interval, and the shortest timeout of `AppendEntries`: a lost call is repeated before
+/// an election starts.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// Timeout of a vote request, and the longest one of `AppendEntries`. Both include the peer's syncs.
+/// Timeout of a vote request, and the longest one of `AppendEntries`. Both include the peer's
+/// syncs.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
-/// A call without entries reports only the commit index. It waits this long for this node's disk, so that followers
-/// apply committed entries at once instead of with the next heartbeat.
+/// A call without entries reports only the commit index. It waits this long for this node's disk,
+/// so that followers apply committed entries at once instead of with the next heartbeat.
 const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A leader whose disk write takes longer sends nothing more, so that its peers elect another one. A disk that is
-/// always slow gets the time of three more syncs.
+/// A leader whose disk write takes longer sends nothing more, so that its peers elect another one.
+/// A disk that is always slow gets the time of three more syncs.
 const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +57,8 @@ type RaftRpcError = RPCError<u64, RaftMember, RaftError<u64>>;
 pub(super) struct RaftPeers {
     links: Arc<PeerLinks>,
     shared: Arc<StoreShared>,
-    /// Timeouts of `AppendEntries` by the peer's name. openraft creates connections anew for each term and each read.
+    /// Timeouts of `AppendEntries` by the peer's name. openraft creates connections anew for each
+    /// term and each read.
     timeouts: Arc<Mutex<BTreeMap<String, Duration>>>,
     /// The volume has room for one copy of the state.
     snapshots: Arc<Semaphore>,
@@ -59,7 +66,12 @@ pub(super) struct RaftPeers {
 
 impl RaftPeers {
     pub(super) fn new(links: Arc<PeerLinks>, shared: Arc<StoreShared>) -> Self {
-        Self { links, shared, timeouts: Arc::default(), snapshots: Arc::new(Semaphore::new(1)) }
+        Self {
+            links,
+            shared,
+            timeouts: Arc::default(),
+            snapshots: Arc::new(Semaphore::new(1)),
+        }
     }
 
     fn is_too_slow_to_lead(&self) -> bool {
@@ -68,13 +80,18 @@ impl RaftPeers {
 
     /// Returns whether a peer has answered the last poll, with a working disk.
     fn is_responsive(&self, node: u64) -> bool {
-        self.shared.peer_reports().iter().any(|peer| peer.node == node && !peer.has(ProblemKind::DiskStalled))
+        self.shared
+            .peer_reports()
+            .iter()
+            .any(|peer| peer.node == node && !peer.has(ProblemKind::DiskStalled))
     }
 }
 
 /// Adapts a timeout to the duration of the last call, which is the whole timeout if that expired.
 fn next_timeout(timeout: Duration, took: Duration) -> Duration {
-    (2 * took).max(timeout * 7 / 8).clamp(HEARTBEAT, CALL_TIMEOUT_MAX)
+    (2 * took)
+        .max(timeout * 7 / 8)
+        .clamp(HEARTBEAT, CALL_TIMEOUT_MAX)
 }
 
 pub(super) struct PeerConnection {
@@ -87,17 +104,26 @@ impl RaftNetworkFactory<Types> for RaftPeers {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: u64, member: &RaftMember) -> PeerConnection {
-        PeerConnection { network: self.clone(), node: target, name: member.name.clone() }
+        PeerConnection {
+            network: self.clone(),
+            node: target,
+            name: member.name.clone(),
+        }
     }
 }
 
 impl PeerConnection {
     async fn call(&self, kind: u8, body: &[u8], timeout: Duration) -> Result<Reader, RaftRpcError> {
-        let answer = self.network.links.call(self.node, &self.name, kind, body, timeout).await;
+        let answer = self
+            .network
+            .links
+            .call(self.node, &self.name, kind, body, timeout)
+            .await;
         match answer {
             Ok(answer) => Ok(Reader::new(answer)),
             Err(error @ RaftCallError::Unknown(_)) => Err(NetworkError::new(&error).into()),
-            // The others may be immediate, and openraft would retry immediately after any other error than this.
+            // The others may be immediate, and openraft would retry immediately after any other
+            // error than this.
             Err(error) => Err(Unreachable::new(&error).into()),
         }
     }
@@ -107,7 +133,9 @@ impl PeerConnection {
         let mut durable = self.network.shared.durable.subscribe();
         if is_empty {
             let reached = durable.wait_for(|durable| *durable >= commit);
-            let _late = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached).await.is_err();
+            let _late = tokio::time::timeout(COMMIT_SYNC_TIMEOUT, reached)
+                .await
+                .is_err();
         }
         commit.min(*durable.borrow())
     }
@@ -119,23 +147,36 @@ impl RaftNetwork<Types> for PeerConnection {
         mut rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RaftRpcError> {
-        let RaftPeers { shared, timeouts, .. } = &self.network;
+        let RaftPeers {
+            shared, timeouts, ..
+        } = &self.network;
         if self.network.is_too_slow_to_lead() {
             let error = std::io::Error::other("this node's disk is too slow to lead");
             return Err(Unreachable::new(&error).into());
         }
-        // openraft may read the log for this call after this node's leadership has ended. If another leader's vote was
-        // saved before, the entries may be that leader's, and need not follow `prev_log_id`.
+        // openraft may read the log for this call after this node's leadership has ended. If
+        // another leader's vote was saved before, the entries may be that leader's, and need not
+        // follow `prev_log_id`.
         let vote = *shared.vote.lock();
         if let Some(vote) = vote.filter(|vote| *vote > rpc.vote) {
             return Ok(AppendEntriesResponse::HigherVote(vote));
         }
-        rpc.leader_commit = self.durable_commit(rpc.leader_commit, rpc.entries.is_empty()).await;
+        rpc.leader_commit = self
+            .durable_commit(rpc.leader_commit, rpc.entries.is_empty())
+            .await;
         let body = wire::append_request(&rpc);
-        let (timeout, began) = (timeouts.lock().get(&self.name).copied().unwrap_or(HEARTBEAT), clock::now());
+        let (timeout, began) = (
+            timeouts
+                .lock()
+                .get(&self.name)
+                .copied()
+                .unwrap_or(HEARTBEAT),
+            clock::now(),
+        );
         let answer = self.call(kind::APPEND, &body, timeout).await;
         let next = match answer {
-            // The peer may return at another address, and needs a heartbeat before its first election timeout.
+            // The peer may return at another address, and needs a heartbeat before its first
+            // election timeout.
             Err(RPCError::Unreachable(_)) => HEARTBEAT,
             Err(_) if !self.network.is_responsive(self.node) => HEARTBEAT,
             _ => next_timeout(timeout, clock::now().saturating_duration_since(began)),
@@ -143,22 +184,40 @@ impl RaftNetwork<Types> for PeerConnection {
         if next != timeout {
             timeouts.lock().insert(self.name.clone(), next);
         }
-        let response = wire::read_append_response(&mut answer?).map_err(|error| NetworkError::new(&error))?;
+        let response =
+            wire::read_append_response(&mut answer?).map_err(|error| NetworkError::new(&error))?;
         if response.is_success() {
-            let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-            shared.retention.lock().answered(self.node, last.map_or(0, |last| last.index), clock::now());
-            // After a success, openraft would ask for the same entries again. After an error it sends a snapshot.
+            let last = rpc
+                .entries
+                .last()
+                .map(|entry| entry.log_id)
+                .or(rpc.prev_log_id);
+            shared.retention.lock().answered(
+                self.node,
+                last.map_or(0, |last| last.index),
+                clock::now(),
+            );
+            // After a success, openraft would ask for the same entries again. After an error it
+            // sends a snapshot.
             if rpc.entries.is_empty() && last < *shared.purged.borrow() {
-                return Err(NetworkError::new(&AnyError::error("the entries that the peer lacks were purged")).into());
+                return Err(NetworkError::new(&AnyError::error(
+                    "the entries that the peer lacks were purged",
+                ))
+                .into());
             }
         }
         Ok(response)
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<u64>, _option: RPCOption) -> Result<VoteResponse<u64>, RaftRpcError> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<u64>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<u64>, RaftRpcError> {
         let body = wire::vote_request(&rpc);
         let mut reader = self.call(kind::VOTE, &body, CALL_TIMEOUT_MAX).await?;
-        let response = wire::read_vote_response(&mut reader).map_err(|error| NetworkError::new(&error))?;
+        let response =
+            wire::read_vote_response(&mut reader).map_err(|error| NetworkError::new(&error))?;
         self.network.links.elections.on_response(&rpc, &response);
         Ok(response)
     }
@@ -177,7 +236,8 @@ impl RaftNetwork<Types> for PeerConnection {
             never = self.send_heartbeats(vote) => match never {},
             sent = self.send_snapshot(vote, snapshot) => match sent {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
-                // After any other error openraft would start again immediately, for as long as the peer is away.
+                // After any other error openraft would start again immediately, for as long as the
+                // peer is away.
                 Err(error) => Err(Unreachable::new(&AnyError::error(error)).into()),
             },
         }
@@ -189,36 +249,60 @@ impl RaftNetwork<Types> for PeerConnection {
 }
 
 impl PeerConnection {
-    /// Keeps the peer from starting an election while its snapshot is prepared: openraft sends no heartbeats then.
+    /// Keeps the peer from starting an election while its snapshot is prepared: openraft sends no
+    /// heartbeats then.
     async fn send_heartbeats(&self, vote: Vote) -> Infallible {
-        let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
         let body = wire::append_request(&heartbeat);
         loop {
-            if !self.network.is_too_slow_to_lead() && self.call(kind::APPEND, &body, HEARTBEAT).await.is_ok() {
-                self.network.shared.retention.lock().answered(self.node, 0, clock::now());
+            if !self.network.is_too_slow_to_lead()
+                && self.call(kind::APPEND, &body, HEARTBEAT).await.is_ok()
+            {
+                self.network
+                    .shared
+                    .retention
+                    .lock()
+                    .answered(self.node, 0, clock::now());
             }
             tokio::time::sleep(HEARTBEAT).await;
         }
     }
 
-    /// Sends the current state, which may have more committed entries than openraft expects. Returns the peer's vote.
+    /// Sends the current state, which may have more committed entries than openraft expects.
+    /// Returns the peer's vote.
     async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: Snapshot<Types>,
     ) -> Result<Vote, Box<dyn std::error::Error + Send + Sync>> {
-        let RaftPeers { links, shared, snapshots, .. } = &self.network;
-        let SnapshotImage::Stored(source) = *snapshot.snapshot else { return Err("it is not installed yet".into()) };
+        let RaftPeers {
+            links,
+            shared,
+            snapshots,
+            ..
+        } = &self.network;
+        let SnapshotImage::Stored(source) = *snapshot.snapshot else {
+            return Err("it is not installed yet".into());
+        };
         while !self.network.is_responsive(self.node) {
             tokio::time::sleep(UNREACHABLE_BACKOFF).await;
         }
         let permit = Arc::clone(snapshots).acquire_owned().await?;
-        // openraft continues with the log after this entry, and asks for a later snapshot after an error.
+        // openraft continues with the log after this entry, and asks for a later snapshot after an
+        // error.
         if snapshot.meta.last_log_id < *shared.purged.borrow() {
             return Err("the log after the snapshot was purged meanwhile".into());
         }
         let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        shared.retention.lock().answered(self.node, last, clock::now());
+        shared
+            .retention
+            .lock()
+            .answered(self.node, last, clock::now());
         let (spooled, _permit) = shared.blocking(move || (source.spool(), permit)).await;
         if let Err(error) = &spooled {
             tracing::warn!(peer = self.name, %error, "failed to copy the state for a peer; will retry");
@@ -226,14 +310,20 @@ impl PeerConnection {
             tokio::time::sleep(SPOOL_BACKOFF).await;
         }
         let (mut spooled, mut number) = (spooled?, 0);
-        let meta = snapshot::meta(spooled.progress.applied, spooled.progress.membership.clone());
-        // This node may have lost its leadership meanwhile, and applied the entries of its successor.
+        let meta = snapshot::meta(
+            spooled.progress.applied,
+            spooled.progress.membership.clone(),
+        );
+        // This node may have lost its leadership meanwhile, and applied the entries of its
+        // successor.
         if Some(vote) < *shared.vote.lock() {
             return Err("this node no longer leads".into());
         }
         loop {
             let rows;
-            (rows, spooled) = shared.blocking(move || (spooled.next_chunk(), spooled)).await;
+            (rows, spooled) = shared
+                .blocking(move || (spooled.next_chunk(), spooled))
+                .await;
             let rows = rows?;
             let mut writer = Writer::with_capacity(rows.len() + 512);
             wire::write_vote(&mut writer, &vote);
@@ -241,9 +331,18 @@ impl PeerConnection {
             writer.number(number);
             writer.flag(spooled.is_done());
             writer.bytes(&rows);
-            let timeout = if spooled.is_done() { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
-            let answer = links.call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout).await?;
-            shared.retention.lock().answered(self.node, last, clock::now());
+            let timeout = if spooled.is_done() {
+                INSTALL_TIMEOUT
+            } else {
+                CHUNK_TIMEOUT
+            };
+            let answer = links
+                .call(self.node, &self.name, kind::SNAPSHOT, &writer.0, timeout)
+                .await?;
+            shared
+                .retention
+                .lock()
+                .answered(self.node, last, clock::now());
             let answered = wire::read_vote(&mut Reader::new(answer))?;
             if spooled.is_done() || answered > vote {
                 return Ok(answered);
@@ -271,23 +370,43 @@ mod tests {
     struct Counting(AtomicUsize);
 
     impl Transport for Counting {
-        fn call(&self, _to: std::net::SocketAddr, _lane: Lane, _payload: Bytes, _timeout: Duration) -> Calling<'_> {
+        fn call(
+            &self,
+            _to: std::net::SocketAddr,
+            _lane: Lane,
+            _payload: Bytes,
+            _timeout: Duration,
+        ) -> Calling<'_> {
             self.0.fetch_add(1, Ordering::Relaxed);
-            Box::pin(std::future::ready(Err(TransportError::NotAnswered("not implemented".to_owned()))))
+            Box::pin(std::future::ready(Err(TransportError::NotAnswered(
+                "not implemented".to_owned(),
+            ))))
         }
     }
 
     #[tokio::test]
     async fn a_leader_sends_nothing_after_a_higher_vote() {
-        let peer = Peer { name: "b".into(), address: ([127, 0, 0, 1], 2).into(), ready: true };
+        let peer = Peer {
+            name: "b".into(),
+            address: ([127, 0, 0, 1], 2).into(),
+            ready: true,
+        };
         let (_listed, peers) = watch::channel(Arc::from([peer]));
         let transport = Arc::new(Counting::default());
         let alone = StoreOptions::alone("a", Storage::Backend(SimulatedDisk::default().backend()));
-        let options = StoreOptions { transport: Arc::<Counting>::clone(&transport), peers, ..alone };
+        let options = StoreOptions {
+            transport: Arc::<Counting>::clone(&transport),
+            peers,
+            ..alone
+        };
         let links = Arc::new(PeerLinks::new(&options, 1, 9));
         let shared = Arc::clone(&Store::new(options).unwrap().0.inner.shared);
         let network = RaftPeers::new(links, Arc::clone(&shared));
-        let mut link = PeerConnection { network, node: 2, name: "b".to_owned() };
+        let mut link = PeerConnection {
+            network,
+            node: 2,
+            name: "b".to_owned(),
+        };
         let own = Vote::new_committed(5, 1);
         for (vote, is_sent) in [
             (None, true),
@@ -298,9 +417,20 @@ mod tests {
         ] {
             *shared.vote.lock() = vote;
             let before = transport.0.load(Ordering::Relaxed);
-            let rpc = AppendEntriesRequest { vote: own, prev_log_id: None, leader_commit: None, entries: Vec::new() };
-            let answer = link.append_entries(rpc, RPCOption::new(Duration::from_secs(1))).await;
-            assert_eq!(transport.0.load(Ordering::Relaxed) - before, usize::from(is_sent), "{vote:?}");
+            let rpc = AppendEntriesRequest {
+                vote: own,
+                prev_log_id: None,
+                leader_commit: None,
+                entries: Vec::new(),
+            };
+            let answer = link
+                .append_entries(rpc, RPCOption::new(Duration::from_secs(1)))
+                .await;
+            assert_eq!(
+                transport.0.load(Ordering::Relaxed) - before,
+                usize::from(is_sent),
+                "{vote:?}"
+            );
             match answer {
                 Ok(AppendEntriesResponse::HigherVote(higher)) => assert_eq!(Some(higher), vote),
                 other => assert!(is_sent && other.is_err(), "{other:?}"),

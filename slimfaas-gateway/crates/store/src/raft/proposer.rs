@@ -1,7 +1,8 @@
 //! The path of a command into the log.
 //!
-//! On every node, [`run`] gathers pending commands into a batch and sends it to the leader until its outcome is known.
-//! On the leader, [`run_sequencer`] gathers the batches of all nodes into one log entry.
+//! On every node, [`run`] gathers pending commands into a batch and sends it to the leader until
+//! its outcome is known. On the leader, [`run_sequencer`] gathers the batches of all nodes into one
+//! log entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,16 +41,19 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between two attempts while the leader stays the same.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Log entries that were given to Raft and are not applied yet. With one, everything that arrives while the disks work
-/// joins the next entry. With two, entries were half as large, which cost more than the idle time between them.
+/// Log entries that were given to Raft and are not applied yet. With one, everything that arrives
+/// while the disks work joins the next entry. With two, entries were half as large, which cost more
+/// than the idle time between them.
 const ENTRIES_IN_FLIGHT: usize = 1;
 
-/// Maximum wait for more batches once at least [`COMMIT_SIBLINGS`] are concurrent, like PostgreSQL's `commit_delay`.
-/// Without it, the callers that an entry has answered just miss the next one, and each sync stores half as much.
+/// Maximum wait for more batches once at least [`COMMIT_SIBLINGS`] are concurrent, like
+/// PostgreSQL's `commit_delay`. Without it, the callers that an entry has answered just miss the
+/// next one, and each sync stores half as much.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 const COMMIT_SIBLINGS: usize = 3;
 
-/// Maximum delay of an entry while a follower is about to fall behind the retained log, and its poll interval.
+/// Maximum delay of an entry while a follower is about to fall behind the retained log, and its
+/// poll interval.
 const CONGESTION_DELAY_MAX: Duration = Duration::from_millis(500);
 const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -73,12 +77,16 @@ impl ProposalState {
 
     /// Marks the command as sent. Returns false if it was abandoned, and must not be sent.
     fn send(&self) -> bool {
-        self.0.compare_exchange(0, Self::SENT, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        self.0
+            .compare_exchange(0, Self::SENT, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
 
     /// Marks the command as abandoned. Returns false if it was sent, and may be applied.
     pub(super) fn abandon(&self) -> bool {
-        self.0.compare_exchange(0, Self::ABANDONED, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        self.0
+            .compare_exchange(0, Self::ABANDONED, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
 }
 
@@ -112,7 +120,12 @@ impl StoreContext {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let leader = metrics.current_leader?;
-        let name = metrics.membership_config.membership().get_node(&leader)?.name.clone();
+        let name = metrics
+            .membership_config
+            .membership()
+            .get_node(&leader)?
+            .name
+            .clone();
         Some((leader, name))
     }
 
@@ -121,7 +134,12 @@ impl StoreContext {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let members = metrics.membership_config.membership();
-        let name = |id| members.get_node(&id).map(|member| member.name.clone()).unwrap_or_default();
+        let name = |id| {
+            members
+                .get_node(&id)
+                .map(|member| member.name.clone())
+                .unwrap_or_default()
+        };
         members.voter_ids().map(|id| (id, name(id))).collect()
     }
 
@@ -130,10 +148,19 @@ impl StoreContext {
         if !self.leads() {
             return self.links.elections.last_contact();
         }
-        let seen = |node| if node == self.links.node { Some(clock::now()) } else { self.links.last_seen(node) };
+        let seen = |node| {
+            if node == self.links.node {
+                Some(clock::now())
+            } else {
+                self.links.last_seen(node)
+            }
+        };
         let mut seen: Vec<_> = self.voters().into_keys().map(seen).collect();
         seen.sort_unstable();
-        let majority = seen.get(seen.len().saturating_sub(1) / 2).copied().flatten();
+        let majority = seen
+            .get(seen.len().saturating_sub(1) / 2)
+            .copied()
+            .flatten();
         self.links.elections.heard_from_quorum(majority)
     }
 
@@ -141,11 +168,18 @@ impl StoreContext {
     pub(super) async fn join(&self, cluster: u64) -> Result<(), WriterStopped> {
         // At once, so that a cancelled call leaves no doubt. The writer stores it before any entry.
         self.links.set_cluster(cluster);
-        let identity = NodeIdentity { node: self.links.node, cluster, replaces: Vec::new() };
-        self.disk.ask(|done| Job::Log(LogChange::SaveIdentity(identity, done))).await
+        let identity = NodeIdentity {
+            node: self.links.node,
+            cluster,
+            replaces: Vec::new(),
+        };
+        self.disk
+            .ask(|done| Job::Log(LogChange::SaveIdentity(identity, done)))
+            .await
     }
 
-    /// Waits, however long, until reads include everything that any node acknowledged before this call.
+    /// Waits, however long, until reads include everything that any node acknowledged before this
+    /// call.
     pub(super) async fn catch_up(&self) {
         let index = loop {
             match self.read_index().await {
@@ -155,16 +189,30 @@ impl StoreContext {
         };
         // Entries applied later become readable soon without this.
         let _closed = self.disk.make_readable(&self.shared).await.is_err();
-        wait_or_pending(&mut self.shared.visible.subscribe(), |visible| *visible >= Some(index)).await;
+        wait_or_pending(&mut self.shared.visible.subscribe(), |visible| {
+            *visible >= Some(index)
+        })
+        .await;
     }
 
     /// Returns the index of the last entry that was committed before this call.
     async fn read_index(&self) -> Option<u64> {
         let (leader, name) = self.leader()?;
         if leader == self.links.node {
-            return Some(self.raft.get_read_log_id().await.ok()?.0.map_or(0, |read| read.index));
+            return Some(
+                self.raft
+                    .get_read_log_id()
+                    .await
+                    .ok()?
+                    .0
+                    .map_or(0, |read| read.index),
+            );
         }
-        let answer = self.links.call(leader, &name, kind::READ_INDEX, &[], 2 * ATTEMPT_TIMEOUT).await.ok()?;
+        let answer = self
+            .links
+            .call(leader, &name, kind::READ_INDEX, &[], 2 * ATTEMPT_TIMEOUT)
+            .await
+            .ok()?;
         Reader::new(answer).number().ok()
     }
 
@@ -172,38 +220,59 @@ impl StoreContext {
     async fn settle(&self, batch: &Bytes, deadline: Instant) -> Result<BatchReply, StoreError> {
         let (mut was_sent, mut timeout) = (false, ATTEMPT_TIMEOUT);
         loop {
-            let left = deadline.saturating_duration_since(clock::now()).min(timeout);
+            let left = deadline
+                .saturating_duration_since(clock::now())
+                .min(timeout);
             let attempt = tokio::select! {
                 biased;
                 attempt = self.attempt(batch, left) => attempt,
                 () = self.leader_changed() => ProposeAttempt::Unknown,
             };
             match attempt {
-                // An earlier attempt without an answer may have been applied before this process was declared dead.
-                ProposeAttempt::Answered(BatchReply::NotUp) if was_sent => return Err(StoreError::Unknown),
+                // An earlier attempt without an answer may have been applied before this process
+                // was declared dead.
+                ProposeAttempt::Answered(BatchReply::NotUp) if was_sent => {
+                    return Err(StoreError::Unknown);
+                }
                 ProposeAttempt::Answered(reply) => return Ok(reply),
                 ProposeAttempt::Unsupported if was_sent => return Err(StoreError::Unknown),
                 ProposeAttempt::Unsupported => return Err(StoreError::NotAccepted),
                 ProposeAttempt::NotAccepted => {}
-                ProposeAttempt::Unknown => (was_sent, timeout) = (true, (2 * timeout).min(4 * ATTEMPT_TIMEOUT)),
+                ProposeAttempt::Unknown => {
+                    (was_sent, timeout) = (true, (2 * timeout).min(4 * ATTEMPT_TIMEOUT))
+                }
             }
             if clock::now() >= deadline {
-                return Err(if was_sent { StoreError::Unknown } else { StoreError::NotAccepted });
+                return Err(if was_sent {
+                    StoreError::Unknown
+                } else {
+                    StoreError::NotAccepted
+                });
             }
-            let _same = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed()).await.is_err();
+            let _same = tokio::time::timeout(RETRY_INTERVAL, self.leader_changed())
+                .await
+                .is_err();
         }
     }
 
     async fn attempt(&self, batch: &Bytes, left: Duration) -> ProposeAttempt {
-        let Some((leader, name)) = self.leader() else { return ProposeAttempt::NotAccepted };
+        let Some((leader, name)) = self.leader() else {
+            return ProposeAttempt::NotAccepted;
+        };
         if leader == self.links.node {
-            let Some(reply) = self.submit(batch.clone()) else { return ProposeAttempt::NotAccepted };
+            let Some(reply) = self.submit(batch.clone()) else {
+                return ProposeAttempt::NotAccepted;
+            };
             return match tokio::time::timeout(left, reply).await {
                 Ok(Ok(reply)) => ProposeAttempt::Answered(reply),
                 _ => ProposeAttempt::Unknown,
             };
         }
-        match self.links.call(leader, &name, kind::PROPOSE, batch, left).await {
+        match self
+            .links
+            .call(leader, &name, kind::PROPOSE, batch, left)
+            .await
+        {
             Ok(answer) => match BatchReply::read(&mut Reader::new(answer)) {
                 Ok(reply) => ProposeAttempt::Answered(reply),
                 Err(_malformed) => ProposeAttempt::Unknown,
@@ -217,19 +286,35 @@ impl StoreContext {
     /// Queues a batch for the leader's log. Returns `None` if the queue is full.
     pub(super) fn submit(&self, batch: Bytes) -> Option<oneshot::Receiver<BatchReply>> {
         let (done, reply) = oneshot::channel();
-        self.sequencer.try_send(Submission { batch, done }).is_ok().then_some(reply)
+        self.sequencer
+            .try_send(Submission { batch, done })
+            .is_ok()
+            .then_some(reply)
     }
 
     async fn leader_changed(&self) {
         let mut metrics = self.raft.server_metrics();
         let before = metrics.borrow_and_update().current_leader;
-        wait_or_pending(&mut metrics, |now| now.current_leader.is_some() && now.current_leader != before).await;
+        wait_or_pending(&mut metrics, |now| {
+            now.current_leader.is_some() && now.current_leader != before
+        })
+        .await;
     }
 
     /// Proposes an internal command without deduplication, so it may be applied twice.
-    pub(super) async fn command(&self, command: Command, timeout: Duration) -> Result<Reply, StoreError> {
+    pub(super) async fn command(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Reply, StoreError> {
         let from = *self.shared.me.borrow();
-        let batch = Batch { from, number: 0, settled: 0, commands: vec![command] }.encode();
+        let batch = Batch {
+            from,
+            number: 0,
+            settled: 0,
+            commands: vec![command],
+        }
+        .encode();
         match self.settle(&batch, clock::now() + timeout).await? {
             BatchReply::Applied(replies) => replies.first().copied().ok_or(StoreError::Unknown),
             BatchReply::NotUp | BatchReply::Settled => Err(StoreError::NotAccepted),
@@ -281,7 +366,11 @@ pub(super) async fn run(context: StoreContext, mut waiting: mpsc::Receiver<Propo
 
 impl ProposerSession {
     fn new(from: PeerRun) -> Self {
-        Self { from, next: 1, in_flight: BTreeSet::new() }
+        Self {
+            from,
+            next: 1,
+            in_flight: BTreeSet::new(),
+        }
     }
 
     fn begin(&mut self, me: PeerRun, proposals: Vec<Proposal>) -> (Batch, Vec<Waiter>) {
@@ -292,9 +381,19 @@ impl ProposerSession {
         self.next += 1;
         self.in_flight.insert(number);
         let settled = self.in_flight.first().copied().unwrap_or(number);
-        let (commands, waiters) =
-            proposals.into_iter().map(|proposal| (proposal.command, (proposal.deadline, proposal.done))).unzip();
-        (Batch { from: me, number, settled, commands }, waiters)
+        let (commands, waiters) = proposals
+            .into_iter()
+            .map(|proposal| (proposal.command, (proposal.deadline, proposal.done)))
+            .unzip();
+        (
+            Batch {
+                from: me,
+                number,
+                settled,
+                commands,
+            },
+            waiters,
+        )
     }
 
     fn end(&mut self, ended: Option<Result<(PeerRun, u64), tokio::task::JoinError>>) {
@@ -326,20 +425,31 @@ fn gather(first: Proposal, waiting: &mut mpsc::Receiver<Proposal>, bytes: usize)
 }
 
 /// The state machine accepts batches only from processes that are registered in it.
-async fn wait_until_up(context: &StoreContext, peers: &mut watch::Receiver<Arc<[PeerRun]>>, deadline: Instant) -> bool {
+async fn wait_until_up(
+    context: &StoreContext,
+    peers: &mut watch::Receiver<Arc<[PeerRun]>>,
+    deadline: Instant,
+) -> bool {
     let known = peers.wait_for(|peers| peers.contains(&context.shared.me.borrow()));
     matches!(tokio::time::timeout_at(deadline, known).await, Ok(Ok(_)))
 }
 
 async fn send(context: &StoreContext, batch: Batch, waiters: Vec<Waiter>) {
-    let deadline = waiters.iter().map(|(deadline, _)| *deadline).max().unwrap_or_else(clock::now);
+    let deadline = waiters
+        .iter()
+        .map(|(deadline, _)| *deadline)
+        .max()
+        .unwrap_or_else(clock::now);
     let result = match context.settle(&batch.encode(), deadline).await {
         Ok(BatchReply::Applied(replies)) => Ok(replies),
         Ok(BatchReply::NotUp) => Err(StoreError::NotAccepted),
         Ok(BatchReply::Settled) => Err(StoreError::Unknown),
         Err(error) => Err(error),
     };
-    let mut replies = result.as_ref().map(|replies| replies.iter()).unwrap_or_default();
+    let mut replies = result
+        .as_ref()
+        .map(|replies| replies.iter())
+        .unwrap_or_default();
     for (_, done) in waiters {
         let reply = match &result {
             Ok(_) => replies.next().copied().ok_or(StoreError::Unknown),
@@ -370,19 +480,33 @@ pub(super) async fn run_sequencer(
             let _ended = entries.join_next().await;
         }
         let (concurrent, deadline) = (answered + waiting.len(), clock::now() + COMMIT_DELAY);
-        let Some(first) = waiting.recv().await else { return };
+        let Some(first) = waiting.recv().await else {
+            return;
+        };
         let latest = clock::now() + CONGESTION_DELAY_MAX;
         while shared.retention.lock().is_congested(clock::now()) && clock::now() < latest {
             tokio::time::sleep(CONGESTION_POLL_INTERVAL).await;
         }
-        let submissions = gather_submissions(first, &mut waiting, shared.budget.entry, concurrent, deadline).await;
+        let submissions = gather_submissions(
+            first,
+            &mut waiting,
+            shared.budget.entry,
+            concurrent,
+            deadline,
+        )
+        .await;
         answered = submissions.len();
         if submissions.is_empty() {
             continue;
         }
-        let (batches, done): (Vec<_>, Vec<_>) = submissions.into_iter().map(|next| (next.batch, next.done)).unzip();
+        let (batches, done): (Vec<_>, Vec<_>) = submissions
+            .into_iter()
+            .map(|next| (next.batch, next.done))
+            .unzip();
         let content = EntryContent(encode_entry(shared.time_ms(), &batches));
-        let Ok(written) = raft.client_write_ff(content).await else { return };
+        let Ok(written) = raft.client_write_ff(content).await else {
+            return;
+        };
         let leadership_ended = leadership_end(raft.clone());
         entries.spawn(async move {
             tokio::select! {
@@ -400,7 +524,8 @@ pub(super) async fn run_sequencer(
     }
 }
 
-/// Takes batches up to about `bytes`. Until `deadline`, it waits for as many as were `concurrent` at the last entry.
+/// Takes batches up to about `bytes`. Until `deadline`, it waits for as many as were `concurrent`
+/// at the last entry.
 async fn gather_submissions(
     first: Submission,
     waiting: &mut mpsc::Receiver<Submission>,
@@ -422,7 +547,10 @@ async fn gather_submissions(
         }
         next = waiting.try_recv().ok();
         if next.is_none() && concurrent >= COMMIT_SIBLINGS && submissions.len() < concurrent {
-            next = tokio::time::timeout_at(deadline, waiting.recv()).await.ok().flatten();
+            next = tokio::time::timeout_at(deadline, waiting.recv())
+                .await
+                .ok()
+                .flatten();
         }
     }
     submissions
@@ -433,7 +561,8 @@ fn leadership_end(raft: Raft<Types>) -> impl Future<Output = ()> {
     let mut metrics = raft.server_metrics();
     let term = metrics.borrow().vote.leader_id.term;
     async move {
-        let changed = metrics.wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
+        let changed = metrics
+            .wait_for(|now| now.vote.leader_id.term != term || now.current_leader != Some(now.id));
         let _changed_or_ended = changed.await.is_ok();
     }
 }
@@ -444,17 +573,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_entry_is_delayed_only_for_missing_concurrent_batches() {
-        for (arrived, concurrent, bytes, is_delayed) in
-            [(1, 1, 9, false), (1, 2, 9, false), (2, 3, 9, true), (3, 3, 9, false), (2, 3, 2, false)]
-        {
+        for (arrived, concurrent, bytes, is_delayed) in [
+            (1, 1, 9, false),
+            (1, 2, 9, false),
+            (2, 3, 9, true),
+            (3, 3, 9, false),
+            (2, 3, 2, false),
+        ] {
             let (sender, mut waiting) = mpsc::channel(SUBMISSIONS_MAX);
-            let (senders, _replies): (Vec<_>, Vec<_>) = (0..arrived).map(|_| oneshot::channel()).unzip();
+            let (senders, _replies): (Vec<_>, Vec<_>) =
+                (0..arrived).map(|_| oneshot::channel()).unzip();
             for done in senders {
-                sender.try_send(Submission { batch: Bytes::from_static(b"x"), done }).unwrap();
+                sender
+                    .try_send(Submission {
+                        batch: Bytes::from_static(b"x"),
+                        done,
+                    })
+                    .unwrap();
             }
             let (first, began) = (waiting.try_recv().unwrap(), clock::now());
-            let gathered = gather_submissions(first, &mut waiting, bytes, concurrent, began + COMMIT_DELAY).await;
-            assert_eq!((gathered.len(), clock::now() > began), (arrived, is_delayed), "{arrived} of {concurrent}");
+            let gathered =
+                gather_submissions(first, &mut waiting, bytes, concurrent, began + COMMIT_DELAY)
+                    .await;
+            assert_eq!(
+                (gathered.len(), clock::now() > began),
+                (arrived, is_delayed),
+                "{arrived} of {concurrent}"
+            );
         }
     }
 }

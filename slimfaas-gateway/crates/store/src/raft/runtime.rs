@@ -1,7 +1,8 @@
 //! openraft's runtime: tokio, with the timeouts of RPCs left to `network`.
 //!
-//! openraft cancels `AppendEntries` after one heartbeat interval and `RequestVote` after the minimum election timeout.
-//! Both include the peer's disk sync, so no configuration has both a fast failover and elections on slow disks.
+//! openraft cancels `AppendEntries` after one heartbeat interval and `RequestVote` after the
+//! minimum election timeout. Both include the peer's disk sync, so no configuration has both a fast
+//! failover and elections on slow disks.
 
 use std::time::Duration;
 
@@ -25,11 +26,17 @@ impl AsyncRuntime for RaftRuntime {
     type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
     type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(TIMEOUT_MIN), future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout_at(deadline, future)
     }
 

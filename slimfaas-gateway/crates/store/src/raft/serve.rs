@@ -21,19 +21,25 @@ use crate::state::entry::Batch;
 use crate::state::snapshot::rows_of;
 use crate::status::{ProblemKind, StoreProblem, UNSET};
 
-/// Calls are refused while a write takes longer: Raft would queue them, with their entries, without a limit.
+/// Calls are refused while a write takes longer: Raft would queue them, with their entries, without
+/// a limit.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct StoreServer {
     context: StoreContext,
     pub(super) departures: Departures,
-    /// The snapshot that is arriving, one chunk at a time. Locked until it is installed (`ReceivedSnapshot`).
+    /// The snapshot that is arriving, one chunk at a time. Locked until it is installed
+    /// (`ReceivedSnapshot`).
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
 }
 
 impl StoreServer {
     pub(super) fn new(context: StoreContext) -> Self {
-        Self { context, departures: Departures::default(), incoming: Arc::default() }
+        Self {
+            context,
+            departures: Departures::default(),
+            incoming: Arc::default(),
+        }
     }
 
     pub(super) async fn serve(&self, header: &CallHeader, body: Bytes) -> Bytes {
@@ -48,7 +54,11 @@ impl StoreServer {
             Ok(answer) => answer,
             Err(DecodeError(problem)) => {
                 let kind = header.kind;
-                tracing::warn!(kind, problem, "malformed call from a peer: check that all peers have the same version");
+                tracing::warn!(
+                    kind,
+                    problem,
+                    "malformed call from a peer: check that all peers have the same version"
+                );
                 refused(CallRefusal::Malformed)
             }
         }
@@ -63,13 +73,14 @@ impl StoreServer {
         } else if header.cluster != own && !joins {
             Some(CallRefusal::OtherCluster)
         } else {
-            let is_unavailable = shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some();
+            let is_unavailable =
+                shared.disk.writing_for() > WRITE_TIMEOUT || shared.failure.borrow().is_some();
             is_unavailable.then_some(CallRefusal::Unavailable)
         }
     }
 
-    /// Records the call of a leader whose log has these entries. Returns false, and closes the store, if following it
-    /// would drop a committed entry.
+    /// Records the call of a leader whose log has these entries. Returns false, and closes the
+    /// store, if following it would drop a committed entry.
     fn may_follow(&self, leader: Vote, mut entries: impl Iterator<Item = LogId>) -> bool {
         let StoreContext { links, shared, .. } = &self.context;
         // Before the vote is read, so that it cannot be an entry of a later leader.
@@ -79,8 +90,11 @@ impl StoreServer {
             return true;
         }
         links.elections.heard_from_leader();
-        let is_excluded = |committed: &LogId| entries.any(|entry| conflict::excludes(&entry, committed));
-        let Some(committed) = committed.filter(is_excluded) else { return true };
+        let is_excluded =
+            |committed: &LogId| entries.any(|entry| conflict::excludes(&entry, committed));
+        let Some(committed) = committed.filter(is_excluded) else {
+            return true;
+        };
         let message = format!(
             "the leader lacks entries that this gateway has committed (up to index {}); an older copy of a peer's \
              volume was probably restored. The files are kept: run `slimfaas store recover` on this gateway to \
@@ -92,28 +106,43 @@ impl StoreServer {
     }
 
     async fn answer(&self, header: &CallHeader, body: Bytes) -> Result<Bytes, DecodeError> {
-        let StoreContext { raft, links, shared, .. } = &self.context;
+        let StoreContext {
+            raft,
+            links,
+            shared,
+            ..
+        } = &self.context;
         let mut reader = Reader::new(body.clone());
         match header.kind {
             kind::APPEND => {
                 let request = wire::read_append_request(&mut reader)?;
                 self.join(header.cluster).await;
-                let entries = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+                let entries = request
+                    .prev_log_id
+                    .into_iter()
+                    .chain(request.entries.iter().map(|entry| entry.log_id));
                 if !self.may_follow(request.vote, entries) {
                     return Ok(refused(CallRefusal::Unavailable));
                 }
                 let response = raft.append_entries(request).await;
-                Ok(response
-                    .map_or_else(|_fatal| refused(CallRefusal::Failed), |ok| served(&wire::append_response(&ok))))
+                Ok(response.map_or_else(
+                    |_fatal| refused(CallRefusal::Failed),
+                    |ok| served(&wire::append_response(&ok)),
+                ))
             }
             kind::VOTE => {
                 let request = wire::read_vote_request(&mut reader)?;
-                links.elections.before_vote(&request, *shared.durable.borrow());
+                links
+                    .elections
+                    .before_vote(&request, *shared.durable.borrow());
                 let response = raft.vote(request.clone()).await;
                 if let Ok(response) = &response {
                     links.elections.after_vote(&request, response);
                 }
-                Ok(response.map_or_else(|_fatal| refused(CallRefusal::Failed), |ok| served(&wire::vote_response(&ok))))
+                Ok(response.map_or_else(
+                    |_fatal| refused(CallRefusal::Failed),
+                    |ok| served(&wire::vote_response(&ok)),
+                ))
             }
             kind::SNAPSHOT => {
                 self.join(header.cluster).await;
@@ -134,10 +163,14 @@ impl StoreServer {
     }
 
     async fn propose(&self, batch: Bytes) -> Result<Bytes, DecodeError> {
-        // A command of a later version would be committed, and then stop each node that cannot apply it. This node's
-        // own batches need no check.
+        // A command of a later version would be committed, and then stop each node that cannot
+        // apply it. This node's own batches need no check.
         Batch::from_row(batch.clone())?;
-        let submitted = if self.context.leads() { self.context.submit(batch) } else { None };
+        let submitted = if self.context.leads() {
+            self.context.submit(batch)
+        } else {
+            None
+        };
         Ok(match submitted {
             Some(reply) => match reply.await {
                 Ok(reply) => answer(|writer| reply.write(writer)),
@@ -164,27 +197,55 @@ impl StoreServer {
         if let Some(higher) = own.filter(|own| *own > vote) {
             return Ok(answer_vote(&higher));
         }
-        if !self.may_follow(vote, conflict::epochs_in(&rows)?.into_iter().chain(meta.last_log_id)) {
+        if !self.may_follow(
+            vote,
+            conflict::epochs_in(&rows)?
+                .into_iter()
+                .chain(meta.last_log_id),
+        ) {
             return Ok(refused(CallRefusal::Unavailable));
         }
         let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
         if number == 0 {
-            *incoming = Some(IncomingSnapshot { from, id: meta.snapshot_id.clone(), next: 0 });
+            *incoming = Some(IncomingSnapshot {
+                from,
+                id: meta.snapshot_id.clone(),
+                next: 0,
+            });
         }
         let is_expected = |arriving: &&mut IncomingSnapshot| {
             (arriving.from, &arriving.id, arriving.next) == (from, &meta.snapshot_id, number)
         };
-        let Some(arriving) = incoming.as_mut().filter(is_expected) else { return Ok(refused(CallRefusal::Failed)) };
+        let Some(arriving) = incoming.as_mut().filter(is_expected) else {
+            return Ok(refused(CallRefusal::Failed));
+        };
         arriving.next += 1;
-        if self.context.disk.change(StateChange::Receive { rows, fresh: number == 0 }).await.is_err() {
+        if self
+            .context
+            .disk
+            .change(StateChange::Receive {
+                rows,
+                fresh: number == 0,
+            })
+            .await
+            .is_err()
+        {
             return Ok(refused(CallRefusal::Failed));
         }
         if !is_last {
             return Ok(answer_vote(&vote));
         }
         *incoming = None;
-        let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotImage::Received(incoming)) };
-        match self.context.raft.install_full_snapshot(vote, snapshot).await {
+        let snapshot = Snapshot {
+            meta,
+            snapshot: Box::new(SnapshotImage::Received(incoming)),
+        };
+        match self
+            .context
+            .raft
+            .install_full_snapshot(vote, snapshot)
+            .await
+        {
             Ok(response) => Ok(answer_vote(&response.vote)),
             Err(_fatal) => Ok(refused(CallRefusal::Failed)),
         }

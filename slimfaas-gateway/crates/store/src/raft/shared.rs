@@ -1,4 +1,5 @@
-//! State that the writer and the monitor publish. It outlives the open files, so that its watchers do.
+//! State that the writer and the monitor publish. It outlives the open files, so that its watchers
+//! do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,10 +31,12 @@ use crate::state::version::VERSION_MAX;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
 use crate::{Effect, RequestRecord, Role};
 
-/// Number of entries whose digest is kept for the comparison with peers: more than are applied between two polls.
+/// Number of entries whose digest is kept for the comparison with peers: more than are applied
+/// between two polls.
 const DIGESTS_KEPT: usize = 8192;
 
-/// Upper bound of [`DiskActivity::sync_time`], so that one hanging write does not stretch timeouts without limit.
+/// Upper bound of [`DiskActivity::sync_time`], so that one hanging write does not stretch timeouts
+/// without limit.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the simulated latency of the next sync.
@@ -46,7 +49,8 @@ pub enum DiskWriter {
     Thread,
     /// Writes and reads in the caller's task, and blocks it.
     Inline,
-    /// Writes in a task that sleeps for the latency of each sync, for simulations. Reads in the caller's task.
+    /// Writes in a task that sleeps for the latency of each sync, for simulations. Reads in the
+    /// caller's task.
     Task(DiskLatency),
 }
 
@@ -80,7 +84,8 @@ pub(crate) struct StoreShared {
     pub(super) role: watch::Sender<Role>,
     /// This process as the state should name it. Changes when it was declared dead.
     pub(super) me: watch::Sender<PeerRun>,
-    /// The value of `me` for which all body files were fetched; `None` if the store runs without them.
+    /// The value of `me` for which all body files were fetched; `None` if the store runs without
+    /// them.
     pub(super) fetched_for: Mutex<Option<PeerRun>>,
     /// Processes that are registered in the state.
     pub(super) peers: watch::Sender<Arc<[PeerRun]>>,
@@ -111,13 +116,17 @@ pub(super) struct AppliedState {
     pub(super) membership: StoredMembership,
     pub(super) version: u32,
     pub(super) quota: QueueQuota,
-    /// Indices of the most recent entries in ascending order, with the digest of the state after each.
+    /// Indices of the most recent entries in ascending order, with the digest of the state after
+    /// each.
     pub(super) digests: VecDeque<(u64, u64)>,
 }
 
 impl AppliedState {
     pub(super) fn digest_at(&self, index: u64) -> Option<u64> {
-        self.digests.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| self.digests[at].1)
+        self.digests
+            .binary_search_by_key(&index, |(index, _)| *index)
+            .ok()
+            .map(|at| self.digests[at].1)
     }
 }
 
@@ -148,18 +157,26 @@ impl DiskActivity {
 
     /// Returns the elapsed time of the current write.
     pub(super) fn writing_for(&self) -> Duration {
-        self.writing_since.lock().map_or(Duration::ZERO, |since| clock::now().saturating_duration_since(since))
+        self.writing_since.lock().map_or(Duration::ZERO, |since| {
+            clock::now().saturating_duration_since(since)
+        })
     }
 
     /// Returns the expected duration of a sync.
     pub(super) fn sync_time(&self) -> Duration {
-        self.last_sync.lock().map_or(Duration::ZERO, |(_, took)| took.min(SYNC_TIME_MAX))
+        self.last_sync
+            .lock()
+            .map_or(Duration::ZERO, |(_, took)| took.min(SYNC_TIME_MAX))
     }
 
     /// Returns the last time at which Raft may have been waiting for the disk.
     pub(super) fn busy_until(&self) -> Option<Instant> {
         let is_writing = self.writing_since.lock().is_some();
-        if is_writing { Some(clock::now()) } else { self.last_sync.lock().map(|(end, _)| end) }
+        if is_writing {
+            Some(clock::now())
+        } else {
+            self.last_sync.lock().map(|(end, _)| end)
+        }
     }
 }
 
@@ -168,7 +185,8 @@ impl DiskActivity {
 pub(super) struct QueueCounters {
     pub(super) functions: BTreeMap<FunctionId, FunctionQueue>,
     pub(super) by_number: BTreeMap<u64, FunctionId>,
-    /// Functions whose queue has changed since `Store::take_changed_queues`; `None` if all may have.
+    /// Functions whose queue has changed since `Store::take_changed_queues`; `None` if all may
+    /// have.
     pub(super) changed: Option<BTreeSet<FunctionId>>,
     pub(super) requests: u64,
     pub(super) bytes: u64,
@@ -229,7 +247,10 @@ impl StoreShared {
             reports: watch::Sender::new(None),
             free: Mutex::default(),
             role: watch::Sender::default(),
-            me: watch::Sender::new(PeerRun { node: UNSET, incarnation: 0 }),
+            me: watch::Sender::new(PeerRun {
+                node: UNSET,
+                incarnation: 0,
+            }),
             fetched_for: Mutex::default(),
             peers: watch::Sender::new(Arc::new([])),
             applied: Mutex::default(),
@@ -287,17 +308,23 @@ impl StoreShared {
     }
 
     pub(super) fn is_below_reserve(&self) -> bool {
-        self.free_bytes().is_some_and(|free| free < self.budget.reserve)
+        self.free_bytes()
+            .is_some_and(|free| free < self.budget.reserve)
     }
 
-    /// Returns whether this node may have missed body files. `me` changes in all such cases: the files were opened or
-    /// replaced by a snapshot, or the process was declared dead.
+    /// Returns whether this node may have missed body files. `me` changes in all such cases: the
+    /// files were opened or replaced by a snapshot, or the process was declared dead.
     pub(super) fn is_catching_up(&self) -> bool {
-        self.fetched_for.lock().is_some_and(|run| run != *self.me.borrow())
+        self.fetched_for
+            .lock()
+            .is_some_and(|run| run != *self.me.borrow())
     }
 
     pub(super) fn has(&self, kind: ProblemKind) -> bool {
-        self.problems.borrow().iter().any(|problem| problem.kind == kind)
+        self.problems
+            .borrow()
+            .iter()
+            .any(|problem| problem.kind == kind)
     }
 
     pub(super) fn peer_reports(&self) -> Arc<[MemberStatus]> {
@@ -305,7 +332,10 @@ impl StoreShared {
     }
 
     /// Does work that waits for the disk, without blocking the runtime.
-    pub(super) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         if !matches!(self.writer, DiskWriter::Thread) {
             return work();
         }
@@ -318,11 +348,13 @@ impl StoreShared {
 
     /// Closes the store. Only the first reason is kept.
     pub(super) fn fail(&self, problem: StoreProblem) {
-        self.failure.send_if_modified(|failure| failure.is_none() && failure.replace(problem).is_none());
+        self.failure
+            .send_if_modified(|failure| failure.is_none() && failure.replace(problem).is_none());
     }
 
-    /// Closes the store if a read has found a defect of its files. The writer reports I/O errors, as redb repeats them
-    /// for all later operations; a reader's may stem from files that were closed meanwhile.
+    /// Closes the store if a read has found a defect of its files. The writer reports I/O errors,
+    /// as redb repeats them for all later operations; a reader's may stem from files that were
+    /// closed meanwhile.
     pub(super) fn read_failed(&self, error: &TableError) -> ProblemKind {
         let problem = StoreProblem::from(error);
         let kind = problem.kind;
@@ -339,14 +371,20 @@ impl StoreShared {
     pub(super) fn opened(&self, log: &SavedLog, retention: LogRetention) {
         self.failure.send_replace(None);
         self.durable.send_replace(log.last);
-        self.me.send_replace(PeerRun { node: log.identity.node, incarnation: Entropy.next_u64() });
+        self.me.send_replace(PeerRun {
+            node: log.identity.node,
+            incarnation: Entropy.next_u64(),
+        });
         self.is_time_settled.store(false, Ordering::Relaxed);
         self.disk.end();
         *self.vote.lock() = log.vote;
         *self.lost.lock() = None;
         *self.retention.lock() = retention;
         *self.time.lock() = LogTime::new(clock::now());
-        *self.applied.lock() = AppliedState { committed: log.committed, ..AppliedState::default() };
+        *self.applied.lock() = AppliedState {
+            committed: log.committed,
+            ..AppliedState::default()
+        };
         self.ended.lock().clear();
     }
 
@@ -369,36 +407,47 @@ impl StoreShared {
 
     /// Voids all assignments to this process. It registers again with another incarnation.
     pub(super) fn change_incarnation(&self) {
-        self.me.send_modify(|me| me.incarnation = Entropy.next_u64());
+        self.me
+            .send_modify(|me| me.incarnation = Entropy.next_u64());
         self.emit(Effect::RevokeAll);
     }
 
     pub(super) fn publish_applied(&self, progress: &StateProgress, state: &ReplicatedState) {
-        self.time.lock().reached(state.queue.clock_ms(), clock::now());
+        self.time
+            .lock()
+            .reached(state.queue.clock_ms(), clock::now());
         if !state.queue.peers().eq(self.peers.borrow().iter().copied()) {
             self.peers.send_replace(state.queue.peers().collect());
         }
         let mut applied = self.applied.lock();
-        (applied.last, applied.version, applied.quota) = (progress.applied, state.version(), state.queue.limits());
+        (applied.last, applied.version, applied.quota) =
+            (progress.applied, state.version(), state.queue.limits());
         if applied.membership != progress.membership {
             applied.membership = progress.membership.clone();
         }
         if applied.digests.len() == DIGESTS_KEPT {
             applied.digests.pop_front();
         }
-        applied.digests.extend(progress.applied.map(|last| (last.index, progress.digest)));
+        applied
+            .digests
+            .extend(progress.applied.map(|last| (last.index, progress.digest)));
     }
 
     pub(super) fn publish_due(&self, due: Option<u64>) {
-        self.next_due.send_if_modified(|shown| std::mem::replace(shown, due) != due);
+        self.next_due
+            .send_if_modified(|shown| std::mem::replace(shown, due) != due);
     }
 
     /// Publishes the counters of all queues.
     pub(super) fn publish_queues(&self, state: &Queue) {
         let (requests, bytes) = state.totals();
-        let numbered = |queue: &FunctionQueue| Some((state.number_of(&queue.id)?, queue.id.clone()));
+        let numbered =
+            |queue: &FunctionQueue| Some((state.number_of(&queue.id)?, queue.id.clone()));
         *self.queues.lock() = QueueCounters {
-            functions: state.functions().map(|queue| (queue.id.clone(), queue.clone())).collect(),
+            functions: state
+                .functions()
+                .map(|queue| (queue.id.clone(), queue.clone()))
+                .collect(),
             by_number: state.functions().filter_map(numbered).collect(),
             changed: None,
             requests,
@@ -410,8 +459,13 @@ impl StoreShared {
     pub(super) fn publish_changes(&self, state: &Queue) {
         let mut queues = self.queues.lock();
         for number in state.changed() {
-            let shown = state.function_by_number(number).filter(|queue| !queue.is_blank());
-            let id = shown.map(|queue| &queue.id).or_else(|| queues.by_number.get(&number)).cloned();
+            let shown = state
+                .function_by_number(number)
+                .filter(|queue| !queue.is_blank());
+            let id = shown
+                .map(|queue| &queue.id)
+                .or_else(|| queues.by_number.get(&number))
+                .cloned();
             if let Some(changed) = &mut queues.changed {
                 changed.extend(id);
             }
@@ -426,11 +480,17 @@ impl StoreShared {
         drop(queues);
         let mut ended = self.ended.lock();
         for (id, queued) in state.ended() {
-            let Some(queue) = state.function_by_number(queued.function) else { continue };
+            let Some(queue) = state.function_by_number(queued.function) else {
+                continue;
+            };
             if ended.len() == ENDED_KEPT {
                 ended.pop_front();
             }
-            ended.push_back(RequestRecord { id: *id, function: queue.id.clone(), queued: queued.clone() });
+            ended.push_back(RequestRecord {
+                id: *id,
+                function: queue.id.clone(),
+                queued: queued.clone(),
+            });
         }
     }
 }

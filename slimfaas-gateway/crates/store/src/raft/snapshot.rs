@@ -1,7 +1,8 @@
 //! Snapshots that are being sent or received.
 //!
-//! A snapshot is copied to a temporary file at the speed of the disk, and sent from there. Sending it from a read
-//! transaction would let a slow receiver grow the database without limit: redb reuses no page until it ends.
+//! A snapshot is copied to a temporary file at the speed of the disk, and sent from there. Sending
+//! it from a read transaction would let a slow receiver grow the database without limit: redb
+//! reuses no page until it ends.
 
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
@@ -66,7 +67,10 @@ impl SnapshotSource {
         more: impl Iterator<Item = Result<Bytes>>,
     ) -> Result<SpooledSnapshot> {
         let (mut file, room) = match &self.volume {
-            Some(volume) => (tempfile::spooled_tempfile_in(IN_MEMORY_BYTES, &volume.dir), volume.free()? / 2),
+            Some(volume) => (
+                tempfile::spooled_tempfile_in(IN_MEMORY_BYTES, &volume.dir),
+                volume.free()? / 2,
+            ),
             None => (tempfile::spooled_tempfile(usize::MAX), u64::MAX),
         };
         let (mut lengths, mut next) = (Vec::new(), Some(SnapshotPosition::start()));
@@ -85,7 +89,11 @@ impl SnapshotSource {
             lengths.push(chunk.len());
         }
         file.rewind()?;
-        Ok(SpooledSnapshot { progress: image.progress()?, lengths: lengths.into_iter(), file })
+        Ok(SpooledSnapshot {
+            progress: image.progress()?,
+            lengths: lengths.into_iter(),
+            file,
+        })
     }
 }
 
@@ -110,7 +118,11 @@ impl SpooledSnapshot {
 
 pub(super) fn meta(last_log_id: Option<LogId>, last_membership: StoredMembership) -> SnapshotMeta {
     let snapshot_id = last_log_id.map_or("empty".to_owned(), |last| last.to_string());
-    SnapshotMeta { last_log_id, last_membership, snapshot_id }
+    SnapshotMeta {
+        last_log_id,
+        last_membership,
+        snapshot_id,
+    }
 }
 
 /// Sender, id and next chunk number of the snapshot that is arriving.
@@ -120,6 +132,6 @@ pub(crate) struct IncomingSnapshot {
     pub(super) next: u64,
 }
 
-/// The received rows. While this exists no other snapshot can replace them, even if the call that brought the last ones
-/// is cancelled.
+/// The received rows. While this exists no other snapshot can replace them, even if the call that
+/// brought the last ones is cancelled.
 pub(crate) type ReceivedSnapshot = OwnedMutexGuard<Option<IncomingSnapshot>>;

@@ -1,5 +1,6 @@
-//! `store.redb`: the replicated state. Its tables share one redb table, with their number as the first byte of each
-//! key, so that a commit writes fewer pages. A snapshot is received into the table of the next generation.
+//! `store.redb`: the replicated state. Its tables share one redb table, with their number as the
+//! first byte of each key, so that a commit writes fewer pages. A snapshot is received into the
+//! table of the next generation.
 
 use std::sync::Arc;
 
@@ -27,10 +28,12 @@ const PROGRESS: &[u8] = &[0xff];
 pub(super) struct StateProgress {
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
-    /// The last entry that the state does not need: its queued requests, and those before, were copied.
+    /// The last entry that the state does not need: its queued requests, and those before, were
+    /// copied.
     pub(super) purged: Option<LogId>,
-    /// Wrapping sum of the checksums of all rows but [`StateTable::Requests`], which depends on `purged`. It does not
-    /// depend on the order of changes, so it costs no scan, and a snapshot has that of its source.
+    /// Wrapping sum of the checksums of all rows but [`StateTable::Requests`], which depends on
+    /// `purged`. It does not depend on the order of changes, so it costs no scan, and a snapshot
+    /// has that of its source.
     pub(super) digest: u64,
 }
 
@@ -59,7 +62,12 @@ pub(super) struct StateGeneration {
 impl StateGeneration {
     /// Returns an empty state.
     pub(super) fn new(number: u64, log: Arc<LogDatabase>) -> Self {
-        Self { number, progress: StateProgress::default(), log, cache: EntryCache::default() }
+        Self {
+            number,
+            progress: StateProgress::default(),
+            log,
+            cache: EntryCache::default(),
+        }
     }
 
     /// Returns the empty successor of this state.
@@ -67,14 +75,26 @@ impl StateGeneration {
         Self::new(self.number + 1, Arc::clone(&self.log))
     }
 
-    pub(super) fn tables<'t>(&'t mut self, transaction: &'t WriteTransaction) -> Result<StateTables<'t>> {
+    pub(super) fn tables<'t>(
+        &'t mut self,
+        transaction: &'t WriteTransaction,
+    ) -> Result<StateTables<'t>> {
         let table = transaction.open_table(TableName::new(&name(self.number)))?;
-        Ok(StateTables { table, generation: self, applying: None })
+        Ok(StateTables {
+            table,
+            generation: self,
+            applying: None,
+        })
     }
 
     /// Stores the progress. Every transaction that changed the state must do so.
     pub(super) fn save(&mut self, transaction: &WriteTransaction) -> Result<()> {
-        let StateProgress { applied, membership, purged, digest } = &self.progress;
+        let StateProgress {
+            applied,
+            membership,
+            purged,
+            digest,
+        } = &self.progress;
         let row = wire::encoded(256, |writer| {
             writer.option(applied.as_ref(), wire::write_log_id);
             wire::write_stored_membership(writer, membership);
@@ -107,7 +127,9 @@ pub(super) struct StateTables<'t> {
 impl StateTables<'_> {
     fn update_digest(&mut self, removed: Option<u32>, added: u32) {
         let digest = &mut self.generation.progress.digest;
-        *digest = digest.wrapping_sub(removed.map_or(0, u64::from)).wrapping_add(u64::from(added));
+        *digest = digest
+            .wrapping_sub(removed.map_or(0, u64::from))
+            .wrapping_add(u64::from(added));
     }
 }
 
@@ -125,10 +147,16 @@ impl StateImage {
         let pin = log.pin();
         let transaction = state.read()?;
         let number = database::property(&transaction, GENERATION, Reader::fixed)?;
-        let number =
-            number.ok_or_else(|| TableError::corrupt(StateTable::Meta, GENERATION.as_bytes(), "is missing"))?;
+        let number = number.ok_or_else(|| {
+            TableError::corrupt(StateTable::Meta, GENERATION.as_bytes(), "is missing")
+        })?;
         let table = transaction.open_table(TableName::new(&name(number)))?;
-        Ok(Self { table, number, pin, cache: EntryCache::default() })
+        Ok(Self {
+            table,
+            number,
+            pin,
+            cache: EntryCache::default(),
+        })
     }
 
     pub(super) fn progress(&self) -> Result<StateProgress> {
@@ -161,7 +189,8 @@ fn key_in(table: StateTable, key: &[u8]) -> Vec<u8> {
 }
 
 fn verified(of: StateTable, whole_key: &[u8], stored: Vec<u8>) -> Result<Bytes> {
-    database::verified(whole_key, stored).ok_or_else(|| TableError::corrupt(of, &whole_key[1..], CHECKSUM_MISMATCH))
+    database::verified(whole_key, stored)
+        .ok_or_else(|| TableError::corrupt(of, &whole_key[1..], CHECKSUM_MISMATCH))
 }
 
 fn value(table: &impl ReadTable, of: StateTable, key: &[u8]) -> Result<Option<Bytes>> {
@@ -174,10 +203,23 @@ fn value(table: &impl ReadTable, of: StateTable, key: &[u8]) -> Result<Option<By
 }
 
 fn first(table: &impl ReadTable, of: StateTable, from: &[u8]) -> Result<Option<Row>> {
-    debug_assert_ne!(of, StateTable::Requests, "requests are stored in parts, and read by their id");
+    debug_assert_ne!(
+        of,
+        StateTable::Requests,
+        "requests are stored in parts, and read by their id"
+    );
     let (start, end) = (key_in(of, from), [of as u8 + 1]);
-    let Some((key, stored)) = table.range::<&[u8]>(&*start..&end[..])?.next().transpose()? else { return Ok(None) };
-    Ok(Some((key.value()[1..].to_vec(), verified(of, key.value(), stored.value().to_vec())?)))
+    let Some((key, stored)) = table
+        .range::<&[u8]>(&*start..&end[..])?
+        .next()
+        .transpose()?
+    else {
+        return Ok(None);
+    };
+    Ok(Some((
+        key.value()[1..].to_vec(),
+        verified(of, key.value(), stored.value().to_vec())?,
+    )))
 }
 
 impl TableReader for StateTables<'_> {
@@ -204,7 +246,10 @@ impl Tables for StateTables<'_> {
             return database::put_parts(&mut self.table, &key, value);
         }
         let stored = database::sealed(&key, value);
-        let former = self.table.insert(&*key, &*stored)?.map(|former| database::stored_checksum(former.value()));
+        let former = self
+            .table
+            .insert(&*key, &*stored)?
+            .map(|former| database::stored_checksum(former.value()));
         self.update_digest(former, database::stored_checksum(&stored));
         Ok(())
     }
@@ -214,14 +259,25 @@ impl Tables for StateTables<'_> {
         if table == StateTable::Requests {
             return database::remove_parts(&mut self.table, &key);
         }
-        let former = self.table.remove(&*key)?.map(|former| database::stored_checksum(former.value()));
+        let former = self
+            .table
+            .remove(&*key)?
+            .map(|former| database::stored_checksum(former.value()));
         self.update_digest(former, 0);
         Ok(())
     }
 
     fn forget_request(&mut self, key: &[u8], entry: u64) -> Result<()> {
-        let was_copied = self.generation.progress.purged.is_some_and(|purged| entry <= purged.index);
-        if was_copied { self.remove(StateTable::Requests, key) } else { Ok(()) }
+        let was_copied = self
+            .generation
+            .progress
+            .purged
+            .is_some_and(|purged| entry <= purged.index);
+        if was_copied {
+            self.remove(StateTable::Requests, key)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -21,8 +21,8 @@ use super::machine::StateMachine;
 use super::node::OpenedFiles;
 use super::shared::StoreShared;
 use super::types::{
-    EntryContent, EntryReplies, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StorageError, StoredMembership,
-    Types, Vote,
+    EntryContent, EntryReplies, LogEntry, LogId, Membership, RaftMember, SnapshotMeta,
+    StorageError, StoredMembership, Types, Vote,
 };
 use super::writer::{Job, LogChange, StateChange};
 use super::{snapshot, wire};
@@ -53,16 +53,36 @@ impl TestFiles {
         let (disk, (sender, effects)) = (SimulatedDisk::default(), mpsc::unbounded_channel());
         let shared = Arc::new(StoreShared::new(budget, writer, VERSION_MAX, sender));
         let files = StoreFiles::open_backend(&disk.backend(), "a", &budget).unwrap();
-        Self { disk, opened: OpenedFiles::load(files, None, &shared).unwrap(), shared, effects }
+        Self {
+            disk,
+            opened: OpenedFiles::load(files, None, &shared).unwrap(),
+            shared,
+            effects,
+        }
     }
 
     fn append(&self, entries: Vec<LogEntry>) {
-        self.opened.disk.submit(Job::Log(LogChange::Append { entries, flushed: None })).unwrap();
+        self.opened
+            .disk
+            .submit(Job::Log(LogChange::Append {
+                entries,
+                flushed: None,
+            }))
+            .unwrap();
     }
 
     async fn apply(&self, entry: LogEntry) -> EntryReplies {
-        let replies = self.opened.disk.ask(|done| Job::Apply { entries: vec![entry], done }).await;
-        replies.unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.failure.borrow())).remove(0)
+        let replies = self
+            .opened
+            .disk
+            .ask(|done| Job::Apply {
+                entries: vec![entry],
+                done,
+            })
+            .await;
+        replies
+            .unwrap_or_else(|_stopped| panic!("{:?}", *self.shared.failure.borrow()))
+            .remove(0)
     }
 
     /// Appends and applies one command.
@@ -73,7 +93,13 @@ impl TestFiles {
     }
 
     fn has_entry(&self, index: u64) -> bool {
-        self.opened.source.files.log.content(index).unwrap().is_some()
+        self.opened
+            .source
+            .files
+            .log
+            .content(index)
+            .unwrap()
+            .is_some()
     }
 }
 
@@ -99,37 +125,69 @@ fn openrafts_suite_passes_inline() {
 
 fn entry(index: u64, from: PeerRun, commands: Vec<Command>) -> LogEntry {
     let log_id = LogId::new(CommittedLeaderId::new(1, from.node), index);
-    let batch = Batch { from, number: 0, settled: 0, commands };
-    LogEntry { log_id, payload: EntryPayload::Normal(EntryContent(encode_entry(1000, &[batch.encode()]))) }
+    let batch = Batch {
+        from,
+        number: 0,
+        settled: 0,
+        commands,
+    };
+    LogEntry {
+        log_id,
+        payload: EntryPayload::Normal(EntryContent(encode_entry(1000, &[batch.encode()]))),
+    }
 }
 
-/// openraft requests the installation of a snapshot and the purge of the log at the same time, while entries are still
-/// being applied to the former state.
+/// openraft requests the installation of a snapshot and the purge of the log at the same time,
+/// while entries are still being applied to the former state.
 #[tokio::test]
 async fn keeps_the_log_until_the_snapshot_is_installed() {
     cov_mark::check!(log_goes_with_the_installed_state);
     let mut files = TestFiles::new(DiskWriter::Inline, StoreBudget::largest());
-    let (me, (mut log, _machine)) = (*files.shared.me.borrow(), files.opened.storage(&files.shared));
+    let (me, (mut log, _machine)) = (
+        *files.shared.me.borrow(),
+        files.opened.storage(&files.shared),
+    );
     let first = entry(0, me, vec![Command::PeerUp(me), enqueue(1, "f")]);
     let second = entry(1, me, vec![budget("f", 1)]);
     files.append(vec![first.clone(), second.clone()]);
     files.apply(first).await;
-    files.opened.disk.change(StateChange::Receive { rows: Vec::new(), fresh: true }).await.unwrap();
+    files
+        .opened
+        .disk
+        .change(StateChange::Receive {
+            rows: Vec::new(),
+            fresh: true,
+        })
+        .await
+        .unwrap();
     let upto = LogId::new(CommittedLeaderId::new(1, me.node), 3);
     let mut purge = Box::pin(log.purge(upto));
     assert!(futures::poll!(&mut purge).is_pending());
     files.apply(second).await;
-    let Some(Effect::Deliver(delivery)) = files.effects.recv().await else { panic!("no delivery") };
+    let Some(Effect::Deliver(delivery)) = files.effects.recv().await else {
+        panic!("no delivery")
+    };
     assert_eq!(delivery.request, 1_u64.to_be_bytes().repeat(128));
     let meta = Box::new(snapshot::meta(Some(upto), StoredMembership::default()));
-    files.opened.disk.change(StateChange::Install(meta)).await.unwrap();
+    files
+        .opened
+        .disk
+        .change(StateChange::Install(meta))
+        .await
+        .unwrap();
     purge.await.unwrap();
     assert_eq!(*files.shared.failure.borrow(), None);
 }
 
 #[tokio::test]
 async fn keeps_purged_entries_until_their_reader_ends() {
-    let files = TestFiles::new(DiskWriter::Inline, StoreBudget { log: 4 << 10, ..StoreBudget::largest() });
+    let files = TestFiles::new(
+        DiskWriter::Inline,
+        StoreBudget {
+            log: 4 << 10,
+            ..StoreBudget::largest()
+        },
+    );
     files.write(0, enqueue(1, "f")).await;
     let image = files.opened.source.files.image().unwrap();
     for index in 1..5 {
@@ -145,17 +203,30 @@ async fn keeps_purged_entries_until_their_reader_ends() {
 #[tokio::test]
 async fn the_log_stays_within_its_maximum_and_reuses_its_pages() {
     const ENTRY_BYTES: u64 = 16 << 10;
-    let budget = StoreBudget { log: 8 * ENTRY_BYTES, log_max: 32 * ENTRY_BYTES, ..StoreBudget::largest() };
+    let budget = StoreBudget {
+        log: 8 * ENTRY_BYTES,
+        log_max: 32 * ENTRY_BYTES,
+        ..StoreBudget::largest()
+    };
     let files = TestFiles::new(DiskWriter::Inline, budget);
     let (mut first, mut peak) = (0, 0);
     for index in 0..256 {
         // A follower that answers, but makes no progress.
-        files.shared.retention.lock().answered(7, 0, slimfaas_runtime::clock::now());
+        files
+            .shared
+            .retention
+            .lock()
+            .answered(7, 0, slimfaas_runtime::clock::now());
         files.write(index, padding(ENTRY_BYTES as usize)).await;
-        first = (first..=index).find(|index| files.has_entry(*index)).unwrap();
+        first = (first..=index)
+            .find(|index| files.has_entry(*index))
+            .unwrap();
         peak = u64::max(peak, (index - first) * ENTRY_BYTES);
     }
-    assert!(peak > 2 * budget.log, "the log is retained for the follower: {peak}");
+    assert!(
+        peak > 2 * budget.log,
+        "the log is retained for the follower: {peak}"
+    );
     assert!(peak <= budget.log_max + budget.checkpoint(), "{peak}");
     // Pages are partly filled, and redb doubles the length of a file.
     assert!(files.disk.log().len().unwrap() <= 5 * budget.log_max);
@@ -167,18 +238,38 @@ async fn the_leader_rejects_commands_that_it_does_not_know() {
     let cluster = StoreCluster::of(&["a"]).await;
     let (store, at) = (cluster.store("a"), cluster.nodes["a"].at);
     let links = Arc::clone(&store.inner.node().unwrap().context.links);
-    let known = Batch { from: store.me(), number: 0, settled: 0, commands: vec![Command::Due] }.encode();
+    let known = Batch {
+        from: store.me(),
+        number: 0,
+        settled: 0,
+        commands: vec![Command::Due],
+    }
+    .encode();
     let mut unknown = known.to_vec();
     *unknown.last_mut().unwrap() = 0xff;
-    let refused = links.call_at(at, links.node, kind::PROPOSE, &unknown, WAIT).await;
-    assert!(matches!(refused, Err(RaftCallError::Unsupported(_))), "{refused:?}");
-    assert!(links.call_at(at, links.node, kind::PROPOSE, &known, WAIT).await.is_ok());
+    let refused = links
+        .call_at(at, links.node, kind::PROPOSE, &unknown, WAIT)
+        .await;
+    assert!(
+        matches!(refused, Err(RaftCallError::Unsupported(_))),
+        "{refused:?}"
+    );
+    assert!(
+        links
+            .call_at(at, links.node, kind::PROPOSE, &known, WAIT)
+            .await
+            .is_ok()
+    );
     assert_eq!(*store.shared().failure.borrow(), None);
 }
 
 /// Returns the options of a new node `a` whose `peers` are not running.
 fn options(peers: &[&str], are_recorded: bool) -> StoreOptions {
-    let peer = |name: &&str| Peer { name: (*name).into(), address: NOWHERE, ready: false };
+    let peer = |name: &&str| Peer {
+        name: (*name).into(),
+        address: NOWHERE,
+        ready: false,
+    };
     let mut desired = DesiredNodes::named([]);
     if are_recorded {
         let voters = peers.iter().copied().map(str::to_owned).collect();
@@ -195,9 +286,12 @@ fn options(peers: &[&str], are_recorded: bool) -> StoreOptions {
 #[tokio::test(start_paused = true)]
 async fn bootstraps_without_absent_peers_only_if_all_nodes_are_new() {
     for are_recorded in [false, true] {
-        let node = SingleNode::with(options(&["b", "c"], are_recorded)).await.unwrap();
+        let node = SingleNode::with(options(&["b", "c"], are_recorded))
+            .await
+            .unwrap();
         let mut role = node.store.role();
-        let outcome = tokio::time::timeout(Duration::from_secs(600), role.wait_for(|role| role.leads)).await;
+        let outcome =
+            tokio::time::timeout(Duration::from_secs(600), role.wait_for(|role| role.leads)).await;
         assert_eq!(outcome.is_ok(), !are_recorded, "recorded: {are_recorded}");
     }
 }
@@ -210,14 +304,32 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
     let (store, leader) = (&node.store, 9);
     let chunk = |index: u64, number: u64, is_last: bool| {
         let mut rows = MemoryTables::default();
-        rows.put(StateTable::Documents, format!("row {index}").as_bytes(), b"value").unwrap();
+        rows.put(
+            StateTable::Documents,
+            format!("row {index}").as_bytes(),
+            b"value",
+        )
+        .unwrap();
         let (rows, _) = chunk_at(&rows, &SnapshotPosition::start()).unwrap();
         let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, leader), index));
-        let members = Membership::new(vec![[leader].into()], BTreeMap::from([(leader, RaftMember::default())]));
+        let members = Membership::new(
+            vec![[leader].into()],
+            BTreeMap::from([(leader, RaftMember::default())]),
+        );
         let last_membership = StoredMembership::new(last_log_id, members);
-        let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: index.to_string() };
+        let meta = SnapshotMeta {
+            last_log_id,
+            last_membership,
+            snapshot_id: index.to_string(),
+        };
         let mut writer = Writer::default();
-        CallHeader { kind: kind::SNAPSHOT, cluster: 5, from: leader, to: store.me().node }.write(&mut writer);
+        CallHeader {
+            kind: kind::SNAPSHOT,
+            cluster: 5,
+            from: leader,
+            to: store.me().node,
+        }
+        .write(&mut writer);
         wire::write_vote(&mut writer, &Vote::new_committed(1, leader));
         wire::write_snapshot_meta(&mut writer, &meta);
         writer.number(number);
@@ -225,14 +337,20 @@ async fn installs_a_snapshot_whole_although_the_next_one_begins() {
         writer.bytes(&rows);
         Bytes::from(writer.0)
     };
-    // With this writer, a call first waits where it has given the whole snapshot to Raft, which has not run yet.
+    // With this writer, a call first waits where it has given the whole snapshot to Raft, which has
+    // not run yet.
     assert!(futures::poll!(Box::pin(store.serve(chunk(7, 0, true)))).is_pending());
     let mut next = Box::pin(store.serve(chunk(8, 0, false)));
     let _received = futures::poll!(&mut next);
     let mut applied = store.applied();
-    let installed = tokio::time::timeout(WAIT, applied.wait_for(|applied| *applied == Some(7))).await;
+    let installed =
+        tokio::time::timeout(WAIT, applied.wait_for(|applied| *applied == Some(7))).await;
     installed.expect("the snapshot is installed").unwrap();
-    let row = store.state().unwrap().value(StateTable::Documents, b"row 7").unwrap();
+    let row = store
+        .state()
+        .unwrap()
+        .value(StateTable::Documents, b"row 7")
+        .unwrap();
     assert_eq!(row.as_deref(), Some(&b"value"[..]));
 }
 
@@ -248,30 +366,64 @@ async fn a_snapshot_reads_the_requests_of_an_entry_once() {
     assert_eq!(image.entry(1).unwrap(), content);
 }
 
-/// A former leader may purge entries before its last call to a follower, which assumes that they begin where it asked.
+/// A former leader may purge entries before its last call to a follower, which assumes that they
+/// begin where it asked.
 #[tokio::test]
 async fn sends_a_follower_nothing_if_the_first_entry_was_purged() {
     let ((), mut log, _machine) = Fresh(DiskWriter::Thread).build().await.unwrap();
-    let from = PeerRun { node: 7, incarnation: 1 };
-    log.blocking_append((1..=8).map(|index| entry(index, from, Vec::new()))).await.unwrap();
+    let from = PeerRun {
+        node: 7,
+        incarnation: 1,
+    };
+    log.blocking_append((1..=8).map(|index| entry(index, from, Vec::new())))
+        .await
+        .unwrap();
     log.purge(entry(5, from, Vec::new()).log_id).await.unwrap();
-    let indices = |entries: Vec<LogEntry>| entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>();
-    for (from, below, expected) in [(6, 9, &[6, 7, 8][..]), (8, 9, &[8]), (5, 9, &[]), (2, 9, &[]), (2, 5, &[])] {
+    let indices = |entries: Vec<LogEntry>| {
+        entries
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>()
+    };
+    for (from, below, expected) in [
+        (6, 9, &[6, 7, 8][..]),
+        (8, 9, &[8]),
+        (5, 9, &[]),
+        (2, 9, &[]),
+        (2, 5, &[]),
+    ] {
         let read = log.limited_get_log_entries(from, below).await.unwrap();
         assert_eq!(indices(read), expected, "{from}..{below}");
     }
-    assert_eq!(indices(log.try_get_log_entries(2..9).await.unwrap()), [6, 7, 8], "what is there of it");
+    assert_eq!(
+        indices(log.try_get_log_entries(2..9).await.unwrap()),
+        [6, 7, 8],
+        "what is there of it"
+    );
 }
 
-/// Pauses the first function in the files of a stopped node. The digest stays as it is, so that it differs only once
-/// the node applies an entry differently, like a release with a changed rule.
+/// Pauses the first function in the files of a stopped node. The digest stays as it is, so that it
+/// differs only once the node applies an entry differently, like a release with a changed rule.
 pub(crate) fn pause_outside_the_log(dir: &Path) {
     let files = StoreFiles::open(dir, "", &StoreBudget::largest()).unwrap();
     let mut state = files.image().unwrap().generation().unwrap();
     let transaction = files.state.write().unwrap();
     let (mut tables, key) = (state.tables(&transaction).unwrap(), 0_u64.to_be_bytes());
-    let queue: FunctionQueue = tables.decoded(StateTable::Functions, &key).unwrap().unwrap();
-    tables.put(StateTable::Functions, &key, &FunctionQueue { paused: true, ..queue }.to_row()).unwrap();
+    let queue: FunctionQueue = tables
+        .decoded(StateTable::Functions, &key)
+        .unwrap()
+        .unwrap();
+    tables
+        .put(
+            StateTable::Functions,
+            &key,
+            &FunctionQueue {
+                paused: true,
+                ..queue
+            }
+            .to_row(),
+        )
+        .unwrap();
     drop(tables);
     transaction.commit().unwrap();
 }

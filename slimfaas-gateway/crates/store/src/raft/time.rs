@@ -1,13 +1,14 @@
 //! The log time, by which timers, ages and schedules work on every node.
 //!
-//! It follows the leader's wall clock, but no jump of it: it advances with the monotonic clock, and a wall clock that
-//! is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters confirm it. `docs/storage-format.md`
-//! states the rule.
+//! It follows the leader's wall clock, but no jump of it: it advances with the monotonic clock, and
+//! a wall clock that is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters
+//! confirm it. `docs/storage-format.md` states the rule.
 
 use slimfaas_runtime::clock::Instant;
 
-/// Largest step that the log time accepts from an unconfirmed wall clock, such as that of a new leader. Requests that
-/// await a callback lose this much of their timeout, and after the clock is corrected, schedules pause for as long.
+/// Largest step that the log time accepts from an unconfirmed wall clock, such as that of a new
+/// leader. Requests that await a callback lose this much of their timeout, and after the clock is
+/// corrected, schedules pause for as long.
 pub(super) const STEP_MAX_MS: u64 = 10_000;
 
 pub(super) struct LogTime {
@@ -21,12 +22,17 @@ pub(super) struct LogTime {
 
 impl LogTime {
     pub(super) fn new(at: Instant) -> Self {
-        Self { ms: 0, at, agreed_ms: 0 }
+        Self {
+            ms: 0,
+            at,
+            agreed_ms: 0,
+        }
     }
 
     fn now(&self, at: Instant) -> u64 {
         let since = at.saturating_duration_since(self.at).as_millis();
-        self.ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
+        self.ms
+            .saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
     /// The time stamp of a new entry.
@@ -69,7 +75,11 @@ mod tests {
     fn advances_while_wall_clocks_are_set_back() {
         let begin = clock::now();
         let after = |ms| begin + Duration::from_millis(ms);
-        let mut time = LogTime { ms: 1000, at: begin, agreed_ms: 0 };
+        let mut time = LogTime {
+            ms: 1000,
+            at: begin,
+            agreed_ms: 0,
+        };
         assert_eq!(time.stamp(0, after(50)), 1050);
         // Stamped earlier, applied now.
         time.reached(1030, after(50));
@@ -83,7 +93,11 @@ mod tests {
     #[test]
     fn ignores_jumps_of_the_wall_clock() {
         let begin = clock::now();
-        let mut time = LogTime { ms: DAY, at: begin, agreed_ms: DAY };
+        let mut time = LogTime {
+            ms: DAY,
+            at: begin,
+            agreed_ms: DAY,
+        };
         let second = begin + Duration::from_secs(1);
         assert_eq!(time.stamp(DAY + 5000, second), DAY + 5000);
         assert_eq!(time.stamp(DAY + 11_000, second), DAY + 11_000);
@@ -92,6 +106,10 @@ mod tests {
         assert_eq!(time.stamp(DAY + 51_000, second), DAY + 1000);
         assert_eq!(time.stamp(31 * DAY, second), DAY + 1000);
         assert_eq!(time.agreed_ms(), DAY + 11_000);
-        assert_eq!(LogTime::new(begin).stamp(31 * DAY, second), 31 * DAY, "a new log has no other time");
+        assert_eq!(
+            LogTime::new(begin).stamp(31 * DAY, second),
+            31 * DAY,
+            "a new log has no other time"
+        );
     }
 }

@@ -42,7 +42,8 @@ impl fmt::Debug for EntryContent {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntryReplies(pub(crate) Vec<BatchReply>);
 
-/// A node as the log names it. Its address is looked up for each call: pods return with other addresses.
+/// A node as the log names it. Its address is looked up for each call: pods return with other
+/// addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftMember {
     pub(crate) name: String,
@@ -52,8 +53,8 @@ thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// The randomness of the store and of the ids of runs: the operating system's, or that of [`Entropy::seed`] on the
-/// thread that called it.
+/// The randomness of the store and of the ids of runs: the operating system's, or that of
+/// [`Entropy::seed`] on the thread that called it.
 pub struct Entropy;
 
 impl Entropy {
@@ -69,7 +70,11 @@ impl RngCore for Entropy {
     }
 
     fn next_u64(&mut self) -> u64 {
-        SEEDED.with_borrow_mut(|seeded| seeded.as_mut().map_or_else(|| OsRng.next_u64(), StdRng::next_u64))
+        SEEDED.with_borrow_mut(|seeded| {
+            seeded
+                .as_mut()
+                .map_or_else(|| OsRng.next_u64(), StdRng::next_u64)
+        })
     }
 
     fn fill_bytes(&mut self, bytes: &mut [u8]) {

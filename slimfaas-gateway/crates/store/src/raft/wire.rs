@@ -8,7 +8,8 @@ use openraft::{CommittedLeaderId, EntryPayload, LogIdOptionExt};
 use slimfaas_model::codec::{DecodeError, Reader, Result, Writer};
 
 use super::types::{
-    EntryContent, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Types, Vote,
+    EntryContent, LogEntry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Types,
+    Vote,
 };
 
 pub(super) fn write_log_id(writer: &mut Writer, id: &LogId) {
@@ -46,10 +47,25 @@ fn write_membership(writer: &mut Writer, membership: &Membership) {
 }
 
 fn read_membership(reader: &mut Reader) -> Result<Membership> {
-    let set = |reader: &mut Reader| Ok(reader.list(Reader::fixed)?.into_iter().collect::<BTreeSet<u64>>());
+    let set = |reader: &mut Reader| {
+        Ok(reader
+            .list(Reader::fixed)?
+            .into_iter()
+            .collect::<BTreeSet<u64>>())
+    };
     let configs = reader.list(set)?;
-    let nodes = reader.list(|reader| Ok((reader.fixed()?, RaftMember { name: reader.text()? })))?;
-    Ok(Membership::new(configs, nodes.into_iter().collect::<BTreeMap<u64, RaftMember>>()))
+    let nodes = reader.list(|reader| {
+        Ok((
+            reader.fixed()?,
+            RaftMember {
+                name: reader.text()?,
+            },
+        ))
+    })?;
+    Ok(Membership::new(
+        configs,
+        nodes.into_iter().collect::<BTreeMap<u64, RaftMember>>(),
+    ))
 }
 
 pub(super) fn write_stored_membership(writer: &mut Writer, stored: &StoredMembership) {
@@ -58,7 +74,10 @@ pub(super) fn write_stored_membership(writer: &mut Writer, stored: &StoredMember
 }
 
 pub(super) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMembership> {
-    Ok(StoredMembership::new(reader.option(read_log_id)?, read_membership(reader)?))
+    Ok(StoredMembership::new(
+        reader.option(read_log_id)?,
+        read_membership(reader)?,
+    ))
 }
 
 pub(super) fn write_entry(writer: &mut Writer, entry: &LogEntry) {
@@ -87,7 +106,8 @@ pub(super) fn read_entry(reader: &mut Reader) -> Result<LogEntry> {
     Ok(LogEntry { log_id, payload })
 }
 
-/// Returns the approximate size of an entry in bytes, including its key and checksum in the database.
+/// Returns the approximate size of an entry in bytes, including its key and checksum in the
+/// database.
 pub(super) fn entry_size(entry: &LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(content) => content.0.len() + 64,
@@ -111,7 +131,8 @@ pub(super) fn append_request(rpc: &AppendEntriesRequest<Types>) -> Bytes {
     })
 }
 
-/// Rejects entries with a gap, and entries of a later leader than the sender: openraft would store both.
+/// Rejects entries with a gap, and entries of a later leader than the sender: openraft would store
+/// both.
 pub(super) fn read_append_request(reader: &mut Reader) -> Result<AppendEntriesRequest<Types>> {
     let request = AppendEntriesRequest::<Types> {
         vote: read_vote(reader)?,
@@ -126,7 +147,9 @@ pub(super) fn read_append_request(reader: &mut Reader) -> Result<AppendEntriesRe
             return Err(DecodeError("has log entries with a gap between them"));
         }
         if (leader_id.term, leader_id.node_id) > (sender.term, sender.node_id) {
-            return Err(DecodeError("has log entries of a later leader than its sender"));
+            return Err(DecodeError(
+                "has log entries of a later leader than its sender",
+            ));
         }
         next = next.saturating_add(1);
     }
@@ -166,7 +189,10 @@ pub(super) fn vote_request(rpc: &VoteRequest<u64>) -> Bytes {
 }
 
 pub(super) fn read_vote_request(reader: &mut Reader) -> Result<VoteRequest<u64>> {
-    Ok(VoteRequest::new(read_vote(reader)?, reader.option(read_log_id)?))
+    Ok(VoteRequest::new(
+        read_vote(reader)?,
+        reader.option(read_log_id)?,
+    ))
 }
 
 pub(super) fn vote_response(response: &VoteResponse<u64>) -> Bytes {
@@ -207,7 +233,10 @@ mod tests {
     fn rejects_entries_with_a_gap_and_of_later_leaders() {
         let id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
         let read = |sender: (u64, u64), previous: Option<u64>, indices: &[u64]| {
-            let entry = |index: &u64| LogEntry { log_id: id(*index), payload: EntryPayload::Blank };
+            let entry = |index: &u64| LogEntry {
+                log_id: id(*index),
+                payload: EntryPayload::Blank,
+            };
             let request = AppendEntriesRequest::<Types> {
                 vote: Vote::new_committed(sender.0, sender.1),
                 prev_log_id: previous.map(id),
@@ -215,7 +244,11 @@ mod tests {
                 entries: indices.iter().map(entry).collect(),
             };
             let read = read_append_request(&mut Reader::new(append_request(&request)));
-            assert!(read.as_ref().is_ok_and(|read| format!("{read:?}") == format!("{request:?}")) || read.is_err());
+            assert!(
+                read.as_ref()
+                    .is_ok_and(|read| format!("{read:?}") == format!("{request:?}"))
+                    || read.is_err()
+            );
             read.is_ok()
         };
         for (previous, indices, is_taken) in [
@@ -229,9 +262,18 @@ mod tests {
             (Some(4), &[4, 5], false),
             (Some(4), &[5, 5], false),
         ] {
-            assert_eq!(read((3, 7), previous, indices), is_taken, "{indices:?} after {previous:?}");
+            assert_eq!(
+                read((3, 7), previous, indices),
+                is_taken,
+                "{indices:?} after {previous:?}"
+            );
         }
-        for (sender, is_taken) in [((3, 8), true), ((4, 1), true), ((3, 6), false), ((2, 9), false)] {
+        for (sender, is_taken) in [
+            ((3, 8), true),
+            ((4, 1), true),
+            ((3, 6), false),
+            ((2, 9), false),
+        ] {
             assert_eq!(read(sender, Some(4), &[5, 6]), is_taken, "{sender:?}");
         }
     }

@@ -1,5 +1,5 @@
-//! Keeps the store open. A failure of the disk closes the store, not the process, whose synchronous calls need no
-//! store. Reopening is the same recovery as after a crash.
+//! Keeps the store open. A failure of the disk closes the store, not the process, whose synchronous
+//! calls need no store. Reopening is the same recovery as after a crash.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::status::{ProblemKind, StoreProblem};
 const REOPEN_MIN: Duration = Duration::from_millis(250);
 const REOPEN_MAX: Duration = Duration::from_secs(8);
 
-/// Free bytes without which a store that ran out of space stays closed. It would start deliveries, fail to record their
-/// outcome, and repeat them.
+/// Free bytes without which a store that ran out of space stays closed. It would start deliveries,
+/// fail to record their outcome, and repeat them.
 const REOPEN_FREE_BYTES: u64 = 1 << 20;
 
 /// Maximum time to leave the cluster and close the files, as the disk may hang.
@@ -42,7 +42,8 @@ enum Closure {
 }
 
 impl StoreWorker {
-    /// Opens the files and runs until `stop`, then hands this node's deliveries to its peers and closes the files.
+    /// Opens the files and runs until `stop`, then hands this node's deliveries to its peers and
+    /// closes the files.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
         let (inner, stop) = (Arc::clone(&self.inner), stop.shared());
         tokio::select! {
@@ -60,13 +61,14 @@ impl StoreWorker {
         let (mut stop, mut delay) = (pin!(stop), REOPEN_MIN);
         loop {
             let began = clock::now();
-            let (closure, was_open) = match RunningNode::start(&self.inner.options, &self.inner.shared).await {
-                Ok(running) => (self.serve(running, &mut stop).await, true),
-                Err(problem) => {
-                    self.inner.shared.closed();
-                    (Closure::Problem(problem), false)
-                }
-            };
+            let (closure, was_open) =
+                match RunningNode::start(&self.inner.options, &self.inner.shared).await {
+                    Ok(running) => (self.serve(running, &mut stop).await, true),
+                    Err(problem) => {
+                        self.inner.shared.closed();
+                        (Closure::Problem(problem), false)
+                    }
+                };
             if was_open && clock::now() > began + REOPEN_MAX {
                 delay = REOPEN_MIN;
             }
@@ -93,7 +95,9 @@ impl StoreWorker {
     /// Runs an opened node, and closes it.
     async fn serve(&mut self, mut running: RunningNode, stop: impl Future<Output = ()>) -> Closure {
         let inner = &self.inner;
-        inner.node.send_replace(NodeState::Open(Arc::clone(&running.node)));
+        inner
+            .node
+            .send_replace(NodeState::Open(Arc::clone(&running.node)));
         let closure = tokio::select! {
             biased;
             () = stop => Closure::Stop,
@@ -108,7 +112,11 @@ impl StoreWorker {
         inner.node.send_replace(state);
         if let (Closure::Problem(problem), Some(volume)) = (&closure, inner.volume()) {
             let (dir, problem) = (volume.dir.clone(), problem.clone());
-            if let Err(error) = inner.shared.blocking(move || files::mark(&dir, &problem)).await {
+            if let Err(error) = inner
+                .shared
+                .blocking(move || files::mark(&dir, &problem))
+                .await
+            {
                 tracing::error!(%error, "failed to record the store's problem for the next start");
             }
         }
@@ -122,7 +130,11 @@ async fn until_retry(inner: &StoreInner, problem: ProblemKind, was_open: bool, d
     tokio::time::sleep(delay).await;
     match problem {
         ProblemKind::DiskFull => {
-            while inner.shared.free_bytes().is_some_and(|free| free < REOPEN_FREE_BYTES) {
+            while inner
+                .shared
+                .free_bytes()
+                .is_some_and(|free| free < REOPEN_FREE_BYTES)
+            {
                 tokio::time::sleep(REOPEN_MIN).await;
             }
         }
@@ -130,7 +142,10 @@ async fn until_retry(inner: &StoreInner, problem: ProblemKind, was_open: bool, d
         ProblemKind::Corrupt if was_open => {}
         ProblemKind::Corrupt => {
             let (mut peers, name) = (inner.options.peers.clone(), &inner.options.name);
-            wait_or_pending(&mut peers, |peers| peers.iter().any(|peer| peer.name != *name)).await;
+            wait_or_pending(&mut peers, |peers| {
+                peers.iter().any(|peer| peer.name != *name)
+            })
+            .await;
         }
         ProblemKind::OtherVersion | ProblemKind::LogConflict => std::future::pending().await,
         _ => {}

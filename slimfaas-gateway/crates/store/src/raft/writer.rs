@@ -1,12 +1,14 @@
-//! Writes to the disk. Jobs that arrive during a sync are done together: one transaction of the log stores all entries
-//! that were appended (group commit).
+//! Writes to the disk. Jobs that arrive during a sync are done together: one transaction of the log
+//! stores all entries that were appended (group commit).
 //!
-//! Applying needs no sync, as a restart applies the log's entries again. The state's transaction therefore stays open.
-//! It is committed now and then for readers, and synced (a checkpoint) after some bytes of log, when the node is idle,
-//! and for a snapshot. Entries are deleted only after a checkpoint that does not need them.
+//! Applying needs no sync, as a restart applies the log's entries again. The state's transaction
+//! therefore stays open. It is committed now and then for readers, and synced (a checkpoint) after
+//! some bytes of log, when the node is idle, and for a snapshot. Entries are deleted only after a
+//! checkpoint that does not need them.
 //!
-//! An entry is applied only once this node has it durably. So the state is never ahead of the log, and no reply or
-//! effect leaves a leader that has counted itself among the majority while it was still writing (`log.rs`).
+//! An entry is applied only once this node has it durably. So the state is never ahead of the log,
+//! and no reply or effect leaves a leader that has counted itself among the majority while it was
+//! still writing (`log.rs`).
 
 mod apply;
 
@@ -30,18 +32,20 @@ use super::wire;
 use crate::state::tables::{Result, Row, StateTable, TableError};
 use crate::state::{ReplicatedState, settle_requests};
 
-/// Applied entries become readable after this time, or when a reader asks ([`WriterHandle::make_readable`]). A commit
-/// costs as much as applying a few entries.
+/// Applied entries become readable after this time, or when a reader asks
+/// ([`WriterHandle::make_readable`]). A commit costs as much as applying a few entries.
 const READABLE_AFTER: Duration = Duration::from_millis(10);
 
-/// Time without a change after which the state is synced, so that a restart knows that the last entry is committed.
+/// Time without a change after which the state is synced, so that a restart knows that the last
+/// entry is committed.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(1);
 
-/// Jobs done together have at most the size of about this many entries, to bound the latency of the first.
+/// Jobs done together have at most the size of about this many entries, to bound the latency of the
+/// first.
 const GROUP_ENTRIES: usize = 4;
 
-/// Steps of purging after one group, which remove more than a group appends. When a lagging follower times out, a
-/// gigabyte may be due at once, and would stall the leader.
+/// Steps of purging after one group, which remove more than a group appends. When a lagging
+/// follower times out, a gigabyte may be due at once, and would stall the leader.
 const PURGE_STEPS_MAX: usize = 16;
 
 /// A unit of work for the writer. If `done` is dropped, it may or may not have been written.
@@ -71,7 +75,10 @@ pub(super) enum StateChange {
     /// Makes applied entries readable.
     MakeReadable,
     /// Stores rows of a snapshot; `fresh`: the first ones.
-    Receive { rows: Vec<(StateTable, Row)>, fresh: bool },
+    Receive {
+        rows: Vec<(StateTable, Row)>,
+        fresh: bool,
+    },
     /// Replaces the state by the received snapshot.
     Install(Box<SnapshotMeta>),
     /// Completes when no snapshot is waiting to be installed, or the state includes this entry.
@@ -104,9 +111,15 @@ pub(super) struct StoreWriter {
 
 impl StoreWriter {
     /// Returns the writer, and a channel that closes when it has closed the files. Blocks.
-    pub(super) fn new(files: Arc<StoreFiles>, shared: Arc<StoreShared>) -> Result<(Self, oneshot::Receiver<()>)> {
+    pub(super) fn new(
+        files: Arc<StoreFiles>,
+        shared: Arc<StoreShared>,
+    ) -> Result<(Self, oneshot::Receiver<()>)> {
         let image = files.image()?;
-        let (state, current) = (ReplicatedState::load(&image, shared.version_supported)?, image.generation()?);
+        let (state, current) = (
+            ReplicatedState::load(&image, shared.version_supported)?,
+            image.generation()?,
+        );
         drop(image);
         let (_closed, closed) = oneshot::channel();
         let mut writer = Self {
@@ -132,7 +145,9 @@ impl StoreWriter {
     fn run(mut self, jobs: &mpsc::Receiver<Job>) {
         loop {
             let first = match self.deadline() {
-                Some(deadline) => jobs.recv_timeout(deadline.saturating_duration_since(clock::now())),
+                Some(deadline) => {
+                    jobs.recv_timeout(deadline.saturating_duration_since(clock::now()))
+                }
                 None => jobs.recv().map_err(Into::into),
             };
             let group = match first {
@@ -147,7 +162,11 @@ impl StoreWriter {
     }
 
     /// Runs the writer as a task, with simulated sync latency on the runtime's clock.
-    async fn run_with_latency(mut self, mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>, latency: DiskLatency) {
+    async fn run_with_latency(
+        mut self,
+        mut jobs: tokio::sync::mpsc::UnboundedReceiver<Job>,
+        latency: DiskLatency,
+    ) {
         loop {
             let first = match self.deadline() {
                 Some(deadline) => tokio::time::timeout_at(deadline, jobs.recv()).await,
@@ -158,7 +177,10 @@ impl StoreWriter {
                 Ok(None) => return,
                 Err(_elapsed) => Vec::new(),
             };
-            if group.iter().any(|job| matches!(job, Job::Log(_) | Job::State(StateChange::Install(_), _))) {
+            if group
+                .iter()
+                .any(|job| matches!(job, Job::Log(_) | Job::State(StateChange::Install(_), _)))
+            {
                 self.shared.disk.begin();
                 tokio::time::sleep(latency()).await;
             }
@@ -187,19 +209,26 @@ impl StoreWriter {
         group
     }
 
-    /// Executes the jobs, or what is due if there are none. Returns false if the writer must be dropped: after an
-    /// error, the state in memory may be ahead of the database.
+    /// Executes the jobs, or what is due if there are none. Returns false if the writer must be
+    /// dropped: after an error, the state in memory may be ahead of the database.
     fn write(&mut self, jobs: Vec<Job>) -> bool {
         let closes = jobs.iter().any(|job| matches!(job, Job::Close));
         self.shared.disk.begin();
         let written = self.write_all(jobs);
         self.shared.disk.end();
-        written.inspect_err(|error| self.shared.fail(error.into())).is_ok() && !closes
+        written
+            .inspect_err(|error| self.shared.fail(error.into()))
+            .is_ok()
+            && !closes
     }
 
     fn write_all(&mut self, jobs: Vec<Job>) -> Result<()> {
         if jobs.is_empty() {
-            return if self.unfinished.is_some() { self.commit() } else { self.checkpoint() };
+            return if self.unfinished.is_some() {
+                self.commit()
+            } else {
+                self.checkpoint()
+            };
         }
         let mut pending = Vec::new();
         for job in jobs {
@@ -210,7 +239,9 @@ impl StoreWriter {
                     if entries.last().map(|last| last.log_id) > *self.shared.durable.borrow() {
                         self.write_log(std::mem::take(&mut pending))?;
                     }
-                    let _gone = done.send(self.change(|writer, state| writer.apply(state, entries))?).is_err();
+                    let _gone = done
+                        .send(self.change(|writer, state| writer.apply(state, entries))?)
+                        .is_err();
                 }
                 Job::State(change, done) => {
                     self.write_log(std::mem::take(&mut pending))?;
@@ -243,7 +274,10 @@ impl StoreWriter {
             match change {
                 LogChange::Append { entries, .. } => {
                     log.append(entries, self.shared.committed())?;
-                    entries.iter().for_each(|entry| self.shared.wrote(entry.log_id.index, wire::entry_size(entry)));
+                    entries.iter().for_each(|entry| {
+                        self.shared
+                            .wrote(entry.log_id.index, wire::entry_size(entry))
+                    });
                     last = entries.last().map(|entry| entry.log_id).or(last);
                 }
                 LogChange::Truncate(kept, _) => {
@@ -259,8 +293,12 @@ impl StoreWriter {
         self.shared.durable.send_replace(last);
         for change in changes {
             match change {
-                LogChange::Append { flushed, .. } => flushed.into_iter().for_each(|done| done.log_io_completed(Ok(()))),
-                LogChange::Truncate(_, done) | LogChange::SaveVote(_, done) | LogChange::SaveIdentity(_, done) => {
+                LogChange::Append { flushed, .. } => flushed
+                    .into_iter()
+                    .for_each(|done| done.log_io_completed(Ok(()))),
+                LogChange::Truncate(_, done)
+                | LogChange::SaveVote(_, done)
+                | LogChange::SaveIdentity(_, done) => {
                     let _gone = done.send(()).is_err();
                 }
             }
@@ -271,7 +309,9 @@ impl StoreWriter {
     fn write_state(&mut self, change: StateChange, done: oneshot::Sender<()>) -> Result<()> {
         match change {
             StateChange::MakeReadable => self.commit()?,
-            StateChange::Receive { rows, fresh } => self.change(|writer, state| writer.receive(state, rows, fresh))?,
+            StateChange::Receive { rows, fresh } => {
+                self.change(|writer, state| writer.receive(state, rows, fresh))?
+            }
             StateChange::Install(meta) => self.install(*meta)?,
             StateChange::AwaitInstall(last)
                 if self.incoming.is_some() && self.current.progress.applied < Some(last) =>
@@ -288,7 +328,10 @@ impl StoreWriter {
     }
 
     /// Changes the state in its open transaction.
-    fn change<T>(&mut self, change: impl FnOnce(&mut Self, &WriteTransaction) -> Result<T>) -> Result<T> {
+    fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self, &WriteTransaction) -> Result<T>,
+    ) -> Result<T> {
         let transaction = self.transaction()?;
         let changed = change(self, &transaction)?;
         self.unfinished = Some(transaction);
@@ -305,7 +348,9 @@ impl StoreWriter {
 
     /// Makes the state readable without a sync.
     fn commit(&mut self) -> Result<()> {
-        let Some(mut transaction) = self.unfinished.take() else { return Ok(()) };
+        let Some(mut transaction) = self.unfinished.take() else {
+            return Ok(());
+        };
         transaction.set_durability(Durability::None)?;
         self.finish(transaction)
     }
@@ -316,7 +361,9 @@ impl StoreWriter {
         self.finish(transaction)?;
         self.unsynced = 0;
         let purged = self.current.progress.purged;
-        self.shared.purged.send_if_modified(|known| std::mem::replace(known, purged) != purged);
+        self.shared
+            .purged
+            .send_if_modified(|known| std::mem::replace(known, purged) != purged);
         self.files.log.release(purged.next_index());
         Ok(())
     }
@@ -324,24 +371,41 @@ impl StoreWriter {
     fn finish(&mut self, transaction: WriteTransaction) -> Result<()> {
         self.current.save(&transaction)?;
         transaction.commit()?;
-        self.shared.visible.send_replace(self.current.progress.applied.map(|applied| applied.index));
+        self.shared
+            .visible
+            .send_replace(self.current.progress.applied.map(|applied| applied.index));
         Ok(())
     }
 
     fn surplus(&self) -> Option<u64> {
-        self.shared.retention.lock().surplus(self.current.progress.applied?.index, clock::now())
+        self.shared
+            .retention
+            .lock()
+            .surplus(self.current.progress.applied?.index, clock::now())
     }
 
-    /// Copies the queued requests of applied entries to the state, so that the next checkpoint releases the entries.
+    /// Copies the queued requests of applied entries to the state, so that the next checkpoint
+    /// releases the entries.
     fn purge(&mut self, upto: u64) -> Result<()> {
         while self.current.progress.purged.next_index() <= upto {
             let index = self.current.progress.purged.next_index();
-            let entries = self.files.log.entries(index..upto + 1, self.shared.budget.entry)?;
-            let last = entries.last().ok_or(TableError::CorruptLog { index, problem: "is missing" })?.log_id;
+            let entries = self
+                .files
+                .log
+                .entries(index..upto + 1, self.shared.budget.entry)?;
+            let last = entries
+                .last()
+                .ok_or(TableError::CorruptLog {
+                    index,
+                    problem: "is missing",
+                })?
+                .log_id;
             self.change(|writer, state| {
                 let mut tables = writer.current.tables(state)?;
                 entries.iter().try_for_each(|entry| match &entry.payload {
-                    EntryPayload::Normal(content) => settle_requests(&mut tables, entry.log_id.index, &content.0),
+                    EntryPayload::Normal(content) => {
+                        settle_requests(&mut tables, entry.log_id.index, &content.0)
+                    }
                     EntryPayload::Blank | EntryPayload::Membership(_) => Ok(()),
                 })
             })?;
@@ -352,8 +416,8 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Shrinks the files once the queue has drained to half of its peak. Before that there is little to gain, and
-    /// purging would copy most of the log.
+    /// Shrinks the files once the queue has drained to half of its peak. Before that there is
+    /// little to gain, and purging would copy most of the log.
     fn reclaim(&mut self) -> Result<()> {
         let (_, queued) = self.state.queue.totals();
         if queued >= self.queued_peak / 2 {
@@ -361,7 +425,9 @@ impl StoreWriter {
         }
         let applied = self.current.progress.applied.map(|applied| applied.index);
         let slowest = self.shared.retention.lock().slowest(clock::now());
-        if let Some(applied) = applied.filter(|_| queued < self.shared.free_bytes().unwrap_or(0) / 4) {
+        if let Some(applied) =
+            applied.filter(|_| queued < self.shared.free_bytes().unwrap_or(0) / 4)
+        {
             self.purge(applied.min(slowest.unwrap_or(applied)))?;
         }
         self.checkpoint()?;
@@ -397,7 +463,10 @@ impl Job {
 pub(super) enum WriterHandle {
     Thread(mpsc::Sender<Job>),
     Inline(Box<Mutex<Option<StoreWriter>>>),
-    Task { jobs: tokio::sync::mpsc::UnboundedSender<Job>, _task: JoinSet<()> },
+    Task {
+        jobs: tokio::sync::mpsc::UnboundedSender<Job>,
+        _task: JoinSet<()>,
+    },
 }
 
 /// The writer has stopped before the job was done.
@@ -406,18 +475,24 @@ pub(super) enum WriterHandle {
 pub(super) struct WriterStopped;
 
 impl WriterHandle {
-    /// Starts the writer. It ends with [`Job::Close`], after an error, or when the handle is dropped.
+    /// Starts the writer. It ends with [`Job::Close`], after an error, or when the handle is
+    /// dropped.
     pub(super) fn start(writer: StoreWriter, context: DiskWriter) -> std::io::Result<Self> {
         Ok(match context {
             DiskWriter::Thread => {
                 let (sender, jobs) = mpsc::channel();
-                std::thread::Builder::new().name("store".to_owned()).spawn(move || writer.run(&jobs))?;
+                std::thread::Builder::new()
+                    .name("store".to_owned())
+                    .spawn(move || writer.run(&jobs))?;
                 Self::Thread(sender)
             }
             DiskWriter::Inline => Self::Inline(Box::new(Mutex::new(Some(writer)))),
             DiskWriter::Task(latency) => {
                 let (sender, jobs) = tokio::sync::mpsc::unbounded_channel();
-                Self::Task { jobs: sender, _task: JoinSet::from_iter([writer.run_with_latency(jobs, latency)]) }
+                Self::Task {
+                    jobs: sender,
+                    _task: JoinSet::from_iter([writer.run_with_latency(jobs, latency)]),
+                }
             }
         })
     }
@@ -428,7 +503,10 @@ impl WriterHandle {
             Self::Task { jobs, .. } => jobs.send(job).map_err(|_job| WriterStopped),
             Self::Inline(writer) => {
                 // No loop commits later.
-                let jobs = vec![job, Job::State(StateChange::MakeReadable, oneshot::channel().0)];
+                let jobs = vec![
+                    job,
+                    Job::State(StateChange::MakeReadable, oneshot::channel().0),
+                ];
                 let mut writer = writer.lock();
                 writer.take_if(|writer| !writer.write(jobs));
                 writer.is_some().then_some(()).ok_or(WriterStopped)
@@ -445,12 +523,18 @@ impl WriterHandle {
         answer.await.map_err(|_dropped| WriterStopped)
     }
 
-    pub(super) async fn change(&self, change: StateChange) -> std::result::Result<(), WriterStopped> {
+    pub(super) async fn change(
+        &self,
+        change: StateChange,
+    ) -> std::result::Result<(), WriterStopped> {
         self.ask(|done| Job::State(change, done)).await
     }
 
     /// Waits until applied entries are readable.
-    pub(super) async fn make_readable(&self, shared: &StoreShared) -> std::result::Result<(), WriterStopped> {
+    pub(super) async fn make_readable(
+        &self,
+        shared: &StoreShared,
+    ) -> std::result::Result<(), WriterStopped> {
         let applied = shared.applied.lock().last.map(|applied| applied.index);
         if applied <= *shared.visible.borrow() {
             return Ok(());

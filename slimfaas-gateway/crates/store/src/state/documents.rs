@@ -1,7 +1,9 @@
-//! API documents of functions. They are stored so that a sleeping function keeps its own, on every gateway.
+//! API documents of functions. They are stored so that a sleeping function keeps its own, on every
+//! gateway.
 //!
-//! A document is stored in parts, which fit into log entries and snapshot chunks. Its first part replaces the former
-//! document; parts of another version than the first are refused. So the last gateway that begins to store one decides.
+//! A document is stored in parts, which fit into log entries and snapshot chunks. Its first part
+//! replaces the former document; parts of another version than the first are refused. So the last
+//! gateway that begins to store one decides.
 
 pub mod command;
 
@@ -36,7 +38,9 @@ pub(crate) fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Resul
             let key = key(&part.function, part.number);
             if part.number == 0 {
                 totals.bytes -= remove(&part.function, tables)?;
-            } else if first(&part.function, tables)?.is_none_or(|first| first.version != part.version) {
+            } else if first(&part.function, tables)?
+                .is_none_or(|first| first.version != part.version)
+            {
                 return Ok(Reply::Stale);
             }
             totals.bytes = totals.bytes + part.content.len() as u64 - bytes_at(&key, tables)?;
@@ -48,7 +52,9 @@ pub(crate) fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Resul
 }
 
 pub(crate) fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
-    Ok(tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default())
+    Ok(tables
+        .decoded(StateTable::Meta, META_KEY)?
+        .unwrap_or_default())
 }
 
 /// The functions that have a document, or a part of one. Reads all of them.
@@ -61,10 +67,14 @@ pub(crate) fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> 
 
 /// The text of a document. Returns `None` if there is none, or it is not complete yet.
 pub(crate) fn text(tables: &impl TableReader, function: &FunctionId) -> Result<Option<Vec<u8>>> {
-    let Some(first) = first(function, tables)? else { return Ok(None) };
+    let Some(first) = first(function, tables)? else {
+        return Ok(None);
+    };
     let mut text = first.content.to_vec();
     for number in 1..first.count {
-        let Some(part) = tables.decoded::<DocumentPart>(StateTable::Documents, &key(function, number))? else {
+        let Some(part) =
+            tables.decoded::<DocumentPart>(StateTable::Documents, &key(function, number))?
+        else {
             return Ok(None);
         };
         text.extend_from_slice(&part.content);
@@ -92,7 +102,8 @@ fn bytes_at(key: &[u8], tables: &impl TableReader) -> Result<u64> {
     Ok(part.map_or(0, |part| part.content.len() as u64))
 }
 
-/// The encoded id has the lengths of its names, so that no function's keys continue those of another.
+/// The encoded id has the lengths of its names, so that no function's keys continue those of
+/// another.
 fn key(function: &FunctionId, number: u32) -> Vec<u8> {
     let mut key = function.to_row();
     key.extend_from_slice(&number.to_be_bytes());
@@ -110,9 +121,22 @@ mod tests {
         FunctionId::new("default", name)
     }
 
-    fn put(tables: &mut MemoryTables, name: &str, version: u64, number: u32, count: u32, content: &str) -> Reply {
+    fn put(
+        tables: &mut MemoryTables,
+        name: &str,
+        version: u64,
+        number: u32,
+        count: u32,
+        content: &str,
+    ) -> Reply {
         let content = Bytes::copy_from_slice(content.as_bytes());
-        let part = DocumentPart { function: function(name), version, number, count, content };
+        let part = DocumentPart {
+            function: function(name),
+            version,
+            number,
+            count,
+            content,
+        };
         apply(DocumentCommand::Put(part), tables).unwrap()
     }
 
@@ -127,7 +151,13 @@ mod tests {
         assert_eq!(text(&tables, &function("a")).unwrap(), None);
         assert_eq!(put(&mut tables, "a", 1, 1, 2, "two"), Reply::Done);
         assert_eq!(text(&tables, &function("a")).unwrap().unwrap(), b"one two");
-        assert_eq!(totals(&tables).unwrap(), DocumentTotals { generation: 2, bytes: 7 });
+        assert_eq!(
+            totals(&tables).unwrap(),
+            DocumentTotals {
+                generation: 2,
+                bytes: 7
+            }
+        );
     }
 
     #[test]
@@ -140,10 +170,28 @@ mod tests {
         put(&mut tables, "a", 2, 1, 2, "2");
         // Both may also store the same.
         put(&mut tables, "a", 2, 1, 2, "2");
-        assert_eq!((text(&tables, &function("a")).unwrap().unwrap(), bytes(&tables)), (b"22".to_vec(), 2));
+        assert_eq!(
+            (
+                text(&tables, &function("a")).unwrap().unwrap(),
+                bytes(&tables)
+            ),
+            (b"22".to_vec(), 2)
+        );
         put(&mut tables, "b", 3, 0, 1, "other");
-        apply(DocumentCommand::Remove { function: function("a") }, &mut tables).unwrap();
-        assert_eq!(owners(&tables).unwrap().into_iter().collect::<Vec<_>>(), [function("b")]);
-        assert_eq!((tables.count(StateTable::Documents), bytes(&tables)), (1, 5));
+        apply(
+            DocumentCommand::Remove {
+                function: function("a"),
+            },
+            &mut tables,
+        )
+        .unwrap();
+        assert_eq!(
+            owners(&tables).unwrap().into_iter().collect::<Vec<_>>(),
+            [function("b")]
+        );
+        assert_eq!(
+            (tables.count(StateTable::Documents), bytes(&tables)),
+            (1, 5)
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The content of a log entry: all batches of proposals that were pending when the leader created it.
+//! The content of a log entry: all batches of proposals that were pending when the leader created
+//! it.
 //!
-//! The proposing node encodes a batch once; it is sent and stored as those bytes. An entry of an unknown version stops
-//! the node: if it skipped the entry, its state would diverge.
+//! The proposing node encodes a batch once; it is sent and stored as those bytes. An entry of an
+//! unknown version stops the node: if it skipped the entry, its state would diverge.
 
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
@@ -18,8 +19,8 @@ record! {
     pub struct Batch {
         /// The proposing process.
         pub from: PeerRun,
-        /// Sequence number, counted from 1 by the proposing process and unchanged on a retry. Zero disables
-        /// deduplication, for commands that may be applied twice.
+        /// Sequence number, counted from 1 by the proposing process and unchanged on a retry. Zero
+        /// disables deduplication, for commands that may be applied twice.
         pub number: u64,
         /// The process has the replies to all its batches below this number.
         pub settled: u64,
@@ -51,7 +52,8 @@ tagged! {
     }
 }
 
-/// Encodes a log entry from encoded batches. `now_ms` is the log time at which the leader creates it.
+/// Encodes a log entry from encoded batches. `now_ms` is the log time at which the leader creates
+/// it.
 pub fn encode_entry(now_ms: u64, batches: &[Bytes]) -> Bytes {
     let size: usize = batches.iter().map(|batch| batch.len() + 8).sum();
     let mut writer = Writer::with_capacity(size + 16);
@@ -83,8 +85,13 @@ pub fn decode_entry(bytes: Bytes) -> Result<(u64, Vec<Batch>)> {
 
 /// Returns whether an entry stores new work for a client, or cannot be decoded.
 pub(crate) fn has_client_request(entry: Bytes) -> bool {
-    let Ok((_, batches)) = decode_entry(entry) else { return true };
-    batches.iter().flat_map(|batch| &batch.commands).any(Command::is_client_request)
+    let Ok((_, batches)) = decode_entry(entry) else {
+        return true;
+    };
+    batches
+        .iter()
+        .flat_map(|batch| &batch.commands)
+        .any(Command::is_client_request)
 }
 
 #[cfg(test)]
@@ -95,14 +102,28 @@ mod tests {
 
     #[test]
     fn entries_round_trip() {
-        let from = PeerRun { node: 1, incarnation: 2 };
+        let from = PeerRun {
+            node: 1,
+            incarnation: 2,
+        };
         let commands = vec![Command::Due, Command::Replay(RequestId([1; 16]))];
-        let batch = Batch { from, number: 7, settled: 5, commands };
+        let batch = Batch {
+            from,
+            number: 7,
+            settled: 5,
+            commands,
+        };
         let entry = encode_entry(99, &[batch.encode(), batch.encode()]);
-        assert_eq!(decode_entry(entry.clone()), Ok((99, vec![batch.clone(), batch])));
+        assert_eq!(
+            decode_entry(entry.clone()),
+            Ok((99, vec![batch.clone(), batch]))
+        );
         let mut later = entry.to_vec();
         later[0] = FORMAT + 1;
-        assert_eq!(decode_entry(later.into()), Err(DecodeError("has an unknown version")));
+        assert_eq!(
+            decode_entry(later.into()),
+            Err(DecodeError("has an unknown version"))
+        );
         assert!(decode_entry(entry.slice(..entry.len() - 1)).is_err());
     }
 }

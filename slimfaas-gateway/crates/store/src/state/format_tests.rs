@@ -1,4 +1,5 @@
-//! The bytes of entries, replies and rows: stores and peers of the same format version read what any of them wrote.
+//! The bytes of entries, replies and rows: stores and peers of the same format version read what
+//! any of them wrote.
 
 use std::fmt::Write as _;
 
@@ -16,8 +17,14 @@ use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
 use crate::state::tables::tests::MemoryTables;
 
-const ME: PeerRun = PeerRun { node: 0x0102_0304_0506_0708, incarnation: 300 };
-const OTHER: PeerRun = PeerRun { node: 9, incarnation: u64::MAX };
+const ME: PeerRun = PeerRun {
+    node: 0x0102_0304_0506_0708,
+    incarnation: 300,
+};
+const OTHER: PeerRun = PeerRun {
+    node: 9,
+    incarnation: u64::MAX,
+};
 
 fn id(number: u8) -> RequestId {
     RequestId([number; 16])
@@ -39,7 +46,11 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
     Command::Enqueue(Enqueue {
         id: id(number),
         function: function(),
-        policy: Policy { timeout_ms: 120_000, retry_delays_ms: vec![2000, 4000], retry_statuses: vec![500, 502] },
+        policy: Policy {
+            timeout_ms: 120_000,
+            retry_delays_ms: vec![2000, 4000],
+            retry_statuses: vec![500, 502],
+        },
         request: Bytes::from_static(b"request"),
         position: LogPosition::default(),
         body_file,
@@ -47,34 +58,77 @@ fn enqueue(number: u8, body_file: Option<BodyFile>) -> Command {
 }
 
 fn complete(number: u8, attempt: u32, end: AttemptEnd) -> Command {
-    Command::Complete { id: id(number), attempt, end }
+    Command::Complete {
+        id: id(number),
+        attempt,
+        end,
+    }
 }
 
 fn new_run(number: u8) -> NewRun {
     let spec = Bytes::from_static(b"{}");
-    NewRun { id: run_id(number), job: function(), spec, ttl_ms: 60_000, job_max: 4, total_max: u32::MAX }
+    NewRun {
+        id: run_id(number),
+        job: function(),
+        spec,
+        ttl_ms: 60_000,
+        job_max: 4,
+        total_max: u32::MAX,
+    }
 }
 
 fn part() -> DocumentPart {
     let content = Bytes::from_static(b"{}");
-    DocumentPart { function: function(), version: 0x0102_0304_0506_0708, number: 0, count: 300, content }
+    DocumentPart {
+        function: function(),
+        version: 0x0102_0304_0506_0708,
+        number: 0,
+        count: 300,
+        content,
+    }
 }
 
 /// Every command, so that requests and runs of every phase are left.
 fn entries() -> Vec<(u64, Vec<Command>)> {
-    let file = BodyFile { digest: [3; 32], bytes: 1 << 30 };
-    let finish = |number, end| JobCommand::Finish { id: run_id(number), end };
-    let adopt = JobCommand::Adopt { id: run_id(34), job: function(), queued_ms: 1, started_ms: 2, ttl_ms: 3 };
-    let schedule =
-        JobCommand::Schedule { id: schedule_id(41), job: function(), spec: "{}".into(), job_max: 1, total_max: 1000 };
+    let file = BodyFile {
+        digest: [3; 32],
+        bytes: 1 << 30,
+    };
+    let finish = |number, end| JobCommand::Finish {
+        id: run_id(number),
+        end,
+    };
+    let adopt = JobCommand::Adopt {
+        id: run_id(34),
+        job: function(),
+        queued_ms: 1,
+        started_ms: 2,
+        ttl_ms: 3,
+    };
+    let schedule = JobCommand::Schedule {
+        id: schedule_id(41),
+        job: function(),
+        spec: "{}".into(),
+        job_max: 1,
+        total_max: 1000,
+    };
     let jobs = [
         JobCommand::Run(new_run(31)),
         JobCommand::Run(new_run(32)),
         JobCommand::Run(new_run(33)),
         JobCommand::Run(new_run(35)),
-        JobCommand::Start { id: run_id(31), concurrency: 300 },
-        JobCommand::Start { id: run_id(32), concurrency: 300 },
-        JobCommand::Start { id: run_id(33), concurrency: 300 },
+        JobCommand::Start {
+            id: run_id(31),
+            concurrency: 300,
+        },
+        JobCommand::Start {
+            id: run_id(32),
+            concurrency: 300,
+        },
+        JobCommand::Start {
+            id: run_id(33),
+            concurrency: 300,
+        },
         JobCommand::Created { id: run_id(31) },
         finish(32, job::RunEnd::Succeeded),
         finish(33, job::RunEnd::failed("exit code 3")),
@@ -82,17 +136,65 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
         JobCommand::Delete { id: run_id(34) },
         JobCommand::Forget { id: run_id(32) },
         schedule.clone(),
-        JobCommand::See { id: schedule_id(42), job: function() },
-        JobCommand::See { id: schedule_id(43), job: function() },
-        JobCommand::Unschedule { id: schedule_id(43) },
-        JobCommand::Fire { schedule: schedule_id(41), planned_ms: 6000, run: Some(new_run(36)) },
-        JobCommand::Fire { schedule: schedule_id(42), planned_ms: 6000, run: None },
+        JobCommand::See {
+            id: schedule_id(42),
+            job: function(),
+        },
+        JobCommand::See {
+            id: schedule_id(43),
+            job: function(),
+        },
+        JobCommand::Unschedule {
+            id: schedule_id(43),
+        },
+        JobCommand::Fire {
+            schedule: schedule_id(41),
+            planned_ms: 6000,
+            run: Some(new_run(36)),
+        },
+        JobCommand::Fire {
+            schedule: schedule_id(42),
+            planned_ms: 6000,
+            run: None,
+        },
     ];
     vec![
-        (1000, vec![Command::PeerUp(ME), Command::PeerUp(OTHER), Command::Limits(QueueQuota::default())]),
-        (2000, vec![Command::Budget { function: function(), slots: 2 }, enqueue(1, None), enqueue(2, Some(file))]),
-        (2500, vec![enqueue(3, None), enqueue(4, None), enqueue(5, None), enqueue(6, None), Command::Due]),
-        (3000, vec![complete(1, 1, AttemptEnd::Status(202)), complete(2, 1, AttemptEnd::Failed("refused".to_owned()))]),
+        (
+            1000,
+            vec![
+                Command::PeerUp(ME),
+                Command::PeerUp(OTHER),
+                Command::Limits(QueueQuota::default()),
+            ],
+        ),
+        (
+            2000,
+            vec![
+                Command::Budget {
+                    function: function(),
+                    slots: 2,
+                },
+                enqueue(1, None),
+                enqueue(2, Some(file)),
+            ],
+        ),
+        (
+            2500,
+            vec![
+                enqueue(3, None),
+                enqueue(4, None),
+                enqueue(5, None),
+                enqueue(6, None),
+                Command::Due,
+            ],
+        ),
+        (
+            3000,
+            vec![
+                complete(1, 1, AttemptEnd::Status(202)),
+                complete(2, 1, AttemptEnd::Failed("refused".to_owned())),
+            ],
+        ),
         (
             3100,
             vec![
@@ -101,33 +203,90 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
                 Command::PeerDraining(OTHER),
             ],
         ),
-        (3200, vec![Command::Replay(id(9)), Command::Delete(id(9)), Command::PeerDown(OTHER), Command::PeerUp(OTHER)]),
-        (3300, vec![Command::Pause { function: function(), paused: true }, complete(6, 1, AttemptEnd::Returned)]),
-        (3400, vec![Command::Callback { id: id(9), succeeded: true }, enqueue(7, None), enqueue(8, None)]),
+        (
+            3200,
+            vec![
+                Command::Replay(id(9)),
+                Command::Delete(id(9)),
+                Command::PeerDown(OTHER),
+                Command::PeerUp(OTHER),
+            ],
+        ),
+        (
+            3300,
+            vec![
+                Command::Pause {
+                    function: function(),
+                    paused: true,
+                },
+                complete(6, 1, AttemptEnd::Returned),
+            ],
+        ),
+        (
+            3400,
+            vec![
+                Command::Callback {
+                    id: id(9),
+                    succeeded: true,
+                },
+                enqueue(7, None),
+                enqueue(8, None),
+            ],
+        ),
         (
             3500,
-            vec![Command::Purge { function: function(), max: 1 }, Command::DeleteDead { function: function(), max: 0 }],
+            vec![
+                Command::Purge {
+                    function: function(),
+                    max: 1,
+                },
+                Command::DeleteDead {
+                    function: function(),
+                    max: 0,
+                },
+            ],
         ),
         (
             3600,
-            vec![Command::ReplayAll { function: function(), max: 0 }, Command::Clock { now_ms: 4000, since_ms: 3000 }],
+            vec![
+                Command::ReplayAll {
+                    function: function(),
+                    max: 0,
+                },
+                Command::Clock {
+                    now_ms: 4000,
+                    since_ms: 3000,
+                },
+            ],
         ),
         (5000, jobs.into_iter().map(Command::Job).collect()),
         (
             7000,
             vec![
                 Command::Job(schedule),
-                Command::Job(JobCommand::Fire { schedule: schedule_id(41), planned_ms: 6500, run: None }),
+                Command::Job(JobCommand::Fire {
+                    schedule: schedule_id(41),
+                    planned_ms: 6500,
+                    run: None,
+                }),
             ],
         ),
         (
             8000,
             vec![
-                Command::Document(DocumentCommand::Remove { function: function() }),
+                Command::Document(DocumentCommand::Remove {
+                    function: function(),
+                }),
                 Command::Document(DocumentCommand::Put(part())),
             ],
         ),
-        (9000, vec![Command::Expire { function: function(), max: 0 }]),
+        (
+            9000,
+            vec![Command::Expire {
+                function: function(),
+                max: 0,
+            }],
+        ),
     ]
 }
 
@@ -137,18 +296,35 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn entries_and_rows_have_their_format() {
-    let (mut state, mut tables, mut text) = (ReplicatedState::default(), MemoryTables::default(), String::new());
+    let (mut state, mut tables, mut text) = (
+        ReplicatedState::default(),
+        MemoryTables::default(),
+        String::new(),
+    );
     for (index, (now_ms, commands)) in (1..).zip(entries()) {
         // The first registers the process: only then its batches can be counted.
-        let batch = Batch { from: ME, number: index - 1, settled: index / 2, commands };
+        let batch = Batch {
+            from: ME,
+            number: index - 1,
+            settled: index / 2,
+            commands,
+        };
         let entry = encode_entry(now_ms, &[batch.encode()]);
         writeln!(text, "entry {index} {}", hex(&entry)).unwrap();
         let (_, batches) = decode_entry(entry.clone()).unwrap();
         assert_eq!(batches[0].encode(), batch.encode());
-        let replies = state.apply(index, entry, &mut tables, &mut Vec::new()).unwrap();
-        assert!(matches!(replies[..], [BatchReply::Applied(_)]), "{replies:?}");
+        let replies = state
+            .apply(index, entry, &mut tables, &mut Vec::new())
+            .unwrap();
+        assert!(
+            matches!(replies[..], [BatchReply::Applied(_)]),
+            "{replies:?}"
+        );
         state.save(&mut tables).unwrap();
-        assert_eq!(ReplicatedState::load(&tables, state.supported).unwrap(), state);
+        assert_eq!(
+            ReplicatedState::load(&tables, state.supported).unwrap(),
+            state
+        );
     }
     for (table, key, value) in tables.rows() {
         writeln!(text, "{} {} {}", table.as_str(), hex(key), hex(value)).unwrap();
@@ -159,11 +335,29 @@ fn entries_and_rows_have_their_format() {
 #[test]
 fn replies_have_their_format() {
     let limits = Limit::ALL.map(Reply::Refused);
-    let others = [Reply::Done, Reply::Stale, Reply::Changed { count: 1000, more: true }];
-    let durable = [Reply::Duplicate { id: [1; 16], secret: None }, Reply::KeyReused, Reply::Skipped];
+    let others = [
+        Reply::Done,
+        Reply::Stale,
+        Reply::Changed {
+            count: 1000,
+            more: true,
+        },
+    ];
+    let durable = [
+        Reply::Duplicate {
+            id: [1; 16],
+            secret: None,
+        },
+        Reply::KeyReused,
+        Reply::Skipped,
+    ];
     let replies = limits.into_iter().chain(others).chain(durable).collect();
     let mut text = String::new();
-    for reply in [BatchReply::Applied(replies), BatchReply::NotUp, BatchReply::Settled] {
+    for reply in [
+        BatchReply::Applied(replies),
+        BatchReply::NotUp,
+        BatchReply::Settled,
+    ] {
         let row = reply.to_row();
         writeln!(text, "{}", hex(&row)).unwrap();
         assert_eq!(BatchReply::from_row(row.into()), Ok(reply));
@@ -176,18 +370,28 @@ fn requests_have_their_format() {
     let mut text = String::new();
     for body in [
         QueuedBody::Inline(Bytes::from_static(b"body")),
-        QueuedBody::File(BodyFile { digest: [7; 32], bytes: 1 << 40 }),
+        QueuedBody::File(BodyFile {
+            digest: [7; 32],
+            bytes: 1 << 40,
+        }),
     ] {
         let headers = [("x-a", &b"\xff"[..]), ("x-a", b"2")];
         let request = RequestPayload {
             method: "POST".to_owned(),
             path_and_query: "/a?b=c".to_owned(),
-            headers: headers.map(|(name, value)| (name.to_owned(), Bytes::from_static(value))).into(),
+            headers: headers
+                .map(|(name, value)| (name.to_owned(), Bytes::from_static(value)))
+                .into(),
             is_internal: false,
             body,
         };
-        let headers: Vec<_> = request.headers.iter().map(|(name, value)| (name.as_str(), &value[..])).collect();
-        let encoded = PayloadHead::new(&request.method, &request.path_and_query, &headers).with_body(&request.body);
+        let headers: Vec<_> = request
+            .headers
+            .iter()
+            .map(|(name, value)| (name.as_str(), &value[..]))
+            .collect();
+        let encoded = PayloadHead::new(&request.method, &request.path_and_query, &headers)
+            .with_body(&request.body);
         writeln!(text, "{}", hex(&encoded)).unwrap();
         assert!(RequestPayload::decode(encoded.slice(..encoded.len() - 1)).is_err());
         assert_eq!(RequestPayload::decode(encoded), Ok(request));

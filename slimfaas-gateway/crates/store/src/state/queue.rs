@@ -1,5 +1,6 @@
-//! The queue of asynchronous calls: a deterministic state machine (`plan`). Every gateway applies the same commands, so
-//! the gateway to which a call is assigned starts it without asking its peers.
+//! The queue of asynchronous calls: a deterministic state machine (`plan`). Every gateway applies
+//! the same commands, so the gateway to which a call is assigned starts it without asking its
+//! peers.
 
 pub mod call;
 pub mod command;

@@ -1,4 +1,5 @@
-//! The state as a stream: its rows in order, in chunks that are sent one by one. Each side holds one chunk in memory.
+//! The state as a stream: its rows in order, in chunks that are sent one by one. Each side holds
+//! one chunk in memory.
 
 use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
@@ -20,7 +21,10 @@ pub struct SnapshotPosition {
 impl SnapshotPosition {
     /// Returns the position of the first chunk.
     pub fn start() -> Self {
-        Self { table: StateTable::ALL[0], from: Vec::new() }
+        Self {
+            table: StateTable::ALL[0],
+            from: Vec::new(),
+        }
     }
 }
 
@@ -29,16 +33,32 @@ impl SnapshotPosition {
 /// # Errors
 ///
 /// Fails if a row, or the log entry of a queued request, cannot be read.
-pub fn chunk_at(tables: &impl TableReader, position: &SnapshotPosition) -> Result<(Bytes, Option<SnapshotPosition>)> {
+pub fn chunk_at(
+    tables: &impl TableReader,
+    position: &SnapshotPosition,
+) -> Result<(Bytes, Option<SnapshotPosition>)> {
     let mut writer = Writer::with_capacity(CHUNK_BYTES + 4096);
-    for table in StateTable::ALL.into_iter().skip_while(|table| *table != position.table) {
-        let from = if table == position.table { &position.from[..] } else { &[] };
+    for table in StateTable::ALL
+        .into_iter()
+        .skip_while(|table| *table != position.table)
+    {
+        let from = if table == position.table {
+            &position.from[..]
+        } else {
+            &[]
+        };
         // The receiver does not have the log, so requests are sent from wherever they are.
-        let listed = if table == StateTable::Requests { StateTable::QueuedRequests } else { table };
+        let listed = if table == StateTable::Requests {
+            StateTable::QueuedRequests
+        } else {
+            table
+        };
         for row in tables.scan(listed, from) {
             let (mut key, mut value) = row?;
             if table == StateTable::Requests {
-                let id = key[..].try_into().map_err(|_length| TableError::corrupt(listed, &key, "is not an id"))?;
+                let id = key[..]
+                    .try_into()
+                    .map_err(|_length| TableError::corrupt(listed, &key, "is not an id"))?;
                 value = plan::request(tables, RequestId(id), &decode(listed, &key, value)?)?;
             }
             writer.byte(table as u8);
@@ -55,7 +75,9 @@ pub fn chunk_at(tables: &impl TableReader, position: &SnapshotPosition) -> Resul
 
 /// The rows of a chunk; fails if its checksum does not match.
 pub(crate) fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)>, DecodeError> {
-    let Some(at) = chunk.len().checked_sub(4) else { return Err(DecodeError("ends too early")) };
+    let Some(at) = chunk.len().checked_sub(4) else {
+        return Err(DecodeError("ends too early"));
+    };
     let (content, sum) = (chunk.slice(..at), chunk.slice(at..));
     if crc32fast::hash(&content).to_be_bytes() != sum[..] {
         return Err(DecodeError("has a wrong checksum"));
@@ -89,22 +111,37 @@ mod tests {
         let mut tables = MemoryTables::default();
         let mut whole = MemoryTables::default();
         tables.entries.insert(1, vec![1; 1000].into());
-        let position = LogPosition { entry: 1, offset: 0, bytes: 1000 };
+        let position = LogPosition {
+            entry: 1,
+            offset: 0,
+            bytes: 1000,
+        };
         for number in 0..3000_u64 {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&number.to_be_bytes());
-            let queued = QueuedRequest { position, ..QueuedRequest::default() }.to_row();
+            let queued = QueuedRequest {
+                position,
+                ..QueuedRequest::default()
+            }
+            .to_row();
             for tables in [&mut tables, &mut whole] {
-                tables.put(StateTable::QueuedRequests, &id, &queued).unwrap();
+                tables
+                    .put(StateTable::QueuedRequests, &id, &queued)
+                    .unwrap();
             }
             // Half of the requests are in the log only.
-            let request = if number % 2 == 0 { vec![1; 1000] } else { vec![2; 1000] };
+            let request = if number % 2 == 0 {
+                vec![1; 1000]
+            } else {
+                vec![2; 1000]
+            };
             whole.put(StateTable::Requests, &id, &request).unwrap();
             if number % 2 == 1 {
                 tables.put(StateTable::Requests, &id, &request).unwrap();
             }
         }
-        let (mut copy, mut chunks, mut next) = (MemoryTables::default(), 0, Some(SnapshotPosition::start()));
+        let (mut copy, mut chunks, mut next) =
+            (MemoryTables::default(), 0, Some(SnapshotPosition::start()));
         while let Some(position) = next {
             let chunk;
             (chunk, next) = chunk_at(&tables, &position).unwrap();
@@ -125,7 +162,11 @@ mod tests {
         for bit in 0..chunk.len() * 8 {
             let mut flipped = chunk.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(rows_of(flipped.into()), Err(DecodeError("has a wrong checksum")), "{bit}");
+            assert_eq!(
+                rows_of(flipped.into()),
+                Err(DecodeError("has a wrong checksum")),
+                "{bit}"
+            );
         }
         assert_eq!(rows_of(Bytes::new()), Err(DecodeError("ends too early")));
     }

@@ -21,7 +21,8 @@ pub enum StateTable {
     Ready = 5,
     /// Peer, sequence number → request that the peer is delivering.
     Held = 6,
-    /// Time, sequence number → request whose timer is due then, or the key or result that expires then.
+    /// Time, sequence number → request whose timer is due then, or the key or result that expires
+    /// then.
     Timers = 7,
     /// Function's number, sequence number → dead letter.
     Dead = 8,
@@ -41,7 +42,8 @@ pub enum StateTable {
     Keys = 15,
     /// Request id → the outcome and response of a call that has ended.
     Results = 16,
-    /// Digest of an ordering key, sequence number → unfinished request. Only the first of a key is not blocked.
+    /// Digest of an ordering key, sequence number → unfinished request. Only the first of a key is
+    /// not blocked.
     Ordered = 17,
     /// Function's number, sequence number → request that is delayed or blocked.
     Deferred = 18,
@@ -150,20 +152,30 @@ pub enum TableError {
 
 impl TableError {
     pub(crate) fn corrupt(table: StateTable, key: &[u8], problem: &'static str) -> Self {
-        Self::Corrupt { table, key: key.to_vec(), problem }
+        Self::Corrupt {
+            table,
+            key: key.to_vec(),
+            problem,
+        }
     }
 
     /// Maps the decoding error of a row whose checksum is valid.
     pub(crate) fn undecodable(table: StateTable, key: &[u8]) -> impl Fn(DecodeError) -> Self {
         move |error| {
             let location = format!("a row of table {} at key {}", table.as_str(), hex(key));
-            Self::OtherVersion { location, problem: error.0 }
+            Self::OtherVersion {
+                location,
+                problem: error.0,
+            }
         }
     }
 
     /// Maps the decoding error of a log entry whose checksum is valid.
     pub(crate) fn undecodable_entry(index: u64) -> impl Fn(DecodeError) -> Self {
-        move |error| Self::OtherVersion { location: format!("log entry {index}"), problem: error.0 }
+        move |error| Self::OtherVersion {
+            location: format!("log entry {index}"),
+            problem: error.0,
+        }
     }
 }
 
@@ -221,7 +233,9 @@ pub trait TableReader {
     ///
     /// Fails on an I/O error, on corruption, or if the value has an unknown format.
     fn decoded<T: Codec>(&self, table: StateTable, key: &[u8]) -> Result<Option<T>> {
-        let Some(row) = self.value(table, key)? else { return Ok(None) };
+        let Some(row) = self.value(table, key)? else {
+            return Ok(None);
+        };
         decode(table, key, row).map(Some)
     }
 }
@@ -253,7 +267,10 @@ pub(crate) fn pair(first: u64, second: u64) -> [u8; 16] {
 /// The numbers of [`pair`].
 pub(crate) fn unpair(key: &[u8]) -> Option<(u64, u64)> {
     let (first, second) = key.split_first_chunk::<8>()?;
-    Some((u64::from_be_bytes(*first), u64::from_be_bytes(second.try_into().ok()?)))
+    Some((
+        u64::from_be_bytes(*first),
+        u64::from_be_bytes(second.try_into().ok()?),
+    ))
 }
 
 #[cfg(test)]

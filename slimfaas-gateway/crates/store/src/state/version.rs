@@ -1,9 +1,10 @@
 //! The cluster version, which selects the rules by which commands are applied.
 //!
-//! Replicas stay equal only if they apply each entry by the same rules, whichever release they run. So the rules of a
-//! version never change. A new command, a new form of a row, or another outcome of an existing command takes a new
-//! [`VERSION_MAX`], and applies only from the [`Command::Version`] on that raises the state to it. The leader proposes
-//! that once all members support it. The model is etcd's cluster version.
+//! Replicas stay equal only if they apply each entry by the same rules, whichever release they run.
+//! So the rules of a version never change. A new command, a new form of a row, or another outcome
+//! of an existing command takes a new [`VERSION_MAX`], and applies only from the
+//! [`Command::Version`] on that raises the state to it. The leader proposes that once all members
+//! support it. The model is etcd's cluster version.
 
 use crate::state::queue::command::Command;
 use crate::state::tables::{Result, TableError};
@@ -11,7 +12,8 @@ use crate::state::tables::{Result, TableError};
 /// Version of a new cluster before its first [`Command::Version`].
 pub const VERSION_FIRST: u32 = 1;
 
-/// Version that adds durable calls: results, idempotency keys, delays, ordering keys, callbacks and cron for functions.
+/// Version that adds durable calls: results, idempotency keys, delays, ordering keys, callbacks and
+/// cron for functions.
 pub const VERSION_DURABLE_CALLS: u32 = 2;
 
 /// Latest version whose rules this release has.
@@ -41,18 +43,24 @@ impl Command {
             | Self::Document(_)
             | Self::Expire { .. }
             | Self::Version(_) => VERSION_FIRST,
-            Self::Submit { .. } | Self::Finish { .. } | Self::Cancel(_) | Self::KeyedJob { .. } | Self::Tick { .. } => {
-                VERSION_DURABLE_CALLS
-            }
+            Self::Submit { .. }
+            | Self::Finish { .. }
+            | Self::Cancel(_)
+            | Self::KeyedJob { .. }
+            | Self::Tick { .. } => VERSION_DURABLE_CALLS,
         }
     }
 }
 
-/// Fails if a node that supports versions up to `supported` must not apply entries to a state of this `version`.
+/// Fails if a node that supports versions up to `supported` must not apply entries to a state of
+/// this `version`.
 pub(crate) fn check_supported(version: u32, supported: u32) -> Result<()> {
     if version <= supported {
         return Ok(());
     }
     let location = format!("cluster version {version}");
-    Err(TableError::OtherVersion { location, problem: "is later than this gateway supports" })
+    Err(TableError::OtherVersion {
+        location,
+        problem: "is later than this gateway supports",
+    })
 }

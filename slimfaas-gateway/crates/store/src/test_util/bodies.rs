@@ -50,7 +50,9 @@ pub fn id(number: u8) -> RequestId {
 
 /// Bytes that differ everywhere.
 pub fn content(seed: u64) -> Vec<u8> {
-    (0..BYTES as u64).map(|at| ((at + seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
+    (0..BYTES as u64)
+        .map(|at| ((at + seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
+        .collect()
 }
 
 impl BodiesCluster {
@@ -71,22 +73,37 @@ impl BodiesCluster {
         self.start_with(name, 0, u64::MAX).await;
     }
 
-    /// Starts a node that leaves `reserve` bytes of the disk free, and has `quota` bytes for body files.
+    /// Starts a node that leaves `reserve` bytes of the disk free, and has `quota` bytes for body
+    /// files.
     pub async fn start_with(&mut self, name: &str, reserve: u64, quota: u64) {
         let keys = KeySource::Fixed(Keys::parse(&"k".repeat(32)).unwrap());
         let listen = ([127, 0, 0, 1], 0).into();
-        let node = PeerNetwork::bind(PeerNetworkOptions { listen, name: name.into(), keys }).unwrap();
+        let node = PeerNetwork::bind(PeerNetworkOptions {
+            listen,
+            name: name.into(),
+            keys,
+        })
+        .unwrap();
         let dir = self.dir.path().join(name);
         std::fs::create_dir_all(dir.join("bodies")).unwrap();
         let address = node.address();
         self.listed.send_modify(|listed| {
             let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
-            *listed = others.chain([Peer { name: name.into(), address, ready: true }]).collect();
+            *listed = others
+                .chain([Peer {
+                    name: name.into(),
+                    address,
+                    ready: true,
+                }])
+                .collect();
         });
         let (store, running, mut effects) = Store::new(StoreOptions {
             transport: Arc::new(node.client()),
             peers: self.listed.subscribe(),
-            budget: StoreBudget { reserve, ..StoreBudget::largest() },
+            budget: StoreBudget {
+                reserve,
+                ..StoreBudget::largest()
+            },
             ..StoreOptions::alone(name, Storage::Volume(Volume::at(&dir)))
         })
         .unwrap();
@@ -98,7 +115,9 @@ impl BodiesCluster {
             client: Some(node.client()),
             peers: self.listed.subscribe(),
         });
-        [CallKind::Raft, CallKind::Snapshot].into_iter().for_each(|kind| node.register(kind, Arc::new(store.clone())));
+        [CallKind::Raft, CallKind::Snapshot]
+            .into_iter()
+            .for_each(|kind| node.register(kind, Arc::new(store.clone())));
         node.register(CallKind::BodyWrite, bodies.writes());
         node.register(CallKind::BodyRead, bodies.reads());
         let (drain, drained) = drain::channel();
@@ -119,7 +138,16 @@ impl BodiesCluster {
                 }
             }
         });
-        self.nodes.insert(name.to_owned(), BodiesNode { bodies, store, deliveries, tasks, _drain: drain });
+        self.nodes.insert(
+            name.to_owned(),
+            BodiesNode {
+                bodies,
+                store,
+                deliveries,
+                tasks,
+                _drain: drain,
+            },
+        );
     }
 
     /// Stops a node like `kill -9`; its address remains listed.
@@ -133,7 +161,10 @@ impl BodiesCluster {
         for node in self.nodes.values() {
             let mut role = node.store.role();
             let settled = role.wait_for(|role| role.voters == count && role.leader.is_some());
-            tokio::time::timeout(WAIT, settled).await.expect("the membership settles").unwrap();
+            tokio::time::timeout(WAIT, settled)
+                .await
+                .expect("the membership settles")
+                .unwrap();
         }
     }
 
@@ -142,33 +173,52 @@ impl BodiesCluster {
     }
 
     pub fn path(&self, name: &str, id: RequestId) -> PathBuf {
-        self.dir.path().join(name).join("bodies").join(id.to_string())
+        self.dir
+            .path()
+            .join(name)
+            .join("bodies")
+            .join(id.to_string())
     }
 
     /// Names of the files that a node has.
     pub fn files(&self, name: &str) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.path().join(name).join("bodies")).unwrap();
-        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }
 
     pub async fn until_files(&self, name: &str, expected: &[String]) {
-        until(&format!("{name} has {expected:?}"), || self.files(name) == expected).await;
+        until(&format!("{name} has {expected:?}"), || {
+            self.files(name) == expected
+        })
+        .await;
     }
 
     /// Uploads through one node, and stores the request.
     pub async fn enqueue(&self, name: &str, id: RequestId, bytes: &[u8]) -> BodyFile {
         let stored = upload(self.bodies(name), id, bytes).await.unwrap();
         let file = stored.file;
-        assert_eq!(self.nodes[name].propose(enqueue(id, file)).await, Reply::Done);
+        assert_eq!(
+            self.nodes[name].propose(enqueue(id, file)).await,
+            Reply::Done
+        );
         stored.keep();
         file
     }
 
     /// Reads a body as the queue worker does.
-    pub async fn read(&self, name: &str, id: RequestId, file: BodyFile) -> Result<Vec<u8>, Missing> {
-        let opened = tokio::time::timeout(WAIT, self.bodies(name).open_file(id, file)).await.expect("it is opened");
+    pub async fn read(
+        &self,
+        name: &str,
+        id: RequestId,
+        file: BodyFile,
+    ) -> Result<Vec<u8>, Missing> {
+        let opened = tokio::time::timeout(WAIT, self.bodies(name).open_file(id, file))
+            .await
+            .expect("it is opened");
         let mut bytes = Vec::new();
         opened?.read_to_end(&mut bytes).unwrap();
         Ok(bytes)
@@ -186,23 +236,38 @@ impl BodiesNode {
     }
 
     pub async fn complete(&self, id: RequestId, attempt: u32) {
-        self.propose(Command::Complete { id, attempt, end: AttemptEnd::Status(200) }).await;
+        self.propose(Command::Complete {
+            id,
+            attempt,
+            end: AttemptEnd::Status(200),
+        })
+        .await;
     }
 }
 
-pub async fn upload(bodies: &Bodies, id: RequestId, bytes: &[u8]) -> Result<StoredBody, UploadError> {
+pub async fn upload(
+    bodies: &Bodies,
+    id: RequestId,
+    bytes: &[u8],
+) -> Result<StoredBody, UploadError> {
     let mut upload = bodies.upload(id, Some(bytes.len() as u64)).await?;
     for piece in bytes.chunks(100_000) {
         upload.write(Bytes::copy_from_slice(piece)).await?;
     }
-    tokio::time::timeout(2 * WAIT, upload.finish()).await.expect("an upload ends")
+    tokio::time::timeout(2 * WAIT, upload.finish())
+        .await
+        .expect("an upload ends")
 }
 
 pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
     Command::Enqueue(Enqueue {
         id,
         function: FunctionId::new("demo", "f"),
-        policy: Policy { timeout_ms: 5000, retry_delays_ms: Vec::new(), retry_statuses: Vec::new() },
+        policy: Policy {
+            timeout_ms: 5000,
+            retry_delays_ms: Vec::new(),
+            retry_statuses: Vec::new(),
+        },
         request: PayloadHead::new("POST", "/", &[]).with_body(&QueuedBody::File(file)),
         position: LogPosition::default(),
         body_file: Some(file),
@@ -210,13 +275,19 @@ pub fn enqueue(id: RequestId, file: BodyFile) -> Command {
 }
 
 pub fn budget(slots: u32) -> Command {
-    Command::Budget { function: FunctionId::new("demo", "f"), slots }
+    Command::Budget {
+        function: FunctionId::new("demo", "f"),
+        slots,
+    }
 }
 
 pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
     let end = slimfaas_runtime::clock::now() + WAIT;
     while !done() {
-        assert!(slimfaas_runtime::clock::now() < end, "timed out waiting until {what}");
+        assert!(
+            slimfaas_runtime::clock::now() < end,
+            "timed out waiting until {what}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -51,7 +51,11 @@ impl Transport for Port {
             self.net.snapshot_calls.fetch_add(1, Ordering::Relaxed);
         }
         Box::pin(async move {
-            let _passes = if lane == Lane::Snapshot { Some(self.net.snapshots.read().await) } else { None };
+            let _passes = if lane == Lane::Snapshot {
+                Some(self.net.snapshots.read().await)
+            } else {
+                None
+            };
             let store = self.net.served.lock().get(&to).cloned();
             let is_cut = || self.net.cut.lock().contains(&(self.at, to));
             let Some(store) = store.filter(|_| !is_cut()) else {
@@ -119,10 +123,17 @@ impl StoreCluster {
         std::fs::create_dir_all(&dir).unwrap();
         self.list(name, Some(at));
         let mut options = StoreOptions {
-            transport: Arc::new(Port { net: Arc::clone(&self.net), at }),
+            transport: Arc::new(Port {
+                net: Arc::clone(&self.net),
+                at,
+            }),
             peers: self.listed.subscribe(),
             desired: self.desired.subscribe(),
-            budget: StoreBudget { log: 1 << 20, reserve: 0, ..StoreBudget::largest() },
+            budget: StoreBudget {
+                log: 1 << 20,
+                reserve: 0,
+                ..StoreBudget::largest()
+            },
             ..StoreOptions::alone(name, Storage::Volume(Volume::at(dir)))
         };
         configure(&mut options);
@@ -133,20 +144,34 @@ impl StoreCluster {
             let _dropped = stopped.await.is_err();
         })]);
         until_opened(&store).await;
-        self.nodes.insert(name.to_owned(), TestNode { store, effects, at, stop, tasks });
+        self.nodes.insert(
+            name.to_owned(),
+            TestNode {
+                store,
+                effects,
+                at,
+                stop,
+                tasks,
+            },
+        );
     }
 
     pub fn list(&self, name: &str, at: Option<SocketAddr>) {
         self.listed.send_modify(|listed| {
             let others = listed.iter().filter(|peer| &*peer.name != name).cloned();
-            let this = at.map(|address| Peer { name: name.into(), address, ready: true });
+            let this = at.map(|address| Peer {
+                name: name.into(),
+                address,
+                ready: true,
+            });
             *listed = others.chain(this).collect();
         });
     }
 
     /// Reports to the nodes that these are desired.
     pub fn scale_to(&self, names: &[&str]) {
-        self.desired.send_replace(DesiredNodes::named(names.iter().map(|name| (*name).into())));
+        self.desired
+            .send_replace(DesiredNodes::named(names.iter().map(|name| (*name).into())));
     }
 
     /// Ends a node's tasks without notice to its peers, like `kill -9`.
@@ -201,7 +226,10 @@ impl StoreCluster {
         for node in self.nodes.values() {
             let mut role = node.store.role();
             let settled = role.wait_for(|role| role.voters == count && role.leader.is_some());
-            tokio::time::timeout(WAIT, settled).await.expect("the membership settles").unwrap();
+            tokio::time::timeout(WAIT, settled)
+                .await
+                .expect("the membership settles")
+                .unwrap();
         }
     }
 
@@ -217,23 +245,34 @@ impl StoreCluster {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(WAIT, found).await.expect("a leader is elected")
+        tokio::time::timeout(WAIT, found)
+            .await
+            .expect("a leader is elected")
     }
 }
 
-/// Waits until the files are open or refused. The tasks of a killed node keep them locked until each is dropped.
+/// Waits until the files are open or refused. The tasks of a killed node keep them locked until
+/// each is dropped.
 pub async fn until_opened(store: &Store) {
     let mut problems = store.problems();
     let is_settled = |kind| !matches!(kind, ProblemKind::Opening | ProblemKind::Failed);
-    let opened = problems.wait_for(|problems| problems.iter().all(|problem| is_settled(problem.kind)));
-    assert!(tokio::time::timeout(WAIT, opened).await.is_ok(), "{:?}", store.status());
+    let opened =
+        problems.wait_for(|problems| problems.iter().all(|problem| is_settled(problem.kind)));
+    assert!(
+        tokio::time::timeout(WAIT, opened).await.is_ok(),
+        "{:?}",
+        store.status()
+    );
 }
 
 /// Waits until the store has a problem of this kind, and returns its message.
 pub async fn until_problem(store: &Store, kind: ProblemKind) -> String {
     let (mut problems, mut message) = (store.problems(), None);
     let found = problems.wait_for(|problems| {
-        message = problems.iter().find(|problem| problem.kind == kind).map(|problem| problem.message.clone());
+        message = problems
+            .iter()
+            .find(|problem| problem.kind == kind)
+            .map(|problem| problem.message.clone());
         message.is_some()
     });
     let _late = tokio::time::timeout(WAIT, found).await.is_err();
@@ -249,7 +288,11 @@ pub fn function(name: &str) -> FunctionId {
 }
 
 pub fn enqueue(number: u64, name: &str) -> Command {
-    let policy = Policy { timeout_ms: 5000, retry_delays_ms: vec![50], retry_statuses: vec![500] };
+    let policy = Policy {
+        timeout_ms: 5000,
+        retry_delays_ms: vec![50],
+        retry_statuses: vec![500],
+    };
     let request = number.to_be_bytes().repeat(128).into();
     Command::Enqueue(Enqueue {
         id: id(number),
@@ -262,7 +305,10 @@ pub fn enqueue(number: u64, name: &str) -> Command {
 }
 
 pub fn budget(name: &str, slots: u32) -> Command {
-    Command::Budget { function: function(name), slots }
+    Command::Budget {
+        function: function(name),
+        slots,
+    }
 }
 
 impl TestNode {
@@ -273,8 +319,10 @@ impl TestNode {
     /// Waits for the next delivery, and returns its request id, `attempt` and `try_number`.
     pub async fn delivery(&mut self) -> (RequestId, u32, u32) {
         loop {
-            let effect =
-                tokio::time::timeout(WAIT, self.effects.recv()).await.expect("something is delivered").unwrap();
+            let effect = tokio::time::timeout(WAIT, self.effects.recv())
+                .await
+                .expect("something is delivered")
+                .unwrap();
             if let Effect::Deliver(delivery) = effect {
                 let assignment = delivery.assignment;
                 return (assignment.id, assignment.attempt, assignment.try_number);
@@ -283,6 +331,11 @@ impl TestNode {
     }
 
     pub async fn complete(&self, id: RequestId, attempt: u32, status: u16) -> Reply {
-        self.propose(Command::Complete { id, attempt, end: AttemptEnd::Status(status) }).await
+        self.propose(Command::Complete {
+            id,
+            attempt,
+            end: AttemptEnd::Status(status),
+        })
+        .await
     }
 }

@@ -1,5 +1,6 @@
-//! An in-memory disk that separates synced from unsynced writes, and that can fail. Its users decide which unsynced
-//! writes survive a crash: the store's tests enumerate the cases, the simulation draws them from its seed.
+//! An in-memory disk that separates synced from unsynced writes, and that can fail. Its users
+//! decide which unsynced writes survive a crash: the store's tests enumerate the cases, the
+//! simulation draws them from its seed.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -11,7 +12,11 @@ use crate::{StorageBackend, StoreBackend};
 /// The content of a database file that was just created.
 static EMPTY_DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let disk = SimulatedDisk::default();
-    drop(redb::Builder::new().create_with_backend(disk.database()).expect("the disk works"));
+    drop(
+        redb::Builder::new()
+            .create_with_backend(disk.database())
+            .expect("the disk works"),
+    );
     std::mem::take(&mut disk.0.lock().files[0].present)
 });
 
@@ -77,7 +82,10 @@ impl DiskChange {
 impl SimulatedDisk {
     /// Creates a defective disk, which acknowledges syncs without making anything durable.
     pub fn ignoring_syncs() -> Self {
-        Self(Arc::new(Mutex::new(DiskState { ignores_syncs: true, ..DiskState::default() })))
+        Self(Arc::new(Mutex::new(DiskState {
+            ignores_syncs: true,
+            ..DiskState::default()
+        })))
     }
 
     /// Fails all further reads, writes and syncs.
@@ -85,7 +93,8 @@ impl SimulatedDisk {
         self.0.lock().has_failed = true;
     }
 
-    /// Fails all writes with [`io::ErrorKind::StorageFull`] while set, like a full copy-on-write file system.
+    /// Fails all writes with [`io::ErrorKind::StorageFull`] while set, like a full copy-on-write
+    /// file system.
     pub fn set_full(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
     }
@@ -98,33 +107,58 @@ impl SimulatedDisk {
 
     /// Returns the state's file.
     pub fn database(&self) -> SimulatedFile {
-        SimulatedFile { disk: self.clone(), number: 0 }
+        SimulatedFile {
+            disk: self.clone(),
+            number: 0,
+        }
     }
 
     /// Returns the log's file.
     pub fn log(&self) -> SimulatedFile {
-        SimulatedFile { disk: self.clone(), number: 1 }
+        SimulatedFile {
+            disk: self.clone(),
+            number: 1,
+        }
     }
 
-    /// Returns both files as the backend of a store. Missing databases are created out of reach of faults, as a real
-    /// one appears atomically by a rename.
+    /// Returns both files as the backend of a store. Missing databases are created out of reach of
+    /// faults, as a real one appears atomically by a rename.
     pub fn backend(&self) -> StoreBackend {
-        for file in self.0.lock().files.iter_mut().filter(|file| file.present.is_empty()) {
+        for file in self
+            .0
+            .lock()
+            .files
+            .iter_mut()
+            .filter(|file| file.present.is_empty())
+        {
             (file.durable, file.present) = (EMPTY_DATABASE.clone(), EMPTY_DATABASE.clone());
         }
         StoreBackend::new(self.database(), self.log())
     }
 
-    /// Returns a new, working disk as a restarted process finds it. `survives` gives the content of each file.
+    /// Returns a new, working disk as a restarted process finds it. `survives` gives the content of
+    /// each file.
     pub fn after_crash(&self, mut survives: impl FnMut(&FileContent) -> Vec<u8>) -> Self {
         let state = self.0.lock();
         let ignores_syncs = state.ignores_syncs;
         let files = state.files.each_ref().map(|file| {
             let present = survives(file);
-            let durable = if ignores_syncs { file.durable.clone() } else { present.clone() };
-            FileContent { durable, present, unsynced: Vec::new() }
+            let durable = if ignores_syncs {
+                file.durable.clone()
+            } else {
+                present.clone()
+            };
+            FileContent {
+                durable,
+                present,
+                unsynced: Vec::new(),
+            }
         });
-        Self(Arc::new(Mutex::new(DiskState { files, ignores_syncs, ..DiskState::default() })))
+        Self(Arc::new(Mutex::new(DiskState {
+            files,
+            ignores_syncs,
+            ..DiskState::default()
+        })))
     }
 
     /// Returns a new disk with everything that was written to this one.
@@ -137,7 +171,11 @@ impl SimulatedDisk {
         let mut state = self.0.lock();
         let mut found = 0;
         for file in &mut state.files {
-            while let Some(at) = file.durable.windows(bytes.len()).position(|window| window == bytes) {
+            while let Some(at) = file
+                .durable
+                .windows(bytes.len())
+                .position(|window| window == bytes)
+            {
                 file.durable[at] ^= 1;
                 found += 1;
             }
@@ -148,7 +186,11 @@ impl SimulatedDisk {
 
 impl DiskState {
     fn working(&self) -> io::Result<()> {
-        if self.has_failed { Err(io::Error::other("the disk has no power")) } else { Ok(()) }
+        if self.has_failed {
+            Err(io::Error::other("the disk has no power"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -175,7 +217,10 @@ impl StorageBackend for SimulatedFile {
         let state = self.disk.0.lock();
         state.working()?;
         let at = offset as usize;
-        let bytes = state.files[self.number].present.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = state.files[self.number]
+            .present
+            .get(at..at + out.len())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(bytes);
         Ok(())
     }
@@ -192,8 +237,12 @@ impl StorageBackend for SimulatedFile {
         if state.ignores_syncs {
             return Ok(());
         }
-        let FileContent { durable, unsynced, .. } = &mut state.files[self.number];
-        std::mem::take(unsynced).iter().for_each(|change| change.apply(durable));
+        let FileContent {
+            durable, unsynced, ..
+        } = &mut state.files[self.number];
+        std::mem::take(unsynced)
+            .iter()
+            .for_each(|change| change.apply(durable));
         Ok(())
     }
 

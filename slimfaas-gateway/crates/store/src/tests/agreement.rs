@@ -12,7 +12,10 @@ use crate::test_util::cluster::{StoreCluster, budget, enqueue, until_problem};
 const LATER: u32 = VERSION_MAX + 1;
 
 fn quota(mebibytes: u64) -> QueueQuota {
-    QueueQuota { total_bytes: mebibytes << 20, ..QueueQuota::default() }
+    QueueQuota {
+        total_bytes: mebibytes << 20,
+        ..QueueQuota::default()
+    }
 }
 
 /// Starts or restarts a node.
@@ -20,7 +23,11 @@ async fn deploy(cluster: &mut StoreCluster, name: &str, version_max: u32, quota:
     if cluster.nodes.contains_key(name) {
         cluster.stop(name).await;
     }
-    cluster.start_with(name, |options| (options.version_max, options.quota) = (version_max, Some(quota))).await;
+    cluster
+        .start_with(name, |options| {
+            (options.version_max, options.quota) = (version_max, Some(quota))
+        })
+        .await;
 }
 
 async fn with_quotas(mebibytes: [u64; 3]) -> StoreCluster {
@@ -33,28 +40,41 @@ async fn with_quotas(mebibytes: [u64; 3]) -> StoreCluster {
 }
 
 async fn until_all(cluster: &StoreCluster, what: &str, is_done: impl Fn(&Store) -> bool) {
-    until(what, || cluster.nodes.values().all(|node| is_done(&node.store))).await;
+    until(what, || {
+        cluster.nodes.values().all(|node| is_done(&node.store))
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releases() {
     let mut cluster = with_quotas([9; 3]).await;
     deploy(&mut cluster, "a", LATER, quota(9)).await;
-    // The leader decides on quota and version together, so the new quota shows that it has considered the upgrade.
+    // The leader decides on quota and version together, so the new quota shows that it has
+    // considered the upgrade.
     deploy(&mut cluster, "b", LATER, quota(8)).await;
-    until_all(&cluster, "the leader has the reports", |store| store.quota() == quota(8)).await;
+    until_all(&cluster, "the leader has the reports", |store| {
+        store.quota() == quota(8)
+    })
+    .await;
     cluster.nodes["c"].propose(enqueue(1, "f")).await;
     until_equal(&cluster).await;
     assert_eq!(cluster.store("a").status().version, VERSION_MAX);
 
     deploy(&mut cluster, "c", LATER, quota(9)).await;
-    until_all(&cluster, "the version is raised", |store| store.status().version == LATER).await;
+    until_all(&cluster, "the version is raised", |store| {
+        store.status().version == LATER
+    })
+    .await;
 
     // An older release finds the version in its state or, as a new member, in the log.
     for name in ["c", "d"] {
         deploy(&mut cluster, name, VERSION_MAX, quota(9)).await;
         let message = until_problem(&cluster.store(name), ProblemKind::OtherVersion).await;
-        assert!(message.contains(&format!("cluster version {LATER}")), "{message}");
+        assert!(
+            message.contains(&format!("cluster version {LATER}")),
+            "{message}"
+        );
         deploy(&mut cluster, name, LATER, quota(9)).await;
         until_equal(&cluster).await;
     }
@@ -63,15 +83,24 @@ async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releas
 #[tokio::test]
 async fn the_quota_is_that_of_the_smallest_member() {
     let mut cluster = with_quotas([9, 5, 7]).await;
-    until_all(&cluster, "b limits the queue", |store| store.quota() == quota(5)).await;
+    until_all(&cluster, "b limits the queue", |store| {
+        store.quota() == quota(5)
+    })
+    .await;
     cluster.kill("b").await;
     cluster.kill("c").await;
     deploy(&mut cluster, "c", VERSION_MAX, quota(3)).await;
-    until_all(&cluster, "a majority lowers the quota", |store| store.quota() == quota(3)).await;
+    until_all(&cluster, "a majority lowers the quota", |store| {
+        store.quota() == quota(3)
+    })
+    .await;
     for name in ["b", "c"] {
         deploy(&mut cluster, name, VERSION_MAX, quota(20)).await;
     }
-    until_all(&cluster, "the quota grows with the volumes", |store| store.quota() == quota(9)).await;
+    until_all(&cluster, "the quota grows with the volumes", |store| {
+        store.quota() == quota(9)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -23,8 +23,12 @@ impl DiskChange {
     fn torn(&self, half: Half) -> Self {
         match (self, half) {
             (Self::Length(_), _) => self.clone(),
-            (Self::Bytes(at, data), Half::First) => Self::Bytes(*at, data[..data.len() / 2].to_vec()),
-            (Self::Bytes(at, data), Half::Second) => Self::Bytes(at + data.len() / 2, data[data.len() / 2..].to_vec()),
+            (Self::Bytes(at, data), Half::First) => {
+                Self::Bytes(*at, data[..data.len() / 2].to_vec())
+            }
+            (Self::Bytes(at, data), Half::Second) => {
+                Self::Bytes(at + data.len() / 2, data[data.len() / 2..].to_vec())
+            }
         }
     }
 }
@@ -42,13 +46,26 @@ impl FileContent {
         let numbered = self.unsynced.iter().enumerate();
         match surviving {
             SurvivingWrites::Nothing => {}
-            SurvivingWrites::Everything => self.unsynced.iter().for_each(|change| change.apply(&mut bytes)),
+            SurvivingWrites::Everything => self
+                .unsynced
+                .iter()
+                .for_each(|change| change.apply(&mut bytes)),
             SurvivingWrites::Some(rest) => {
-                let lengths = self.unsynced.iter().filter(|change| matches!(change, DiskChange::Length(_)));
+                let lengths = self
+                    .unsynced
+                    .iter()
+                    .filter(|change| matches!(change, DiskChange::Length(_)));
                 lengths.for_each(|change| change.apply(&mut bytes));
-                let written = numbered.filter(|(number, _)| number % 3 == rest).map(|(_, change)| change);
-                let pages = written.filter(|change| matches!(change, DiskChange::Bytes(..))).collect::<Vec<_>>();
-                pages.into_iter().rev().for_each(|change| change.apply(&mut bytes));
+                let written = numbered
+                    .filter(|(number, _)| number % 3 == rest)
+                    .map(|(_, change)| change);
+                let pages = written
+                    .filter(|change| matches!(change, DiskChange::Bytes(..)))
+                    .collect::<Vec<_>>();
+                pages
+                    .into_iter()
+                    .rev()
+                    .for_each(|change| change.apply(&mut bytes));
             }
             SurvivingWrites::Torn(part) => {
                 for change in &self.unsynced {

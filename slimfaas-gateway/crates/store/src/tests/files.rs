@@ -16,11 +16,21 @@ async fn refuses_a_corrupt_log() {
     let node = SingleNode::on(&disk, DiskWriter::Inline).await.unwrap();
     // A defect in the last commit alone would look like an interrupted write.
     for number in [77, 78] {
-        node.store.propose(enqueue(number, "f"), WAIT).await.unwrap();
+        node.store
+            .propose(enqueue(number, "f"), WAIT)
+            .await
+            .unwrap();
     }
     assert!(disk.flip_bits_in(&77_u64.to_be_bytes().repeat(128)) > 0);
-    let reopened = SingleNode::on(&disk.after_power_failure(SurvivingWrites::Nothing), DiskWriter::Inline).await;
-    assert_eq!(reopened.err(), Some(StoreError::Unavailable(ProblemKind::Corrupt)));
+    let reopened = SingleNode::on(
+        &disk.after_power_failure(SurvivingWrites::Nothing),
+        DiskWriter::Inline,
+    )
+    .await;
+    assert_eq!(
+        reopened.err(),
+        Some(StoreError::Unavailable(ProblemKind::Corrupt))
+    );
 }
 
 #[tokio::test]
@@ -34,14 +44,23 @@ async fn refuses_format_2_and_leaves_it_unchanged() {
     // With a peer, corrupt files would be set aside.
     cluster.start("b").await;
     let message = until_problem(&cluster.store("b"), ProblemKind::OtherVersion).await;
-    assert!(message.contains("format 2") && message.contains("slimfaas store reset"), "{message}");
-    assert_eq!(names.map(|name| std::fs::read_to_string(dir.join(name)).unwrap()), names);
+    assert!(
+        message.contains("format 2") && message.contains("slimfaas store reset"),
+        "{message}"
+    );
+    assert_eq!(
+        names.map(|name| std::fs::read_to_string(dir.join(name)).unwrap()),
+        names
+    );
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), names.len());
 }
 
 #[tokio::test]
 async fn refuses_files_of_different_stores_until_a_peer_is_listed() {
-    let (mut cluster, mut other) = (StoreCluster::of(&["a"]).await, StoreCluster::of(&["a"]).await);
+    let (mut cluster, mut other) = (
+        StoreCluster::of(&["a"]).await,
+        StoreCluster::of(&["a"]).await,
+    );
     cluster.stop("a").await;
     other.stop("a").await;
     let dir = cluster.dir.path().join("a");
@@ -65,21 +84,34 @@ async fn a_full_disk_closes_the_store_until_there_is_space() {
         disk.set_full(true);
         assert!(propose(2).await.is_err());
         until_problem(&node.store, ProblemKind::DiskFull).await;
-        assert_eq!(propose(3).await, Err(StoreError::Unavailable(ProblemKind::DiskFull)));
+        assert_eq!(
+            propose(3).await,
+            Err(StoreError::Unavailable(ProblemKind::DiskFull))
+        );
         disk.set_full(false);
         until("the store is reopened", || node.store.status().can_store()).await;
         assert_eq!(propose(4).await, Ok(Reply::Done));
         node.store.make_readable().await.unwrap();
-        assert_eq!([1, 3, 4].map(|number| node.store.request(id(number)).unwrap().is_some()), [true, false, true]);
+        assert_eq!(
+            [1, 3, 4].map(|number| node.store.request(id(number)).unwrap().is_some()),
+            [true, false, true]
+        );
     }
 }
 
 #[tokio::test]
 async fn returns_the_space_of_a_drained_queue_to_the_volume() {
     let mut cluster = StoreCluster::new();
-    let volume = Volume { limit: Some(16 << 20), ..Volume::at(cluster.dir.path().join("a")) };
+    let volume = Volume {
+        limit: Some(16 << 20),
+        ..Volume::at(cluster.dir.path().join("a"))
+    };
     let storage = Storage::Volume(volume.clone());
-    cluster.start_with("a", |options| (options.storage, options.budget.reserve) = (storage, 15 << 20)).await;
+    cluster
+        .start_with("a", |options| {
+            (options.storage, options.budget.reserve) = (storage, 15 << 20)
+        })
+        .await;
     let node = &cluster.nodes["a"];
     for number in 0..8 {
         if node.store.propose(large(number), WAIT).await.is_err() {
@@ -87,7 +119,14 @@ async fn returns_the_space_of_a_drained_queue_to_the_volume() {
         }
     }
     until_problem(&node.store, ProblemKind::DiskFull).await;
-    node.propose(Command::Purge { function: function("f"), max: 8 }).await;
-    until("the files have shrunk", || volume.free().unwrap() > 15 << 20 && node.store.status().can_store()).await;
+    node.propose(Command::Purge {
+        function: function("f"),
+        max: 8,
+    })
+    .await;
+    until("the files have shrunk", || {
+        volume.free().unwrap() > 15 << 20 && node.store.status().can_store()
+    })
+    .await;
     assert_eq!(node.propose(enqueue(9, "f")).await, Reply::Done);
 }

@@ -17,7 +17,10 @@ async fn every_node_proposes_and_delivers() {
     let names = ["a", "b", "c"];
     cluster.nodes["a"].propose(budget("f", 3)).await;
     for (number, name) in (1..).zip(names) {
-        assert_eq!(cluster.nodes[name].propose(enqueue(number, "f")).await, Reply::Done);
+        assert_eq!(
+            cluster.nodes[name].propose(enqueue(number, "f")).await,
+            Reply::Done
+        );
     }
     let mut delivered = BTreeSet::new();
     for name in names {
@@ -43,14 +46,20 @@ async fn acknowledged_requests_survive_the_leader() {
     let leader = cluster.leader().await;
     cluster.kill(&leader).await;
     let survivor = cluster.nodes.keys().next().unwrap().clone();
-    assert_eq!(cluster.nodes[&survivor].propose(enqueue(21, "f")).await, Reply::Done);
+    assert_eq!(
+        cluster.nodes[&survivor].propose(enqueue(21, "f")).await,
+        Reply::Done
+    );
     let store = cluster.store(&survivor);
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 21);
     // The former leader returns and catches up.
     cluster.start(&leader).await;
     cluster.store(&leader).catch_up(WAIT).await.unwrap();
-    assert_eq!(cluster.store(&leader).queue(&function("f")).unwrap().ready, 21);
+    assert_eq!(
+        cluster.store(&leader).queue(&function("f")).unwrap().ready,
+        21
+    );
 }
 
 #[tokio::test]
@@ -63,7 +72,10 @@ async fn redelivers_what_a_lost_node_was_delivering() {
     for number in 1..=3 {
         cluster.nodes["a"].propose(enqueue(number, "f")).await;
     }
-    let lost = ["a", "b", "c"].into_iter().find(|name| !cluster.store(name).role().borrow().leads).unwrap();
+    let lost = ["a", "b", "c"]
+        .into_iter()
+        .find(|name| !cluster.store(name).role().borrow().leads)
+        .unwrap();
     let (request_id, ..) = cluster.nodes.get_mut(lost).unwrap().delivery().await;
     cluster.kill(lost).await;
     let mut again = BTreeSet::new();
@@ -75,7 +87,9 @@ async fn redelivers_what_a_lost_node_was_delivering() {
     let found = async {
         loop {
             for node in cluster.nodes.values_mut() {
-                if let Ok(next) = tokio::time::timeout(Duration::from_millis(50), node.delivery()).await {
+                if let Ok(next) =
+                    tokio::time::timeout(Duration::from_millis(50), node.delivery()).await
+                {
                     return next;
                 }
             }
@@ -92,8 +106,14 @@ async fn a_minority_acknowledges_nothing() {
     cluster.cut(&leader, true);
     let alone = cluster.store(&leader);
     let answered = alone.propose(enqueue(1, "f"), Duration::from_secs(2)).await;
-    assert!(matches!(answered, Err(StoreError::Unknown | StoreError::NotAccepted)), "{answered:?}");
-    assert_eq!(alone.catch_up(Duration::from_millis(500)).await, Err(StoreError::NotAccepted));
+    assert!(
+        matches!(answered, Err(StoreError::Unknown | StoreError::NotAccepted)),
+        "{answered:?}"
+    );
+    assert_eq!(
+        alone.catch_up(Duration::from_millis(500)).await,
+        Err(StoreError::NotAccepted)
+    );
     assert_eq!(alone.totals(), (0, 0));
     cluster.cut(&leader, false);
     alone.catch_up(WAIT).await.unwrap();
@@ -104,13 +124,17 @@ async fn a_minority_acknowledges_nothing() {
 async fn a_proposal_whose_answer_is_lost_is_applied_once() {
     let cluster = StoreCluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader().await;
-    let follower = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
+    let follower = ["a", "b", "c"]
+        .into_iter()
+        .find(|name| *name != leader)
+        .unwrap();
     let store = cluster.store(follower);
     store.propose(budget("f", 1), WAIT).await.unwrap();
     cluster.mute(follower, true);
     let proposing = tokio::time::timeout(WAIT, store.propose(enqueue(1, "f"), WAIT));
     let (reply, ()) = tokio::join!(proposing, async {
-        // Meanwhile the request is stored and deleted, so that only the batch's number shows the repetition.
+        // Meanwhile the request is stored and deleted, so that only the batch's number shows the
+        // repetition.
         let applied = async {
             let leader = cluster.store(&leader);
             while leader.queued_request(id(1)).unwrap().is_none() {
@@ -216,14 +240,22 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_node() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT, takes_over).await.expect("its former disk loses the vote");
-    assert!(store.voters().contains_key(&store.me().node), "its new disk has the vote");
+    tokio::time::timeout(WAIT, takes_over)
+        .await
+        .expect("its former disk loses the vote");
+    assert!(
+        store.voters().contains_key(&store.me().node),
+        "its new disk has the vote"
+    );
     cluster.until_voters(3).await;
     let is_in = store.propose(enqueue(11, "f"), WAIT).await;
     assert_eq!(is_in, Ok(Reply::Done));
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, 11);
-    assert_eq!(store.request(id(3)).unwrap().unwrap(), 3_u64.to_be_bytes().repeat(128));
+    assert_eq!(
+        store.request(id(3)).unwrap().unwrap(),
+        3_u64.to_be_bytes().repeat(128)
+    );
 }
 
 #[tokio::test]
@@ -249,10 +281,14 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     store.catch_up(WAIT).await.unwrap();
     assert_eq!(store.queue(&function("f")).unwrap().ready, MANY);
     for number in [2, MANY] {
-        assert_eq!(store.request(id(number)).unwrap().unwrap(), number.to_be_bytes().repeat(128));
+        assert_eq!(
+            store.request(id(number)).unwrap().unwrap(),
+            number.to_be_bytes().repeat(128)
+        );
     }
     assert!(offered() > before);
-    // A reply means that the node has registered its new incarnation, so it gets a share of the deliveries.
+    // A reply means that the node has registered its new incarnation, so it gets a share of the
+    // deliveries.
     let node = cluster.nodes.get_mut("c").unwrap();
     node.propose(budget("f", 3)).await;
     let (request_id, attempt, _) = node.delivery().await;
@@ -277,13 +313,22 @@ async fn keeps_the_log_for_a_node_that_receives_a_snapshot() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT, begins).await.expect("a snapshot is sent");
+    tokio::time::timeout(WAIT, begins)
+        .await
+        .expect("a snapshot is sent");
     write_much(&cluster, 2).await;
     drop(transfer);
     cluster.store("c").catch_up(WAIT).await.unwrap();
-    assert_eq!(cluster.store("c").queue(&function("f")).unwrap().ready, 2 * MANY);
+    assert_eq!(
+        cluster.store("c").queue(&function("f")).unwrap().ready,
+        2 * MANY
+    );
     // Three requests a chunk. A second snapshot would have twice as many.
-    assert!(offered() - before <= MANY / 2, "{} chunks", offered() - before);
+    assert!(
+        offered() - before <= MANY / 2,
+        "{} chunks",
+        offered() - before
+    );
 }
 
 const MANY: u64 = 20;
@@ -291,7 +336,12 @@ const MANY: u64 = 20;
 /// Stores requests of 4 MiB together.
 async fn write_much(cluster: &StoreCluster, time: u64) {
     for number in 0..MANY {
-        assert_eq!(cluster.nodes["a"].propose(large(time * MANY + number)).await, Reply::Done);
+        assert_eq!(
+            cluster.nodes["a"]
+                .propose(large(time * MANY + number))
+                .await,
+            Reply::Done
+        );
     }
 }
 
@@ -309,20 +359,34 @@ async fn restores_corrupt_files_from_the_peers() {
     cluster.until_voters(3).await;
     let store = cluster.store("c");
     store.catch_up(WAIT).await.unwrap();
-    assert_eq!(store.request(id(40)).unwrap().unwrap(), 40_u64.to_be_bytes().repeat(128));
+    assert_eq!(
+        store.request(id(40)).unwrap().unwrap(),
+        40_u64.to_be_bytes().repeat(128)
+    );
     for kept in ["store.redb.corrupt", "log.redb.corrupt"] {
-        assert!(dir.join(kept).try_exists().unwrap(), "corrupt files are kept: {kept}");
+        assert!(
+            dir.join(kept).try_exists().unwrap(),
+            "corrupt files are kept: {kept}"
+        );
     }
     until("c votes", || store.status().votes).await;
     cluster.stop("c").await;
-    cluster.start_with("c", |options| options.budget.reserve = u64::MAX).await;
-    until("their space is reclaimed", || !dir.join("store.redb.corrupt").try_exists().unwrap()).await;
+    cluster
+        .start_with("c", |options| options.budget.reserve = u64::MAX)
+        .await;
+    until("their space is reclaimed", || {
+        !dir.join("store.redb.corrupt").try_exists().unwrap()
+    })
+    .await;
 }
 
 /// Flips a bit in each copy of `within`, as free pages may have some too.
 fn flip_bits(file: &std::path::Path, within: &[u8]) {
     let mut bytes = std::fs::read(file).unwrap();
-    while let Some(at) = bytes.windows(within.len()).position(|window| window == within) {
+    while let Some(at) = bytes
+        .windows(within.len())
+        .position(|window| window == within)
+    {
         bytes[at] ^= 1;
     }
     std::fs::write(file, bytes).unwrap();

@@ -1,5 +1,5 @@
-//! Cuts the power at each sync of a run in turn: those of the log, and the checkpoints that let it be purged.
-//! Everything acknowledged before must be there afterwards.
+//! Cuts the power at each sync of a run in turn: those of the log, and the checkpoints that let it
+//! be purged. Everything acknowledged before must be there afterwards.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::test_util::disk::SimulatedDisk;
 /// Operations that the store acknowledged before the power failure.
 #[derive(Debug, Default)]
 struct Acknowledged {
-    /// Number of finished steps. The first one opens the store, and each of the others is a proposal.
+    /// Number of finished steps. The first one opens the store, and each of the others is a
+    /// proposal.
     steps: u64,
     stored: BTreeSet<u64>,
     done: BTreeSet<u64>,
@@ -52,27 +53,45 @@ async fn run(
         }
     }
     for _ in 0..REQUESTS / 3 {
-        let effect = tokio::time::timeout(WAIT, node.effects.recv()).await.ok()??;
-        let crate::Effect::Deliver(delivery) = effect else { return None };
+        let effect = tokio::time::timeout(WAIT, node.effects.recv())
+            .await
+            .ok()??;
+        let crate::Effect::Deliver(delivery) = effect else {
+            return None;
+        };
         let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
         let number = u128::from_be_bytes(id.0) as u64;
         acknowledged.perhaps_done.insert(number);
-        propose(Command::Complete { id, attempt, end: AttemptEnd::Status(200) }).await?;
+        propose(Command::Complete {
+            id,
+            attempt,
+            end: AttemptEnd::Status(200),
+        })
+        .await?;
         acknowledged.done.insert(number);
     }
     Some(node)
 }
 
 async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str) {
-    let node = SingleNode::on(disk, DiskWriter::Inline).await.unwrap_or_else(|error| panic!("{context}: {error}"));
+    let node = SingleNode::on(disk, DiskWriter::Inline)
+        .await
+        .unwrap_or_else(|error| panic!("{context}: {error}"));
     // The log is applied as soon as the node leads again.
-    assert_eq!(node.store.propose(enqueue(99, "f"), WAIT).await, Ok(Reply::Done), "{context}");
+    assert_eq!(
+        node.store.propose(enqueue(99, "f"), WAIT).await,
+        Ok(Reply::Done),
+        "{context}"
+    );
     for number in &acknowledged.stored {
         let found = node.store.queued_request(id(*number)).unwrap();
         if acknowledged.done.contains(number) {
             assert_eq!(found, None, "{context}: {number} was done");
         } else if !acknowledged.perhaps_done.contains(number) {
-            assert!(found.is_some(), "{context}: {number} was acknowledged and is lost");
+            assert!(
+                found.is_some(),
+                "{context}: {number} was acknowledged and is lost"
+            );
             let request = node.store.request(id(*number)).unwrap().unwrap();
             assert_eq!(request, number.to_be_bytes().repeat(128), "{context}");
         }
@@ -84,7 +103,12 @@ async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str)
     });
     let held = held.count() as u64
         + u64::from(matches!(
-            node.store.queued_request(id(99)).unwrap().unwrap().queued.phase,
+            node.store
+                .queued_request(id(99))
+                .unwrap()
+                .unwrap()
+                .queued
+                .phase,
             RequestPhase::Running { .. }
         ));
     assert_eq!(held, running, "{context}");
@@ -101,13 +125,28 @@ async fn nothing_acknowledged_is_lost_at_any_sync_of_a_thread() {
     lose_power_at_every_sync(DiskWriter::Thread).await;
 }
 
-/// Counts syncs from the start of each step, because timers and batching make their number vary between runs.
+/// Counts syncs from the start of each step, because timers and batching make their number vary
+/// between runs.
 async fn lose_power_at_every_sync(writer: DiskWriter) {
     let mut whole = Acknowledged::default();
-    let node = run(&SimulatedDisk::default(), writer.clone(), &mut whole, |_| {}).await;
+    let node = run(
+        &SimulatedDisk::default(),
+        writer.clone(),
+        &mut whole,
+        |_| {},
+    )
+    .await;
     let node = node.expect("the script runs to its end while there is power");
-    let copied = node.store.state().unwrap().value(StateTable::Requests, &id(REQUESTS / 3 + 1).0).unwrap();
-    assert!(copied.is_some() && node.store.first_log() > 0, "entries of queued requests are purged on the way");
+    let copied = node
+        .store
+        .state()
+        .unwrap()
+        .value(StateTable::Requests, &id(REQUESTS / 3 + 1).0)
+        .unwrap();
+    assert!(
+        copied.is_some() && node.store.first_log() > 0,
+        "entries of queued requests are purged on the way"
+    );
     for step in 0..whole.steps {
         for sync in 1.. {
             let disk = SimulatedDisk::default();
@@ -118,7 +157,11 @@ async fn lose_power_at_every_sync(writer: DiskWriter) {
                 }
             };
             run(&disk, writer.clone(), &mut acknowledged, cut_power).await;
-            assert!(acknowledged.steps >= step, "step {} failed while there was power", acknowledged.steps);
+            assert!(
+                acknowledged.steps >= step,
+                "step {} failed while there was power",
+                acknowledged.steps
+            );
             for surviving in [
                 SurvivingWrites::Nothing,
                 SurvivingWrites::Everything,
@@ -128,8 +171,15 @@ async fn lose_power_at_every_sync(writer: DiskWriter) {
                 SurvivingWrites::Torn(Half::First),
                 SurvivingWrites::Torn(Half::Second),
             ] {
-                let context = format!("power lost at sync {sync} of step {step}, {surviving:?} of the rest written");
-                check(&disk.after_power_failure(surviving), &acknowledged, &context).await;
+                let context = format!(
+                    "power lost at sync {sync} of step {step}, {surviving:?} of the rest written"
+                );
+                check(
+                    &disk.after_power_failure(surviving),
+                    &acknowledged,
+                    &context,
+                )
+                .await;
             }
             if acknowledged.steps > step {
                 assert!(sync > 1, "step {step} was acknowledged without a sync");
@@ -144,12 +194,20 @@ async fn a_disk_that_fails_is_never_answered_with_success() {
     for writer in [DiskWriter::Thread, DiskWriter::Inline] {
         let disk = SimulatedDisk::default();
         let node = SingleNode::on(&disk, writer).await.unwrap();
-        assert_eq!(node.store.propose(enqueue(1, "f"), WAIT).await, Ok(Reply::Done));
+        assert_eq!(
+            node.store.propose(enqueue(1, "f"), WAIT).await,
+            Ok(Reply::Done)
+        );
         disk.fail_at(1);
         let refused = node.store.propose(enqueue(2, "f"), WAIT).await;
         assert!(refused.is_err(), "{refused:?}");
         let message = until_problem(&node.store, ProblemKind::Failed).await;
         assert!(message.contains("the disk has no power"), "{message}");
-        assert!(node.store.propose(enqueue(3, "f"), Duration::from_secs(1)).await.is_err());
+        assert!(
+            node.store
+                .propose(enqueue(3, "f"), Duration::from_secs(1))
+                .await
+                .is_err()
+        );
     }
 }

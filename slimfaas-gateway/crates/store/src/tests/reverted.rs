@@ -1,4 +1,5 @@
-//! Members whose volume is reverted to an older copy, so that they forget entries which they have acknowledged.
+//! Members whose volume is reverted to an older copy, so that they forget entries which they have
+//! acknowledged.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +17,11 @@ async fn copy_volume(cluster: &mut StoreCluster, name: &str) -> TempDir {
     cluster.stop(name).await;
     let copy = tempfile::tempdir_in(cluster.dir.path()).unwrap();
     for file in ["store.redb", "log.redb"] {
-        std::fs::copy(cluster.dir.path().join(name).join(file), copy.path().join(file)).unwrap();
+        std::fs::copy(
+            cluster.dir.path().join(name).join(file),
+            copy.path().join(file),
+        )
+        .unwrap();
     }
     cluster.start(name).await;
     copy
@@ -62,17 +67,29 @@ async fn refuses_a_snapshot_that_lacks_committed_entries() {
     assert!(cluster.net.snapshot_calls.load(Ordering::Relaxed) > 0);
 }
 
-/// Returns a cluster in which `b` and `c` have elected a leader without the requests that the stopped `a` has.
+/// Returns a cluster in which `b` and `c` have elected a leader without the requests that the
+/// stopped `a` has.
 async fn reverted_majority() -> StoreCluster {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
-    let (b, c) = (copy_volume(&mut cluster, "b").await, copy_volume(&mut cluster, "c").await);
+    let (b, c) = (
+        copy_volume(&mut cluster, "b").await,
+        copy_volume(&mut cluster, "c").await,
+    );
     store_requests(&cluster).await;
     cluster.stop("a").await;
-    let term = cluster.nodes.values().map(|node| node.store.role().borrow().term).max().unwrap();
+    let term = cluster
+        .nodes
+        .values()
+        .map(|node| node.store.role().borrow().term)
+        .max()
+        .unwrap();
     cluster.kill("b").await;
     cluster.kill("c").await;
     start_from(&mut cluster, "b", b).await;
-    until("b campaigns in a new term", || cluster.store("b").role().borrow().term > term).await;
+    until("b campaigns in a new term", || {
+        cluster.store("b").role().borrow().term > term
+    })
+    .await;
     start_from(&mut cluster, "c", c).await;
     cluster.store("b").catch_up(WAIT).await.unwrap();
     assert_eq!(cluster.store("b").totals().0, 0);
@@ -89,12 +106,18 @@ async fn check_conflict(cluster: &mut StoreCluster) {
     cluster.kill("c").await;
     cluster.stop("a").await;
     cluster.start("a").await;
-    assert_eq!(cluster.store("a").opened().await, Err(StoreError::Unavailable(ProblemKind::LogConflict)));
+    assert_eq!(
+        cluster.store("a").opened().await,
+        Err(StoreError::Unavailable(ProblemKind::LogConflict))
+    );
 
     cluster.stop("a").await;
     std::fs::remove_file(cluster.dir.path().join("a/store.conflict")).unwrap();
     cluster.start("a").await;
     for number in 1..=REQUESTS {
-        assert_eq!(cluster.store("a").request(id(number)).unwrap().unwrap(), number.to_be_bytes().repeat(128));
+        assert_eq!(
+            cluster.store("a").request(id(number)).unwrap().unwrap(),
+            number.to_be_bytes().repeat(128)
+        );
     }
 }

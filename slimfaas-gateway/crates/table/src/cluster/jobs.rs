@@ -28,12 +28,17 @@ pub trait JobRunner: Send + Sync + 'static {
     /// Returns the reason if a run with this spec could never start.
     fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String>;
 
-    /// Creates a run unless it exists. If the request may take effect late, after the run has ended elsewhere, the run
-    /// is created suspended ([`SeenRun::held`](super::seen_runs::SeenRun::held)); otherwise it starts.
+    /// Creates a run unless it exists. If the request may take effect late, after the run has ended
+    /// elsewhere, the run is created suspended
+    /// ([`SeenRun::held`](super::seen_runs::SeenRun::held)); otherwise it starts.
     fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>>;
 
     /// Starts the suspended instance `held` of a run, and no other one.
-    fn unsuspend<'a>(&'a self, run: &'a RunName, held: &'a str) -> ClusterFuture<'a, Result<(), JobError>>;
+    fn unsuspend<'a>(
+        &'a self,
+        run: &'a RunName,
+        held: &'a str,
+    ) -> ClusterFuture<'a, Result<(), JobError>>;
 
     /// Asks the cluster, not a cache, whether a run exists.
     fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>>;
@@ -42,7 +47,11 @@ pub trait JobRunner: Send + Sync + 'static {
     fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>>;
 
     /// Opens the log of a run. With `follow`, the stream continues as the log grows.
-    fn logs<'a>(&'a self, run: &'a RunName, follow: bool) -> ClusterFuture<'a, Result<LogStream, JobError>>;
+    fn logs<'a>(
+        &'a self,
+        run: &'a RunName,
+        follow: bool,
+    ) -> ClusterFuture<'a, Result<LogStream, JobError>>;
 
     /// Returns why the cluster last denied the creation of a run, to any gateway. Sends no request.
     fn creation_failure(&self, _run: RunId) -> Option<String> {
@@ -121,17 +130,24 @@ impl From<JobError> for LogError {
 const SUFFIX_CHARACTERS: u32 = 12;
 
 impl RunName {
-    /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique per run.
+    /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique
+    /// per run.
     pub fn text(&self) -> String {
         let job = self.job.name.replace('_', "-");
         // Names start with a letter or digit.
-        format!("{}-slimfaas-job-{}", job.trim_start_matches('-'), self.suffix())
+        format!(
+            "{}-slimfaas-job-{}",
+            job.trim_start_matches('-'),
+            self.suffix()
+        )
     }
 
     fn suffix(&self) -> String {
         // Two runs may share the first half, which is time.
-        let mut bits = u64::from_be_bytes(self.id.0[8..].try_into().expect("half of sixteen bytes"))
-            ^ u64::from_be_bytes(self.id.0[..8].try_into().expect("half of sixteen bytes")).rotate_left(52);
+        let mut bits =
+            u64::from_be_bytes(self.id.0[8..].try_into().expect("half of sixteen bytes"))
+                ^ u64::from_be_bytes(self.id.0[..8].try_into().expect("half of sixteen bytes"))
+                    .rotate_left(52);
         let mut text = String::new();
         for _ in 0..SUFFIX_CHARACTERS {
             text.push(char::from_digit((bits % 36) as u32, 36).expect("a digit of base 36"));
@@ -149,10 +165,20 @@ mod tests {
 
     #[test]
     fn names_are_stable_and_unique() {
-        let name = |job: &str, id| RunName { id, job: FunctionId::new("demo", job) }.text();
+        let name = |job: &str, id| {
+            RunName {
+                id,
+                job: FunctionId::new("demo", job),
+            }
+            .text()
+        };
         let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         assert_eq!(name("fib_1", id), name("fib-1", id));
-        assert!(name("report", id).starts_with("report-slimfaas-job-"), "{}", name("report", id));
+        assert!(
+            name("report", id).starts_with("report-slimfaas-job-"),
+            "{}",
+            name("report", id)
+        );
         assert!(name("_a_", id).starts_with("a--slimfaas-job-"));
         assert_eq!(name(&"x".repeat(30), id).len(), 56);
         let entropy = |number: u32| {
@@ -160,7 +186,9 @@ mod tests {
             entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
             entropy
         };
-        let names: BTreeSet<String> = (0..10_000).map(|n| name("job", RunId::new(1, entropy(n)))).collect();
+        let names: BTreeSet<String> = (0..10_000)
+            .map(|n| name("job", RunId::new(1, entropy(n))))
+            .collect();
         assert_eq!(names.len(), 10_000);
     }
 }

@@ -1,5 +1,5 @@
-//! Streams the logs of replicas and job runs. The control runtime reads them, so that traffic threads never wait for
-//! the cluster.
+//! Streams the logs of replicas and job runs. The control runtime reads them, so that traffic
+//! threads never wait for the cluster.
 
 use std::pin::Pin;
 
@@ -50,7 +50,8 @@ pub enum LogError {
     Unavailable(String),
 }
 
-/// Selects the pod whose log is most useful for troubleshooting: failed before starting, and starting before ready.
+/// Selects the pod whose log is most useful for troubleshooting: failed before starting, and
+/// starting before ready.
 pub fn most_relevant_pod(pods: &[Pod]) -> Option<&Pod> {
     pods.iter().min_by_key(|pod| match pod.state {
         PodState::Failed(_) => 0,
@@ -81,7 +82,8 @@ pub fn channel() -> (LogReader, LogStreamer) {
 }
 
 impl LogReader {
-    /// Runs `opening` on the control runtime and streams its log. Dropping the receiver ends the stream.
+    /// Runs `opening` on the control runtime and streams its log. Dropping the receiver ends the
+    /// stream.
     ///
     /// # Errors
     ///
@@ -92,7 +94,12 @@ impl LogReader {
     ) -> Result<mpsc::Receiver<Bytes>, LogError> {
         let busy = || LogError::Unavailable(format!("{STREAMS_MAX} logs are being read already"));
         let (stream, answer) = oneshot::channel();
-        self.0.try_send(LogRequest { opening: Box::pin(opening), stream }).map_err(|_full| busy())?;
+        self.0
+            .try_send(LogRequest {
+                opening: Box::pin(opening),
+                stream,
+            })
+            .map_err(|_full| busy())?;
         answer.await.unwrap_or_else(|_refused| Err(busy()))
     }
 }
@@ -119,7 +126,12 @@ impl LogStreamer {
     }
 }
 
-async fn stream(LogRequest { opening, mut stream }: LogRequest) {
+async fn stream(
+    LogRequest {
+        opening,
+        mut stream,
+    }: LogRequest,
+) {
     let found = tokio::select! {
         biased; // a caller that has left must not keep a stream
         () = stream.closed() => return,

@@ -28,7 +28,8 @@ pub struct SeenRun {
     pub ttl_ms: u64,
     /// The run is being deleted.
     pub is_leaving: bool,
-    /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets another value.
+    /// Instance id of a run that is suspended until it is confirmed. A run that is recreated gets
+    /// another value.
     pub held: Option<Arc<str>>,
 }
 
@@ -39,7 +40,9 @@ impl SeenRun {
             (RunState::Succeeded, _) => None,
             (RunState::Failed(reason), None) => Some(reason.clone()),
             // The store truncates reasons, so the pod's failure replaces the Job's generic message.
-            (RunState::Failed(reason), Some(failure)) => Some(format!("{}: {failure}", reason.split(':').next()?)),
+            (RunState::Failed(reason), Some(failure)) => {
+                Some(format!("{}: {failure}", reason.split(':').next()?))
+            }
             (_, failure) => failure.as_ref().map(StartFailure::to_string),
         }
     }

@@ -1,5 +1,5 @@
-//! Builds the spans of ended requests and deliveries, with the names of OpenTelemetry's semantic conventions for HTTP,
-//! messaging and FaaS.
+//! Builds the spans of ended requests and deliveries, with the names of OpenTelemetry's semantic
+//! conventions for HTTP, messaging and FaaS.
 
 use std::borrow::Cow;
 use std::sync::{Arc, LazyLock};
@@ -14,7 +14,10 @@ use slimfaas_model::stats::METHODS;
 use slimfaas_runtime::clock::Instant;
 use slimfaas_runtime::metrics;
 
-use super::{Attempt, AttemptResult, DeliveryTrace, Replica, RequestSummary, RequestTrace, SentMessage, new_span};
+use super::{
+    Attempt, AttemptResult, DeliveryTrace, Replica, RequestSummary, RequestTrace, SentMessage,
+    new_span,
+};
 use crate::trace::{SpanId, TraceContext};
 
 /// Longest path in a span.
@@ -22,7 +25,8 @@ const PATH_BYTES_MAX: usize = 512;
 
 static SCOPE: LazyLock<InstrumentationScope> = LazyLock::new(|| metrics::scope(metrics::SCOPE));
 
-/// The first segments of the gateway's paths. Others are chosen by clients, and never become span names.
+/// The first segments of the gateway's paths. Others are chosen by clients, and never become span
+/// names.
 const ROUTES: [&str; 14] = [
     "function",
     "async-function",
@@ -68,20 +72,38 @@ impl RequestSpans<'_> {
     }
 
     fn server(&self, caller: Option<String>) {
-        let (trace, &RequestSummary { path, status, function, .. }) = (self.trace, self.summary);
+        let (
+            trace,
+            &RequestSummary {
+                path,
+                status,
+                function,
+                ..
+            },
+        ) = (self.trace, self.summary);
         let path = &path[..path.floor_char_boundary(PATH_BYTES_MAX)];
         let (method, route) = (self.method(), route(path, function));
-        let name = if route.is_empty() { Cow::from(method) } else { [method, route].join(" ").into() };
+        let name = if route.is_empty() {
+            Cow::from(method)
+        } else {
+            [method, route].join(" ").into()
+        };
         let times = (self.time(trace.started), self.end.1);
         let mut span = Span::new(name, SpanKind::Server, trace.context, trace.parent, times);
-        span.set("http.request.method", method).set("url.scheme", "http").set("url.path", path.to_owned());
-        span.set("network.protocol.version", if self.summary.is_http2 { "2" } else { "1.1" });
+        span.set("http.request.method", method)
+            .set("url.scheme", "http")
+            .set("url.path", path.to_owned());
+        span.set(
+            "network.protocol.version",
+            if self.summary.is_http2 { "2" } else { "1.1" },
+        );
         span.set("http.response.status_code", i64::from(status));
         if !route.is_empty() {
             span.set("http.route", route.to_owned());
         }
         if function.is_some() {
-            span.set("faas.trigger", "http").set("faas.coldstart", trace.cold_start.is_some());
+            span.set("faas.trigger", "http")
+                .set("faas.coldstart", trace.cold_start.is_some());
         }
         if let Some(caller) = caller {
             span.set("slimfaas.caller", caller);
@@ -100,7 +122,9 @@ impl RequestSpans<'_> {
 
     /// Builds the span of a cold start, and one for each phase that took any time.
     fn wake(&self, ready: Instant, phases: &[(&'static str, Duration)]) {
-        let mut reached = ready.checked_sub(phases.iter().map(|(_, time)| time).sum()).unwrap_or(ready);
+        let mut reached = ready
+            .checked_sub(phases.iter().map(|(_, time)| time).sum())
+            .unwrap_or(ready);
         let name = format!("wake {}", self.summary.function.map_or("", |id| &id.name));
         let wake = self.step(name, self.trace.context.span, reached, ready);
         for &(name, time) in phases.iter().filter(|(_, time)| !time.is_zero()) {
@@ -112,28 +136,58 @@ impl RequestSpans<'_> {
     fn attempt(&self, index: usize, attempt: &Attempt) {
         let (own, method) = (self.trace.context, self.method());
         let answered = attempt.answered.map(|(at, _)| self.time(at));
-        let result = attempt.answered.map_or(AttemptResult::Failed("cancelled"), |(_, result)| result);
+        let result = attempt
+            .answered
+            .map_or(AttemptResult::Failed("cancelled"), |(_, result)| result);
         // The body of the last response is part of the attempt.
-        let is_relayed = index + 1 == self.trace.attempts.len() && matches!(result, AttemptResult::Status(_));
-        let times = (self.time(attempt.started), answered.filter(|_| !is_relayed).unwrap_or(self.end.1));
-        let mut span =
-            Span::new(method, SpanKind::Client, TraceContext { span: attempt.span, ..own }, Some(own.span), times);
-        span.set("http.request.method", method).replica(&attempt.replica).result(result, 400);
+        let is_relayed =
+            index + 1 == self.trace.attempts.len() && matches!(result, AttemptResult::Status(_));
+        let times = (
+            self.time(attempt.started),
+            answered.filter(|_| !is_relayed).unwrap_or(self.end.1),
+        );
+        let mut span = Span::new(
+            method,
+            SpanKind::Client,
+            TraceContext {
+                span: attempt.span,
+                ..own
+            },
+            Some(own.span),
+            times,
+        );
+        span.set("http.request.method", method)
+            .replica(&attempt.replica)
+            .result(result, 400);
         if let Some(function) = self.summary.function {
             span.set("faas.invoked_name", Arc::clone(&function.name));
         }
         if index > 0 {
             span.set("http.request.resend_count", index as i64);
         }
-        span.0.events.events.extend(answered.map(|at| Event::new("response head", at, Vec::new(), 0)));
+        span.0
+            .events
+            .events
+            .extend(answered.map(|at| Event::new("response head", at, Vec::new(), 0)));
         (self.export)(span.0);
     }
 
     fn sent(&self, sent: &SentMessage) {
         let (own, name) = (self.trace.context, format!("send {}", sent.destination));
-        let times = (self.time(sent.started), sent.ended.map_or(self.end.1, |at| self.time(at)));
-        let mut span =
-            Span::new(name, SpanKind::Producer, TraceContext { span: sent.span, ..own }, Some(own.span), times);
+        let times = (
+            self.time(sent.started),
+            sent.ended.map_or(self.end.1, |at| self.time(at)),
+        );
+        let mut span = Span::new(
+            name,
+            SpanKind::Producer,
+            TraceContext {
+                span: sent.span,
+                ..own
+            },
+            Some(own.span),
+            times,
+        );
         span.messaging("send", &sent.destination, sent.id.as_ref());
         if sent.ended.is_none() {
             span.fail(self.summary.error.unwrap_or("cancelled"));
@@ -142,9 +196,27 @@ impl RequestSpans<'_> {
     }
 
     /// Builds the span of a step within the gateway, and returns its id.
-    fn step(&self, name: impl Into<Cow<'static, str>>, parent: SpanId, from: Instant, to: Instant) -> SpanId {
-        let context = TraceContext { span: new_span(), ..self.trace.context };
-        (self.export)(Span::new(name, SpanKind::Internal, context, Some(parent), (self.time(from), self.time(to))).0);
+    fn step(
+        &self,
+        name: impl Into<Cow<'static, str>>,
+        parent: SpanId,
+        from: Instant,
+        to: Instant,
+    ) -> SpanId {
+        let context = TraceContext {
+            span: new_span(),
+            ..self.trace.context
+        };
+        (self.export)(
+            Span::new(
+                name,
+                SpanKind::Internal,
+                context,
+                Some(parent),
+                (self.time(from), self.time(to)),
+            )
+            .0,
+        );
         context.span
     }
 
@@ -154,18 +226,47 @@ impl RequestSpans<'_> {
 
     /// Returns the method's name, or `_OTHER` for an unknown one, to bound the cardinality.
     fn method(&self) -> &'static str {
-        METHODS.into_iter().find(|name| *name == self.summary.method.as_str()).unwrap_or("_OTHER")
+        METHODS
+            .into_iter()
+            .find(|name| *name == self.summary.method.as_str())
+            .unwrap_or("_OTHER")
     }
 }
 
-pub(super) fn delivery_span(trace: &DeliveryTrace, times: (SystemTime, SystemTime), result: AttemptResult) -> SpanData {
-    let DeliveryTrace { context, parent, message, replica, .. } = trace;
-    let mut span = Span::new(format!("process {}", message.destination), SpanKind::Consumer, *context, *parent, times);
+pub(super) fn delivery_span(
+    trace: &DeliveryTrace,
+    times: (SystemTime, SystemTime),
+    result: AttemptResult,
+) -> SpanData {
+    let DeliveryTrace {
+        context,
+        parent,
+        message,
+        replica,
+        ..
+    } = trace;
+    let mut span = Span::new(
+        format!("process {}", message.destination),
+        SpanKind::Consumer,
+        *context,
+        *parent,
+        times,
+    );
     // For tools that show messages as links; the parent is for those that show one trace.
-    let link = |span| Link::with_context(TraceContext { span, is_sampled: true, ..*context }.span_context());
+    let link = |span| {
+        Link::with_context(
+            TraceContext {
+                span,
+                is_sampled: true,
+                ..*context
+            }
+            .span_context(),
+        )
+    };
     span.0.links.links.extend(parent.map(link));
     span.messaging("process", &message.destination, message.id.as_ref());
-    span.set("slimfaas.attempt", i64::from(message.attempt)).result(result, 500);
+    span.set("slimfaas.attempt", i64::from(message.attempt))
+        .result(result, 500);
     if let Some(function) = &message.function {
         span.set("faas.invoked_name", Arc::clone(&function.name));
     }
@@ -190,9 +291,14 @@ impl Span {
         (start_time, end_time): (SystemTime, SystemTime),
     ) -> Self {
         Self(SpanData {
-            span_context: TraceContext { is_sampled: true, ..context }.span_context(),
+            span_context: TraceContext {
+                is_sampled: true,
+                ..context
+            }
+            .span_context(),
             parent_span_id: parent.unwrap_or(SpanId::INVALID),
-            parent_span_is_remote: parent.is_some() && matches!(kind, SpanKind::Server | SpanKind::Consumer),
+            parent_span_is_remote: parent.is_some()
+                && matches!(kind, SpanKind::Server | SpanKind::Consumer),
             attributes: Vec::with_capacity(if kind == SpanKind::Internal { 0 } else { 9 }),
             span_kind: kind,
             name: name.into(),
@@ -216,14 +322,19 @@ impl Span {
         self.set("error.type", error)
     }
 
-    /// Records the result. Statuses from `error_from` on are errors, which includes 4xx for client spans.
+    /// Records the result. Statuses from `error_from` on are errors, which includes 4xx for client
+    /// spans.
     fn result(&mut self, result: AttemptResult, error_from: u16) -> &mut Self {
         match result {
             // A run of a job has none.
             AttemptResult::Status(0) => self,
             AttemptResult::Status(status) => {
                 self.set("http.response.status_code", i64::from(status));
-                if status >= error_from { self.fail(status.to_string()) } else { self }
+                if status >= error_from {
+                    self.fail(status.to_string())
+                } else {
+                    self
+                }
             }
             AttemptResult::Failed(error) => self.fail(error),
         }
@@ -250,14 +361,21 @@ impl Span {
     }
 }
 
-/// Returns the route: `/function/catalog` for a call of that function, `/` for one at its own host, else a known first
-/// segment, else nothing.
+/// Returns the route: `/function/catalog` for a call of that function, `/` for one at its own host,
+/// else a known first segment, else nothing.
 fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> &'p str {
     let mut slashes = path.match_indices('/').map(|(at, _)| at).skip(1);
-    let (first, second) = (slashes.next().unwrap_or(path.len()), slashes.next().unwrap_or(path.len()));
-    let is_known = path.get(1..first).is_some_and(|first| ROUTES.contains(&first));
+    let (first, second) = (
+        slashes.next().unwrap_or(path.len()),
+        slashes.next().unwrap_or(path.len()),
+    );
+    let is_known = path
+        .get(1..first)
+        .is_some_and(|first| ROUTES.contains(&first));
     let name = path.get(first + 1..second).unwrap_or_default();
-    let is_named = |id: &FunctionId| name == &*id.name || name.rsplit_once('.') == Some((&id.name, &id.namespace));
+    let is_named = |id: &FunctionId| {
+        name == &*id.name || name.rsplit_once('.') == Some((&id.name, &id.namespace))
+    };
     match function {
         Some(id) if is_known && is_named(id) => &path[..second],
         Some(_) => "/",

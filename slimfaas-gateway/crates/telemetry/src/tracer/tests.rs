@@ -7,20 +7,43 @@ const CALLER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 /// Returns a tracer, and a function that takes the spans that it has built.
 fn tracer(ratio: f64) -> (Tracer, impl Fn() -> Vec<SpanData>) {
-    let sampler = TraceSampler::Ratio { ratio, follows_caller: true };
-    let options = Otlp { sampler, excluded_paths: vec!["/health".to_owned()], ..Otlp::default() };
+    let sampler = TraceSampler::Ratio {
+        ratio,
+        follows_caller: true,
+    };
+    let options = Otlp {
+        sampler,
+        excluded_paths: vec!["/health".to_owned()],
+        ..Otlp::default()
+    };
     let spans = Arc::new(Mutex::new(Vec::new()));
     let built = Arc::clone(&spans);
-    (Tracer::new(&options, move |span| spans.lock().push(span)), move || std::mem::take(&mut *built.lock()))
+    (
+        Tracer::new(&options, move |span| spans.lock().push(span)),
+        move || std::mem::take(&mut *built.lock()),
+    )
 }
 
 fn replica() -> Replica {
-    Replica { pod: "fun-0".into(), address: Address::Host("replica".into(), 8080) }
+    Replica {
+        pod: "fun-0".into(),
+        address: Address::Host("replica".into(), 8080),
+    }
 }
 
 fn begin(tracer: &Tracer, caller: Option<&'static str>, started: Instant) -> Box<RequestTrace> {
-    let headers: HeaderMap = caller.map(|caller| (TRACEPARENT, HeaderValue::from_static(caller))).into_iter().collect();
-    tracer.begin(headers.get(TRACEPARENT), "/function/fun/hello", started, || true).expect("not excluded")
+    let headers: HeaderMap = caller
+        .map(|caller| (TRACEPARENT, HeaderValue::from_static(caller)))
+        .into_iter()
+        .collect();
+    tracer
+        .begin(
+            headers.get(TRACEPARENT),
+            "/function/fun/hello",
+            started,
+            || true,
+        )
+        .expect("not excluded")
 }
 
 fn end(tracer: &Tracer, trace: &RequestTrace, status: u16, error: Option<&'static str>) {
@@ -41,16 +64,30 @@ fn names(spans: &[SpanData]) -> Vec<&str> {
 }
 
 fn has(span: &SpanData, name: &str) -> bool {
-    span.attributes.iter().any(|attribute| attribute.key.as_str() == name)
+    span.attributes
+        .iter()
+        .any(|attribute| attribute.key.as_str() == name)
 }
 
 #[test]
 fn a_retried_cold_start_has_a_span_for_each_step() {
     let (tracer, built) = tracer(0.0);
-    let began = clock::now().checked_sub(Duration::from_secs(1)).expect("the machine runs for longer");
+    let began = clock::now()
+        .checked_sub(Duration::from_secs(1))
+        .expect("the machine runs for longer");
     let mut trace = begin(&tracer, Some(CALLER), began);
-    let phases = [("decision", 2), ("scale", 0), ("scheduled", 698), ("forwarded", 200)];
-    tracer.started_cold(&mut trace, phases.into_iter().map(|(name, ms)| (name, Duration::from_millis(ms))));
+    let phases = [
+        ("decision", 2),
+        ("scale", 0),
+        ("scheduled", 698),
+        ("forwarded", 200),
+    ];
+    tracer.started_cold(
+        &mut trace,
+        phases
+            .into_iter()
+            .map(|(name, ms)| (name, Duration::from_millis(ms))),
+    );
     trace.ready();
     let (first, second) = (trace.begin_attempt(replica(), false), {
         trace.end_attempt(AttemptResult::Failed("connect-failed"));
@@ -61,15 +98,38 @@ fn a_retried_cold_start_has_a_span_for_each_step() {
     let spans = built();
     assert_eq!(
         names(&spans),
-        ["GET /function", "wake ", "decision", "scheduled", "forwarded", "GET", "wait for slot", "GET"],
+        [
+            "GET /function",
+            "wake ",
+            "decision",
+            "scheduled",
+            "forwarded",
+            "GET",
+            "wait for slot",
+            "GET"
+        ],
         "{spans:#?}"
     );
     let (server, wake) = (&spans[0], &spans[1]);
     assert_eq!(server.parent_span_id, SpanId::from(0x00f0_67aa_0ba9_02b7));
-    assert!(spans[2..5].iter().all(|part| part.parent_span_id == wake.span_context.span_id()));
+    assert!(
+        spans[2..5]
+            .iter()
+            .all(|part| part.parent_span_id == wake.span_context.span_id())
+    );
     assert_eq!(wake.end_time, wake.start_time + Duration::from_millis(900));
-    assert!(spans[5..].iter().all(|attempt| attempt.parent_span_id == server.span_context.span_id()));
-    assert_eq!((has(&spans[5], "error.type"), has(&spans[7], "http.request.resend_count")), (true, true));
+    assert!(
+        spans[5..]
+            .iter()
+            .all(|attempt| attempt.parent_span_id == server.span_context.span_id())
+    );
+    assert_eq!(
+        (
+            has(&spans[5], "error.type"),
+            has(&spans[7], "http.request.resend_count")
+        ),
+        (true, true)
+    );
     for (header, attempt) in [first, second].into_iter().zip([&spans[5], &spans[7]]) {
         let header = header.expect("the trace is recorded");
         let context = TraceContext::parse(header.as_bytes()).expect("valid");
@@ -82,36 +142,66 @@ fn records_failures_of_unsampled_traces() {
     let (tracer, built) = tracer(0.0);
     for (status, expected) in [(200, 0), (404, 0), (503, 1)] {
         let mut trace = begin(&tracer, None, clock::now());
-        let header = trace.begin_attempt(replica(), false).expect("a new trace has a header");
+        let header = trace
+            .begin_attempt(replica(), false)
+            .expect("a new trace has a header");
         assert!(header.as_bytes().ends_with(b"-00"), "{header:?}");
         end(&tracer, &trace, status, None);
         let spans = built();
-        let late = spans.iter().filter(|span| has(span, "slimfaas.late")).count();
+        let late = spans
+            .iter()
+            .filter(|span| has(span, "slimfaas.late"))
+            .count();
         assert_eq!(late, expected, "{status}: {spans:#?}");
     }
     // The caller's header stays, since its span is the parent that the function knows.
-    let mut trace = begin(&tracer, Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00"), clock::now());
+    let mut trace = begin(
+        &tracer,
+        Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00"),
+        clock::now(),
+    );
     assert_eq!(trace.begin_attempt(replica(), false), None);
-    assert!(tracer.begin(None, "/HEALTH", clock::now(), || true).is_none());
+    assert!(
+        tracer
+            .begin(None, "/HEALTH", clock::now(), || true)
+            .is_none()
+    );
 }
 
 #[test]
 fn deliveries_are_children_of_the_enqueuing_request() {
     let (tracer, built) = tracer(0.0);
     let mut trace = begin(&tracer, Some(CALLER), clock::now());
-    let header = trace.begin_send(&Arc::from("fun")).expect("the trace is recorded");
+    let header = trace
+        .begin_send(&Arc::from("fun"))
+        .expect("the trace is recorded");
     trace.end_send(Some("id".to_owned()));
     end(&tracer, &trace, 202, None);
     let sender = TraceContext::parse(header.as_bytes());
-    let message = Message { destination: Arc::from("fun"), id: Some("id".to_owned()), attempt: 2, function: None };
+    let message = Message {
+        destination: Arc::from("fun"),
+        id: Some("id".to_owned()),
+        attempt: 2,
+        function: None,
+    };
     let delivery = tracer.begin_delivery(sender, message);
     tracer.end_delivery(&delivery, AttemptResult::Status(200));
     let spans = built();
     assert_eq!(names(&spans), ["GET /function", "send fun", "process fun"]);
     assert_eq!(
         (spans[1].parent_span_id, spans[2].parent_span_id),
-        (spans[0].span_context.span_id(), spans[1].span_context.span_id())
+        (
+            spans[0].span_context.span_id(),
+            spans[1].span_context.span_id()
+        )
     );
-    assert_eq!(spans[2].links[0].span_context.span_id(), spans[1].span_context.span_id());
-    assert!(spans.iter().all(|span| span.span_context.trace_id() == spans[0].span_context.trace_id()));
+    assert_eq!(
+        spans[2].links[0].span_context.span_id(),
+        spans[1].span_context.span_id()
+    );
+    assert!(
+        spans
+            .iter()
+            .all(|span| span.span_context.trace_id() == spans[0].span_context.trace_id())
+    );
 }

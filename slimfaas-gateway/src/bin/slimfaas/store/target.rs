@@ -1,4 +1,5 @@
-//! Reaches the store: through the socket of its gateway, in this process if none runs, or over HTTP.
+//! Reaches the store: through the socket of its gateway, in this process if none runs, or over
+//! HTTP.
 
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::MetadataExt;
@@ -32,7 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 pub(crate) struct LocalTarget {
-    /// The store's directory; defaults to that of slimfaas.local.yaml if it is here, and else to the gateway's.
+    /// The store's directory; defaults to that of slimfaas.local.yaml if it is here, and else to
+    /// the gateway's.
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -51,16 +53,35 @@ pub(crate) struct StoreTarget {
 
 impl StoreTarget {
     /// Requests the status or a backup, and returns it as a stream.
-    pub(super) fn read<'a>(&self, runtime: &'a Runtime, operation: AdminOperation) -> Result<Box<dyn Read + 'a>> {
-        let Some(url) = &self.url else { return Ok(Box::new(reply(self.local.send(runtime, operation, false)?)?)) };
-        let token =
-            connection::token(self.token_file.as_deref(), url)?.context("--url needs the admin token: --token-file")?;
-        let path = if operation == AdminOperation::Backup { "/store/backup" } else { "/store/status" };
-        let (status, body) = get(runtime, url, path, &token).with_context(|| format!("no answer from {url}"))?;
-        ensure!(status != StatusCode::NOT_FOUND, "the gateway at {url} rejects the admin token, or has no store");
+    pub(super) fn read<'a>(
+        &self,
+        runtime: &'a Runtime,
+        operation: AdminOperation,
+    ) -> Result<Box<dyn Read + 'a>> {
+        let Some(url) = &self.url else {
+            return Ok(Box::new(reply(
+                self.local.send(runtime, operation, false)?,
+            )?));
+        };
+        let token = connection::token(self.token_file.as_deref(), url)?
+            .context("--url needs the admin token: --token-file")?;
+        let path = if operation == AdminOperation::Backup {
+            "/store/backup"
+        } else {
+            "/store/status"
+        };
+        let (status, body) =
+            get(runtime, url, path, &token).with_context(|| format!("no answer from {url}"))?;
+        ensure!(
+            status != StatusCode::NOT_FOUND,
+            "the gateway at {url} rejects the admin token, or has no store"
+        );
         if status != StatusCode::OK {
             let problem: serde_json::Value = serde_json::from_reader(body).unwrap_or_default();
-            bail!("the gateway at {url} answered {status}: {}", problem["detail"].as_str().unwrap_or("no details"));
+            bail!(
+                "the gateway at {url} answered {status}: {}",
+                problem["detail"].as_str().unwrap_or("no details")
+            );
         }
         Ok(Box::new(body))
     }
@@ -73,13 +94,23 @@ impl StoreTarget {
 
 impl LocalTarget {
     /// Sends a request to the gateway or, if none runs, to a thread that serves it in the same way.
-    pub(super) fn send(&self, runtime: &Runtime, operation: AdminOperation, force: bool) -> Result<UnixStream> {
+    pub(super) fn send(
+        &self,
+        runtime: &Runtime,
+        operation: AdminOperation,
+        force: bool,
+    ) -> Result<UnixStream> {
         let (config, dir) = self.locate()?;
         let creates = operation == AdminOperation::Restore && self.directory.is_none();
-        ensure!(creates || dir.try_exists()?, "{} does not exist: select the store with --directory", dir.display());
+        ensure!(
+            creates || dir.try_exists()?,
+            "{} does not exist: select the store with --directory",
+            dir.display()
+        );
         // In a gateway's container, locking the directory would make the gateway's start fail.
         let is_starting = self.directory.is_none()
-            && std::fs::read("/proc/1/cmdline").is_ok_and(|command| command.ends_with(b"slimfaas\0gateway\0"));
+            && std::fs::read("/proc/1/cmdline")
+                .is_ok_and(|command| command.ends_with(b"slimfaas\0gateway\0"));
         let deadline = clock::now() + CONNECT_TIMEOUT;
         let stream = loop {
             if let Some(stream) = connect(&dir)? {
@@ -89,7 +120,11 @@ impl LocalTarget {
                 break stream;
             }
             let advice = "see the gateway's log, or wait for the other command to end";
-            ensure!(clock::now() < deadline, "the process that uses {} does not answer: {advice}", dir.display());
+            ensure!(
+                clock::now() < deadline,
+                "the process that uses {} does not answer: {advice}",
+                dir.display()
+            );
             pause(runtime);
         };
         stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
@@ -101,27 +136,52 @@ impl LocalTarget {
     /// Returns the configuration that a gateway would have here, and the store's directory.
     fn locate(&self) -> Result<(Config, PathBuf)> {
         let config = if self.directory.is_none() && Path::new(manifest::DEFAULT_FILE).is_file() {
-            let (manifest, _) = manifest::load(&[manifest::DEFAULT_FILE.into()], &[], &local::variables(Path::new("")))
-                .map_err(|problems| listed("cannot load the manifest; select the store with --directory", &problems))?;
+            let (manifest, _) = manifest::load(
+                &[manifest::DEFAULT_FILE.into()],
+                &[],
+                &local::variables(Path::new("")),
+            )
+            .map_err(|problems| {
+                listed(
+                    "cannot load the manifest; select the store with --directory",
+                    &problems,
+                )
+            })?;
             source::local_node(0, &manifest, &env::from_process_for_local()?.config)
         } else {
             env::from_process()?.config
         };
-        let dir = self.directory.clone().or_else(|| config.store_directory.clone());
-        Ok((config, dir.context("no store is configured: select it with --directory")?))
+        let dir = self
+            .directory
+            .clone()
+            .or_else(|| config.store_directory.clone());
+        Ok((
+            config,
+            dir.context("no store is configured: select it with --directory")?,
+        ))
     }
 }
 
 fn connect(dir: &Path) -> Result<Option<UnixStream>> {
-    store_admin::connect(dir).with_context(|| format!("cannot open {}; run this as the gateway's user", dir.display()))
+    store_admin::connect(dir).with_context(|| {
+        format!(
+            "cannot open {}; run this as the gateway's user",
+            dir.display()
+        )
+    })
 }
 
 /// Locks the directory, and serves one request. Returns `None` if the directory is in use.
 fn serve_offline(runtime: &Runtime, config: &Config, dir: &Path) -> Result<Option<UnixStream>> {
     // The gateway could not open the files that root would create.
-    let owner = [dir.join("store.redb"), dir.to_owned()].iter().find_map(|path| Some(path.metadata().ok()?.uid()));
+    let owner = [dir.join("store.redb"), dir.to_owned()]
+        .iter()
+        .find_map(|path| Some(path.metadata().ok()?.uid()));
     if let Some(owner) = owner.filter(|owner| *owner != 0 && rustix::process::geteuid().is_root()) {
-        bail!("no gateway answers, and {} belongs to user {owner}: run this as that user", dir.display());
+        bail!(
+            "no gateway answers, and {} belongs to user {owner}: run this as that user",
+            dir.display()
+        );
     }
     let admin = match runtime.block_on(app::open_offline_store(config, dir.to_owned())) {
         Err(AsynchronousError::InUse(_)) => return Ok(None),
@@ -145,16 +205,34 @@ pub(super) fn pause(runtime: &Runtime) {
     runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
 }
 
-fn get<'a>(runtime: &'a Runtime, url: &Uri, path: &str, token: &str) -> Result<(StatusCode, Download<'a>)> {
+fn get<'a>(
+    runtime: &'a Runtime,
+    url: &Uri,
+    path: &str,
+    token: &str,
+) -> Result<(StatusCode, Download<'a>)> {
     let (address, host) = client::target(url)?;
-    let request =
-        Request::get(path).header(header::HOST, host).header(header::AUTHORIZATION, format!("Bearer {token}"));
+    let request = Request::get(path)
+        .header(header::HOST, host)
+        .header(header::AUTHORIZATION, format!("Bearer {token}"));
     let request = request.body(Full::default())?;
     runtime.block_on(async {
         let stream = net::connect(&address, CONNECT_TIMEOUT).await?;
-        let response = client::open(stream, UpstreamProtocol::Http1, client::BUFFER_BYTES, request);
+        let response = client::open(
+            stream,
+            UpstreamProtocol::Http1,
+            client::BUFFER_BYTES,
+            request,
+        );
         let response = tokio::time::timeout(IDLE_TIMEOUT, response).await??;
-        anyhow::Ok((response.status, Download { runtime, response, chunk: Bytes::new() }))
+        anyhow::Ok((
+            response.status,
+            Download {
+                runtime,
+                response,
+                chunk: Bytes::new(),
+            },
+        ))
     })
 }
 
@@ -169,7 +247,9 @@ impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
             let next = async { tokio::time::timeout(IDLE_TIMEOUT, self.response.chunk()).await };
-            let Some(chunk) = self.runtime.block_on(next)?.map_err(io::Error::other)? else { return Ok(0) };
+            let Some(chunk) = self.runtime.block_on(next)?.map_err(io::Error::other)? else {
+                return Ok(0);
+            };
             self.chunk = chunk;
         }
         (&mut self.chunk).reader().read(buffer)

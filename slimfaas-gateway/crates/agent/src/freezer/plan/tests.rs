@@ -2,7 +2,10 @@ use slimfaas_runtime::clock;
 
 use super::*;
 
-const TIMES: FreezeTimes = FreezeTimes { quiet: Duration::from_secs(30), page_out: Duration::from_secs(600) };
+const TIMES: FreezeTimes = FreezeTimes {
+    quiet: Duration::from_secs(30),
+    page_out: Duration::from_secs(600),
+};
 
 /// A simulated pod with its own clock.
 struct SimulatedPod {
@@ -20,7 +23,12 @@ impl SimulatedPod {
             cpu_time: Duration::ZERO,
             has_command: false,
         };
-        Self { plan: FreezePlan::default(), sample, may_freeze: true, steps: Vec::new() }
+        Self {
+            plan: FreezePlan::default(),
+            sample,
+            may_freeze: true,
+            steps: Vec::new(),
+        }
     }
 
     /// Executes the plan for `time`.
@@ -32,7 +40,9 @@ impl SimulatedPod {
                 FreezeStep::Wait(time) => {
                     self.sample.at += time.min(end - self.sample.at).max(Duration::from_millis(1))
                 }
-                FreezeStep::Freeze => self.plan.frozen(self.sample.at, self.sample.arrivals, TIMES),
+                FreezeStep::Freeze => self
+                    .plan
+                    .frozen(self.sample.at, self.sample.arrivals, TIMES),
                 FreezeStep::PageOut => self.plan.paged_out(),
                 FreezeStep::Thaw => {}
             }
@@ -75,7 +85,10 @@ fn quiet_pods_are_frozen_and_calls_thaw_them() {
 fn visits_thaw_for_a_moment() {
     let mut pod = SimulatedPod::new();
     pod.pass(secs(700));
-    assert_eq!(std::mem::take(&mut pod.steps), [FreezeStep::Freeze, FreezeStep::PageOut]);
+    assert_eq!(
+        std::mem::take(&mut pod.steps),
+        [FreezeStep::Freeze, FreezeStep::PageOut]
+    );
     for _ in 0..5 {
         pod.sample.arrivals.visits += 2;
         // Its memory stays where it is.
@@ -119,20 +132,30 @@ fn busy_pods_become_unfit() {
 #[test]
 fn arrival_during_a_freeze_restarts_the_quiet_period() {
     let mut pod = SimulatedPod::new();
-    let mut sample = ActivitySample { at: pod.sample.at + secs(40), ..pod.sample };
+    let mut sample = ActivitySample {
+        at: pod.sample.at + secs(40),
+        ..pod.sample
+    };
     pod.plan.step(pod.sample, true, TIMES);
     assert_eq!(pod.plan.step(sample, true, TIMES), FreezeStep::Freeze);
     sample.arrivals.calls += 1;
     assert_eq!(pod.plan.aborted(sample, TIMES, None), Duration::ZERO);
-    assert_eq!(pod.plan.step(sample, true, TIMES), FreezeStep::Wait(secs(1)));
+    assert_eq!(
+        pod.plan.step(sample, true, TIMES),
+        FreezeStep::Wait(secs(1))
+    );
     sample.at += secs(30);
     assert_eq!(pod.plan.step(sample, true, TIMES), FreezeStep::Freeze);
     // A client that keeps a connection open without using it.
     for _ in 0..400 {
-        pod.plan.aborted(sample, TIMES, Some("clients keep connections to it open"));
+        pod.plan
+            .aborted(sample, TIMES, Some("clients keep connections to it open"));
         sample.at += secs(1);
     }
-    assert_eq!(pod.plan.state(), FreezeState::Unfit("clients keep connections to it open".to_owned()));
+    assert_eq!(
+        pod.plan.state(),
+        FreezeState::Unfit("clients keep connections to it open".to_owned())
+    );
 }
 
 #[test]

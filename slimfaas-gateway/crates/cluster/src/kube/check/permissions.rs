@@ -27,17 +27,45 @@ const EVERYWHERE: &[Rule] = &[
 const AT_HOME: &[Rule] = &[
     ("coordination.k8s.io", "leases", "create", ""),
     ("coordination.k8s.io", "leases", "get update", "slimfaas"),
-    ("coordination.k8s.io", "leases", "get update", "slimfaas-store"),
+    (
+        "coordination.k8s.io",
+        "leases",
+        "get update",
+        "slimfaas-store",
+    ),
 ];
-const PEER_KEY: &[Rule] = &[("", "secrets", "create", ""), ("", "secrets", "get", "slimfaas-peer")];
+const PEER_KEY: &[Rule] = &[
+    ("", "secrets", "create", ""),
+    ("", "secrets", "get", "slimfaas-peer"),
+];
 const SERVICES: &[Rule] = &[
-    ("discovery.k8s.io", "endpointslices", "list watch create patch delete", ""),
-    ("rbac.authorization.k8s.io", "rolebindings", "get", "slimfaas-services"),
+    (
+        "discovery.k8s.io",
+        "endpointslices",
+        "list watch create patch delete",
+        "",
+    ),
+    (
+        "rbac.authorization.k8s.io",
+        "rolebindings",
+        "get",
+        "slimfaas-services",
+    ),
 ];
-const RESIZE: &[Rule] = &[("", "pods/resize", "patch", ""), ("", "pods/eviction", "create", "")];
+const RESIZE: &[Rule] = &[
+    ("", "pods/resize", "patch", ""),
+    ("", "pods/eviction", "create", ""),
+];
 
 /// Resources without which functions are still served and scaled.
-const OPTIONAL: [&str; 6] = ["services", "horizontalpodautoscalers", "cronjobs", "jobs", "pods/log", "events"];
+const OPTIONAL: [&str; 6] = [
+    "services",
+    "horizontalpodautoscalers",
+    "cronjobs",
+    "jobs",
+    "pods/log",
+    "events",
+];
 
 /// One verb on one resource, for a gateway's service account.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +91,10 @@ pub(super) fn needed(gateway: &Gateway) -> Vec<Permission> {
             (SERVICES, config.service_ports.is_some()),
             (RESIZE, config.release_percent > 0),
         ];
-        for &(group, resource, verbs, name) in
-            sets.into_iter().filter(|(_, applies)| *applies).flat_map(|(rules, _)| rules)
+        for &(group, resource, verbs, name) in sets
+            .into_iter()
+            .filter(|(_, applies)| *applies)
+            .flat_map(|(rules, _)| rules)
         {
             let permission = |verb| Permission {
                 account: gateway.account.clone(),
@@ -91,35 +121,63 @@ pub(super) fn is_granted(objects: &[Value], permission: &Permission) -> bool {
         subject["kind"] == "ServiceAccount" && subject["name"] == **account && subject_home == home
     };
     let allows = |rule: &Value| {
-        let has = |field: &str, wanted: &str| items(&rule[field]).any(|entry| [wanted, "*"].contains(&text(entry)));
+        let has = |field: &str, wanted: &str| {
+            items(&rule[field]).any(|entry| [wanted, "*"].contains(&text(entry)))
+        };
         has("apiGroups", permission.group)
             && has("resources", permission.resource)
             && has("verbs", permission.verb)
-            && (items(&rule["resourceNames"]).next().is_none() || has("resourceNames", permission.name))
+            && (items(&rule["resourceNames"]).next().is_none()
+                || has("resourceNames", permission.name))
     };
-    let bindings = objects
-        .iter()
-        .filter(|it| applies(it, "RoleBinding") && items(&it["subjects"]).any(|subject| is_subject(it, subject)));
+    let bindings = objects.iter().filter(|it| {
+        applies(it, "RoleBinding") && items(&it["subjects"]).any(|subject| is_subject(it, subject))
+    });
     bindings.map(|binding| &binding["roleRef"]).any(|bound| {
         let is_bound = |role: &&Value| {
-            applies(role, "Role") && (&role["kind"], &role["metadata"]["name"]) == (&bound["kind"], &bound["name"])
+            applies(role, "Role")
+                && (&role["kind"], &role["metadata"]["name"]) == (&bound["kind"], &bound["name"])
         };
-        objects.iter().filter(is_bound).any(|role| items(&role["rules"]).any(allows))
+        objects
+            .iter()
+            .filter(is_bound)
+            .any(|role| items(&role["rules"]).any(allows))
     })
 }
 
-/// Returns one finding for each rule that a Role lacks, or one for a namespace without any permission.
+/// Returns one finding for each rule that a Role lacks, or one for a namespace without any
+/// permission.
 pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
     let mut verbs = BTreeMap::<_, BTreeMap<_, Vec<&str>>>::new();
-    for Permission { account, namespace, group, resource, verb, name } in denied {
-        verbs.entry((account, namespace)).or_default().entry((*group, *resource, *name)).or_default().push(verb);
+    for Permission {
+        account,
+        namespace,
+        group,
+        resource,
+        verb,
+        name,
+    } in denied
+    {
+        verbs
+            .entry((account, namespace))
+            .or_default()
+            .entry((*group, *resource, *name))
+            .or_default()
+            .push(verb);
     }
     let mut findings = Vec::new();
     for (((home, account), namespace), rules) in verbs {
         let mut add = |severity, message| {
-            findings.push(Finding { severity, object: format!("ServiceAccount {home}/{account}"), message })
+            findings.push(Finding {
+                severity,
+                object: format!("ServiceAccount {home}/{account}"),
+                message,
+            })
         };
-        if EVERYWHERE.iter().all(|&(group, resource, _, name)| rules.contains_key(&(group, resource, name))) {
+        if EVERYWHERE
+            .iter()
+            .all(|&(group, resource, _, name)| rules.contains_key(&(group, resource, name)))
+        {
             add(
                 Severity::Error,
                 format!(
@@ -129,11 +187,24 @@ pub(super) fn findings(denied: &[Permission]) -> Vec<Finding> {
             continue;
         }
         for ((group, resource, name), verbs) in rules {
-            let names = if name.is_empty() { String::new() } else { format!(", resourceNames: [{name}]") };
-            let rule =
-                format!(r#"{{apiGroups: ["{group}"], resources: [{resource}]{names}, verbs: [{}]}}"#, verbs.join(", "));
-            let severity = if OPTIONAL.contains(&resource) { Severity::Warning } else { Severity::Error };
-            add(severity, format!("lacks a permission in the namespace {namespace}; add {rule} to its Role"));
+            let names = if name.is_empty() {
+                String::new()
+            } else {
+                format!(", resourceNames: [{name}]")
+            };
+            let rule = format!(
+                r#"{{apiGroups: ["{group}"], resources: [{resource}]{names}, verbs: [{}]}}"#,
+                verbs.join(", ")
+            );
+            let severity = if OPTIONAL.contains(&resource) {
+                Severity::Warning
+            } else {
+                Severity::Error
+            };
+            add(
+                severity,
+                format!("lacks a permission in the namespace {namespace}; add {rule} to its Role"),
+            );
         }
     }
     findings

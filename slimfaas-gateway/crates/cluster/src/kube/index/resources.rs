@@ -30,10 +30,19 @@ pub(crate) struct ResizeState {
 impl Index {
     /// Returns the state of a function's requests.
     pub(crate) fn resources(&self, id: &FunctionId) -> FunctionResources {
-        let Some(workload) = self.function_workload(id) else { return FunctionResources::default() };
+        let Some(workload) = self.function_workload(id) else {
+            return FunctionResources::default();
+        };
         FunctionResources {
-            per_replica: workload.function.as_ref().map(|function| function.requests).unwrap_or_default(),
-            released: self.resizable(id).map(|(_, requests)| requests.released()).sum(),
+            per_replica: workload
+                .function
+                .as_ref()
+                .map(|function| function.requests)
+                .unwrap_or_default(),
+            released: self
+                .resizable(id)
+                .map(|(_, requests)| requests.released())
+                .sum(),
             has_starved_pod: self
                 .pods_of(workload)
                 .any(|pod| pod.resize.replacement.is_some() && pod.facts.can_serve()),
@@ -41,37 +50,68 @@ impl Index {
     }
 
     /// Returns the function's serving pods that may release their requests, or have.
-    pub(crate) fn resizable(&self, id: &FunctionId) -> impl Iterator<Item = (&PodFacts, &PodRequests)> {
-        let pods = self.function_workload(id).into_iter().flat_map(|workload| self.pods_of(workload));
-        pods.filter(|pod| pod.facts.can_serve()).filter_map(|pod| Some((&pod.facts, pod.facts.requests.as_deref()?)))
+    pub(crate) fn resizable(
+        &self,
+        id: &FunctionId,
+    ) -> impl Iterator<Item = (&PodFacts, &PodRequests)> {
+        let pods = self
+            .function_workload(id)
+            .into_iter()
+            .flat_map(|workload| self.pods_of(workload));
+        pods.filter(|pod| pod.facts.can_serve())
+            .filter_map(|pod| Some((&pod.facts, pod.facts.requests.as_deref()?)))
     }
 
     /// Returns the percentage of their requests that the function's frozen pods release.
     pub(crate) fn release_percent(&self, id: &FunctionId) -> u8 {
-        let releases = |tracked: &Tracked| tracked.asks_to_release() && self.release_obstacle(tracked).is_none();
-        if self.chosen(id).is_some_and(releases) { self.release_percent } else { 0 }
+        let releases = |tracked: &Tracked| {
+            tracked.asks_to_release() && self.release_obstacle(tracked).is_none()
+        };
+        if self.chosen(id).is_some_and(releases) {
+            self.release_percent
+        } else {
+            0
+        }
     }
 
     /// Records the resizer's view of a pod, and returns whether it has changed.
     pub(crate) fn set_resize_state(&mut self, pod: &Uid, state: &ResizeState) -> bool {
-        self.pods.get_mut(pod).is_some_and(|pod| std::mem::replace(&mut pod.resize, state.clone()) != *state)
+        self.pods
+            .get_mut(pod)
+            .is_some_and(|pod| std::mem::replace(&mut pod.resize, state.clone()) != *state)
     }
 
     pub(super) fn release_problem(&self, tracked: &Tracked) -> Option<Problem> {
-        let of_pods = || self.resizable(&tracked.workload.id).find_map(|(_, requests)| requests.obstacle);
-        let rejected = || self.pods_of(&tracked.workload).find_map(|pod| pod.resize.rejection.as_deref());
-        let obstacle =
-            tracked.asks_to_release().then(|| self.release_obstacle(tracked).or_else(of_pods).or_else(rejected))??;
-        Some(Problem::new(RELEASE_REQUESTS, format!("requests are not released: {obstacle}")))
+        let of_pods = || {
+            self.resizable(&tracked.workload.id)
+                .find_map(|(_, requests)| requests.obstacle)
+        };
+        let rejected = || {
+            self.pods_of(&tracked.workload)
+                .find_map(|pod| pod.resize.rejection.as_deref())
+        };
+        let obstacle = tracked.asks_to_release().then(|| {
+            self.release_obstacle(tracked)
+                .or_else(of_pods)
+                .or_else(rejected)
+        })??;
+        Some(Problem::new(
+            RELEASE_REQUESTS,
+            format!("requests are not released: {obstacle}"),
+        ))
     }
 
     fn release_obstacle(&self, Tracked { workload, .. }: &Tracked) -> Option<&'static str> {
         if self.release_percent == 0 {
             Some("the gateway may not resize pods; set the chart's value releaseRequests.enabled")
         } else if !workload.can_surge {
-            Some("replacing a pod needs a second one; use a Deployment with the strategy RollingUpdate and a maxSurge")
+            Some(
+                "replacing a pod needs a second one; use a Deployment with the strategy RollingUpdate and a maxSurge",
+            )
         } else if self.autoscalers.of(&workload.as_owner()).is_some() {
-            Some("an autoscaler sets the replicas, and would misread the utilization of a thawed pod")
+            Some(
+                "an autoscaler sets the replicas, and would misread the utilization of a thawed pod",
+            )
         } else {
             workload.function.as_ref()?.resize_obstacle
         }
@@ -80,7 +120,9 @@ impl Index {
 
 impl Tracked {
     fn asks_to_release(&self) -> bool {
-        self.parsed.as_ref().is_some_and(|parsed| parsed.spec.releases_requests)
+        self.parsed
+            .as_ref()
+            .is_some_and(|parsed| parsed.spec.releases_requests)
     }
 }
 
@@ -88,8 +130,12 @@ impl Replacement {
     /// Describes the pod's state for the status.
     pub(super) fn describe(self) -> &'static str {
         match self {
-            Self::Starved => "runs with reduced requests until it is replaced; its node or quota has no room for more",
-            Self::Draining => "replaced, since it did not get its requests back; waits for its connections to end",
+            Self::Starved => {
+                "runs with reduced requests until it is replaced; its node or quota has no room for more"
+            }
+            Self::Draining => {
+                "replaced, since it did not get its requests back; waits for its connections to end"
+            }
         }
     }
 }

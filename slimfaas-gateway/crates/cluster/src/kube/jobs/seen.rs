@@ -23,41 +23,87 @@ impl ObservedRun {
     /// Reads a run from its Job, or returns `None` if SlimFaas did not create the Job.
     pub(super) fn of(job: &Job) -> Option<Self> {
         let labels = job.metadata.labels.as_ref()?;
-        let millis = |label: &str| labels.get(label).and_then(|ticks| ticks.parse().ok()).map_or(0, millis_of_ticks);
-        let ttl = job.spec.as_ref().and_then(|spec| spec.ttl_seconds_after_finished).unwrap_or_default();
-        let ttl = u32::try_from(ttl).unwrap_or_default().saturating_sub(object::TTL_MARGIN_SECONDS);
-        let is_held = job.metadata.annotations.iter().flatten().any(|(name, _)| name == object::HELD);
+        let millis = |label: &str| {
+            labels
+                .get(label)
+                .and_then(|ticks| ticks.parse().ok())
+                .map_or(0, millis_of_ticks)
+        };
+        let ttl = job
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.ttl_seconds_after_finished)
+            .unwrap_or_default();
+        let ttl = u32::try_from(ttl)
+            .unwrap_or_default()
+            .saturating_sub(object::TTL_MARGIN_SECONDS);
+        let is_held = job
+            .metadata
+            .annotations
+            .iter()
+            .flatten()
+            .any(|(name, _)| name == object::HELD);
         let seen = SeenRun {
-            job: FunctionId::new(job.metadata.namespace.as_deref()?, labels.get(object::JOB_NAME)?),
+            job: FunctionId::new(
+                job.metadata.namespace.as_deref()?,
+                labels.get(object::JOB_NAME)?,
+            ),
             state: state(job),
             failure: None,
             queued_ms: millis(object::QUEUED),
             started_ms: millis(object::STARTED),
             ttl_ms: u64::from(ttl) * 1000,
             is_leaving: job.metadata.deletion_timestamp.is_some(),
-            held: job.metadata.uid.as_deref().filter(|_| is_held).map(Into::into),
+            held: job
+                .metadata
+                .uid
+                .as_deref()
+                .filter(|_| is_held)
+                .map(Into::into),
         };
         let name = job.metadata.name.as_deref()?.into();
-        let owner = PodOwner { namespace: Arc::clone(&seen.job.namespace), kind: "Job".into(), name };
-        Some(Self { id: RunId::parse(labels.get(object::RUN_ID)?)?, owner, seen })
+        let owner = PodOwner {
+            namespace: Arc::clone(&seen.job.namespace),
+            kind: "Job".into(),
+            name,
+        };
+        Some(Self {
+            id: RunId::parse(labels.get(object::RUN_ID)?)?,
+            owner,
+            seen,
+        })
     }
 }
 
-/// Derives the state from a Job's status. Only the conditions show that it has ended: a failed pod may be retried.
+/// Derives the state from a Job's status. Only the conditions show that it has ended: a failed pod
+/// may be retried.
 fn state(job: &Job) -> RunState {
-    let Some(status) = &job.status else { return RunState::Pending };
+    let Some(status) = &job.status else {
+        return RunState::Pending;
+    };
     let condition = |kind: &str| {
-        status.conditions.iter().flatten().find(|condition| condition.type_ == kind && condition.status == "True")
+        status
+            .conditions
+            .iter()
+            .flatten()
+            .find(|condition| condition.type_ == kind && condition.status == "True")
     };
     if condition("Complete").is_some() {
         return RunState::Succeeded;
     }
     if let Some(failed) = condition("Failed") {
         let reason = failed.reason.clone().unwrap_or_else(|| "Failed".to_owned());
-        let message = failed.message.as_deref().map_or_else(String::new, |message| format!(": {message}"));
+        let message = failed
+            .message
+            .as_deref()
+            .map_or_else(String::new, |message| format!(": {message}"));
         return RunState::Failed(format!("{reason}{message}"));
     }
-    if status.active.unwrap_or(0) > 0 { RunState::Running } else { RunState::Pending }
+    if status.active.unwrap_or(0) > 0 {
+        RunState::Running
+    } else {
+        RunState::Pending
+    }
 }
 
 pub(super) fn with_pods<'a>(state: RunState, pods: impl Iterator<Item = &'a PodFacts>) -> RunState {
@@ -65,7 +111,12 @@ pub(super) fn with_pods<'a>(state: RunState, pods: impl Iterator<Item = &'a PodF
     for pod in pods {
         match &pod.stage {
             Stage::Running => return RunState::Running,
-            Stage::Failing(reason) if matches!(&**reason, "ImagePullBackOff" | "ErrImagePull" | "InvalidImageName") => {
+            Stage::Failing(reason)
+                if matches!(
+                    &**reason,
+                    "ImagePullBackOff" | "ErrImagePull" | "InvalidImageName"
+                ) =>
+            {
                 shown = Some(RunState::ImagePullBackOff);
             }
             Stage::Pending(_) | Stage::Scheduled | Stage::Failing(_) => {
@@ -95,11 +146,19 @@ mod tests {
         check(json!({}), RunState::Pending);
         check(json!({"active": 1, "failed": 1}), RunState::Running);
         check(json!({"failed": 1}), RunState::Pending);
-        check(json!({"conditions": [{"type": "Complete", "status": "False"}]}), RunState::Pending);
-        check(json!({"conditions": [{"type": "Complete", "status": "True"}], "succeeded": 1}), RunState::Succeeded);
-        let failed =
-            json!({"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "too often"});
-        check(json!({"conditions": [failed]}), RunState::Failed("BackoffLimitExceeded: too often".to_owned()));
+        check(
+            json!({"conditions": [{"type": "Complete", "status": "False"}]}),
+            RunState::Pending,
+        );
+        check(
+            json!({"conditions": [{"type": "Complete", "status": "True"}], "succeeded": 1}),
+            RunState::Succeeded,
+        );
+        let failed = json!({"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded", "message": "too often"});
+        check(
+            json!({"conditions": [failed]}),
+            RunState::Failed("BackoffLimitExceeded: too often".to_owned()),
+        );
     }
 
     #[test]
@@ -115,11 +174,18 @@ mod tests {
         };
         let waiting = |reason: &str| pod(json!({"waiting": {"reason": reason}}));
         let check = |pods: &[PodFacts], expected: RunState| {
-            assert_eq!(with_pods(RunState::Running, pods.iter()), expected, "{pods:?}");
+            assert_eq!(
+                with_pods(RunState::Running, pods.iter()),
+                expected,
+                "{pods:?}"
+            );
         };
         check(&[], RunState::Running);
         check(&[waiting("ContainerCreating")], RunState::Pending);
         check(&[waiting("ErrImagePull")], RunState::ImagePullBackOff);
-        check(&[waiting("ImagePullBackOff"), pod(json!({"running": {}}))], RunState::Running);
+        check(
+            &[waiting("ImagePullBackOff"), pod(json!({"running": {}}))],
+            RunState::Running,
+        );
     }
 }

@@ -84,12 +84,22 @@ impl NodeService {
     /// Converts a Service, or returns `None` if it has no selector or no cluster IP.
     pub(super) fn of(object: Service) -> Option<Self> {
         let spec = object.spec.filter(|spec| spec.selector.is_some())?;
-        let addresses: Vec<IpAddr> = spec.cluster_ips?.iter().filter_map(|address| address.parse().ok()).collect();
+        let addresses: Vec<IpAddr> = spec
+            .cluster_ips?
+            .iter()
+            .filter_map(|address| address.parse().ok())
+            .collect();
         let ports = spec.ports?.into_iter().take(Self::PORTS_MAX);
-        let ports =
-            ports.filter_map(|port| Some((port.name.unwrap_or_default(), port.port.try_into().ok()?))).collect();
+        let ports = ports
+            .filter_map(|port| Some((port.name.unwrap_or_default(), port.port.try_into().ok()?)))
+            .collect();
         let (namespace, name) = (object.metadata.namespace?.into(), object.metadata.name?);
-        (!addresses.is_empty()).then_some(Self { namespace, name, addresses, ports })
+        (!addresses.is_empty()).then_some(Self {
+            namespace,
+            name,
+            addresses,
+            ports,
+        })
     }
 }
 
@@ -107,7 +117,8 @@ pub struct Installation {
 pub struct AgentSecret(pub(super) Box<Secret>);
 
 impl AgentSecret {
-    /// Returns an empty Secret, to be garbage-collected with the agents' ServiceAccount if its UID is given.
+    /// Returns an empty Secret, to be garbage-collected with the agents' ServiceAccount if its UID
+    /// is given.
     pub fn owned_by(service_account: Option<&str>) -> Self {
         let owner = |uid: &str| OwnerReference {
             api_version: "v1".to_owned(),
@@ -117,8 +128,15 @@ impl AgentSecret {
             ..OwnerReference::default()
         };
         let owner_references = service_account.map(|uid| vec![owner(uid)]);
-        let metadata = ObjectMeta { name: Some(AGENT_NAME.to_owned()), owner_references, ..ObjectMeta::default() };
-        Self(Box::new(Secret { metadata, ..Secret::default() }))
+        let metadata = ObjectMeta {
+            name: Some(AGENT_NAME.to_owned()),
+            owner_references,
+            ..ObjectMeta::default()
+        };
+        Self(Box::new(Secret {
+            metadata,
+            ..Secret::default()
+        }))
     }
 
     /// Returns the value of an entry, unless it is missing or not text.

@@ -13,7 +13,8 @@ impl Files {
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let directory = std::env::temp_dir().join(format!("slimfaas-manifest-{}-{number}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("slimfaas-manifest-{}-{number}", std::process::id()));
         fs::create_dir_all(directory.join("sub")).unwrap();
         Self { directory }
     }
@@ -32,7 +33,10 @@ impl Drop for Files {
 }
 
 fn env(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect()
 }
 
 /// Loads `text`; returns problems without the directory.
@@ -40,8 +44,17 @@ fn load_text(text: &str) -> Result<(Manifest, Vec<String>), Vec<String>> {
     let files = Files::new();
     let file = files.write("m.yaml", text);
     let directory = format!("{}/", files.directory.display());
-    let plain = |problems: Vec<Problem>| problems.iter().map(|p| p.to_string().replace(&directory, "")).collect();
-    match load(&[file], &[], &env(&[("SET", "5100"), ("SECRET", "hunter2")])) {
+    let plain = |problems: Vec<Problem>| {
+        problems
+            .iter()
+            .map(|p| p.to_string().replace(&directory, ""))
+            .collect()
+    };
+    match load(
+        &[file],
+        &[],
+        &env(&[("SET", "5100"), ("SECRET", "hunter2")]),
+    ) {
         Ok((manifest, warnings)) => Ok((manifest, plain(warnings))),
         Err(problems) => Err(plain(problems)),
     }
@@ -52,11 +65,23 @@ fn empty_manifest_has_the_documented_defaults() {
     let (manifest, warnings) = load_text("").unwrap();
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!(manifest.name, "slimfaas-local");
-    assert_eq!((manifest.entrypoint_port, manifest.node_http_port, manifest.raft_port), (30020, 30021, 3262));
+    assert_eq!(
+        (
+            manifest.entrypoint_port,
+            manifest.node_http_port,
+            manifest.raft_port
+        ),
+        (30020, 30021, 3262)
+    );
     assert_eq!(manifest.log_level, None);
     assert_eq!(manifest.process_ports, 5000..=5999);
     assert!(manifest.state.persistent);
-    assert!(manifest.state.directory.ends_with(".slimfaas/slimfaas-local"));
+    assert!(
+        manifest
+            .state
+            .directory
+            .ends_with(".slimfaas/slimfaas-local")
+    );
     assert_eq!((manifest.functions.len(), manifest.processes.len()), (0, 0));
 }
 
@@ -65,7 +90,9 @@ fn function_has_the_documented_defaults() {
     let text = "functions: {fib: {command: [x], annotations: {SlimFaas/Function: true}}}";
     let (manifest, _) = load_text(text).unwrap();
     let function = &manifest.functions["fib"];
-    let FunctionRuntime::Processes(launch) = &function.runs else { panic!("processes") };
+    let FunctionRuntime::Processes(launch) = &function.runs else {
+        panic!("processes")
+    };
     assert_eq!(launch.command, ["x"]);
     assert_eq!(function.shutdown, None);
     let health = Health {
@@ -100,23 +127,54 @@ processes:
 ";
     let (manifest, warnings) = load_text(text).unwrap();
     assert_eq!(warnings, Vec::<String>::new());
-    assert_eq!((manifest.entrypoint_port, manifest.node_http_port, manifest.raft_port), (31000, 31001, 31002));
-    assert_eq!((manifest.process_ports.clone(), manifest.log_level), (5100..=5200, Some("debug")));
+    assert_eq!(
+        (
+            manifest.entrypoint_port,
+            manifest.node_http_port,
+            manifest.raft_port
+        ),
+        (31000, 31001, 31002)
+    );
+    assert_eq!(
+        (manifest.process_ports.clone(), manifest.log_level),
+        (5100..=5200, Some("debug"))
+    );
     assert!(!manifest.state.persistent && manifest.state.directory.ends_with("sub"));
     let function = &manifest.functions["fib-1"];
-    let FunctionRuntime::Processes(launch) = &function.runs else { panic!("processes") };
-    assert_eq!(launch.command, ["./fib", "--port={port}", "${HOME}", "hunter2"]);
+    let FunctionRuntime::Processes(launch) = &function.runs else {
+        panic!("processes")
+    };
+    assert_eq!(
+        launch.command,
+        ["./fib", "--port={port}", "${HOME}", "hunter2"]
+    );
     assert!(launch.directory.is_absolute() && launch.directory.ends_with("sub"));
-    assert_eq!(launch.environment, env(&[("EMPTY", ""), ("URL", "http://localhost:{port}"), ("VERSION", "1.10")]));
+    assert_eq!(
+        launch.environment,
+        env(&[
+            ("EMPTY", ""),
+            ("URL", "http://localhost:{port}"),
+            ("VERSION", "1.10")
+        ])
+    );
     assert_eq!(function.spec.replicas_min, 2);
     assert_eq!(function.health.path.as_deref(), Some("/h?x={replica}"));
-    assert_eq!(function.shutdown, Some(Shutdown { path: "/shutdown".into(), timeout: Duration::from_secs(9) }));
+    assert_eq!(
+        function.shutdown,
+        Some(Shutdown {
+            path: "/shutdown".into(),
+            timeout: Duration::from_secs(9)
+        })
+    );
     assert_eq!(
         manifest.functions["dbg"].runs,
         FunctionRuntime::External(Address::Socket("[::1]:5005".parse().unwrap()))
     );
     assert_eq!(manifest.processes["db.1"].port, ProcessPort::Fixed(5432));
-    assert_eq!(manifest.processes["db.1"].restart, ProcessRestart::OnFailure);
+    assert_eq!(
+        manifest.processes["db.1"].restart,
+        ProcessRestart::OnFailure
+    );
     assert_eq!(manifest.processes["x"].port, ProcessPort::Auto);
     assert_eq!(manifest.processes["x"].restart, ProcessRestart::Always);
 }
@@ -129,7 +187,9 @@ fn fails(text: &str, expected: &[&str]) {
 #[test]
 fn problems_of_functions_name_position_and_allowed_values() {
     let function = |rest: &str| {
-        format!("functions: {{fib: {{command: [x], annotations: {{SlimFaas/Function: 'true'}}, {rest}}}}}")
+        format!(
+            "functions: {{fib: {{command: [x], annotations: {{SlimFaas/Function: 'true'}}, {rest}}}}}"
+        )
     };
     fails(
         &function("health: {path: health}"),
@@ -139,7 +199,9 @@ fn problems_of_functions_name_position_and_allowed_values() {
     );
     fails(
         &function("health: {periodSeconds: 0}"),
-        &[r#"m.yaml:1 functions.fib.health.periodSeconds: "0" is not a whole number from 1 to 86400"#],
+        &[
+            r#"m.yaml:1 functions.fib.health.periodSeconds: "0" is not a whole number from 1 to 86400"#,
+        ],
     );
     fails(
         &function("debugUrl: 'https://localhost:1'"),
@@ -166,7 +228,9 @@ fn problems_of_functions_name_position_and_allowed_values() {
     );
     fails(
         "functions: {F: {command: [x], annotations: {SlimFaas/Function: 'true'}}}",
-        &["m.yaml:1 functions.F: functions are named by 3 to 63 lower-case letters, digits, `_` and `-`"],
+        &[
+            "m.yaml:1 functions.F: functions are named by 3 to 63 lower-case letters, digits, `_` and `-`",
+        ],
     );
     fails(
         "processes: {redis: {command: [x]}}\nfunctions: {fib: {command: [x], annotations: {SlimFaas/Function: 'true', SlimFaas/DependsOn: 'processes:redi'}}}",
@@ -182,7 +246,10 @@ fn other_problems_name_position_and_allowed_values() {
         "cluster: {nodes: 3, nodeHttpPortBase: 30018}",
         &["m.yaml:1 cluster.nodeHttpPortBase: 30020 is cluster.entrypointPort already"],
     );
-    fails("cluster: {nodes: 4}", &[r#"m.yaml:1 cluster.nodes: "4" is not a whole number from 1 to 3"#]);
+    fails(
+        "cluster: {nodes: 4}",
+        &[r#"m.yaml:1 cluster.nodes: "4" is not a whole number from 1 to 3"#],
+    );
     fails(
         "cluster: {nodeLogLevel: eror}",
         &[
@@ -197,8 +264,14 @@ fn other_problems_name_position_and_allowed_values() {
         "cluster: {raftPortBase: 30020}",
         &["m.yaml:1 cluster.raftPortBase: 30020 is cluster.entrypointPort already"],
     );
-    fails("processPorts: {from: 6000, to: 5100}", &["m.yaml:1 processPorts: from (6000) is above to (5100)"]);
-    fails("schemaVersion: 2", &[r#"m.yaml:1 schemaVersion: "2" is not a whole number from 1 to 1"#]);
+    fails(
+        "processPorts: {from: 6000, to: 5100}",
+        &["m.yaml:1 processPorts: from (6000) is above to (5100)"],
+    );
+    fails(
+        "schemaVersion: 2",
+        &[r#"m.yaml:1 schemaVersion: "2" is not a whole number from 1 to 1"#],
+    );
     fails(
         "processes: {db: {command: [x], port: no}}",
         &[
@@ -209,7 +282,8 @@ fn other_problems_name_position_and_allowed_values() {
 
 #[test]
 fn messages_do_not_contain_values_of_variables() {
-    let problems = load_text("cluster: {nodes: '${SECRET}', raftPortBase: '${MISSING}'}").unwrap_err();
+    let problems =
+        load_text("cluster: {nodes: '${SECRET}', raftPortBase: '${MISSING}'}").unwrap_err();
     assert_eq!(
         problems,
         [
@@ -222,7 +296,10 @@ fn messages_do_not_contain_values_of_variables() {
 #[test]
 fn reports_problems_of_all_files_at_once() {
     let files = Files::new();
-    let one = files.write("one.yaml", "name: '!'\nfunctions:\n  fib:\n    comand: [x]\n");
+    let one = files.write(
+        "one.yaml",
+        "name: '!'\nfunctions:\n  fib:\n    comand: [x]\n",
+    );
     let two = files.write("two.yaml", "a: [\n");
     let env_file = files.write("x.env", "nonsense\n");
     let missing = files.directory.join("missing.yaml");
@@ -235,7 +312,10 @@ fn reports_problems_of_all_files_at_once() {
         "missing.yaml: there is no such file",
         "x.env:1",
     ] {
-        assert!(shown.iter().any(|problem| problem.contains(part)), "{part} in {shown:#?}");
+        assert!(
+            shown.iter().any(|problem| problem.contains(part)),
+            "{part} in {shown:#?}"
+        );
     }
 }
 
@@ -246,11 +326,22 @@ fn overlays_and_env_files_apply_in_order() {
         "base.yaml",
         "name: a\nfunctions: {fib: {command: ['${A}', '${B}', '${C}'], annotations: {SlimFaas/Function: 'true'}}}\n",
     );
-    let over = files.write("over.yaml", "functions: {fib: {environment: {X: y}}}\nname: b\n");
-    let (first, second) = (files.write("1.env", "A=1\nB=1\nC=1\n"), files.write("2.env", "B=2\nC=2\n"));
+    let over = files.write(
+        "over.yaml",
+        "functions: {fib: {environment: {X: y}}}\nname: b\n",
+    );
+    let (first, second) = (
+        files.write("1.env", "A=1\nB=1\nC=1\n"),
+        files.write("2.env", "B=2\nC=2\n"),
+    );
     let (manifest, _) = load(&[base, over], &[first, second], &env(&[("C", "3")])).unwrap();
-    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else { panic!("processes") };
-    assert_eq!((launch.command.join(" "), manifest.name.as_str()), ("1 2 3".to_owned(), "b"));
+    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
+        panic!("processes")
+    };
+    assert_eq!(
+        (launch.command.join(" "), manifest.name.as_str()),
+        ("1 2 3".to_owned(), "b")
+    );
     assert_eq!(launch.environment, env(&[("X", "y")]));
 }
 
@@ -258,8 +349,13 @@ fn overlays_and_env_files_apply_in_order() {
 fn manifest_can_refer_to_the_running_binary() {
     let text = "functions: {fib: {command: ['${SLIMFAAS_EXE}'], annotations: {SlimFaas/Function: 'true'}}}";
     let (manifest, _) = load_text(text).unwrap();
-    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else { panic!("processes") };
-    assert_eq!(launch.command, [std::env::current_exe().unwrap().display().to_string()]);
+    let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
+        panic!("processes")
+    };
+    assert_eq!(
+        launch.command,
+        [std::env::current_exe().unwrap().display().to_string()]
+    );
 }
 
 #[test]
@@ -268,11 +364,20 @@ fn reads_jobs() {
                 annotations: {SlimFaas/Job: 'true', SlimFaas/NumberParallelJob: '2', SlimFaas/DefaultVisibility: x}}}";
     let (manifest, warnings) = load_text(text).unwrap();
     let spec = &manifest.jobs["report"].spec;
-    assert_eq!((spec.concurrency, spec.ttl_seconds, spec.backoff_limit), (2, 5, 1));
+    assert_eq!(
+        (spec.concurrency, spec.ttl_seconds, spec.backoff_limit),
+        (2, 5, 1)
+    );
     assert_eq!(spec.restart_policy.as_str(), "OnFailure");
     let found = "found \"x\"; allowed: Public or Private; used instead: Private";
-    assert_eq!(warnings, [format!("m.yaml:1 jobs.report.annotations.SlimFaas/DefaultVisibility: {found}")]);
-    let problems = load_text("jobs: {report: {command: [x], backoffLimit: -1}, r: {command: [x]}}").unwrap_err();
+    assert_eq!(
+        warnings,
+        [format!(
+            "m.yaml:1 jobs.report.annotations.SlimFaas/DefaultVisibility: {found}"
+        )]
+    );
+    let problems = load_text("jobs: {report: {command: [x], backoffLimit: -1}, r: {command: [x]}}")
+        .unwrap_err();
     assert_eq!(
         problems,
         [
@@ -290,7 +395,10 @@ fn invalid_annotation_is_a_warning() {
     let (manifest, warnings) = load_text(text).unwrap();
     assert_eq!(manifest.functions["fib"].problems.len(), 1);
     assert_eq!(warnings.len(), 1);
-    assert!(warnings[0].starts_with("m.yaml:1 functions.fib.annotations.SlimFaas/ReplicasMin: "), "{warnings:?}");
+    assert!(
+        warnings[0].starts_with("m.yaml:1 functions.fib.annotations.SlimFaas/ReplicasMin: "),
+        "{warnings:?}"
+    );
 }
 
 proptest! {

@@ -9,8 +9,8 @@ use serde_json::json;
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::spec::{
-    CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy, ScaleSpec,
-    ScaleTrigger,
+    CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy,
+    ScaleSpec, ScaleTrigger,
 };
 use slimfaas_model::visibility::{DirectAccess, EventSubscription, PathRule};
 
@@ -88,13 +88,22 @@ fn near_json() -> impl Strategy<Value = serde_json::Value> {
         any::<f64>().prop_map(|n| json!(n)),
         any::<bool>().prop_map(|b| json!(b)),
         "\\PC{0,12}".prop_map(|s| json!(s)),
-        prop::sample::select(vec!["7:00", "24:00", "Europe/Paris", "GB", "Pods", "Percent", "Value"])
-            .prop_map(|s| json!(s)),
+        prop::sample::select(vec![
+            "7:00",
+            "24:00",
+            "Europe/Paris",
+            "GB",
+            "Pods",
+            "Percent",
+            "Value"
+        ])
+        .prop_map(|s| json!(s)),
     ];
     leaf.prop_recursive(5, 64, 8, move |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..5).prop_map(|values| json!(values)),
-            prop::collection::btree_map(names.clone(), inner, 0..6).prop_map(|fields| json!(fields)),
+            prop::collection::btree_map(names.clone(), inner, 0..6)
+                .prop_map(|fields| json!(fields)),
         ]
     })
 }
@@ -114,7 +123,10 @@ fn any_value() -> impl Strategy<Value = String> {
 }
 
 fn any_key() -> impl Strategy<Value = String> {
-    let known: Vec<&str> = ANNOTATIONS.iter().map(|annotation| annotation.name).collect();
+    let known: Vec<&str> = ANNOTATIONS
+        .iter()
+        .map(|annotation| annotation.name)
+        .collect();
     prop_oneof![
         8 => prop::sample::select(known).prop_map(str::to_owned),
         1 => "SlimFaas/\\PC{0,20}",
@@ -136,42 +148,59 @@ fn name() -> impl Strategy<Value = String> {
 
 fn call_policy() -> impl Strategy<Value = CallPolicy> {
     let delays = prop::collection::vec(whole_seconds(604_800), 0..6);
-    (1..=86_400_u64, delays, prop::collection::vec(100..=599_u16, 0..6)).prop_map(
-        |(timeout, retry_delays, retry_statuses)| CallPolicy {
+    (
+        1..=86_400_u64,
+        delays,
+        prop::collection::vec(100..=599_u16, 0..6),
+    )
+        .prop_map(|(timeout, retry_delays, retry_statuses)| CallPolicy {
             http_timeout: Duration::from_secs(timeout),
             retry_delays,
             retry_statuses,
-        },
-    )
+        })
 }
 
 fn time_of_day() -> impl Strategy<Value = NaiveTime> {
-    (0..24_u32, 0..60_u32).prop_map(|(h, m)| NaiveTime::from_hms_opt(h, m, 0).expect("a time of day"))
+    (0..24_u32, 0..60_u32)
+        .prop_map(|(h, m)| NaiveTime::from_hms_opt(h, m, 0).expect("a time of day"))
 }
 
 fn schedule() -> impl Strategy<Value = Schedule> {
     let wake_ups = prop::collection::btree_set(time_of_day(), 0..5);
-    let overrides = whole_seconds(NUMBER_MAX)
-        .prop_map(|timeout| ScheduleOverrides { idle_timeout: Some(timeout), ..ScheduleOverrides::default() });
+    let overrides = whole_seconds(NUMBER_MAX).prop_map(|timeout| ScheduleOverrides {
+        idle_timeout: Some(timeout),
+        ..ScheduleOverrides::default()
+    });
     let timeouts = prop::collection::btree_map(time_of_day(), overrides, 0..5);
-    (prop::sample::select(chrono_tz::TZ_VARIANTS.to_vec()), wake_ups, timeouts).prop_map(
-        |(zone, wake_ups, timeouts)| Schedule {
+    (
+        prop::sample::select(chrono_tz::TZ_VARIANTS.to_vec()),
+        wake_ups,
+        timeouts,
+    )
+        .prop_map(|(zone, wake_ups, timeouts)| Schedule {
             zone,
             wake_ups: wake_ups.into_iter().collect(),
-            entries: timeouts.into_iter().map(|(from, overrides)| ScheduleEntry { from, overrides }).collect(),
-        },
-    )
+            entries: timeouts
+                .into_iter()
+                .map(|(from, overrides)| ScheduleEntry { from, overrides })
+                .collect(),
+        })
 }
 
 fn behavior() -> impl Strategy<Value = ScaleBehavior> {
     let kind = prop::sample::select(vec![PolicyKind::Percent, PolicyKind::Pods]);
-    let policy = (kind, 0..=10_000_u32, 1..=3600_u64).prop_map(|(kind, value, period)| ScalePolicy {
-        kind,
-        value,
-        period: Duration::from_secs(period),
-    });
-    (whole_seconds(3600), prop::collection::vec(policy, 1..4))
-        .prop_map(|(stabilization, policies)| ScaleBehavior { stabilization, policies })
+    let policy =
+        (kind, 0..=10_000_u32, 1..=3600_u64).prop_map(|(kind, value, period)| ScalePolicy {
+            kind,
+            value,
+            period: Duration::from_secs(period),
+        });
+    (whole_seconds(3600), prop::collection::vec(policy, 1..4)).prop_map(
+        |(stabilization, policies)| ScaleBehavior {
+            stabilization,
+            policies,
+        },
+    )
 }
 
 fn scale() -> impl Strategy<Value = ScaleSpec> {
@@ -195,70 +224,107 @@ fn scale() -> impl Strategy<Value = ScaleSpec> {
         behavior(),
         behavior(),
     )
-        .prop_map(|(replicas_max, scrape_interval, triggers, by_demand, scale_up, scale_down)| ScaleSpec {
-            replicas_max,
-            by_demand,
-            from_zero: by_demand,
-            scrape_interval,
-            sources: Vec::new(),
-            triggers,
-            scale_up,
-            scale_down,
-        })
+        .prop_map(
+            |(replicas_max, scrape_interval, triggers, by_demand, scale_up, scale_down)| {
+                ScaleSpec {
+                    replicas_max,
+                    by_demand,
+                    from_zero: by_demand,
+                    scrape_interval,
+                    sources: Vec::new(),
+                    triggers,
+                    scale_up,
+                    scale_down,
+                }
+            },
+        )
 }
 
 fn lists() -> impl Strategy<Value = FunctionSpec> {
-    let dependency = prop_oneof![name().prop_map(Dependency::Workload), name().prop_map(Dependency::Process)];
-    let rule = ("(/[a-z]{1,6}){0,4}", visibility())
-        .prop_map(|(path, visibility)| PathRule { prefix: PathPrefix::new(&path), visibility });
-    let event = (name(), visibility()).prop_map(|(event, visibility)| EventSubscription { event, visibility });
+    let dependency = prop_oneof![
+        name().prop_map(Dependency::Workload),
+        name().prop_map(Dependency::Process)
+    ];
+    let rule = ("(/[a-z]{1,6}){0,4}", visibility()).prop_map(|(path, visibility)| PathRule {
+        prefix: PathPrefix::new(&path),
+        visibility,
+    });
+    let event = (name(), visibility())
+        .prop_map(|(event, visibility)| EventSubscription { event, visibility });
     (
         prop::collection::btree_set(dependency, 0..5),
         prop::collection::vec(event, 0..5),
         prop::collection::vec(rule, 0..5),
         prop::collection::btree_set(name(), 0..5),
     )
-        .prop_map(|(depends_on, subscribe_events, path_rules, excluded_callers)| FunctionSpec {
-            depends_on: depends_on.into_iter().collect(),
-            subscribe_events,
-            path_rules,
-            excluded_callers,
-            ..FunctionSpec::default()
-        })
+        .prop_map(
+            |(depends_on, subscribe_events, path_rules, excluded_callers)| FunctionSpec {
+                depends_on: depends_on.into_iter().collect(),
+                subscribe_events,
+                path_rules,
+                excluded_callers,
+                ..FunctionSpec::default()
+            },
+        )
 }
 
 fn spec() -> impl Strategy<Value = FunctionSpec> {
     let limit = || prop::option::of(1..=NUMBER_MAX);
-    let numbers = (0..=10_000_u32, 0..=10_000_u32, whole_seconds(NUMBER_MAX), limit(), limit());
+    let numbers = (
+        0..=10_000_u32,
+        0..=10_000_u32,
+        whole_seconds(NUMBER_MAX),
+        limit(),
+        limit(),
+    );
     let trust = prop::sample::select(vec![Trust::Trusted, Trust::Untrusted]);
     let protocol = prop::sample::select(vec![UpstreamProtocol::Http1, UpstreamProtocol::H2c]);
-    let access = vec![DirectAccess::ByVisibility, DirectAccess::Open, DirectAccess::Guarded];
-    let words = (any::<bool>(), visibility(), trust, protocol, prop::sample::select(access), any::<bool>());
+    let access = vec![
+        DirectAccess::ByVisibility,
+        DirectAccess::Open,
+        DirectAccess::Guarded,
+    ];
+    let words = (
+        any::<bool>(),
+        visibility(),
+        trust,
+        protocol,
+        prop::sample::select(access),
+        any::<bool>(),
+    );
     let calls = (call_policy(), call_policy(), call_policy());
-    (numbers, words, calls, lists(), prop::option::of(schedule()), prop::option::of(scale())).prop_map(
-        |(numbers, words, calls, lists, schedule, scale)| FunctionSpec {
-            replicas_min: numbers.0,
-            replicas_at_start: numbers.1,
-            idle_timeout: numbers.2,
-            concurrency: ConcurrencyLimits {
-                per_function: numbers.3,
-                per_pod: numbers.4,
-                includes_synchronous: numbers.3 > numbers.4,
-            },
-            wakes_with_any: words.0,
-            default_visibility: words.1,
-            trust: words.2,
-            protocol: words.3,
-            direct_access: words.4,
-            wake_on_event: words.5,
-            sync_calls: calls.0,
-            async_calls: calls.1,
-            publish_calls: calls.2,
-            schedule,
-            scale,
-            ..lists
-        },
+    (
+        numbers,
+        words,
+        calls,
+        lists(),
+        prop::option::of(schedule()),
+        prop::option::of(scale()),
     )
+        .prop_map(
+            |(numbers, words, calls, lists, schedule, scale)| FunctionSpec {
+                replicas_min: numbers.0,
+                replicas_at_start: numbers.1,
+                idle_timeout: numbers.2,
+                concurrency: ConcurrencyLimits {
+                    per_function: numbers.3,
+                    per_pod: numbers.4,
+                    includes_synchronous: numbers.3 > numbers.4,
+                },
+                wakes_with_any: words.0,
+                default_visibility: words.1,
+                trust: words.2,
+                protocol: words.3,
+                direct_access: words.4,
+                wake_on_event: words.5,
+                sync_calls: calls.0,
+                async_calls: calls.1,
+                publish_calls: calls.2,
+                schedule,
+                scale,
+                ..lists
+            },
+        )
 }
 
 /// Returns the annotations of `spec`.
@@ -270,15 +336,24 @@ fn written(spec: &FunctionSpec) -> Annotations {
     put("Function", "true".into());
     put("ReplicasMin", spec.replicas_min.to_string());
     put("ReplicasAtStart", spec.replicas_at_start.to_string());
-    put("TimeoutSecondBeforeSetReplicasMin", spec.idle_timeout.as_secs().to_string());
+    put(
+        "TimeoutSecondBeforeSetReplicasMin",
+        spec.idle_timeout.as_secs().to_string(),
+    );
     if let Some(limit) = spec.concurrency.per_function {
         put("NumberParallelRequest", limit.to_string());
     }
     if let Some(limit) = spec.concurrency.per_pod {
         put("NumberParallelRequestPerPod", limit.to_string());
     }
-    put("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", spec.wakes_with_any.to_string());
-    put("LimitSynchronousCalls", spec.concurrency.includes_synchronous.to_string());
+    put(
+        "ReplicasStartAsSoonAsOneFunctionRetrieveARequest",
+        spec.wakes_with_any.to_string(),
+    );
+    put(
+        "LimitSynchronousCalls",
+        spec.concurrency.includes_synchronous.to_string(),
+    );
     put("WakeOnEvent", spec.wake_on_event.to_string());
     put("DefaultVisibility", spec.default_visibility.as_str().into());
     put("DefaultTrust", spec.trust.as_str().into());
@@ -289,12 +364,24 @@ fn written(spec: &FunctionSpec) -> Annotations {
         Dependency::Workload(name) => name.clone(),
         Dependency::Process(name) => format!("processes:{name}"),
     };
-    put("DependsOn", join(spec.depends_on.iter().map(dependency).collect()));
+    put(
+        "DependsOn",
+        join(spec.depends_on.iter().map(dependency).collect()),
+    );
     let event = |e: &EventSubscription| format!("{}:{}", e.visibility.as_str(), e.event);
-    put("SubscribeEvents", join(spec.subscribe_events.iter().map(event).collect()));
+    put(
+        "SubscribeEvents",
+        join(spec.subscribe_events.iter().map(event).collect()),
+    );
     let rule = |r: &PathRule| format!("{}:{}", r.visibility.as_str(), r.prefix);
-    put("PathsStartWithVisibility", join(spec.path_rules.iter().map(rule).collect()));
-    put("ExcludeDeploymentsFromVisibilityPrivate", join(spec.excluded_callers.iter().cloned().collect()));
+    put(
+        "PathsStartWithVisibility",
+        join(spec.path_rules.iter().map(rule).collect()),
+    );
+    put(
+        "ExcludeDeploymentsFromVisibilityPrivate",
+        join(spec.excluded_callers.iter().cloned().collect()),
+    );
     let calls = |policy: &CallPolicy| {
         let delays: Vec<u64> = policy.retry_delays.iter().map(Duration::as_secs).collect();
         json!({ "HttpTimeout": policy.http_timeout.as_secs(), "TimeoutRetries": delays,

@@ -11,7 +11,10 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A function with this `SlimFaas/Scale`, and so many replicas.
 fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
     let given = [("SlimFaas/Function", "true"), ("SlimFaas/Scale", scale)];
-    let given = given.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    let given = given
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect();
     let (spec, problems) = annotations::parse(&given);
     assert!(problems.is_empty(), "{problems:?}");
     let (table, id) = (Table::new("shop"), FunctionId::new("shop", "cart"));
@@ -35,12 +38,19 @@ fn memory(function: &Function) -> (TriggerMemory, ScaleSpec) {
 }
 
 fn read(metric: &str, value: f64) -> Result<Vec<MetricValue>, TriggerError> {
-    Ok(vec![MetricValue { metric: metric.to_owned(), labels: Labels::default(), value }])
+    Ok(vec![MetricValue {
+        metric: metric.to_owned(),
+        labels: Labels::default(),
+        value,
+    }])
 }
 
 #[test]
 fn sums_pods_and_holds_replicas_when_scrapes_fail() {
-    let cart = function(r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#, 2);
+    let cart = function(
+        r#"{"Triggers":[{"MetricName":"rps","Query":"sum(rps)","Threshold":10}]}"#,
+        2,
+    );
     let (mut memory, scale) = memory(&cart);
     assert_eq!(memory.metrics(None), BTreeSet::from(["rps".to_owned()]));
     let before = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
@@ -49,12 +59,23 @@ fn sums_pods_and_holds_replicas_when_scrapes_fail() {
     memory.record(None, "cart-0", Tick(2_000), read("rps", 14.0));
     memory.record(None, "cart-1", Tick(2_000), read("rps", 18.0));
     let result = memory.evaluate(&cart, &scale, Tick(2_001), &mut 100_000);
-    assert_eq!((result.replicas, result.triggers[0].value), (Some(4), Some(32.0)));
+    assert_eq!(
+        (result.replicas, result.triggers[0].value),
+        (Some(4), Some(32.0))
+    );
     assert_eq!(result.triggers[0].name, "rps");
-    memory.record(None, "cart-0", Tick(20_000), Err(TriggerError::Unavailable("connection refused".to_owned())));
+    memory.record(
+        None,
+        "cart-0",
+        Tick(20_000),
+        Err(TriggerError::Unavailable("connection refused".to_owned())),
+    );
     let result = memory.evaluate(&cart, &scale, Tick(20_000), &mut 100_000);
     assert_eq!(result.replicas, Some(2));
-    assert_eq!(result.triggers[0].problem.as_deref(), Some("connection refused"));
+    assert_eq!(
+        result.triggers[0].problem.as_deref(),
+        Some("connection refused")
+    );
 }
 
 #[test]
@@ -64,19 +85,40 @@ fn holds_replicas_while_a_pod_exceeds_the_memory_budget() {
     memory.record(None, "cart-0", Tick(1_000), Err(SamplesFull.into()));
     memory.record(None, "cart-1", Tick(1_000), read("rps", 1.0));
     let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
-    assert_eq!((result.replicas, result.triggers[0].value, result.is_over_budget), (Some(2), None, true));
+    assert_eq!(
+        (
+            result.replicas,
+            result.triggers[0].value,
+            result.is_over_budget
+        ),
+        (Some(2), None, true)
+    );
     memory.record(None, "cart-0", Tick(2_000), read("rps", 1.0));
-    assert_eq!(memory.evaluate(&cart, &scale, Tick(2_000), &mut 100_000).triggers[0].value, Some(2.0));
+    assert_eq!(
+        memory
+            .evaluate(&cart, &scale, Tick(2_000), &mut 100_000)
+            .triggers[0]
+            .value,
+        Some(2.0)
+    );
 }
 
 #[test]
 fn the_queue_counts_without_a_request() {
     let query = "sum(slimfaas_function_queue_ready_items{function=\\\"${app}\\\"})";
-    let cart = function(&format!(r#"{{"Triggers":[{{"Query":"{query}","Threshold":5}}]}}"#), 1);
+    let cart = function(
+        &format!(r#"{{"Triggers":[{{"Query":"{query}","Threshold":5}}]}}"#),
+        1,
+    );
     let (mut memory, scale) = memory(&cart);
     assert!(memory.metrics(None).is_empty());
     cart.live.queue.ready.store(11, Ordering::Relaxed);
-    assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000).replicas, Some(3));
+    assert_eq!(
+        memory
+            .evaluate(&cart, &scale, Tick(1_000), &mut 100_000)
+            .replicas,
+        Some(3)
+    );
 }
 
 #[test]
@@ -95,6 +137,11 @@ fn only_a_source_can_start_a_function() {
         let (mut memory, scale) = memory(&cart);
         assert!(memory.has_sources());
         memory.record(Some("jobs"), "", Tick(1_000), read("pending", 25.0));
-        assert_eq!(memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000).replicas, expected);
+        assert_eq!(
+            memory
+                .evaluate(&cart, &scale, Tick(1_000), &mut 100_000)
+                .replicas,
+            expected
+        );
     }
 }

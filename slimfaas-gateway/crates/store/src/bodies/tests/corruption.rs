@@ -55,7 +55,9 @@ async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
         cluster.enqueue("a", id(number), b"body").await;
     }
     for name in ["a", "b", "c"] {
-        cluster.until_files(name, &[id(1).to_string(), id(2).to_string()]).await;
+        cluster
+            .until_files(name, &[id(1).to_string(), id(2).to_string()])
+            .await;
     }
     cluster.kill("b").await;
     cluster.kill("c").await;
@@ -67,7 +69,10 @@ async fn a_node_is_catching_up_until_it_has_every_body_that_a_peer_has() {
     let store = cluster.nodes["c"].store.clone();
     let is_catching_up = || store.status().has(ProblemKind::CatchingUp);
     let has_compared = || cluster.bodies("c").count(|stats| &stats.missing) == 2;
-    until("c stores while it catches up", || has_compared() && is_catching_up() && store.status().can_store()).await;
+    until("c stores while it catches up", || {
+        has_compared() && is_catching_up() && store.status().can_store()
+    })
+    .await;
     assert_eq!(store.check_accepting(), Ok(()));
     cluster.start("b").await;
     until("c has caught up", || !is_catching_up()).await;
@@ -83,7 +88,10 @@ async fn detects_and_repairs_one_flipped_bit() {
     let repaired = cluster.bodies("b").count(|stats| &stats.repaired);
     flip_a_bit(&cluster, "b");
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
-    assert_eq!(cluster.files("b"), [id(1).to_string(), format!("{}.damaged", id(1))]);
+    assert_eq!(
+        cluster.files("b"),
+        [id(1).to_string(), format!("{}.damaged", id(1))]
+    );
     assert_eq!(cluster.bodies("b").count(|stats| &stats.corrupt), 1);
     assert!(cluster.bodies("b").count(|stats| &stats.repaired) > repaired);
 }
@@ -100,10 +108,14 @@ async fn rejects_a_corrupt_copy_and_has_its_owner_repair_it() {
     std::fs::remove_file(cluster.path("c", id(1))).unwrap();
     assert!(cluster.read("c", id(1), file).await.unwrap() == content(1));
     assert_eq!(
-        (cluster.bodies("c").count(|stats| &stats.corrupt), cluster.bodies("b").count(|stats| &stats.corrupt)),
+        (
+            cluster.bodies("c").count(|stats| &stats.corrupt),
+            cluster.bodies("b").count(|stats| &stats.corrupt)
+        ),
         (1, 1)
     );
-    let repaired = || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
+    let repaired =
+        || std::fs::read(cluster.path("b", id(1))).is_ok_and(|bytes| bytes == content(1));
     until("the corrupt copy is replaced", repaired).await;
 }
 
@@ -119,5 +131,8 @@ async fn distinguishes_lost_bodies_from_unreachable_peers() {
     }
     assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Nowhere));
     cluster.kill("c").await;
-    assert_eq!(cluster.read("a", id(1), file).await, Err(Missing::Unreachable));
+    assert_eq!(
+        cluster.read("a", id(1), file).await,
+        Err(Missing::Unreachable)
+    );
 }

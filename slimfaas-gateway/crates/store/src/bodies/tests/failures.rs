@@ -14,7 +14,10 @@ async fn stores_without_an_absent_minority() {
     let file = cluster.enqueue("a", id(1), &content(1)).await;
     let is_released = || cluster.bodies("a").0.permits.available_permits() == UPLOADS_MAX;
     until("the upload releases its permit", is_released).await;
-    assert_eq!((cluster.files("a"), cluster.files("b")), (vec![id(1).to_string()], vec![id(1).to_string()]));
+    assert_eq!(
+        (cluster.files("a"), cluster.files("b")),
+        (vec![id(1).to_string()], vec![id(1).to_string()])
+    );
     // Then the node that received the upload is lost.
     cluster.start("c").await;
     cluster.kill("a").await;
@@ -41,18 +44,32 @@ async fn a_full_disk_rejects_only_uploads() {
     }
     cluster.kill("c").await;
     cluster.start_with("c", u64::MAX, u64::MAX).await;
-    until("the volume is measured", || !cluster.nodes["c"].store.has_room(0)).await;
+    until("the volume is measured", || {
+        !cluster.nodes["c"].store.has_room(0)
+    })
+    .await;
     cluster.until_voters(3).await;
-    assert_eq!(upload(cluster.bodies("c"), id(2), &content(2)).await.err(), Some(UploadError::Full));
+    assert_eq!(
+        upload(cluster.bodies("c"), id(2), &content(2)).await.err(),
+        Some(UploadError::Full)
+    );
     // The other nodes still store, and this one can still read.
     cluster.enqueue("a", id(3), &content(3)).await;
     assert!(cluster.read("c", id(1), kept).await.unwrap() == content(1));
     cluster.kill("b").await;
     cluster.start_with("b", u64::MAX, u64::MAX).await;
-    until("the volume is measured", || !cluster.nodes["b"].store.has_room(0)).await;
+    until("the volume is measured", || {
+        !cluster.nodes["b"].store.has_room(0)
+    })
+    .await;
     cluster.until_voters(3).await;
-    assert_eq!(upload(cluster.bodies("a"), id(4), &content(4)).await.err(), Some(UploadError::Full));
-    cluster.until_files("a", &[id(1).to_string(), id(3).to_string()]).await;
+    assert_eq!(
+        upload(cluster.bodies("a"), id(4), &content(4)).await.err(),
+        Some(UploadError::Full)
+    );
+    cluster
+        .until_files("a", &[id(1).to_string(), id(3).to_string()])
+        .await;
 }
 
 #[tokio::test]
@@ -61,12 +78,23 @@ async fn limits_the_number_of_uploads() {
     let bodies = cluster.bodies("a");
     let mut begun = Vec::new();
     for number in 1..=UPLOADS_MAX {
-        begun.push(bodies.upload(id(u8::try_from(number).unwrap()), None).await.unwrap());
+        begun.push(
+            bodies
+                .upload(id(u8::try_from(number).unwrap()), None)
+                .await
+                .unwrap(),
+        );
     }
-    assert_eq!(bodies.upload(id(100), None).await.err(), Some(UploadError::Busy));
+    assert_eq!(
+        bodies.upload(id(100), None).await.err(),
+        Some(UploadError::Busy)
+    );
     assert_eq!(bodies.failures("busy"), 1);
     begun.pop();
-    until("the dropped upload releases its permit", || bodies.0.permits.available_permits() == 1).await;
+    until("the dropped upload releases its permit", || {
+        bodies.0.permits.available_permits() == 1
+    })
+    .await;
     assert!(bodies.upload(id(100), None).await.is_ok());
     assert!(bodies.0.has_limit_of_incoming());
 }
@@ -78,7 +106,10 @@ async fn fetches_a_body_once_at_a_time() {
     let first = Claim::on(shared, id(1));
     assert!(first.is_some());
     assert!(Claim::on(shared, id(1)).is_none());
-    assert!(Claim::on(shared, id(1)).is_none(), "the rejected claim has not released the first one");
+    assert!(
+        Claim::on(shared, id(1)).is_none(),
+        "the rejected claim has not released the first one"
+    );
     drop(first);
     assert!(Claim::on(shared, id(1)).is_some());
 }
@@ -90,7 +121,12 @@ async fn the_quota_of_a_peer_rejects_uploads_but_not_fetches() {
     cluster.start_with("b", 0, 1 << 20).await;
     cluster.until_voters(2).await;
     for (name, number) in [("a", 2), ("b", 3)] {
-        assert_eq!(upload(cluster.bodies(name), id(number), &content(2)).await.err(), Some(UploadError::OverQuota));
+        assert_eq!(
+            upload(cluster.bodies(name), id(number), &content(2))
+                .await
+                .err(),
+            Some(UploadError::OverQuota)
+        );
     }
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
     for name in ["a", "b"] {
@@ -102,8 +138,18 @@ async fn the_quota_of_a_peer_rejects_uploads_but_not_fetches() {
 async fn a_part_that_arrives_after_its_release_leaves_no_file() {
     let cluster = BodiesCluster::of(&["a"]).await;
     cluster.bodies("a").0.release(id(1)).await;
-    let late = WriteCall::Part { id: id(1), offset: 0, expected: 1, data: vec![0].into() };
-    let reply = cluster.bodies("a").writes().serve("b".into(), late.encode()).await.unwrap();
+    let late = WriteCall::Part {
+        id: id(1),
+        offset: 0,
+        expected: 1,
+        data: vec![0].into(),
+    };
+    let reply = cluster
+        .bodies("a")
+        .writes()
+        .serve("b".into(), late.encode())
+        .await
+        .unwrap();
     assert_eq!(WriteReply::decode(reply), Ok(WriteReply::Unknown));
     assert_eq!(cluster.files("a"), [""; 0]);
 }

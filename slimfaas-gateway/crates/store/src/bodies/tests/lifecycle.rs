@@ -8,7 +8,9 @@ use slimfaas_runtime::clock;
 
 use crate::bodies::maintenance;
 use crate::state::queue::command::{Command, Reply};
-use crate::test_util::bodies::{BYTES, BodiesCluster, WAIT, budget, content, enqueue, id, until, upload};
+use crate::test_util::bodies::{
+    BYTES, BodiesCluster, WAIT, budget, content, enqueue, id, until, upload,
+};
 
 #[tokio::test]
 async fn a_body_is_on_every_node_until_its_request_is_done() {
@@ -18,21 +20,35 @@ async fn a_body_is_on_every_node_until_its_request_is_done() {
     assert_eq!(file.bytes, BYTES as u64);
     for name in names {
         cluster.until_files(name, &[id(1).to_string()]).await;
-        assert!(std::fs::read(cluster.path(name, id(1))).unwrap() == bytes, "{name}");
+        assert!(
+            std::fs::read(cluster.path(name, id(1))).unwrap() == bytes,
+            "{name}"
+        );
         cluster.nodes[name].store.catch_up(WAIT).await.unwrap();
-        assert_eq!(cluster.nodes[name].store.bodies(id(0), 9).unwrap(), [(id(1), file)]);
+        assert_eq!(
+            cluster.nodes[name].store.bodies(id(0), 9).unwrap(),
+            [(id(1), file)]
+        );
     }
     assert_eq!(cluster.nodes["a"].store.totals().0, 1);
-    assert!(cluster.nodes["a"].store.totals().1 > BYTES as u64, "the file counts");
+    assert!(
+        cluster.nodes["a"].store.totals().1 > BYTES as u64,
+        "the file counts"
+    );
     cluster.nodes["a"].propose(budget(1)).await;
     let (name, delivery) = next_delivery(&mut cluster).await;
     let request = RequestPayload::decode(delivery.request).unwrap();
     assert_eq!(request.body, QueuedBody::File(file));
     assert!(cluster.read(&name, id(1), file).await.unwrap() == bytes);
-    cluster.nodes[&name].complete(id(1), delivery.assignment.attempt).await;
+    cluster.nodes[&name]
+        .complete(id(1), delivery.assignment.attempt)
+        .await;
     for name in names {
         cluster.until_files(name, &[]).await;
-        until("it is no longer counted", || cluster.bodies(name).totals().1 == 0).await;
+        until("it is no longer counted", || {
+            cluster.bodies(name).totals().1 == 0
+        })
+        .await;
     }
 }
 
@@ -57,7 +73,10 @@ async fn a_single_node_stores_and_reads_bodies() {
     assert!(cluster.read("a", id(1), file).await.unwrap() == bytes);
     assert_eq!(cluster.bodies("a").totals(), (1, BYTES as u64));
     // Counted by another task.
-    until("it is counted", || cluster.bodies("a").count(|stats| &stats.stored) == 1).await;
+    until("it is counted", || {
+        cluster.bodies("a").count(|stats| &stats.stored) == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -78,7 +97,10 @@ async fn removes_abandoned_uploads() {
     for piece in content(1).chunks(100_000) {
         begun.write(Bytes::copy_from_slice(piece)).await.unwrap();
     }
-    until("the peers have begun", || cluster.files("b") == [format!("{}.part", id(1))]).await;
+    until("the peers have begun", || {
+        cluster.files("b") == [format!("{}.part", id(1))]
+    })
+    .await;
     drop(begun);
     for name in ["a", "b", "c"] {
         cluster.until_files(name, &[]).await;
@@ -86,7 +108,9 @@ async fn removes_abandoned_uploads() {
     assert_eq!(cluster.bodies("a").failures("abandoned"), 1);
 
     // Complete, but rejected by the log.
-    let stored = upload(cluster.bodies("a"), id(2), &content(2)).await.unwrap();
+    let stored = upload(cluster.bodies("a"), id(2), &content(2))
+        .await
+        .unwrap();
     assert_eq!(cluster.files("a"), [id(2).to_string()]);
     stored.discard();
     for name in ["a", "b", "c"] {
@@ -103,7 +127,10 @@ async fn a_new_node_fetches_existing_bodies() {
     cluster.repair("b");
     cluster.until_files("b", &[id(1).to_string()]).await;
     assert!(cluster.read("b", id(1), file).await.unwrap() == content(1));
-    until("it is counted", || cluster.bodies("b").count(|stats| &stats.repaired) == 1).await;
+    until("it is counted", || {
+        cluster.bodies("b").count(|stats| &stats.repaired) == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -125,12 +152,21 @@ async fn sweeps_bodies_without_a_request() {
     let cluster = BodiesCluster::of(&["a", "b", "c"]).await;
     let named = cluster.enqueue("a", id(1), &content(1)).await;
     // Its outcome is unknown, as after a crash.
-    drop(upload(cluster.bodies("a"), id(2), &content(2)).await.unwrap());
+    drop(
+        upload(cluster.bodies("a"), id(2), &content(2))
+            .await
+            .unwrap(),
+    );
     // The same, but its request is stored later.
-    let stored = upload(cluster.bodies("a"), id(3), &content(3)).await.unwrap();
+    let stored = upload(cluster.bodies("a"), id(3), &content(3))
+        .await
+        .unwrap();
     let late = stored.file;
     drop(stored);
-    assert_eq!(cluster.nodes["b"].propose(enqueue(id(3), late)).await, Reply::Done);
+    assert_eq!(
+        cluster.nodes["b"].propose(enqueue(id(3), late)).await,
+        Reply::Done
+    );
     maintenance::sweep(&cluster.bodies("a").0, vec![id(1), id(2), id(3)]).await;
     assert_eq!(cluster.files("a"), [id(1).to_string(), id(3).to_string()]);
     assert_eq!(cluster.bodies("a").count(|stats| &stats.swept), 1);

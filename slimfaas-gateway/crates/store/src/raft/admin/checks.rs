@@ -23,17 +23,23 @@ impl ClusterStatus {
         self.peers.iter().chain([&self.me])
     }
 
-    /// Returns whether all members answer, vote in the same cluster, have a leader and have no problem.
+    /// Returns whether all members answer, vote in the same cluster, have a leader and have no
+    /// problem.
     pub fn is_healthy(&self) -> bool {
         let is_healthy = |member: &MemberStatus| {
-            member.cluster == self.me.cluster && member.votes && member.leader.is_some() && member.problems.is_empty()
+            member.cluster == self.me.cluster
+                && member.votes
+                && member.leader.is_some()
+                && member.problems.is_empty()
         };
         self.silent.is_empty() && self.members().all(is_healthy)
     }
 
     /// Returns the ids of the members' present and former clusters.
     pub(super) fn clusters(&self) -> impl Iterator<Item = u64> {
-        let clusters = self.members().flat_map(|member| member.replaces.iter().copied().chain([member.cluster]));
+        let clusters = self
+            .members()
+            .flat_map(|member| member.replaces.iter().copied().chain([member.cluster]));
         clusters.filter(|cluster| *cluster != UNSET)
     }
 }
@@ -63,12 +69,18 @@ impl StoreSurvey {
     /// Returns the peers whose log has the same history as this member's.
     fn replicas(&self) -> impl Iterator<Item = &MemberStatus> {
         let ClusterStatus { me, peers, .. } = &self.status;
-        peers.iter().filter(move |peer| peer.cluster == me.cluster && !me.has(ProblemKind::LogConflict))
+        peers
+            .iter()
+            .filter(move |peer| peer.cluster == me.cluster && !me.has(ProblemKind::LogConflict))
     }
 
     /// Returns whether the other voters that meet a condition are a majority.
     pub(super) fn has_other_majority(&self, counts: fn(&MemberStatus) -> bool) -> bool {
-        2 * self.replicas().filter(|peer| counts(peer) && self.voters.contains(&peer.node)).count() > self.voters.len()
+        2 * self
+            .replicas()
+            .filter(|peer| counts(peer) && self.voters.contains(&peer.node))
+            .count()
+            > self.voters.len()
     }
 }
 
@@ -78,23 +90,35 @@ pub(super) type SafetyCheck = fn(&StoreSurvey) -> Result<(), String>;
 pub(super) fn restore(survey: &StoreSurvey) -> Result<(), String> {
     match &survey.content {
         StoreContent::Empty => Ok(()),
-        StoreContent::Work => Err("this gateway's store holds requests or jobs that would be lost. Wait until they \
+        StoreContent::Work => Err(
+            "this gateway's store holds requests or jobs that would be lost. Wait until they \
                                    are done, or take a backup and add --force"
-            .to_owned()),
-        StoreContent::Unreadable(reason) => {
-            Err(format!("this gateway's store may hold requests, but cannot be read ({reason}). --force discards it"))
-        }
+                .to_owned(),
+        ),
+        StoreContent::Unreadable(reason) => Err(format!(
+            "this gateway's store may hold requests, but cannot be read ({reason}). --force discards it"
+        )),
     }
 }
 
 pub(super) fn recover(survey: &StoreSurvey) -> Result<(), String> {
     let me = &survey.status.me;
     let position = |member: &MemberStatus| (member.last_term, member.last_log);
-    let longest = survey.replicas().max_by_key(|peer| position(peer)).filter(|peer| position(peer) > position(me));
-    // Voters that have restarted without a leader are all catching up, and none is better than another.
+    let longest = survey
+        .replicas()
+        .max_by_key(|peer| position(peer))
+        .filter(|peer| position(peer) > position(me));
+    // Voters that have restarted without a leader are all catching up, and none is better than
+    // another.
     let completeness = |member: &MemberStatus| (member.votes, member.is_full_copy());
-    let fuller = survey.replicas().find(|peer| completeness(peer) > completeness(me));
-    let successor = survey.status.peers.iter().find(|peer| peer.replaces.contains(&me.cluster));
+    let fuller = survey
+        .replicas()
+        .find(|peer| completeness(peer) > completeness(me));
+    let successor = survey
+        .status
+        .peers
+        .iter()
+        .find(|peer| peer.replaces.contains(&me.cluster));
     let reason: &str = if let StoreContent::Unreadable(reason) = &survey.content {
         return Err(format!("this gateway's store cannot be read: {reason}"));
     } else if !me.has_log {
@@ -106,11 +130,15 @@ pub(super) fn recover(survey: &StoreSurvey) -> Result<(), String> {
     } else if let Some(MemberStatus { name, .. }) = longest {
         &format!("{name} has a longer log: recover on that gateway")
     } else if let Some(MemberStatus { name, .. }) = fuller {
-        &format!("this gateway has not caught up, and may lack bodies: recover on {name}, unless its log is shorter")
+        &format!(
+            "this gateway has not caught up, and may lack bodies: recover on {name}, unless its log is shorter"
+        )
     } else {
         return Ok(());
     };
-    Err(format!("{reason}. See `slimfaas store status`; --force recovers here anyway"))
+    Err(format!(
+        "{reason}. See `slimfaas store status`; --force recovers here anyway"
+    ))
 }
 
 pub(super) fn reset(survey: &StoreSurvey) -> Result<(), String> {
@@ -119,7 +147,12 @@ pub(super) fn reset(survey: &StoreSurvey) -> Result<(), String> {
     }
     let me = &survey.status.me;
     // With these problems, the member is meant to leave its cluster, or takes no part in it.
-    let is_leaving = [ProblemKind::SplitBrain, ProblemKind::Replaced, ProblemKind::LogConflict].map(|is| me.has(is));
+    let is_leaving = [
+        ProblemKind::SplitBrain,
+        ProblemKind::Replaced,
+        ProblemKind::LogConflict,
+    ]
+    .map(|is| me.has(is));
     if me.votes && survey.voters.len() > 1 && !is_leaving.contains(&true) {
         return Err("the other voters are not a working majority that has caught up, so the store would lose its \
                     quorum or requests. Wait until `slimfaas store status` shows them healthy, or add --force"
@@ -144,13 +177,29 @@ mod tests {
             votes: true,
             ..MemberStatus::default()
         });
-        let status = ClusterStatus { me, peers: vec![b, c], silent: BTreeSet::new() };
-        StoreSurvey { status, voters: [1, 2, 3].into(), has_leader: true, content: StoreContent::Work }
+        let status = ClusterStatus {
+            me,
+            peers: vec![b, c],
+            silent: BTreeSet::new(),
+        };
+        StoreSurvey {
+            status,
+            voters: [1, 2, 3].into(),
+            has_leader: true,
+            content: StoreContent::Work,
+        }
     }
 
     fn without_quorum() -> StoreSurvey {
-        let mut survey = StoreSurvey { has_leader: false, ..healthy() };
-        survey.status.peers.iter_mut().for_each(|peer| peer.leader = None);
+        let mut survey = StoreSurvey {
+            has_leader: false,
+            ..healthy()
+        };
+        survey
+            .status
+            .peers
+            .iter_mut()
+            .for_each(|peer| peer.leader = None);
         survey
     }
 
@@ -161,17 +210,26 @@ mod tests {
 
     #[track_caller]
     fn check(operation: SafetyCheck, survey: &StoreSurvey, expected: &str) {
-        let outcome = operation(survey).err().unwrap_or_else(|| "allowed".to_owned());
+        let outcome = operation(survey)
+            .err()
+            .unwrap_or_else(|| "allowed".to_owned());
         assert!(outcome.contains(expected), "{outcome}");
     }
 
     #[test]
     fn recovers_only_the_best_survivor_of_a_cluster_without_a_leader() {
         check(recover, &healthy(), "working leader");
-        let mut cut_off = StoreSurvey { has_leader: false, ..healthy() };
+        let mut cut_off = StoreSurvey {
+            has_leader: false,
+            ..healthy()
+        };
         check(recover, &cut_off, "working leader");
         cut_off.status.peers[0].last_term = 9;
-        check(recover, &with_problem(ProblemKind::LogConflict, cut_off), "allowed");
+        check(
+            recover,
+            &with_problem(ProblemKind::LogConflict, cut_off),
+            "allowed",
+        );
         let mut survey = without_quorum();
         check(recover, &survey, "allowed");
         (survey.status.me.last_log, survey.status.peers[1].last_term) = (99, 1);
@@ -187,7 +245,8 @@ mod tests {
     fn a_member_that_has_not_caught_up_is_no_copy() {
         let peers_behind = |mut survey: StoreSurvey| {
             for peer in &mut survey.status.peers {
-                peer.problems.push(StoreProblem::new(ProblemKind::CatchingUp, ""));
+                peer.problems
+                    .push(StoreProblem::new(ProblemKind::CatchingUp, ""));
             }
             survey
         };
@@ -203,21 +262,53 @@ mod tests {
     #[test]
     fn a_reset_loses_neither_work_nor_the_quorum() {
         check(reset, &healthy(), "allowed");
-        check(reset, &with_problem(ProblemKind::LogConflict, healthy()), "would be lost");
-        let mut degraded = StoreSurvey { content: StoreContent::Empty, ..healthy() };
+        check(
+            reset,
+            &with_problem(ProblemKind::LogConflict, healthy()),
+            "would be lost",
+        );
+        let mut degraded = StoreSurvey {
+            content: StoreContent::Empty,
+            ..healthy()
+        };
         degraded.status.peers[1].node = 9;
         check(reset, &degraded, "lose its quorum");
-        check(reset, &with_problem(ProblemKind::SplitBrain, degraded), "allowed");
-        check(reset, &with_problem(ProblemKind::Replaced, without_quorum()), "would be lost");
+        check(
+            reset,
+            &with_problem(ProblemKind::SplitBrain, degraded),
+            "allowed",
+        );
+        check(
+            reset,
+            &with_problem(ProblemKind::Replaced, without_quorum()),
+            "would be lost",
+        );
         let content = StoreContent::Unreadable("corrupt".to_owned());
-        check(reset, &StoreSurvey { content, ..StoreSurvey::default() }, "cannot be read");
+        check(
+            reset,
+            &StoreSurvey {
+                content,
+                ..StoreSurvey::default()
+            },
+            "cannot be read",
+        );
     }
 
     #[test]
     fn a_cluster_is_healthy_only_if_every_member_is() {
         assert!(healthy().status.is_healthy());
         assert!(!without_quorum().status.is_healthy());
-        assert!(!with_problem(ProblemKind::Diverged, healthy()).status.is_healthy());
-        assert!(!ClusterStatus { silent: ["d".to_owned()].into(), ..healthy().status }.is_healthy());
+        assert!(
+            !with_problem(ProblemKind::Diverged, healthy())
+                .status
+                .is_healthy()
+        );
+        assert!(
+            !ClusterStatus {
+                silent: ["d".to_owned()].into(),
+                ..healthy().status
+            }
+            .is_healthy()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Takes a backup. The state is copied at the speed of the disk; only that copy and the bodies wait for the client.
+//! Takes a backup. The state is copied at the speed of the disk; only that copy and the bodies wait
+//! for the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -42,24 +43,31 @@ struct StoreCopy {
 }
 
 impl StoreAdmin {
-    /// Begins a backup of all acknowledged requests or, without a leader, of this member's state and whole log.
+    /// Begins a backup of all acknowledged requests or, without a leader, of this member's state
+    /// and whole log.
     ///
     /// # Errors
     ///
-    /// Fails if another operation is in progress, the member has no readable log, or the volume has no room for a copy
-    /// of the state.
+    /// Fails if another operation is in progress, the member has no readable log, or the volume has
+    /// no room for a copy of the state.
     pub fn backup(&self) -> Result<Backup, AdminError> {
         let _permit = self.begin()?;
         // Before the state is read, so that none of its bodies is removed.
         let hold = BodyHold::all(&self.bodies);
         let is_linearizable = self.catch_up();
-        let copy = self.read_files(move |admin, source| Ok(admin.copy(source, is_linearizable)?))?;
+        let copy =
+            self.read_files(move |admin, source| Ok(admin.copy(source, is_linearizable)?))?;
         if copy.header.index == 0 && copy.entries == 0 {
             let reason = "this gateway has no log: take the backup on one that has; see `slimfaas store status`";
             return Err(AdminError::Refused(reason.to_owned()));
         }
         hold.narrow(copy.bodies.keys().copied().collect());
-        Ok(Backup { admin: self.clone(), copy, _hold: hold, _permit })
+        Ok(Backup {
+            admin: self.clone(),
+            copy,
+            _hold: hold,
+            _permit,
+        })
     }
 
     fn copy(&self, source: &SnapshotSource, is_linearizable: bool) -> tables::Result<StoreCopy> {
@@ -79,37 +87,66 @@ impl StoreAdmin {
         };
         let (mut bodies, mut ended, mut entries) = (plan::bodies(&image)?, BTreeSet::new(), 0);
         // Without a leader's word, any entry may have been acknowledged.
-        let tail = if is_linearizable { None } else { Some(log.contents_after(applied)?) };
-        let tail = tail.into_iter().flatten().map(|entry| -> tables::Result<_> {
-            let (index, content) = entry?;
-            let (_, batches) = decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
-            for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
-                bodies.extend(command.enqueued().and_then(|enqueue| Some((enqueue.id, enqueue.body_file?))));
-                match command {
-                    Command::Finish { id, response, .. } => {
-                        bodies.extend(response.body.files());
-                        ended.extend(matches!(response.status, 200 | 201 | 203..300).then_some(id));
+        let tail = if is_linearizable {
+            None
+        } else {
+            Some(log.contents_after(applied)?)
+        };
+        let tail = tail
+            .into_iter()
+            .flatten()
+            .map(|entry| -> tables::Result<_> {
+                let (index, content) = entry?;
+                let (_, batches) =
+                    decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
+                for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
+                    bodies.extend(
+                        command
+                            .enqueued()
+                            .and_then(|enqueue| Some((enqueue.id, enqueue.body_file?))),
+                    );
+                    match command {
+                        Command::Finish { id, response, .. } => {
+                            bodies.extend(response.body.files());
+                            ended.extend(
+                                matches!(response.status, 200 | 201 | 203..300).then_some(id),
+                            );
+                        }
+                        Command::Delete(id)
+                        | Command::Complete {
+                            id,
+                            end: AttemptEnd::Status(200 | 201 | 203..300),
+                            ..
+                        } => {
+                            ended.insert(id);
+                        }
+                        _ => {}
                     }
-                    Command::Delete(id)
-                    | Command::Complete { id, end: AttemptEnd::Status(200 | 201 | 203..300), .. } => {
-                        ended.insert(id);
-                    }
-                    _ => {}
                 }
-            }
-            entries += 1;
-            Ok(content)
-        });
+                entries += 1;
+                Ok(content)
+            });
         let spooled = source.spool_with(&image, tail)?;
-        Ok(StoreCopy { header, spooled, entries, bodies, ended })
+        Ok(StoreCopy {
+            header,
+            spooled,
+            entries,
+            bodies,
+            ended,
+        })
     }
 }
 
 impl Backup {
-    /// Writes the backup. Blocks for as long as `output` does, which must therefore have a timeout. A failure is logged
-    /// and ends the stream early, with its reason if possible, so that the reader's verification fails.
+    /// Writes the backup. Blocks for as long as `output` does, which must therefore have a timeout.
+    /// A failure is logged and ends the stream early, with its reason if possible, so that the
+    /// reader's verification fails.
     pub fn write_to(mut self, output: impl Write) {
-        let BackupHeader { requests, is_linearizable, .. } = self.copy.header;
+        let BackupHeader {
+            requests,
+            is_linearizable,
+            ..
+        } = self.copy.header;
         match self.write(output) {
             Ok(()) => tracing::info!(requests, is_linearizable, "sent a backup of the store"),
             Err(error) => tracing::warn!(%error, "aborted a backup of the store"),
@@ -117,7 +154,8 @@ impl Backup {
     }
 
     fn write(&mut self, output: impl Write) -> Result<(), AdminError> {
-        let mut writer = BackupWriter::new(output, &self.copy.header).map_err(BackupError::Transfer)?;
+        let mut writer =
+            BackupWriter::new(output, &self.copy.header).map_err(BackupError::Transfer)?;
         let mut send = |record: BackupRecord| writer.frame(&record).map_err(BackupError::Transfer);
         match self.send_records(&mut send) {
             Ok(()) => Ok(writer.finish().map_err(BackupError::Transfer)?),
@@ -132,7 +170,11 @@ impl Backup {
     fn send_records(&mut self, send: SendRecord<'_>) -> Result<(), AdminError> {
         let Self { admin, copy, .. } = self;
         while !copy.spooled.is_done() {
-            let kind = if copy.spooled.remaining() > copy.entries { BackupRecord::Rows } else { BackupRecord::Entry };
+            let kind = if copy.spooled.remaining() > copy.entries {
+                BackupRecord::Rows
+            } else {
+                BackupRecord::Entry
+            };
             send(kind(copy.spooled.next_chunk()?))?;
         }
         let has_leader = copy.header.is_linearizable;
@@ -141,11 +183,17 @@ impl Backup {
                 Ok(body) => send_body(id, &body, send)?,
                 Err(Missing::Nowhere | Missing::Unreachable) if copy.ended.contains(&id) => {}
                 // Only peers had the body, and removed it when its request was done.
-                Err(_) if has_leader && admin.catch_up() && admin.store.body(id) == Ok(None) => send(deletion(id))?,
+                Err(_) if has_leader && admin.catch_up() && admin.store.body(id) == Ok(None) => {
+                    send(deletion(id))?
+                }
                 Err(Missing::Nowhere) => send(BackupRecord::MissingBody(id))?,
-                Err(Missing::Unreachable | Missing::Full) if !has_leader => send(BackupRecord::MissingBody(id))?,
+                Err(Missing::Unreachable | Missing::Full) if !has_leader => {
+                    send(BackupRecord::MissingBody(id))?
+                }
                 Err(missing) => {
-                    return Err(AdminError::Refused(format!("request {id}: {missing}. Try another gateway")));
+                    return Err(AdminError::Refused(format!(
+                        "request {id}: {missing}. Try another gateway"
+                    )));
                 }
             }
         }
@@ -159,7 +207,11 @@ fn send_body(id: RequestId, body: &File, send: SendRecord<'_>) -> Result<(), Adm
     loop {
         let mut part = Vec::with_capacity(BODY_PART_BYTES);
         let is_last = body.take(BODY_PART_BYTES as u64).read_to_end(&mut part)? < BODY_PART_BYTES;
-        send(BackupRecord::Body { id, part: part.into(), is_last })?;
+        send(BackupRecord::Body {
+            id,
+            part: part.into(),
+            is_last,
+        })?;
         if is_last {
             return Ok(());
         }
@@ -168,7 +220,15 @@ fn send_body(id: RequestId, body: &File, send: SendRecord<'_>) -> Result<(), Adm
 
 /// Returns a log entry that deletes a request.
 fn deletion(id: RequestId) -> BackupRecord {
-    let from = PeerRun { node: UNSET, incarnation: 0 };
-    let batch = Batch { from, number: 0, settled: 0, commands: vec![Command::Delete(id)] };
+    let from = PeerRun {
+        node: UNSET,
+        incarnation: 0,
+    };
+    let batch = Batch {
+        from,
+        number: 0,
+        settled: 0,
+        commands: vec![Command::Delete(id)],
+    };
     BackupRecord::Entry(encode_entry(0, &[batch.encode()]))
 }

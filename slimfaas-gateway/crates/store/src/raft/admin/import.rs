@@ -1,7 +1,8 @@
-//! Builds a store from a backup, in a staging directory beside the present store. All functions block.
+//! Builds a store from a backup, in a staging directory beside the present store. All functions
+//! block.
 //!
-//! The result is a state without log entries. Peers receive it as a snapshot, so it may be changed here by other rules
-//! than those of the log.
+//! The result is a state without log entries. Peers receive it as a snapshot, so it may be changed
+//! here by other rules than those of the log.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -41,7 +42,13 @@ pub(super) fn stage(
     volume: &Volume,
     options: &StoreOptions,
 ) -> Result<StagedStore, AdminError> {
-    let BackupHeader { version, term, index, request_bytes, .. } = reader.summary.header;
+    let BackupHeader {
+        version,
+        term,
+        index,
+        request_bytes,
+        ..
+    } = reader.summary.header;
     if version > VERSION_MAX {
         return Err(AdminError::Refused(format!(
             "the backup has cluster version {version}, and this release supports {VERSION_MAX}: upgrade it first"
@@ -57,18 +64,31 @@ pub(super) fn stage(
         )))
     };
     check_room(request_bytes)?;
-    let dir = tempfile::Builder::new().prefix(STAGING_DIR).rand_bytes(0).tempdir_in(&volume.dir)?;
+    let dir = tempfile::Builder::new()
+        .prefix(STAGING_DIR)
+        .rand_bytes(0)
+        .tempdir_in(&volume.dir)?;
     private::restrict(dir.path())?;
     let files = StoreFiles::open(dir.path(), &options.name, &options.budget)?;
     let generation = files.image()?.generation()?;
     // A term of its own, since no leader of the former cluster had this state.
     let last = LogId::new(CommittedLeaderId::new(term + 1, UNSET), index);
-    let (mut builder, mut synced) = (StateBuilder { files, generation, last }, 0);
+    let (mut builder, mut synced) = (
+        StateBuilder {
+            files,
+            generation,
+            last,
+        },
+        0,
+    );
     while let Some(record) = reader.next_record()? {
         match record {
             BackupRecord::Rows(chunk) => {
                 let rows = rows_of(chunk).map_err(|_malformed| reader.corrupt())?;
-                builder.change(|tables| rows.iter().try_for_each(|(of, (key, value))| tables.put(*of, key, value)))?;
+                builder.change(|tables| {
+                    rows.iter()
+                        .try_for_each(|(of, (key, value))| tables.put(*of, key, value))
+                })?;
             }
             BackupRecord::Entry(content) => builder.apply(&content)?,
             BackupRecord::Body { id, part, is_last } => {
@@ -88,11 +108,17 @@ pub(super) fn stage(
             check_room(0)?;
         }
     }
-    builder.change(|tables| ReplicatedState::load(&*tables, VERSION_MAX)?.resume(clock::unix_millis(), tables))?;
+    builder.change(|tables| {
+        ReplicatedState::load(&*tables, VERSION_MAX)?.resume(clock::unix_millis(), tables)
+    })?;
     builder.sync()?;
     check_room(0)?;
     let bodies = plan::bodies(&builder.files.image()?)?.into_keys().collect();
-    Ok(StagedStore { files: builder.files, bodies, dir })
+    Ok(StagedStore {
+        files: builder.files,
+        bodies,
+        dir,
+    })
 }
 
 struct StateBuilder {
@@ -114,7 +140,10 @@ impl StateBuilder {
         })
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut StateTables<'_>) -> tables::Result<()>) -> tables::Result<()> {
+    fn change(
+        &mut self,
+        change: impl FnOnce(&mut StateTables<'_>) -> tables::Result<()>,
+    ) -> tables::Result<()> {
         let progress = &mut self.generation.progress;
         (progress.applied, progress.purged) = (Some(self.last), Some(self.last));
         let mut transaction = self.files.state.write()?;

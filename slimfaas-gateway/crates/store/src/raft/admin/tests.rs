@@ -13,7 +13,11 @@ use crate::test_util::bodies::{BYTES, BodiesCluster, WAIT, content, id, until};
 use crate::test_util::cluster as small;
 
 fn admin(cluster: &BodiesCluster, name: &str) -> StoreAdmin {
-    StoreAdmin::new(cluster.nodes[name].store.clone(), cluster.bodies(name).clone()).unwrap()
+    StoreAdmin::new(
+        cluster.nodes[name].store.clone(),
+        cluster.bodies(name).clone(),
+    )
+    .unwrap()
 }
 
 async fn begin_backup(admin: &StoreAdmin) -> Result<Backup, AdminError> {
@@ -30,7 +34,10 @@ async fn written(backup: Backup) -> Vec<u8> {
 }
 
 async fn restore(admin: &StoreAdmin, backup: Vec<u8>, force: bool) -> Result<(), AdminError> {
-    admin.spawn(move |admin| admin.restore(&backup[..], force)).await.unwrap()?;
+    admin
+        .spawn(move |admin| admin.restore(&backup[..], force))
+        .await
+        .unwrap()?;
     admin.store.catch_up(WAIT).await.unwrap();
     Ok(())
 }
@@ -49,13 +56,18 @@ async fn restores_the_body_of_a_request_that_ended_during_the_backup() {
     let backup = written(backup).await;
     cluster.until_files("a", &[]).await;
 
-    cluster.enqueue("a", id(3), b"replaced by the restore").await;
+    cluster
+        .enqueue("a", id(3), b"replaced by the restore")
+        .await;
     let before = node.store.status();
     restore(&admin, backup, true).await.unwrap();
     let (after, counted) = (node.store.status(), node.bodies.totals());
     assert!(after.node != before.node && after.cluster != before.cluster);
     assert_eq!((after.replaces, after.requests), (vec![before.cluster], 1));
-    assert_eq!((cluster.files("a"), counted.0, counted.1), (vec![id(1).to_string()], 1, BYTES as u64));
+    assert_eq!(
+        (cluster.files("a"), counted.0, counted.1),
+        (vec![id(1).to_string()], 1, BYTES as u64)
+    );
     assert!(cluster.read("a", id(1), file).await.unwrap() == content(1));
 }
 
@@ -65,10 +77,15 @@ async fn a_restored_store_accepts_requests_once_the_running_peers_have_joined() 
     cluster.enqueue("a", id(1), &content(1)).await;
     let (a, b) = (admin(&cluster, "a"), admin(&cluster, "b"));
     b.store.catch_up(WAIT).await.unwrap();
-    restore(&a, written(begin_backup(&a).await.unwrap()).await, true).await.unwrap();
+    restore(&a, written(begin_backup(&a).await.unwrap()).await, true)
+        .await
+        .unwrap();
     small::until_problem(&a.store, ProblemKind::AwaitingPeers).await;
     let rejected = a.store.propose(small::enqueue(2, "f"), WAIT).await;
-    assert_eq!(rejected, Err(crate::StoreError::Unavailable(ProblemKind::AwaitingPeers)));
+    assert_eq!(
+        rejected,
+        Err(crate::StoreError::Unavailable(ProblemKind::AwaitingPeers))
+    );
 
     cluster.kill("c").await;
     b.spawn(|admin| admin.reset(true)).await.unwrap().unwrap();
@@ -83,12 +100,25 @@ async fn a_refused_restore_changes_nothing() {
     let cluster = BodiesCluster::of(&["a"]).await;
     let admin = admin(&cluster, "a");
     cluster.enqueue("a", id(1), &content(1)).await;
-    let (whole, before) = (written(begin_backup(&admin).await.unwrap()).await, admin.store.me());
+    let (whole, before) = (
+        written(begin_backup(&admin).await.unwrap()).await,
+        admin.store.me(),
+    );
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
     let with_header = |version, request_bytes| {
-        let (mut bytes, header) = (Vec::new(), BackupHeader { version, request_bytes, ..BackupHeader::default() });
-        BackupWriter::new(&mut bytes, &header).unwrap().finish().unwrap();
+        let (mut bytes, header) = (
+            Vec::new(),
+            BackupHeader {
+                version,
+                request_bytes,
+                ..BackupHeader::default()
+            },
+        );
+        BackupWriter::new(&mut bytes, &header)
+            .unwrap()
+            .finish()
+            .unwrap();
         bytes
     };
     for (backup, force, expected) in [
@@ -98,10 +128,23 @@ async fn a_refused_restore_changes_nothing() {
         (with_header(VERSION_MAX, u64::MAX), true, "no room"),
         (whole, false, "--force"),
     ] {
-        let message = restore(&admin, backup, force).await.unwrap_err().to_string();
+        let message = restore(&admin, backup, force)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(message.contains(expected), "{message}");
-        assert_eq!((admin.store.me(), cluster.files("a")), (before, vec![id(1).to_string()]));
-        assert!(!admin.volume.dir.join(files::STAGING_DIR).try_exists().unwrap());
+        assert_eq!(
+            (admin.store.me(), cluster.files("a")),
+            (before, vec![id(1).to_string()])
+        );
+        assert!(
+            !admin
+                .volume
+                .dir
+                .join(files::STAGING_DIR)
+                .try_exists()
+                .unwrap()
+        );
     }
 }
 
@@ -111,18 +154,35 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
     for (number, node) in (1..).zip(cluster.nodes.values()) {
         node.propose(small::enqueue(number, "f")).await;
     }
-    let (leader, follower) = if cluster.nodes["a"].store.role().borrow().leads { ("a", "b") } else { ("b", "a") };
+    let (leader, follower) = if cluster.nodes["a"].store.role().borrow().leads {
+        ("a", "b")
+    } else {
+        ("b", "a")
+    };
     cluster.kill(follower).await;
     let survivor = admin(&cluster, leader);
-    assert!(survivor.store.propose(small::enqueue(3, "f"), Duration::from_secs(2)).await.is_err());
-    until("the quorum is lost", || survivor.store.status().has(ProblemKind::NoLeader)).await;
+    assert!(
+        survivor
+            .store
+            .propose(small::enqueue(3, "f"), Duration::from_secs(2))
+            .await
+            .is_err()
+    );
+    until("the quorum is lost", || {
+        survivor.store.status().has(ProblemKind::NoLeader)
+    })
+    .await;
     let backup = written(begin_backup(&survivor).await.unwrap()).await;
     let header = verify(&backup[..], |_| {}).unwrap().header;
     assert_eq!((header.is_linearizable, header.requests), (false, 2));
 
     let other = BodiesCluster::of(&["c"]).await;
     restore(&admin(&other, "c"), backup, false).await.unwrap();
-    survivor.spawn(|admin| admin.recover(false)).await.unwrap().unwrap();
+    survivor
+        .spawn(|admin| admin.recover(false))
+        .await
+        .unwrap()
+        .unwrap();
     survivor.store.catch_up(WAIT).await.unwrap();
     for store in [&other.nodes["c"].store, &survivor.store] {
         assert!((1..=3).all(|number| store.request(small::id(number)).unwrap().is_some()));
@@ -132,25 +192,59 @@ async fn backup_and_recovery_include_entries_that_are_not_known_to_be_committed(
 #[test]
 fn an_old_backup_repeats_unfinished_attempts_and_expires_nothing() {
     const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
-    let (mut tables, from) = (MemoryTables::default(), PeerRun { node: 1, incarnation: 1 });
+    let (mut tables, from) = (
+        MemoryTables::default(),
+        PeerRun {
+            node: 1,
+            incarnation: 1,
+        },
+    );
     let apply = |tables: &mut MemoryTables, now_ms, commands| {
         let mut state = ReplicatedState::load(&*tables, VERSION_MAX).unwrap();
-        let entry = encode_entry(now_ms, &[Batch { from, number: 0, settled: 0, commands }.encode()]);
+        let entry = encode_entry(
+            now_ms,
+            &[Batch {
+                from,
+                number: 0,
+                settled: 0,
+                commands,
+            }
+            .encode()],
+        );
         state.apply(1, entry, tables, &mut Vec::new()).unwrap();
         state.save(tables).unwrap();
         state
     };
-    let answer =
-        |number, status| Command::Complete { id: small::id(number), attempt: 1, end: AttemptEnd::Status(status) };
-    let limits = Command::Limits(QueueQuota { dead_age_ms: 1000, ..QueueQuota::default() });
+    let answer = |number, status| Command::Complete {
+        id: small::id(number),
+        attempt: 1,
+        end: AttemptEnd::Status(status),
+    };
+    let limits = Command::Limits(QueueQuota {
+        dead_age_ms: 1000,
+        ..QueueQuota::default()
+    });
     let mut commands = vec![limits, Command::PeerUp(from), small::budget("f", 3)];
-    commands.extend((1..=3).map(|number| small::enqueue(number, "f")).chain([answer(2, 202), answer(3, 400)]));
-    apply(&mut tables, 1, commands).resume(YEAR_MS, &mut tables).unwrap();
+    commands.extend(
+        (1..=3)
+            .map(|number| small::enqueue(number, "f"))
+            .chain([answer(2, 202), answer(3, 400)]),
+    );
+    apply(&mut tables, 1, commands)
+        .resume(YEAR_MS, &mut tables)
+        .unwrap();
 
-    assert!(!apply(&mut tables, YEAR_MS, vec![Command::Due]).queue.is_up(from));
+    assert!(
+        !apply(&mut tables, YEAR_MS, vec![Command::Due])
+            .queue
+            .is_up(from)
+    );
     let [running, accepted, dead] =
         [1, 2, 3].map(|number| queued_request(&tables, small::id(number)).unwrap().unwrap());
-    assert_eq!([running, accepted].map(|queued| (queued.phase, queued.tries)), [(RequestPhase::Ready, 0); 2]);
+    assert_eq!(
+        [running, accepted].map(|queued| (queued.phase, queued.tries)),
+        [(RequestPhase::Ready, 0); 2]
+    );
     assert_eq!(dead.timer_ms, Some(YEAR_MS + 1000));
 }
 
@@ -160,13 +254,26 @@ fn completes_a_restore_that_was_interrupted_at_any_step() {
         let scratch = tempfile::tempdir().unwrap();
         let (dir, ready) = (scratch.path(), scratch.path().join("restore.ready"));
         std::fs::create_dir(&ready).unwrap();
-        let identity = |dir| StoreFiles::open(dir, "a", &StoreBudget::largest()).unwrap().log.identity().unwrap();
+        let identity = |dir| {
+            StoreFiles::open(dir, "a", &StoreBudget::largest())
+                .unwrap()
+                .log
+                .identity()
+                .unwrap()
+        };
         let (_former, restored) = (identity(dir), identity(ready.as_path()));
         files::mark(dir, &StoreProblem::new(ProblemKind::LogConflict, "")).unwrap();
         for file in [files::LOG_FILE, files::STATE_FILE].into_iter().take(moved) {
             std::fs::rename(ready.join(file), dir.join(file)).unwrap();
         }
         files::finish_restore(dir).unwrap();
-        assert_eq!((identity(dir), files::marked(dir).unwrap(), ready.try_exists().unwrap()), (restored, None, false));
+        assert_eq!(
+            (
+                identity(dir),
+                files::marked(dir).unwrap(),
+                ready.try_exists().unwrap()
+            ),
+            (restored, None, false)
+        );
     }
 }

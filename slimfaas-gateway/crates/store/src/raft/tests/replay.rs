@@ -1,5 +1,5 @@
-//! Replays the recorded log of each cluster version. Replicas of different releases stay equal only if every release
-//! derives the same rows and replies from it.
+//! Replays the recorded log of each cluster version. Replicas of different releases stay equal only
+//! if every release derives the same rows and replies from it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,7 +27,14 @@ async fn recorded_logs_cover_all_commands_and_replay_to_their_digests() {
     for version in VERSION_FIRST..=VERSION_MAX {
         let (entries, digests) = recorded(version).await;
         // Unlike the recording, this replica purges its log, which must make no difference.
-        let replayed = replay(&entries, StoreBudget { log: 4 << 10, ..StoreBudget::largest() }).await;
+        let replayed = replay(
+            &entries,
+            StoreBudget {
+                log: 4 << 10,
+                ..StoreBudget::largest()
+            },
+        )
+        .await;
         for ((entry, expected), found) in entries.iter().zip(digests).zip(replayed) {
             let (index, of_entry) = (entry.log_id.index, commands_of(entry));
             assert!(
@@ -52,13 +59,18 @@ async fn recorded_logs_cover_all_commands_and_replay_to_their_digests() {
     check_covered(&documents);
 }
 
-/// Reads the entries of a version and their digests. `RECORD_LOG=1` records those of the latest one if they are absent.
+/// Reads the entries of a version and their digests. `RECORD_LOG=1` records those of the latest one
+/// if they are absent.
 async fn recorded(version: u32) -> (Vec<LogEntry>, Vec<u64>) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     let file = dir.join(format!("log-version-{version}.bin"));
     if !file.try_exists().unwrap() {
         let may_record = version == VERSION_MAX && std::env::var_os("RECORD_LOG").is_some();
-        assert!(may_record, "{} is missing: for a new version, run this test once with RECORD_LOG=1", file.display());
+        assert!(
+            may_record,
+            "{} is missing: for a new version, run this test once with RECORD_LOG=1",
+            file.display()
+        );
         let entries = scenario::entries();
         let digests = replay(&entries, StoreBudget::largest()).await;
         let bytes = wire::encoded(0, |writer| {
@@ -69,10 +81,14 @@ async fn recorded(version: u32) -> (Vec<LogEntry>, Vec<u64>) {
         std::fs::write(&file, bytes).unwrap();
     }
     let mut reader = Reader::new(std::fs::read(file).unwrap().into());
-    (reader.list(wire::read_entry).expect(ADVICE), reader.list(Reader::fixed).expect(ADVICE))
+    (
+        reader.list(wire::read_entry).expect(ADVICE),
+        reader.list(Reader::fixed).expect(ADVICE),
+    )
 }
 
-/// Applies the entries with the real writer. Returns for each a digest of all states and replies up to it.
+/// Applies the entries with the real writer. Returns for each a digest of all states and replies up
+/// to it.
 async fn replay(entries: &[LogEntry], budget: StoreBudget) -> Vec<u64> {
     let files = TestFiles::new(DiskWriter::Inline, budget);
     files.append(entries.to_vec());
@@ -80,22 +96,42 @@ async fn replay(entries: &[LogEntry], budget: StoreBudget) -> Vec<u64> {
     for entry in entries {
         let replies = files.apply(entry.clone()).await;
         chain.update(&replies.0.to_row());
-        chain.update(&files.shared.applied.lock().digest_at(entry.log_id.index).unwrap().to_be_bytes());
+        chain.update(
+            &files
+                .shared
+                .applied
+                .lock()
+                .digest_at(entry.log_id.index)
+                .unwrap()
+                .to_be_bytes(),
+        );
         digests.push(Reader::of(chain.clone().finish().as_ref()).fixed().unwrap());
     }
     digests
 }
 
 fn commands_of(entry: &LogEntry) -> Vec<Command> {
-    let EntryPayload::Normal(content) = &entry.payload else { return Vec::new() };
+    let EntryPayload::Normal(content) = &entry.payload else {
+        return Vec::new();
+    };
     let (_, batches) = decode_entry(content.0.clone()).expect(ADVICE);
-    batches.into_iter().flat_map(|batch| batch.commands).collect()
+    batches
+        .into_iter()
+        .flat_map(|batch| batch.commands)
+        .collect()
 }
 
 /// Checks that the values of an enum have every tag that its decoder knows.
 fn check_covered<T: Codec>(values: &[T]) {
     let error = |tag: u8| T::from_row(Bytes::from(vec![tag])).err();
-    let known: BTreeSet<u8> = (0..u8::MAX).filter(|tag| error(*tag) != error(u8::MAX)).collect();
+    let known: BTreeSet<u8> = (0..u8::MAX)
+        .filter(|tag| error(*tag) != error(u8::MAX))
+        .collect();
     let recorded: BTreeSet<u8> = values.iter().map(|value| value.to_row()[0]).collect();
-    assert_eq!(recorded, known, "a kind of {} is in no recorded log. {ADVICE}", std::any::type_name::<T>());
+    assert_eq!(
+        recorded,
+        known,
+        "a kind of {} is in no recorded log. {ADVICE}",
+        std::any::type_name::<T>()
+    );
 }

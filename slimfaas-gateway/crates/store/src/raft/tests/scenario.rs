@@ -1,5 +1,6 @@
-//! The log that `replay` records for a new cluster version. It takes every branch of the apply rules, on both sides of
-//! each limit. Changing it does not affect the logs that are already recorded.
+//! The log that `replay` records for a new cluster version. It takes every branch of the apply
+//! rules, on both sides of each limit. Changing it does not affect the logs that are already
+//! recorded.
 
 use bytes::Bytes;
 use openraft::{CommittedLeaderId, EntryPayload};
@@ -15,7 +16,8 @@ use crate::state::entry::{Batch, encode_entry};
 use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use crate::state::jobs::plan::AHEAD_MAX_MS;
 use crate::state::queue::call::{
-    CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent, ResultRetention, Start,
+    CallOptions, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
+    ResultRetention, Start,
 };
 use crate::state::queue::command::{Command, Enqueue, QueueQuota, ScheduledWork};
 use crate::state::queue::plan::{DUE_MAX, REQUEST_OVERHEAD_BYTES};
@@ -24,21 +26,53 @@ use crate::state::queue::retry::LOSSES_FREE;
 use crate::state::version::VERSION_MAX;
 use crate::test_util::cluster::{budget, function, id};
 
-const A: PeerRun = PeerRun { node: 1, incarnation: 1 };
-const B: PeerRun = PeerRun { node: 2, incarnation: 1 };
-const C: PeerRun = PeerRun { node: 3, incarnation: 1 };
+const A: PeerRun = PeerRun {
+    node: 1,
+    incarnation: 1,
+};
+const B: PeerRun = PeerRun {
+    node: 2,
+    incarnation: 1,
+};
+const C: PeerRun = PeerRun {
+    node: 3,
+    incarnation: 1,
+};
 
 const TIMEOUT_MS: u64 = 1000;
 const DELAY_MS: u64 = 50;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn entries() -> Vec<LogEntry> {
-    let mut log = ScenarioLog { entries: Vec::new(), term: 1, now_ms: 10 * DAY_MS, last_id: 0 };
-    log.push(EntryPayload::Membership(Membership::new(vec![[A.node].into()], ())));
-    log.each([Command::Version(VERSION_MAX), Command::Version(VERSION_MAX), Command::Due]);
-    for part in
-        [limits, dead_letters, peers, attempts, phases, timers, sessions, runs, schedules, documents, durable, ticks]
-    {
+    let mut log = ScenarioLog {
+        entries: Vec::new(),
+        term: 1,
+        now_ms: 10 * DAY_MS,
+        last_id: 0,
+    };
+    log.push(EntryPayload::Membership(Membership::new(
+        vec![[A.node].into()],
+        (),
+    )));
+    log.each([
+        Command::Version(VERSION_MAX),
+        Command::Version(VERSION_MAX),
+        Command::Due,
+    ]);
+    for part in [
+        limits,
+        dead_letters,
+        peers,
+        attempts,
+        phases,
+        timers,
+        sessions,
+        runs,
+        schedules,
+        documents,
+        durable,
+        ticks,
+    ] {
         part(&mut log);
     }
     for _ in 0..EPOCHS_KEPT {
@@ -57,22 +91,35 @@ struct ScenarioLog {
 
 impl ScenarioLog {
     fn push(&mut self, payload: EntryPayload<Types>) {
-        let log_id = LogId::new(CommittedLeaderId::new(self.term, A.node), self.entries.len() as u64);
+        let log_id = LogId::new(
+            CommittedLeaderId::new(self.term, A.node),
+            self.entries.len() as u64,
+        );
         self.entries.push(LogEntry { log_id, payload });
     }
 
     fn batches(&mut self, batches: &[Batch]) {
         let batches: Vec<Bytes> = batches.iter().map(Batch::encode).collect();
-        self.push(EntryPayload::Normal(EntryContent(encode_entry(self.now_ms, &batches))));
+        self.push(EntryPayload::Normal(EntryContent(encode_entry(
+            self.now_ms,
+            &batches,
+        ))));
     }
 
     fn entry(&mut self, commands: impl IntoIterator<Item = Command>) {
-        self.batches(&[Batch { from: A, number: 0, settled: 0, commands: Vec::from_iter(commands) }]);
+        self.batches(&[Batch {
+            from: A,
+            number: 0,
+            settled: 0,
+            commands: Vec::from_iter(commands),
+        }]);
     }
 
     /// Appends an entry per command, so that the state after each is compared.
     fn each(&mut self, commands: impl IntoIterator<Item = Command>) {
-        commands.into_iter().for_each(|command| self.entry([command]));
+        commands
+            .into_iter()
+            .for_each(|command| self.entry([command]));
     }
 
     fn id(&mut self) -> RequestId {
@@ -90,37 +137,85 @@ impl ScenarioLog {
 
 fn request(id: RequestId, name: &str, delays_ms: &[u64]) -> Enqueue {
     let retry_statuses = vec![201, 202, 308, 500];
-    let policy = Policy { timeout_ms: TIMEOUT_MS, retry_delays_ms: delays_ms.to_vec(), retry_statuses };
+    let policy = Policy {
+        timeout_ms: TIMEOUT_MS,
+        retry_delays_ms: delays_ms.to_vec(),
+        retry_statuses,
+    };
     let (request, position) = (Bytes::from_static(b"r"), LogPosition::default());
-    Enqueue { id, function: function(name), policy, request, position, body_file: None }
+    Enqueue {
+        id,
+        function: function(name),
+        policy,
+        request,
+        position,
+        body_file: None,
+    }
 }
 
 fn complete(id: RequestId, attempt: u32, status: u16) -> Command {
-    Command::Complete { id, attempt, end: AttemptEnd::Status(status) }
+    Command::Complete {
+        id,
+        attempt,
+        end: AttemptEnd::Status(status),
+    }
 }
 
 fn limits(log: &mut ScenarioLog) {
     let (large, two) = (QueueQuota::default(), 2 * (1 + REQUEST_OVERHEAD_BYTES));
     // Each admits two requests. Where several limits are reached, the reply shows their order.
-    let total_bytes = QueueQuota { total_bytes: two, ..large };
-    let total_requests = QueueQuota { total_requests: 2, ..total_bytes };
-    let function_bytes = QueueQuota { function_bytes: two, ..total_requests };
-    for quota in [total_bytes, total_requests, function_bytes, QueueQuota { function_requests: 2, ..function_bytes }] {
+    let total_bytes = QueueQuota {
+        total_bytes: two,
+        ..large
+    };
+    let total_requests = QueueQuota {
+        total_requests: 2,
+        ..total_bytes
+    };
+    let function_bytes = QueueQuota {
+        function_bytes: two,
+        ..total_requests
+    };
+    for quota in [
+        total_bytes,
+        total_requests,
+        function_bytes,
+        QueueQuota {
+            function_requests: 2,
+            ..function_bytes
+        },
+    ] {
         log.entry([Command::Limits(quota)]);
         for name in ["full", "full", "full", "unknown"] {
             log.enqueue(name, &[]);
         }
-        log.each([1, 5, 1].map(|max| Command::Purge { function: function("full"), max }));
+        log.each([1, 5, 1].map(|max| Command::Purge {
+            function: function("full"),
+            max,
+        }));
     }
 }
 
 fn dead_letters(log: &mut ScenarioLog) {
     let large = QueueQuota::default();
     for quota in [
-        QueueQuota { dead_letters: 2, dead_age_ms: 0, ..large },
-        QueueQuota { dead_bytes: 2 * (1 + REQUEST_OVERHEAD_BYTES), ..large },
-        QueueQuota { dead_bytes: 1, ..large },
-        QueueQuota { dead_letters: 0, ..large },
+        QueueQuota {
+            dead_letters: 2,
+            dead_age_ms: 0,
+            ..large
+        },
+        QueueQuota {
+            dead_bytes: 2 * (1 + REQUEST_OVERHEAD_BYTES),
+            ..large
+        },
+        QueueQuota {
+            dead_bytes: 1,
+            ..large
+        },
+        QueueQuota {
+            dead_letters: 0,
+            ..large
+        },
         large,
     ] {
         log.entry([Command::Limits(quota)]);
@@ -128,9 +223,18 @@ fn dead_letters(log: &mut ScenarioLog) {
             log.enqueue("dead", &[]);
         }
         log.each([
-            Command::Expire { function: function("dead"), max: 3 },
-            Command::ReplayAll { function: function("dead"), max: 1 },
-            Command::DeleteDead { function: function("dead"), max: 1 },
+            Command::Expire {
+                function: function("dead"),
+                max: 3,
+            },
+            Command::ReplayAll {
+                function: function("dead"),
+                max: 1,
+            },
+            Command::DeleteDead {
+                function: function("dead"),
+                max: 1,
+            },
         ]);
     }
 }
@@ -140,56 +244,143 @@ fn peers(log: &mut ScenarioLog) {
     let lost = log.enqueue("lost", &[0]);
     let restarts = 2..u64::from(LOSSES_FREE) + 5;
     log.each(restarts.map(|incarnation| Command::PeerUp(PeerRun { incarnation, ..A })));
-    log.each([Command::PeerDraining(A), Command::PeerDown(A), Command::Replay(lost)]);
+    log.each([
+        Command::PeerDraining(A),
+        Command::PeerDown(A),
+        Command::Replay(lost),
+    ]);
     log.each([A, B, C, C].map(Command::PeerUp));
 
-    let pause = |name, paused| Command::Pause { function: function(name), paused };
-    log.each([pause("unknown", false), pause("spread", true), budget("spread", 4)]);
+    let pause = |name, paused| Command::Pause {
+        function: function(name),
+        paused,
+    };
+    log.each([
+        pause("unknown", false),
+        pause("spread", true),
+        budget("spread", 4),
+    ]);
     let ids = [(); 8].map(|()| log.enqueue("spread", &[]));
-    log.each([pause("spread", false), complete(ids[1], 1, 200), Command::PeerDraining(B), budget("spread", 6)]);
-    log.each([Command::PeerDown(C), budget("spread", 1), Command::PeerDown(B), Command::PeerUp(B)]);
+    log.each([
+        pause("spread", false),
+        complete(ids[1], 1, 200),
+        Command::PeerDraining(B),
+        budget("spread", 6),
+    ]);
+    log.each([
+        Command::PeerDown(C),
+        budget("spread", 1),
+        Command::PeerDown(B),
+        Command::PeerUp(B),
+    ]);
 }
 
 /// Ends an attempt in every way, with a retry left and without.
 fn attempts(log: &mut ScenarioLog) {
-    let statuses = (199..=206).chain(299..=308).chain([399, 400, 404, 408, 429]).chain(499..=504);
+    let statuses = (199..=206)
+        .chain(299..=308)
+        .chain([399, 400, 404, 408, 429])
+        .chain(499..=504);
     let mut ends: Vec<AttemptEnd> = statuses.map(AttemptEnd::Status).collect();
-    let delayed = [(500, 1), (500, DELAY_MS + 1), (500, u64::MAX), (200, 70), (202, 70), (429, 70)];
+    let delayed = [
+        (500, 1),
+        (500, DELAY_MS + 1),
+        (500, u64::MAX),
+        (200, 70),
+        (202, 70),
+        (429, 70),
+    ];
     ends.extend(delayed.map(|(status, delay_ms)| AttemptEnd::RetryAfter { status, delay_ms }));
-    ends.extend([303, 307, 308].map(|status| AttemptEnd::Redirected { status, error: "loop".to_owned() }));
-    ends.extend([AttemptEnd::TimedOut, AttemptEnd::Failed("e".repeat(300)), AttemptEnd::Returned]);
-    ends.extend([AttemptEnd::PeerLost, AttemptEnd::NoCallback, AttemptEnd::CallbackFailed, AttemptEnd::CalledBack]);
+    ends.extend([303, 307, 308].map(|status| AttemptEnd::Redirected {
+        status,
+        error: "loop".to_owned(),
+    }));
+    ends.extend([
+        AttemptEnd::TimedOut,
+        AttemptEnd::Failed("e".repeat(300)),
+        AttemptEnd::Returned,
+    ]);
+    ends.extend([
+        AttemptEnd::PeerLost,
+        AttemptEnd::NoCallback,
+        AttemptEnd::CallbackFailed,
+        AttemptEnd::CalledBack,
+    ]);
     log.entry([budget("ends", u32::MAX)]);
     for end in ends {
-        let cases = [request(log.id(), "ends", &[DELAY_MS]), request(log.id(), "ends", &[])];
-        let completions = cases.each_ref().map(|case| Command::Complete { id: case.id, attempt: 1, end: end.clone() });
+        let cases = [
+            request(log.id(), "ends", &[DELAY_MS]),
+            request(log.id(), "ends", &[]),
+        ];
+        let completions = cases.each_ref().map(|case| Command::Complete {
+            id: case.id,
+            attempt: 1,
+            end: end.clone(),
+        });
         log.entry(cases.map(Command::Enqueue).into_iter().chain(completions));
     }
     let delays_ms = [vec![0; ATTEMPTS_KEPT], vec![DELAY_MS]].concat();
     let id = log.enqueue("ends", &delays_ms);
-    log.entry((1..).take(delays_ms.len()).map(|attempt| complete(id, attempt, 500)));
+    log.entry(
+        (1..)
+            .take(delays_ms.len())
+            .map(|attempt| complete(id, attempt, 500)),
+    );
 }
 
-/// Applies each command about one request in each of its phases, while another request waits for its slot.
+/// Applies each command about one request in each of its phases, while another request waits for
+/// its slot.
 fn phases(log: &mut ScenarioLog) {
     let commands: [fn(RequestId) -> Command; 7] = [
         |id| Command::Enqueue(request(id, "duplicate", &[])),
         |id| complete(id, 1, 200),
         |id| complete(id, 2, 200),
-        |id| Command::Callback { id, succeeded: true },
-        |id| Command::Callback { id, succeeded: false },
+        |id| Command::Callback {
+            id,
+            succeeded: true,
+        },
+        |id| Command::Callback {
+            id,
+            succeeded: false,
+        },
         Command::Replay,
         Command::Delete,
     ];
     // Ready, running, accepted, waiting, dead, and done.
-    for (slots, status) in [(0, None), (1, None), (1, Some(202)), (1, Some(500)), (1, Some(400)), (1, Some(200))] {
+    for (slots, status) in [
+        (0, None),
+        (1, None),
+        (1, Some(202)),
+        (1, Some(500)),
+        (1, Some(400)),
+        (1, Some(200)),
+    ] {
         for command in commands {
             let (id, next, name) = (log.id(), log.id(), log.last_id.to_string());
-            let body_file = Some(BodyFile { digest: [7; 32], bytes: 1 << 20 });
-            let requests = [Enqueue { body_file, ..request(id, &name, &[DELAY_MS]) }, request(next, &name, &[])];
-            log.entry(requests.map(Command::Enqueue).into_iter().chain([budget(&name, slots)]));
+            let body_file = Some(BodyFile {
+                digest: [7; 32],
+                bytes: 1 << 20,
+            });
+            let requests = [
+                Enqueue {
+                    body_file,
+                    ..request(id, &name, &[DELAY_MS])
+                },
+                request(next, &name, &[]),
+            ];
+            log.entry(
+                requests
+                    .map(Command::Enqueue)
+                    .into_iter()
+                    .chain([budget(&name, slots)]),
+            );
             log.now_ms += 1;
-            log.each(status.map(|status| complete(id, 1, status)).into_iter().chain([command(id)]));
+            log.each(
+                status
+                    .map(|status| complete(id, 1, status))
+                    .into_iter()
+                    .chain([command(id)]),
+            );
         }
     }
 }
@@ -204,28 +395,67 @@ fn timers(log: &mut ScenarioLog) {
     }
     log.enqueue("ends", &[]);
     let now_ms = log.now_ms;
-    log.each([now_ms, now_ms + 5000, now_ms].map(|now_ms| Command::Clock { now_ms, since_ms: 0 }));
+    log.each(
+        [now_ms, now_ms + 5000, now_ms].map(|now_ms| Command::Clock {
+            now_ms,
+            since_ms: 0,
+        }),
+    );
 
     let (function, policy) = (FunctionId::new("", ""), Policy::default());
-    let smallest = Enqueue { function: function.clone(), policy, ..request(id, "", &[]) };
-    let many: Vec<_> = (0..DUE_MAX).map(|_| Command::Enqueue(Enqueue { id: log.id(), ..smallest.clone() })).collect();
+    let smallest = Enqueue {
+        function: function.clone(),
+        policy,
+        ..request(id, "", &[])
+    };
+    let many: Vec<_> = (0..DUE_MAX)
+        .map(|_| {
+            Command::Enqueue(Enqueue {
+                id: log.id(),
+                ..smallest.clone()
+            })
+        })
+        .collect();
     log.entry(many);
-    log.entry([Command::Expire { function, max: DUE_MAX }]);
+    log.entry([Command::Expire {
+        function,
+        max: DUE_MAX,
+    }]);
     log.now_ms += 8 * DAY_MS;
     log.each([Command::Due, Command::Due]);
 }
 
 fn sessions(log: &mut ScenarioLog) {
-    let restarted = PeerRun { incarnation: 2, ..B };
+    let restarted = PeerRun {
+        incarnation: 2,
+        ..B
+    };
     let send = |log: &mut ScenarioLog, from, number, settled| {
         let commands = vec![Command::Enqueue(request(log.id(), "sessions", &[]))];
-        let batch = Batch { from, number, settled, commands };
+        let batch = Batch {
+            from,
+            number,
+            settled,
+            commands,
+        };
         log.batches(&[batch.clone(), batch]);
     };
-    for (from, number, settled) in [(B, 2, 1), (B, 1, 1), (B, 1, 1), (A, 1, 0), (A, 2, 2), (B, 3, 2), (B, 1, 1)] {
+    for (from, number, settled) in [
+        (B, 2, 1),
+        (B, 1, 1),
+        (B, 1, 1),
+        (A, 1, 0),
+        (A, 2, 2),
+        (B, 3, 2),
+        (B, 1, 1),
+    ] {
         send(log, from, number, settled);
     }
-    for command in [Command::Due, Command::PeerUp(restarted), Command::PeerDown(restarted)] {
+    for command in [
+        Command::Due,
+        Command::PeerUp(restarted),
+        Command::PeerDown(restarted),
+    ] {
         log.entry([command]);
         send(log, restarted, 1, 1);
         send(log, B, 2, 2);
@@ -233,7 +463,14 @@ fn sessions(log: &mut ScenarioLog) {
 }
 
 fn new_run(id: RunId, name: &str, job_max: u32, total_max: u32) -> NewRun {
-    NewRun { id, job: function(name), spec: "{}".into(), ttl_ms: 60_000, job_max, total_max }
+    NewRun {
+        id,
+        job: function(name),
+        spec: "{}".into(),
+        ttl_ms: 60_000,
+        job_max,
+        total_max,
+    }
 }
 
 /// Reaches the limits of runs, and applies each command in each phase of a run.
@@ -241,19 +478,47 @@ fn runs(log: &mut ScenarioLog) {
     let limited = ["a", "a", "a", "b", "b"].map(|name| new_run(RunId(log.id().0), name, 2, 3));
     let (first, second) = (limited[0].id, limited[1].id);
     let start = |id| JobCommand::Start { id, concurrency: 1 };
-    let (delete, forget) = (JobCommand::Delete { id: first }, JobCommand::Forget { id: first });
+    let (delete, forget) = (
+        JobCommand::Delete { id: first },
+        JobCommand::Forget { id: first },
+    );
     log.each(limited.map(JobCommand::Run).map(Command::Job));
-    log.each([start(first), start(second), delete, start(second), forget, start(second)].map(Command::Job));
+    log.each(
+        [
+            start(first),
+            start(second),
+            delete,
+            start(second),
+            forget,
+            start(second),
+        ]
+        .map(Command::Job),
+    );
 
     let commands: [fn(RunId) -> JobCommand; 8] = [
         |id| JobCommand::Run(new_run(id, "c", 99, 99)),
-        |id| JobCommand::Start { id, concurrency: 99 },
+        |id| JobCommand::Start {
+            id,
+            concurrency: 99,
+        },
         |id| JobCommand::Created { id },
-        |id| JobCommand::Finish { id, end: RunEnd::Succeeded },
+        |id| JobCommand::Finish {
+            id,
+            end: RunEnd::Succeeded,
+        },
         |id| JobCommand::Delete { id },
         |id| JobCommand::Forget { id },
-        |id| JobCommand::Finish { id, end: RunEnd::failed("exit code 3") },
-        |id| JobCommand::Adopt { id, job: function("c"), queued_ms: 1, started_ms: 2, ttl_ms: 3 },
+        |id| JobCommand::Finish {
+            id,
+            end: RunEnd::failed("exit code 3"),
+        },
+        |id| JobCommand::Adopt {
+            id,
+            job: function("c"),
+            queued_ms: 1,
+            started_ms: 2,
+            ttl_ms: 3,
+        },
     ];
     // The first five commands lead from one phase to the next.
     for phase in 0..=5 {
@@ -262,74 +527,189 @@ fn runs(log: &mut ScenarioLog) {
             log.entry(ids.map(step).map(Command::Job));
             log.now_ms += 1;
         }
-        log.each(commands.into_iter().zip(ids).map(|(command, id)| Command::Job(command(id))));
+        log.each(
+            commands
+                .into_iter()
+                .zip(ids)
+                .map(|(command, id)| Command::Job(command(id))),
+        );
     }
 }
 
 fn schedules(log: &mut ScenarioLog) {
     let (id, created_ms) = (|number: u8| ScheduleId([number; 16]), log.now_ms);
-    log.each([9, 9].map(|number| Command::Job(JobCommand::See { id: id(number), job: function("a") })));
+    log.each([9, 9].map(|number| {
+        Command::Job(JobCommand::See {
+            id: id(number),
+            job: function("a"),
+        })
+    }));
     for (number, name) in [(1, "a"), (1, "a"), (2, "a"), (3, "b"), (4, "c")] {
         let (id, job, spec) = (id(number), function(name), "{}".into());
-        log.entry([Command::Job(JobCommand::Schedule { id, job, spec, job_max: 1, total_max: 2 })]);
+        log.entry([Command::Job(JobCommand::Schedule {
+            id,
+            job,
+            spec,
+            job_max: 1,
+            total_max: 2,
+        })]);
     }
     log.now_ms += 10;
-    let firings = [(2, 5, None), (1, 0, None), (1, 11, None), (1, 5, Some(0)), (1, 5, Some(9)), (9, 10, None)];
+    let firings = [
+        (2, 5, None),
+        (1, 0, None),
+        (1, 11, None),
+        (1, 5, Some(0)),
+        (1, 5, Some(9)),
+        (9, 10, None),
+    ];
     for (number, after_ms, job_max) in firings {
         let run = job_max.map(|job_max| new_run(RunId(log.id().0), "a", job_max, 99));
-        log.entry([Command::Job(JobCommand::Fire { schedule: id(number), planned_ms: created_ms + after_ms, run })]);
+        log.entry([Command::Job(JobCommand::Fire {
+            schedule: id(number),
+            planned_ms: created_ms + after_ms,
+            run,
+        })]);
     }
-    let clocks = [created_ms + 8, created_ms + 9 - AHEAD_MAX_MS, created_ms - AHEAD_MAX_MS];
-    log.each(clocks.map(|now_ms| Command::Clock { now_ms, since_ms: created_ms }));
+    let clocks = [
+        created_ms + 8,
+        created_ms + 9 - AHEAD_MAX_MS,
+        created_ms - AHEAD_MAX_MS,
+    ];
+    log.each(clocks.map(|now_ms| Command::Clock {
+        now_ms,
+        since_ms: created_ms,
+    }));
     log.each([1, 1].map(|number| Command::Job(JobCommand::Unschedule { id: id(number) })));
 }
 
 fn documents(log: &mut ScenarioLog) {
     for (version, number) in [(1, 1), (1, 0), (1, 1), (1, 1), (2, 1), (2, 0), (2, 2)] {
-        let part = DocumentPart { function: function("a"), version, number, count: 3, content: "{}".into() };
+        let part = DocumentPart {
+            function: function("a"),
+            version,
+            number,
+            count: 3,
+            content: "{}".into(),
+        };
         log.entry([Command::Document(DocumentCommand::Put(part))]);
     }
-    log.each(["a", "a"].map(|name| Command::Document(DocumentCommand::Remove { function: function(name) })));
+    log.each(["a", "a"].map(|name| {
+        Command::Document(DocumentCommand::Remove {
+            function: function(name),
+        })
+    }));
 }
 
 fn key(digest: [u8; 16], fingerprint: u8) -> IdempotencyKey {
-    IdempotencyKey { digest, fingerprint: [fingerprint; 16], retention_ms: 2 * TIMEOUT_MS }
+    IdempotencyKey {
+        digest,
+        fingerprint: [fingerprint; 16],
+        retention_ms: 2 * TIMEOUT_MS,
+    }
 }
 
 /// Stores a call with all options, and returns its id.
 fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
     let id = log.id();
-    let (queue, target) = (function("durable").part(StoredPart::Callbacks), "http://a/".to_owned());
+    let (queue, target) = (
+        function("durable").part(StoredPart::Callbacks),
+        "http://a/".to_owned(),
+    );
     let (policy, traceparent) = (request(id, "", &[]).policy, Some("t".into()));
     let options = |fingerprint, callback| CallOptions {
         key: Some(key(id.0, fingerprint)),
         start,
         ordering: Some([1; 16]),
-        result: Some(ResultRetention { secret: CallSecret { bytes: id.0 }, ttl_ms: TIMEOUT_MS }),
+        result: Some(ResultRetention {
+            secret: CallSecret { bytes: id.0 },
+            ttl_ms: TIMEOUT_MS,
+        }),
         callback,
     };
-    let callback = CallbackTarget { id: log.id(), queue, target, policy, is_internal: false, traceparent };
-    let all = [options(1, Some(callback)), options(1, None), options(2, None)];
-    log.entry(all.map(|options| Command::Submit { enqueue: request(id, "durable", &[0]), options: Box::new(options) }));
+    let callback = CallbackTarget {
+        id: log.id(),
+        queue,
+        target,
+        policy,
+        is_internal: false,
+        traceparent,
+    };
+    let all = [
+        options(1, Some(callback)),
+        options(1, None),
+        options(2, None),
+    ];
+    log.entry(all.map(|options| Command::Submit {
+        enqueue: request(id, "durable", &[0]),
+        options: Box::new(options),
+    }));
     id
 }
 
 fn durable(log: &mut ScenarioLog) {
-    let file = BodyFile { digest: [1; 32], bytes: 1000 };
+    let file = BodyFile {
+        digest: [1; 32],
+        bytes: 1000,
+    };
     log.entry([Command::PeerUp(A), budget("durable", 2)]);
     // The smaller quotas drop bodies, and then reject calls.
-    for (function_requests, function_bytes) in [(99, 1 << 20), (99, 9000), (99, 3000), (2, 1 << 20)] {
-        log.entry([Command::Limits(QueueQuota { function_requests, function_bytes, ..QueueQuota::default() })]);
-        let files = ResponseContent::Files { ids: vec![log.id(), log.id()], file };
+    for (function_requests, function_bytes) in [(99, 1 << 20), (99, 9000), (99, 3000), (2, 1 << 20)]
+    {
+        log.entry([Command::Limits(QueueQuota {
+            function_requests,
+            function_bytes,
+            ..QueueQuota::default()
+        })]);
+        let files = ResponseContent::Files {
+            ids: vec![log.id(), log.id()],
+            file,
+        };
         let dropped = ResponseContent::Dropped(DropReason::TooLarge);
-        for (status, body) in [(200, files), (404, ResponseContent::Inline("body".into())), (500, dropped)] {
-            let ids = [Start::Now, Start::After(DELAY_MS), Start::At(log.now_ms + DAY_MS)].map(|at| submit(log, at));
-            let response = CallResponse { status, headers: vec![("content-type".to_owned(), "a/b".into())], body };
-            let finish = Command::Finish { id: ids[0], attempt: 1, end: AttemptEnd::Status(status), response };
-            log.each([finish.clone(), finish, Command::Cancel(ids[0]), complete(ids[0], 2, 500)]);
+        for (status, body) in [
+            (200, files),
+            (404, ResponseContent::Inline("body".into())),
+            (500, dropped),
+        ] {
+            let ids = [
+                Start::Now,
+                Start::After(DELAY_MS),
+                Start::At(log.now_ms + DAY_MS),
+            ]
+            .map(|at| submit(log, at));
+            let response = CallResponse {
+                status,
+                headers: vec![("content-type".to_owned(), "a/b".into())],
+                body,
+            };
+            let finish = Command::Finish {
+                id: ids[0],
+                attempt: 1,
+                end: AttemptEnd::Status(status),
+                response,
+            };
+            log.each([
+                finish.clone(),
+                finish,
+                Command::Cancel(ids[0]),
+                complete(ids[0], 2, 500),
+            ]);
             log.now_ms += DELAY_MS;
-            log.each([Command::Due, Command::Replay(ids[0]), Command::Callback { id: ids[1], succeeded: true }]);
-            log.each([complete(ids[1], 1, 202), Command::Purge { function: function("durable"), max: 9 }]);
+            log.each([
+                Command::Due,
+                Command::Replay(ids[0]),
+                Command::Callback {
+                    id: ids[1],
+                    succeeded: true,
+                },
+            ]);
+            log.each([
+                complete(ids[1], 1, 202),
+                Command::Purge {
+                    function: function("durable"),
+                    max: 9,
+                },
+            ]);
         }
         for _ in 0..3 {
             log.now_ms += DAY_MS;
@@ -340,10 +720,23 @@ fn durable(log: &mut ScenarioLog) {
 
 fn ticks(log: &mut ScenarioLog) {
     log.entry([Command::Limits(QueueQuota::default())]);
-    let (run, schedule) = (new_run(RunId(log.id().0), "keyed", 99, 99), ScheduleId([7; 16]));
-    let keyed =
-        |fingerprint| Command::KeyedJob { key: key([9; 16], fingerprint), command: JobCommand::Run(run.clone()) };
-    log.each([keyed(1), keyed(1), keyed(2), Command::Job(JobCommand::See { id: schedule, job: function("keyed") })]);
+    let (run, schedule) = (
+        new_run(RunId(log.id().0), "keyed", 99, 99),
+        ScheduleId([7; 16]),
+    );
+    let keyed = |fingerprint| Command::KeyedJob {
+        key: key([9; 16], fingerprint),
+        command: JobCommand::Run(run.clone()),
+    };
+    log.each([
+        keyed(1),
+        keyed(1),
+        keyed(2),
+        Command::Job(JobCommand::See {
+            id: schedule,
+            job: function("keyed"),
+        }),
+    ]);
     for is_call in [false, true] {
         for is_exclusive in [true, true, false] {
             log.now_ms += 2 * TIMEOUT_MS;
@@ -351,7 +744,12 @@ fn ticks(log: &mut ScenarioLog) {
                 true => ScheduledWork::Call(request(log.id(), "ticks", &[])),
                 false => ScheduledWork::Run(new_run(RunId(log.id().0), "keyed", 99, 99)),
             };
-            let tick = Command::Tick { schedule, planned_ms: log.now_ms, is_exclusive, work };
+            let tick = Command::Tick {
+                schedule,
+                planned_ms: log.now_ms,
+                is_exclusive,
+                work,
+            };
             log.each([tick.clone(), tick, Command::Due]);
         }
         log.entry([Command::Job(JobCommand::Delete { id: run.id })]);

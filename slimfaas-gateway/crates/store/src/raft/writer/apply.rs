@@ -1,5 +1,6 @@
-//! Applies log entries to the state, and replaces the state by a peer's snapshot. A snapshot is received into a table
-//! of its own; installing it is one transaction, so that a crash leaves either state whole.
+//! Applies log entries to the state, and replaces the state by a peer's snapshot. A snapshot is
+//! received into a table of its own; installing it is one transaction, so that a crash leaves
+//! either state whole.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +27,31 @@ impl StoreWriter {
         transaction: &WriteTransaction,
         entries: Vec<LogEntry>,
     ) -> Result<Vec<EntryReplies>> {
-        entries.into_iter().map(|entry| self.apply_entry(transaction, entry)).collect()
+        entries
+            .into_iter()
+            .map(|entry| self.apply_entry(transaction, entry))
+            .collect()
     }
 
-    fn apply_entry(&mut self, transaction: &WriteTransaction, entry: LogEntry) -> Result<EntryReplies> {
-        let Self { state, shared, current, .. } = self;
+    fn apply_entry(
+        &mut self,
+        transaction: &WriteTransaction,
+        entry: LogEntry,
+    ) -> Result<EntryReplies> {
+        let Self {
+            state,
+            shared,
+            current,
+            ..
+        } = self;
         self.unsynced += wire::entry_size(&entry) as u64;
         let LogEntry { log_id, payload } = entry;
-        if current.progress.applied.replace(log_id).is_none_or(|before| before.leader_id != log_id.leader_id) {
+        if current
+            .progress
+            .applied
+            .replace(log_id)
+            .is_none_or(|before| before.leader_id != log_id.leader_id)
+        {
             conflict::record_epoch(&mut current.tables(transaction)?, log_id)?;
         }
         let mut replies = Vec::new();
@@ -48,7 +66,9 @@ impl StoreWriter {
                 replies = state.apply(log_id.index, content.0, &mut tables, &mut effects)?;
                 shared.publish_changes(&state.queue);
                 state.save(&mut tables)?;
-                effects.into_iter().try_for_each(|effect| emit(shared, effect, &tables))?;
+                effects
+                    .into_iter()
+                    .try_for_each(|effect| emit(shared, effect, &tables))?;
                 shared.publish_due(next_due_ms(&tables)?);
             }
         }
@@ -72,7 +92,10 @@ impl StoreWriter {
         if fresh && self.incoming.take().is_some() {
             self.current.make_current(transaction)?;
         }
-        let mut tables = self.incoming.get_or_insert_with(|| self.current.next()).tables(transaction)?;
+        let mut tables = self
+            .incoming
+            .get_or_insert_with(|| self.current.next())
+            .tables(transaction)?;
         rows.into_iter().try_for_each(|(table, (key, value))| {
             self.unsynced += (key.len() + value.len()) as u64;
             tables.put(table, &key, &value)
@@ -87,7 +110,8 @@ impl StoreWriter {
         self.current = self.incoming.take().unwrap_or_else(|| self.current.next());
         let progress = &mut self.current.progress;
         // A snapshot includes all requests.
-        (progress.applied, progress.purged, progress.membership) = (last, last, meta.last_membership);
+        (progress.applied, progress.purged, progress.membership) =
+            (last, last, meta.last_membership);
         self.change(|writer, transaction| {
             let supported = writer.shared.version_supported;
             writer.state = ReplicatedState::load(&writer.current.tables(transaction)?, supported)?;
@@ -95,12 +119,20 @@ impl StoreWriter {
         })?;
         let bodies = self.bodies()?;
         self.checkpoint()?;
-        for (id, file) in former_bodies.into_iter().filter(|(id, _)| !bodies.contains_key(id)) {
+        for (id, file) in former_bodies
+            .into_iter()
+            .filter(|(id, _)| !bodies.contains_key(id))
+        {
             self.shared.emit(Effect::ReleaseBody { id, file });
         }
         (self.queued_peak, self.has_purged) = (u64::MAX, true);
-        self.shared.retention.lock().purged(last.map_or(0, |last| last.index));
-        self.shared.durable.send_modify(|durable| *durable = last.max(*durable));
+        self.shared
+            .retention
+            .lock()
+            .purged(last.map_or(0, |last| last.index));
+        self.shared
+            .durable
+            .send_modify(|durable| *durable = last.max(*durable));
         for done in self.awaiting_install.drain(..) {
             let _gone = done.send(()).is_err();
         }
@@ -115,8 +147,10 @@ impl StoreWriter {
     pub(super) fn adopt_current(&mut self, transaction: &WriteTransaction) -> Result<()> {
         self.current.make_current(transaction)?;
         self.shared.publish_queues(&self.state.queue);
-        self.shared.publish_applied(&self.current.progress, &self.state);
-        self.shared.publish_due(next_due_ms(&self.current.tables(transaction)?)?);
+        self.shared
+            .publish_applied(&self.current.progress, &self.state);
+        self.shared
+            .publish_due(next_due_ms(&self.current.tables(transaction)?)?);
         Ok(())
     }
 }
@@ -127,16 +161,23 @@ fn emit(shared: &StoreShared, effect: StateEffect, tables: &impl TableReader) ->
     match effect {
         StateEffect::Assigned(assignment) if assignment.to == me => {
             // A later command of the same entry may have deleted it.
-            let Some(queued) = plan::queued_request(tables, assignment.id)? else { return Ok(()) };
+            let Some(queued) = plan::queued_request(tables, assignment.id)? else {
+                return Ok(());
+            };
             shared.emit(match DeliveryPermit::acquire(&shared.deliveries, &queued) {
                 Some(permit) => {
                     let request = permit.attach(&plan::request(tables, assignment.id, &queued)?);
-                    Effect::Deliver(AssignedRequest { assignment, request })
+                    Effect::Deliver(AssignedRequest {
+                        assignment,
+                        request,
+                    })
                 }
                 None => Effect::Postpone(assignment),
             });
         }
-        StateEffect::Revoked { id, attempt, from } if from == me => shared.emit(Effect::Revoke { id, attempt }),
+        StateEffect::Revoked { id, attempt, from } if from == me => {
+            shared.emit(Effect::Revoke { id, attempt })
+        }
         StateEffect::BodyReleased { id, file } => shared.emit(Effect::ReleaseBody { id, file }),
         StateEffect::Ended(id) => shared.notify_ended(id),
         StateEffect::PeerGone(run) if run == me => shared.change_incarnation(),

@@ -80,7 +80,8 @@ tagged! {
             /// Id of the schedule.
             id: ScheduleId,
         } = 10,
-        /// Queues the run of a schedule, unless the schedule has fired for this instant or a later one.
+        /// Queues the run of a schedule, unless the schedule has fired for this instant or a later
+        /// one.
         Fire {
             /// Id of the schedule.
             schedule: ScheduleId,

@@ -1,7 +1,9 @@
-//! The state machine of jobs: the phase of each run, and the last instant that each schedule fired for.
+//! The state machine of jobs: the phase of each run, and the last instant that each schedule fired
+//! for.
 //!
-//! A run is queued, started, finished and then removed. A started run holds one of its job's slots until its end is
-//! known. No schedule fires twice for the same instant. The limits of queued runs bound the memory.
+//! A run is queued, started, finished and then removed. A started run holds one of its job's slots
+//! until its end is known. No schedule fires twice for the same instant. The limits of queued runs
+//! bound the memory.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +18,9 @@ use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, 
 
 const META_KEY: &[u8] = b"jobs";
 
-/// A schedule whose last instant is further in the future than this was created or fired by a wrong clock, and is
-/// reset. A smaller difference is left alone: the schedule pauses until then, which is better than firing twice.
+/// A schedule whose last instant is further in the future than this was created or fired by a wrong
+/// clock, and is reset. A smaller difference is left alone: the schedule pauses until then, which
+/// is better than firing twice.
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
 
 record! {
@@ -72,7 +75,14 @@ tagged! {
 impl JobRun {
     /// Returns whether the run counts against its job's concurrency limit.
     pub fn holds_slot(&self) -> bool {
-        matches!(self.phase, RunPhase::Started { .. } | RunPhase::Deleting { holds_slot: true, .. })
+        matches!(
+            self.phase,
+            RunPhase::Started { .. }
+                | RunPhase::Deleting {
+                    holds_slot: true,
+                    ..
+                }
+        )
     }
 
     /// Returns the start time in milliseconds of log time, or `None` while the run is queued.
@@ -80,7 +90,9 @@ impl JobRun {
         match self.phase {
             RunPhase::Queued => None,
             RunPhase::Started { at_ms, .. } => Some(at_ms),
-            RunPhase::Finished { started_ms, .. } | RunPhase::Deleting { started_ms, .. } => Some(started_ms),
+            RunPhase::Finished { started_ms, .. } | RunPhase::Deleting { started_ms, .. } => {
+                Some(started_ms)
+            }
         }
     }
 }
@@ -91,9 +103,11 @@ record! {
     pub struct JobSchedule {
         /// Job whose runs the schedule queues, or the schedules' part of a function.
         pub job: FunctionId,
-        /// Last instant for which the schedule fired, or else its creation time, in Unix milliseconds.
+        /// Last instant for which the schedule fired, or else its creation time, in Unix
+        /// milliseconds.
         pub last_ms: u64,
-        /// A [`slimfaas_model::job::ScheduleRequest`] as JSON; empty if the schedule belongs to a definition.
+        /// A [`slimfaas_model::job::ScheduleRequest`] as JSON; empty if the schedule belongs to a
+        /// definition.
         pub spec: Bytes,
         /// Id of the last run or call that [`crate::state::queue::command::Command::Tick`] queued.
         pub last_work: Option<[u8; 16]> as trailing,
@@ -129,17 +143,26 @@ pub struct JobsView {
 }
 
 impl JobsView {
-    /// Returns whether there is a run that has not ended, or a schedule that a client has requested.
+    /// Returns whether there is a run that has not ended, or a schedule that a client has
+    /// requested.
     pub fn has_work(&self) -> bool {
-        self.runs.values().any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }))
-            || self.schedules.values().any(|schedule| !schedule.spec.is_empty())
+        self.runs
+            .values()
+            .any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }))
+            || self
+                .schedules
+                .values()
+                .any(|schedule| !schedule.spec.is_empty())
     }
 }
 
 impl JobRegistry {
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let JobsView { runs, schedules } = view(tables)?;
-        let mut jobs = Self { schedules, ..Self::default() };
+        let mut jobs = Self {
+            schedules,
+            ..Self::default()
+        };
         (jobs.generation, jobs.next_order) = meta(tables)?;
         for (id, run) in runs {
             jobs.count(&run, true);
@@ -149,7 +172,12 @@ impl JobRegistry {
     }
 
     /// Applies a command. `now_ms` is the time of its log entry.
-    pub(crate) fn apply(&mut self, command: JobCommand, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    pub(crate) fn apply(
+        &mut self,
+        command: JobCommand,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
         let before = self.generation;
         let reply = match command {
             JobCommand::Run(run) => self.run(run, now_ms, tables)?,
@@ -158,28 +186,69 @@ impl JobRegistry {
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
             JobCommand::Delete { id } => self.delete(id, now_ms, tables)?,
             JobCommand::Forget { id } => match self.runs.get(&id).map(|run| &run.phase) {
-                Some(RunPhase::Finished { .. } | RunPhase::Deleting { .. }) => self.forget(id, tables)?,
+                Some(RunPhase::Finished { .. } | RunPhase::Deleting { .. }) => {
+                    self.forget(id, tables)?
+                }
                 _ => Reply::Stale,
             },
-            JobCommand::Adopt { id, job, queued_ms, started_ms, ttl_ms } => {
-                let phase = RunPhase::Started { at_ms: started_ms, is_created: true };
-                let run = JobRun { job, order: self.next_order, queued_ms, ttl_ms, phase };
-                if self.runs.contains_key(&id) { Reply::Stale } else { self.put(id, run, tables)? }
-            }
-            JobCommand::Schedule { id, job, spec, job_max, total_max } => self.schedule(
+            JobCommand::Adopt {
                 id,
-                JobSchedule { job, last_ms: now_ms, spec, last_work: None },
+                job,
+                queued_ms,
+                started_ms,
+                ttl_ms,
+            } => {
+                let phase = RunPhase::Started {
+                    at_ms: started_ms,
+                    is_created: true,
+                };
+                let run = JobRun {
+                    job,
+                    order: self.next_order,
+                    queued_ms,
+                    ttl_ms,
+                    phase,
+                };
+                if self.runs.contains_key(&id) {
+                    Reply::Stale
+                } else {
+                    self.put(id, run, tables)?
+                }
+            }
+            JobCommand::Schedule {
+                id,
+                job,
+                spec,
+                job_max,
+                total_max,
+            } => self.schedule(
+                id,
+                JobSchedule {
+                    job,
+                    last_ms: now_ms,
+                    spec,
+                    last_work: None,
+                },
                 (job_max, total_max),
                 tables,
             )?,
             JobCommand::See { id, job } if !self.schedules.contains_key(&id) => self.put_schedule(
                 id,
-                JobSchedule { job, last_ms: now_ms, spec: Bytes::new(), last_work: None },
+                JobSchedule {
+                    job,
+                    last_ms: now_ms,
+                    spec: Bytes::new(),
+                    last_work: None,
+                },
                 tables,
             )?,
             JobCommand::See { .. } => Reply::Stale,
             JobCommand::Unschedule { id } => self.unschedule(id, tables)?,
-            JobCommand::Fire { schedule, planned_ms, run } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
+            JobCommand::Fire {
+                schedule,
+                planned_ms,
+                run,
+            } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
         };
         if self.generation != before {
             self.save(tables)?;
@@ -188,17 +257,39 @@ impl JobRegistry {
     }
 
     fn save(&self, tables: &mut impl Tables) -> Result<()> {
-        tables.put(StateTable::Meta, META_KEY, &(self.generation, self.next_order).to_row())
+        tables.put(
+            StateTable::Meta,
+            META_KEY,
+            &(self.generation, self.next_order).to_row(),
+        )
     }
 
-    /// Resets schedules that were created or have fired while the log time was wrong, from `since_ms` until now. They
-    /// continue from `now_ms`.
-    pub(crate) fn correct_schedules(&mut self, now_ms: u64, since_ms: u64, tables: &mut impl Tables) -> Result<()> {
-        let is_wrong =
-            |last_ms: u64| last_ms > now_ms.saturating_add(AHEAD_MAX_MS) || last_ms > since_ms && last_ms < now_ms;
-        let wrong = self.schedules.iter().filter(|(_, schedule)| is_wrong(schedule.last_ms));
-        let corrected: Vec<_> =
-            wrong.map(|(id, schedule)| (*id, JobSchedule { last_ms: now_ms, ..schedule.clone() })).collect();
+    /// Resets schedules that were created or have fired while the log time was wrong, from
+    /// `since_ms` until now. They continue from `now_ms`.
+    pub(crate) fn correct_schedules(
+        &mut self,
+        now_ms: u64,
+        since_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<()> {
+        let is_wrong = |last_ms: u64| {
+            last_ms > now_ms.saturating_add(AHEAD_MAX_MS) || last_ms > since_ms && last_ms < now_ms
+        };
+        let wrong = self
+            .schedules
+            .iter()
+            .filter(|(_, schedule)| is_wrong(schedule.last_ms));
+        let corrected: Vec<_> = wrong
+            .map(|(id, schedule)| {
+                (
+                    *id,
+                    JobSchedule {
+                        last_ms: now_ms,
+                        ..schedule.clone()
+                    },
+                )
+            })
+            .collect();
         for (id, schedule) in corrected {
             self.put_schedule(id, schedule, tables)?;
         }
@@ -207,7 +298,14 @@ impl JobRegistry {
     }
 
     fn run(&mut self, run: NewRun, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
-        let NewRun { id, job, spec, ttl_ms, job_max, total_max } = run;
+        let NewRun {
+            id,
+            job,
+            spec,
+            ttl_ms,
+            job_max,
+            total_max,
+        } = run;
         if self.runs.contains_key(&id) {
             return Ok(Reply::Done);
         }
@@ -218,33 +316,102 @@ impl JobRegistry {
             return Ok(Reply::Refused(Limit::AllJobRuns));
         }
         tables.put(StateTable::JobSpecs, &id.0, &spec)?;
-        self.put(id, JobRun { job, order: self.next_order, queued_ms: now_ms, ttl_ms, phase: RunPhase::Queued }, tables)
+        self.put(
+            id,
+            JobRun {
+                job,
+                order: self.next_order,
+                queued_ms: now_ms,
+                ttl_ms,
+                phase: RunPhase::Queued,
+            },
+            tables,
+        )
     }
 
-    fn start(&mut self, id: RunId, concurrency: u32, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
-        let Some(run) = self.runs.get(&id).filter(|run| run.phase == RunPhase::Queued) else { return Ok(Reply::Stale) };
+    fn start(
+        &mut self,
+        id: RunId,
+        concurrency: u32,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
+        let Some(run) = self
+            .runs
+            .get(&id)
+            .filter(|run| run.phase == RunPhase::Queued)
+        else {
+            return Ok(Reply::Stale);
+        };
         if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= concurrency {
             return Ok(Reply::Stale);
         }
-        let phase = RunPhase::Started { at_ms: now_ms, is_created: false };
-        self.put(id, JobRun { phase, ..run.clone() }, tables)
+        let phase = RunPhase::Started {
+            at_ms: now_ms,
+            is_created: false,
+        };
+        self.put(
+            id,
+            JobRun {
+                phase,
+                ..run.clone()
+            },
+            tables,
+        )
     }
 
     fn created(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
         match self.runs.get(&id) {
-            Some(run @ JobRun { phase: RunPhase::Started { at_ms, is_created: false }, .. }) => {
-                let phase = RunPhase::Started { at_ms: *at_ms, is_created: true };
-                self.put(id, JobRun { phase, ..run.clone() }, tables)
+            Some(
+                run @ JobRun {
+                    phase:
+                        RunPhase::Started {
+                            at_ms,
+                            is_created: false,
+                        },
+                    ..
+                },
+            ) => {
+                let phase = RunPhase::Started {
+                    at_ms: *at_ms,
+                    is_created: true,
+                };
+                self.put(
+                    id,
+                    JobRun {
+                        phase,
+                        ..run.clone()
+                    },
+                    tables,
+                )
             }
             _ => Ok(Reply::Stale),
         }
     }
 
-    fn finish(&mut self, id: RunId, end: RunEnd, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
+    fn finish(
+        &mut self,
+        id: RunId,
+        end: RunEnd,
+        now_ms: u64,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
         match self.runs.get(&id) {
-            Some(run @ JobRun { phase: RunPhase::Started { at_ms, .. }, .. }) => {
-                let phase = RunPhase::Finished { started_ms: *at_ms, at_ms: now_ms, end };
-                let run = JobRun { phase, ..run.clone() };
+            Some(
+                run @ JobRun {
+                    phase: RunPhase::Started { at_ms, .. },
+                    ..
+                },
+            ) => {
+                let phase = RunPhase::Finished {
+                    started_ms: *at_ms,
+                    at_ms: now_ms,
+                    end,
+                };
+                let run = JobRun {
+                    phase,
+                    ..run.clone()
+                };
                 tables.remove(StateTable::JobSpecs, &id.0)?;
                 self.put(id, run, tables)
             }
@@ -253,14 +420,26 @@ impl JobRegistry {
     }
 
     fn delete(&mut self, id: RunId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
-        let Some(run) = self.runs.get(&id) else { return Ok(Reply::Stale) };
+        let Some(run) = self.runs.get(&id) else {
+            return Ok(Reply::Stale);
+        };
         match run.phase {
             RunPhase::Queued => self.forget(id, tables),
             RunPhase::Deleting { .. } => Ok(Reply::Done),
             RunPhase::Started { .. } | RunPhase::Finished { .. } => {
                 let started_ms = run.started_ms().unwrap_or(now_ms);
-                let phase = RunPhase::Deleting { started_ms, holds_slot: run.holds_slot() };
-                self.put(id, JobRun { phase, ..run.clone() }, tables)
+                let phase = RunPhase::Deleting {
+                    started_ms,
+                    holds_slot: run.holds_slot(),
+                };
+                self.put(
+                    id,
+                    JobRun {
+                        phase,
+                        ..run.clone()
+                    },
+                    tables,
+                )
             }
         }
     }
@@ -275,9 +454,13 @@ impl JobRegistry {
         if self.schedules.contains_key(&id) {
             return Ok(Reply::Done);
         }
-        let asked = self.schedules.values().filter(|known| !known.spec.is_empty());
-        let (of_job, of_all) =
-            asked.fold((0, 0), |(of_job, of_all), known| (of_job + u32::from(known.job == schedule.job), of_all + 1));
+        let asked = self
+            .schedules
+            .values()
+            .filter(|known| !known.spec.is_empty());
+        let (of_job, of_all) = asked.fold((0, 0), |(of_job, of_all), known| {
+            (of_job + u32::from(known.job == schedule.job), of_all + 1)
+        });
         if of_job >= job_max || of_all >= total_max {
             return Ok(Reply::Refused(Limit::JobSchedules));
         }
@@ -296,7 +479,8 @@ impl JobRegistry {
     /// Returns the schedule if it may fire for this instant.
     pub(crate) fn due(&self, id: ScheduleId, planned_ms: u64, now_ms: u64) -> Option<&JobSchedule> {
         let schedule = self.schedules.get(&id)?;
-        // An instant in the future is rejected: otherwise a leader with a slower clock could fire it again.
+        // An instant in the future is rejected: otherwise a leader with a slower clock could fire
+        // it again.
         if planned_ms <= schedule.last_ms || planned_ms > now_ms {
             cov_mark::hit!(schedule_does_not_fire_twice);
             return None;
@@ -305,7 +489,9 @@ impl JobRegistry {
     }
 
     pub(crate) fn is_unfinished(&self, id: RunId) -> bool {
-        self.runs.get(&id).is_some_and(|run| run.phase == RunPhase::Queued || run.holds_slot())
+        self.runs
+            .get(&id)
+            .is_some_and(|run| run.phase == RunPhase::Queued || run.holds_slot())
     }
 
     /// Records that a schedule has passed an instant.
@@ -317,7 +503,15 @@ impl JobRegistry {
         tables: &mut impl Tables,
     ) -> Result<()> {
         if let Some(schedule) = self.schedules.get(&id).cloned() {
-            self.put_schedule(id, JobSchedule { last_ms, last_work, ..schedule }, tables)?;
+            self.put_schedule(
+                id,
+                JobSchedule {
+                    last_ms,
+                    last_work,
+                    ..schedule
+                },
+                tables,
+            )?;
         }
         self.save(tables)
     }
@@ -330,14 +524,23 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let Some(schedule) = self.due(id, planned_ms, now_ms).cloned() else { return Ok(Reply::Stale) };
+        let Some(schedule) = self.due(id, planned_ms, now_ms).cloned() else {
+            return Ok(Reply::Stale);
+        };
         if let Some(run) = run {
             let reply = self.run(run, now_ms, tables)?;
             if reply != Reply::Done {
                 return Ok(reply);
             }
         }
-        self.put_schedule(id, JobSchedule { last_ms: planned_ms, ..schedule }, tables)
+        self.put_schedule(
+            id,
+            JobSchedule {
+                last_ms: planned_ms,
+                ..schedule
+            },
+            tables,
+        )
     }
 
     fn put(&mut self, id: RunId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
@@ -352,7 +555,9 @@ impl JobRegistry {
     }
 
     fn forget(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
-        let Some(run) = self.runs.remove(&id) else { return Ok(Reply::Stale) };
+        let Some(run) = self.runs.remove(&id) else {
+            return Ok(Reply::Stale);
+        };
         self.count(&run, false);
         self.generation += 1;
         tables.remove(StateTable::JobRuns, &id.0)?;
@@ -360,7 +565,12 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn put_schedule(&mut self, id: ScheduleId, schedule: JobSchedule, tables: &mut impl Tables) -> Result<Reply> {
+    fn put_schedule(
+        &mut self,
+        id: ScheduleId,
+        schedule: JobSchedule,
+        tables: &mut impl Tables,
+    ) -> Result<Reply> {
         tables.put(StateTable::JobSchedules, &id.0, &schedule.to_row())?;
         self.generation += 1;
         self.schedules.insert(id, schedule);
@@ -389,7 +599,9 @@ pub(crate) fn generation(tables: &impl TableReader) -> Result<u64> {
 }
 
 fn meta(tables: &impl TableReader) -> Result<(u64, u64)> {
-    Ok(tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default())
+    Ok(tables
+        .decoded(StateTable::Meta, META_KEY)?
+        .unwrap_or_default())
 }
 
 /// All runs and schedules.
@@ -412,7 +624,8 @@ fn rows<K: Ord, T: Codec>(
 ) -> Result<BTreeMap<K, T>> {
     let rows = tables.scan(table, &[]).map(|row| {
         let (key, value) = row?;
-        let id = <[u8; 16]>::try_from(&*key).map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
+        let id = <[u8; 16]>::try_from(&*key)
+            .map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
         Ok((to_id(id), decode(table, &key, value)?))
     });
     rows.collect()

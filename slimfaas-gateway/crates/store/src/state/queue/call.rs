@@ -1,4 +1,5 @@
-//! Durable calls: the options of a queued request, and the rows that outlive it. All of this is cluster version 2.
+//! Durable calls: the options of a queued request, and the rows that outlive it. All of this is
+//! cluster version 2.
 
 use bytes::Bytes;
 use slimfaas_model::call::CallSecret;
@@ -23,7 +24,8 @@ record! {
         pub key: Option<IdempotencyKey>,
         /// Earliest start of the first attempt.
         pub start: Start,
-        /// Digest of the function and the ordering key. Calls that share it run one at a time, in log order.
+        /// Digest of the function and the ordering key. Calls that share it run one at a time, in
+        /// log order.
         pub ordering: Option<[u8; 16]>,
         /// Keeps the outcome for the caller.
         pub result: Option<ResultRetention>,
@@ -33,20 +35,28 @@ record! {
 }
 
 impl CallOptions {
-    /// Returns how many receivers the response has: the result and the callback. Each needs its own body file.
+    /// Returns how many receivers the response has: the result and the callback. Each needs its own
+    /// body file.
     pub fn receivers(&self) -> usize {
         usize::from(self.result.is_some()) + usize::from(self.callback.is_some())
     }
 
-    /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it must wait.
+    /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it
+    /// must wait.
     pub fn retention(&self, is_deferred: bool) -> Option<Retention> {
-        let kinds = [(is_deferred, Retention::Bulk), (self.key.is_some(), Retention::Key)];
-        kinds.into_iter().find_map(|(has, kind)| has.then_some(kind)).or(self.result.map(|_| Retention::Status))
+        let kinds = [
+            (is_deferred, Retention::Bulk),
+            (self.key.is_some(), Retention::Key),
+        ];
+        kinds
+            .into_iter()
+            .find_map(|(has, kind)| has.then_some(kind))
+            .or(self.result.map(|_| Retention::Status))
     }
 }
 
-/// A kind of [`Retained`] data. Its value is the number of eighths of the function's share up to which it is admitted,
-/// so that no kind can exclude the later ones.
+/// A kind of [`Retained`] data. Its value is the number of eighths of the function's share up to
+/// which it is admitted, so that no kind can exclude the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     /// Delayed and blocked requests, and response bodies.
@@ -118,12 +128,14 @@ record! {
     /// The part of a queued request that only durable calls have.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct CallExtras {
-        /// The options. The key, the result and the callback are removed when the call ends, so a replayed dead letter
-        /// changes none of them.
+        /// The options. The key, the result and the callback are removed when the call ends, so a
+        /// replayed dead letter changes none of them.
         pub options: CallOptions,
-        /// The call was cancelled during an attempt, which keeps its slot and its ordering key until it ends.
+        /// The call was cancelled during an attempt, which keeps its slot and its ordering key
+        /// until it ends.
         pub is_cancelled: bool,
-        /// The success or failure that was reported for the attempt in flight. It counts once the function answers 202.
+        /// The success or failure that was reported for the attempt in flight. It counts once the
+        /// function answers 202.
         pub early_report: Option<bool>,
         /// The state machine created this request, so it is in no log entry.
         pub is_callback: bool,
@@ -267,7 +279,8 @@ record! {
 }
 
 tagged! {
-    /// A timer that belongs to no queued request. It is longer than the id that the other timers hold.
+    /// A timer that belongs to no queued request. It is longer than the id that the other timers
+    /// hold.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum Expiry {
         /// Deletes a result.

@@ -36,7 +36,8 @@ tagged! {
         } = 3,
         /// Runs the timers that are due at the time of the log entry.
         Due = 4,
-        /// Registers a gateway process for deliveries, and releases what earlier processes of its node held.
+        /// Registers a gateway process for deliveries, and releases what earlier processes of its
+        /// node held.
         PeerUp(PeerRun) = 5,
         /// Assigns no further requests to a gateway process.
         PeerDraining(PeerRun) = 6,
@@ -74,7 +75,8 @@ tagged! {
             /// Maximum number of requests to change.
             max: u32,
         } = 13,
-        /// Deletes up to `max` requests of a function that wait for a slot, a start time or an ordering key.
+        /// Deletes up to `max` requests of a function that wait for a slot, a start time or an
+        /// ordering key.
         Purge {
             /// Function whose queue changes.
             function: FunctionId,
@@ -85,7 +87,8 @@ tagged! {
         Limits(QueueQuota) = 15,
         /// Changes jobs, which have a state machine of their own.
         Job(JobCommand) = 16,
-        /// Sets the log time to the one on which the gateways' clocks agree. No other command makes it jump.
+        /// Sets the log time to the one on which the gateways' clocks agree. No other command makes
+        /// it jump.
         Clock {
             /// Agreed time in Unix milliseconds.
             now_ms: u64,
@@ -121,7 +124,8 @@ tagged! {
             /// The response, which is kept if this attempt ends the call.
             response: CallResponse,
         } = 22,
-        /// Ends a call that is not a dead letter. An attempt in flight runs to its end, and is the last one.
+        /// Ends a call that is not a dead letter. An attempt in flight runs to its end, and is the
+        /// last one.
         Cancel(RequestId) = 23,
         /// Stores a run or a schedule, unless the idempotency key is known.
         KeyedJob {
@@ -166,7 +170,8 @@ pub struct Enqueue {
     pub policy: Policy,
     /// An encoded [`slimfaas_model::request::RequestPayload`].
     pub request: Bytes,
-    /// Position of `request` in the log. It is not encoded, but set when the command is read from the log.
+    /// Position of `request` in the log. It is not encoded, but set when the command is read from
+    /// the log.
     pub position: LogPosition,
     /// The file that the request names as its body.
     pub body_file: Option<BodyFile>,
@@ -182,17 +187,33 @@ impl Codec for Enqueue {
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
-        let (id, function, policy) = (Codec::read(reader)?, Codec::read(reader)?, Codec::read(reader)?);
+        let (id, function, policy) = (
+            Codec::read(reader)?,
+            Codec::read(reader)?,
+            Codec::read(reader)?,
+        );
         let request = reader.bytes()?;
         let bytes = request.len() as u64;
         // The caller adds the index of the entry.
-        let position = LogPosition { entry: 0, offset: reader.position() as u64 - bytes, bytes };
-        Ok(Self { id, function, policy, request, position, body_file: Codec::read(reader)? })
+        let position = LogPosition {
+            entry: 0,
+            offset: reader.position() as u64 - bytes,
+            bytes,
+        };
+        Ok(Self {
+            id,
+            function,
+            policy,
+            request,
+            position,
+            body_file: Codec::read(reader)?,
+        })
     }
 }
 
 record! {
-    /// Limits of the queue. They are part of the state, so that all peers decide alike whatever their options are.
+    /// Limits of the queue. They are part of the state, so that all peers decide alike whatever
+    /// their options are.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct QueueQuota {
         /// Maximum number of requests of one function, without dead letters.
@@ -235,7 +256,8 @@ tagged! {
         Done = 0,
         /// Nothing was stored, because this limit was reached.
         Refused(Limit) = 1,
-        /// There is no such request, or it is not in the phase or attempt that the command is about. Nothing changed.
+        /// There is no such request, or it is not in the phase or attempt that the command is
+        /// about. Nothing changed.
         Stale = 2,
         /// A bulk command was applied.
         Changed {
@@ -319,7 +341,11 @@ pub(crate) enum StateEffect {
     /// The process `to` delivers the request, and completes the attempt.
     Assigned(Assignment),
     /// The process `from` may abort the attempt: its end no longer counts.
-    Revoked { id: RequestId, attempt: u32, from: PeerRun },
+    Revoked {
+        id: RequestId,
+        attempt: u32,
+        from: PeerRun,
+    },
     /// The request that had this file as its body is gone; every node may delete its copy.
     BodyReleased { id: RequestId, file: BodyFile },
     /// A process was removed, and may not have noticed.
@@ -347,15 +373,23 @@ pub struct Assignment {
     pub timeout_ms: u64,
     /// Time from which the request could start, in milliseconds of log time.
     pub enqueued_ms: u64,
-    /// The result of [`CallOptions::receivers`]. If it is not zero, the attempt ends with [`Command::Finish`].
+    /// The result of [`CallOptions::receivers`]. If it is not zero, the attempt ends with
+    /// [`Command::Finish`].
     pub receivers: usize,
 }
 
 impl Command {
     /// Returns whether the command stores new work for a client.
     pub(crate) fn is_client_request(&self) -> bool {
-        let is_job = matches!(self, Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. }));
-        is_job || matches!(self, Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. })
+        let is_job = matches!(
+            self,
+            Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. })
+        );
+        is_job
+            || matches!(
+                self,
+                Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. }
+            )
     }
 
     /// Returns the request that the command stores.
@@ -363,7 +397,10 @@ impl Command {
         match self {
             Self::Enqueue(enqueue)
             | Self::Submit { enqueue, .. }
-            | Self::Tick { work: ScheduledWork::Call(enqueue), .. } => Some(enqueue),
+            | Self::Tick {
+                work: ScheduledWork::Call(enqueue),
+                ..
+            } => Some(enqueue),
             _ => None,
         }
     }
@@ -371,16 +408,31 @@ impl Command {
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
         match self {
-            Self::Enqueue(enqueue) | Self::Tick { work: ScheduledWork::Call(enqueue), .. } => {
-                enqueue.request.len() + 160
-            }
+            Self::Enqueue(enqueue)
+            | Self::Tick {
+                work: ScheduledWork::Call(enqueue),
+                ..
+            } => enqueue.request.len() + 160,
             Self::Submit { enqueue, options } => {
                 enqueue.request.len()
                     + 256
-                    + options.callback.as_ref().map_or(0, |callback| callback.target.len() + 256)
+                    + options
+                        .callback
+                        .as_ref()
+                        .map_or(0, |callback| callback.target.len() + 256)
             }
-            Self::Finish { response: CallResponse { body: ResponseContent::Inline(body), .. }, .. } => body.len() + 256,
-            Self::Tick { work: ScheduledWork::Run(run), .. } => run.spec.len() + 256,
+            Self::Finish {
+                response:
+                    CallResponse {
+                        body: ResponseContent::Inline(body),
+                        ..
+                    },
+                ..
+            } => body.len() + 256,
+            Self::Tick {
+                work: ScheduledWork::Run(run),
+                ..
+            } => run.spec.len() + 256,
             Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + 1,
             Self::Document(DocumentCommand::Put(_)) => PART_BYTES + 160,
             _ => 96,

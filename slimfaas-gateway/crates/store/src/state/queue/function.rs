@@ -11,12 +11,14 @@ use crate::state::queue::request::{QueuedRequest, RequestPhase};
 const CALLBACK_SLOTS: u64 = 16;
 
 record! {
-    /// Requests of one function by phase, and totals of those that are gone. Also the source of metrics and of the API.
+    /// Requests of one function by phase, and totals of those that are gone. Also the source of
+    /// metrics and of the API.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct FunctionQueue {
         /// Function to which the queue belongs.
         pub id: FunctionId,
-        /// Requests that may run or await their callback at once; zero while the function has no ready replica.
+        /// Requests that may run or await their callback at once; zero while the function has no
+        /// ready replica.
         pub slots: u32,
         /// True if an administrator has paused deliveries.
         pub paused: bool,
@@ -42,7 +44,8 @@ record! {
 }
 
 record! {
-    /// Cumulative counters of a function's queue. They are reset when the function has no requests, slots or pause.
+    /// Cumulative counters of a function's queue. They are reset when the function has no requests,
+    /// slots or pause.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Totals {
         /// Requests stored.
@@ -66,15 +69,19 @@ impl FunctionQueue {
         self.ready + self.running + self.accepted + self.waiting
     }
 
-    /// Requests that wait for their start time or their ordering key. They do not keep the function awake.
+    /// Requests that wait for their start time or their ordering key. They do not keep the function
+    /// awake.
     pub fn deferred(&self) -> u64 {
         self.retained.delayed + self.retained.blocked
     }
 
-    /// Returns how many more bytes of this kind the function may retain, if all queues hold `total_bytes`. Its share is
-    /// half of what it may use, so that its other calls always have room.
+    /// Returns how many more bytes of this kind the function may retain, if all queues hold
+    /// `total_bytes`. Its share is half of what it may use, so that its other calls always have
+    /// room.
     pub fn retained_room(&self, kind: Retention, limits: &QueueQuota, total_bytes: u64) -> u64 {
-        let without_others = limits.total_bytes.saturating_sub(total_bytes.saturating_sub(self.bytes));
+        let without_others = limits
+            .total_bytes
+            .saturating_sub(total_bytes.saturating_sub(self.bytes));
         // A function never uses more than it leaves free.
         let share = limits.function_bytes.min(without_others / 2) / 2;
         (share / 8 * kind as u64).saturating_sub(self.retained.bytes)
@@ -82,11 +89,19 @@ impl FunctionQueue {
 
     /// Returns whether the queue has nothing but totals, and can be removed.
     pub(crate) fn is_blank(&self) -> bool {
-        self.pending() == 0 && self.dead == 0 && self.retained.bytes == 0 && self.slots == 0 && !self.paused
+        self.pending() == 0
+            && self.dead == 0
+            && self.retained.bytes == 0
+            && self.slots == 0
+            && !self.paused
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
-        let slots = if self.id.is_part(StoredPart::Callbacks) { CALLBACK_SLOTS } else { self.slots.into() };
+        let slots = if self.id.is_part(StoredPart::Callbacks) {
+            CALLBACK_SLOTS
+        } else {
+            self.slots.into()
+        };
         !self.paused && self.running + self.accepted < slots
     }
 
@@ -115,10 +130,18 @@ impl FunctionQueue {
     }
 
     fn byte_counter(&mut self, phase: RequestPhase) -> &mut u64 {
-        if matches!(phase, RequestPhase::Dead { .. }) { &mut self.dead_bytes } else { &mut self.bytes }
+        if matches!(phase, RequestPhase::Dead { .. }) {
+            &mut self.dead_bytes
+        } else {
+            &mut self.bytes
+        }
     }
 }
 
 fn deferred_bytes(queued: &QueuedRequest) -> u64 {
-    if matches!(queued.phase, RequestPhase::Delayed | RequestPhase::Blocked) { queued.bytes } else { 0 }
+    if matches!(queued.phase, RequestPhase::Delayed | RequestPhase::Blocked) {
+        queued.bytes
+    } else {
+        0
+    }
 }

@@ -1,8 +1,10 @@
-//! The state machine of the queue: the same commands in the same order give the same state and effects on every node.
+//! The state machine of the queue: the same commands in the same order give the same state and
+//! effects on every node.
 //!
-//! Each command costs O(log n) at any queue depth: requests are found through ordered tables, and memory holds a few
-//! numbers for each function and peer. A request is in exactly one phase and has the index rows of that phase; only
-//! `enter` and `leave` change them. Between the two the request is *detached*.
+//! Each command costs O(log n) at any queue depth: requests are found through ordered tables, and
+//! memory holds a few numbers for each function and peer. A request is in exactly one phase and has
+//! the index rows of that phase; only `enter` and `leave` change them. Between the two the request
+//! is *detached*.
 
 mod attempt;
 mod dead;
@@ -23,7 +25,9 @@ use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, Tables, decode, pair};
+use crate::state::tables::{
+    Result, Row, StateTable, TableError, TableReader, Tables, decode, pair,
+};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
@@ -72,8 +76,13 @@ struct Txn<'a, T> {
 
 impl Queue {
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
-        let meta = tables.decoded(StateTable::Meta, META_KEY)?.unwrap_or_default();
-        let mut queue = Self { meta, ..Self::default() };
+        let meta = tables
+            .decoded(StateTable::Meta, META_KEY)?
+            .unwrap_or_default();
+        let mut queue = Self {
+            meta,
+            ..Self::default()
+        };
         for row in tables.scan(StateTable::Functions, &[]) {
             let (key, value) = row?;
             let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
@@ -83,7 +92,10 @@ impl Queue {
         }
         for row in tables.scan(StateTable::Nodes, &[]) {
             let (key, value) = row?;
-            queue.peers.insert(first_number(StateTable::Nodes, &key)?, decode(StateTable::Nodes, &key, value)?);
+            queue.peers.insert(
+                first_number(StateTable::Nodes, &key)?,
+                decode(StateTable::Nodes, &key, value)?,
+            );
         }
         Ok(queue)
     }
@@ -112,7 +124,12 @@ impl Queue {
             Command::Enqueue(enqueue) => self.enqueue(txn, enqueue),
             Command::Complete { id, attempt, end } => self.complete(txn, id, attempt, end, None),
             Command::Submit { enqueue, options } => self.submit(txn, enqueue, *options),
-            Command::Finish { id, attempt, end, response } => self.finish(txn, id, attempt, end, &response),
+            Command::Finish {
+                id,
+                attempt,
+                end,
+                response,
+            } => self.finish(txn, id, attempt, end, &response),
             Command::Cancel(id) => self.cancel(txn, id),
             Command::Callback { id, succeeded } => self.callback(txn, id, succeeded),
             Command::Due => self.due(txn),
@@ -134,7 +151,9 @@ impl Queue {
                 self.for_first(txn, &function, max, StateTable::Dead, Self::remove)
             }
             Command::Purge { function, max } => self.purge(txn, &function, max),
-            Command::Expire { function, max } => self.for_first(txn, &function, max, StateTable::Ready, Self::expire),
+            Command::Expire { function, max } => {
+                self.for_first(txn, &function, max, StateTable::Ready, Self::expire)
+            }
             Command::Limits(limits) => {
                 self.meta.limits = limits;
                 Ok(Reply::Done)
@@ -149,8 +168,8 @@ impl Queue {
         }
     }
 
-    /// Removes empty functions, and writes the changes in memory. To be called at the end of each log entry, so that
-    /// all nodes remove a function at the same entry.
+    /// Removes empty functions, and writes the changes in memory. To be called at the end of each
+    /// log entry, so that all nodes remove a function at the same entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.ended.clear();
         for number in std::mem::take(&mut self.changed_functions) {
@@ -210,7 +229,11 @@ impl Queue {
     }
 
     fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {
-        if txn.tables.value(StateTable::QueuedRequests, &enqueue.id.0)?.is_some() {
+        if txn
+            .tables
+            .value(StateTable::QueuedRequests, &enqueue.id.0)?
+            .is_some()
+        {
             return Ok(Reply::Done);
         }
         let bytes = stored_bytes(&enqueue);
@@ -241,7 +264,8 @@ impl Queue {
         self.meta.requests += 1;
         self.meta.bytes += bytes;
         if let Some(file) = enqueue.body_file {
-            txn.tables.put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
+            txn.tables
+                .put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
         }
         let mut queued = QueuedRequest {
             position: enqueue.position,
@@ -258,27 +282,50 @@ impl Queue {
     }
 
     /// Puts a new request, which is detached, into its first phase.
-    fn admit(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId, queued: &mut QueuedRequest) -> Result<()> {
+    fn admit(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        queued: &mut QueuedRequest,
+    ) -> Result<()> {
         if self.defer(txn, id, queued)? {
             return Ok(());
         }
         // With a free slot and no queue, the request starts without becoming ready first.
         let runs_at_once = |queue: &FunctionQueue| queue.ready == 0 && queue.has_free_slot();
-        match self.peer_for_next().filter(|_| self.functions.get(&queued.function).is_some_and(runs_at_once)) {
+        match self.peer_for_next().filter(|_| {
+            self.functions
+                .get(&queued.function)
+                .is_some_and(runs_at_once)
+        }) {
             Some(peer) => self.start(txn, id, queued, peer),
             None => self.enter(txn, id, queued, RequestPhase::Ready, None),
         }
     }
 
     fn limit_reached(&self, function: &FunctionId, bytes: u64) -> Option<Limit> {
-        let (pending, pending_bytes) = self.function(function).map_or((0, 0), |queue| (queue.pending(), queue.bytes));
+        let (pending, pending_bytes) = self
+            .function(function)
+            .map_or((0, 0), |queue| (queue.pending(), queue.bytes));
         let limits = &self.meta.limits;
         let exceeds = |used: u64, more: u64, limit: u64| used.saturating_add(more) > limit;
         [
-            (exceeds(pending, 1, limits.function_requests), Limit::FunctionRequests),
-            (exceeds(pending_bytes, bytes, limits.function_bytes), Limit::FunctionBytes),
-            (exceeds(self.meta.requests, 1, limits.total_requests), Limit::TotalRequests),
-            (exceeds(self.meta.bytes, bytes, limits.total_bytes), Limit::TotalBytes),
+            (
+                exceeds(pending, 1, limits.function_requests),
+                Limit::FunctionRequests,
+            ),
+            (
+                exceeds(pending_bytes, bytes, limits.function_bytes),
+                Limit::FunctionBytes,
+            ),
+            (
+                exceeds(self.meta.requests, 1, limits.total_requests),
+                Limit::TotalRequests,
+            ),
+            (
+                exceeds(self.meta.bytes, bytes, limits.total_bytes),
+                Limit::TotalBytes,
+            ),
         ]
         .into_iter()
         .find_map(|(reached, limit)| reached.then_some(limit))
@@ -308,55 +355,91 @@ impl Queue {
                 }
                 RequestPhase::Running { by, .. } => {
                     let attempt = queued.attempts;
-                    txn.effects.push(StateEffect::Revoked { id, attempt, from: by });
+                    txn.effects.push(StateEffect::Revoked {
+                        id,
+                        attempt,
+                        from: by,
+                    });
                     self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
                 }
-                RequestPhase::Accepted { .. } => self.end_attempt(txn, id, queued, AttemptEnd::NoCallback, None)?,
+                RequestPhase::Accepted { .. } => {
+                    self.end_attempt(txn, id, queued, AttemptEnd::NoCallback, None)?
+                }
                 RequestPhase::Dead { .. } => self.remove(txn, id, queued)?,
                 RequestPhase::Ready | RequestPhase::Blocked => {
-                    return Err(TableError::corrupt(StateTable::Timers, &key, "names a request without a timer"));
+                    return Err(TableError::corrupt(
+                        StateTable::Timers,
+                        &key,
+                        "names a request without a timer",
+                    ));
                 }
             }
         }
-        Ok(Reply::Changed { count: DUE_MAX, more: true })
+        Ok(Reply::Changed {
+            count: DUE_MAX,
+            more: true,
+        })
     }
 
-    /// Moves the clock over time that the log has missed. Running attempts keep their remaining time.
+    /// Moves the clock over time that the log has missed. Running attempts keep their remaining
+    /// time.
     fn skip_time(&mut self, txn: &mut Txn<'_, impl Tables>, now_ms: u64) -> Result<Reply> {
-        let Some(passed) = now_ms.checked_sub(self.meta.clock_ms).filter(|passed| *passed > 0) else {
+        let Some(passed) = now_ms
+            .checked_sub(self.meta.clock_ms)
+            .filter(|passed| *passed > 0)
+        else {
             return Ok(Reply::Stale);
         };
         let held = txn.tables.scan(StateTable::Held, &[]);
-        let running = held.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
+        let running = held
+            .map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
         for id in running.collect::<Result<Vec<_>>>()? {
-            let Some(mut queued) = queued_request(txn.tables, id)? else { continue };
+            let Some(mut queued) = queued_request(txn.tables, id)? else {
+                continue;
+            };
             if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
                 *started_ms = started_ms.saturating_add(passed);
             }
             if let Some(time) = &mut queued.timer_ms {
-                txn.tables.remove(StateTable::Timers, &pair(*time, queued.order))?;
+                txn.tables
+                    .remove(StateTable::Timers, &pair(*time, queued.order))?;
                 *time = time.saturating_add(passed);
-                txn.tables.put(StateTable::Timers, &pair(*time, queued.order), &id.0)?;
+                txn.tables
+                    .put(StateTable::Timers, &pair(*time, queued.order), &id.0)?;
             }
-            txn.tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())?;
+            txn.tables
+                .put(StateTable::QueuedRequests, &id.0, &queued.to_row())?;
         }
         self.meta.clock_ms = now_ms;
         Ok(Reply::Done)
     }
 
-    /// Continues a restored queue at `now_ms`, without its former peers. The outcome of unfinished attempts is lost, so
-    /// they are repeated without using up a retry. The age of the backup does not count against dead letters.
+    /// Continues a restored queue at `now_ms`, without its former peers. The outcome of unfinished
+    /// attempts is lost, so they are repeated without using up a retry. The age of the backup does
+    /// not count against dead letters.
     pub(crate) fn resume(&mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
         let passed = now_ms.saturating_sub(self.meta.clock_ms);
         self.advance(now_ms);
-        self.changed_peers.extend(std::mem::take(&mut self.peers).into_keys());
-        let is_expiry = |row: &Result<Row>| row.as_ref().is_ok_and(|(_, value)| value.len() > size_of::<RequestId>());
-        let timers = tables.scan(StateTable::Timers, &[]).filter(|row| !is_expiry(row));
-        let ids = timers.map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Timers, &key, &value)));
+        self.changed_peers
+            .extend(std::mem::take(&mut self.peers).into_keys());
+        let is_expiry = |row: &Result<Row>| {
+            row.as_ref()
+                .is_ok_and(|(_, value)| value.len() > size_of::<RequestId>())
+        };
+        let timers = tables
+            .scan(StateTable::Timers, &[])
+            .filter(|row| !is_expiry(row));
+        let ids = timers
+            .map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Timers, &key, &value)));
         let ids = ids.collect::<Result<Vec<_>>>()?;
-        let txn = &mut Txn { tables, effects: &mut Vec::new() };
+        let txn = &mut Txn {
+            tables,
+            effects: &mut Vec::new(),
+        };
         for id in ids {
-            let Some(mut queued) = queued_request(txn.tables, id)? else { continue };
+            let Some(mut queued) = queued_request(txn.tables, id)? else {
+                continue;
+            };
             let (phase, timer_ms) = match queued.phase {
                 _ if queued.is_cancelled() => {
                     self.remove(txn, id, queued)?;
@@ -366,8 +449,14 @@ impl Queue {
                     queued.tries -= 1;
                     (RequestPhase::Ready, None)
                 }
-                RequestPhase::Dead { .. } => (queued.phase, queued.timer_ms.map(|due| due.saturating_add(passed))),
-                RequestPhase::Ready | RequestPhase::Waiting | RequestPhase::Delayed | RequestPhase::Blocked => continue,
+                RequestPhase::Dead { .. } => (
+                    queued.phase,
+                    queued.timer_ms.map(|due| due.saturating_add(passed)),
+                ),
+                RequestPhase::Ready
+                | RequestPhase::Waiting
+                | RequestPhase::Delayed
+                | RequestPhase::Blocked => continue,
             };
             self.leave(txn, &mut queued)?;
             self.enter(txn, id, &mut queued, phase, timer_ms)?;
@@ -400,13 +489,20 @@ impl Queue {
         let number = self.meta.next_function;
         self.meta.next_function += 1;
         self.numbers.insert(id.clone(), number);
-        self.functions.insert(number, FunctionQueue { id, ..FunctionQueue::default() });
+        self.functions.insert(
+            number,
+            FunctionQueue {
+                id,
+                ..FunctionQueue::default()
+            },
+        );
         number
     }
 
     fn function_mut(&mut self, number: u64) -> Result<&mut FunctionQueue> {
         self.changed_functions.insert(number);
-        let missing = || TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing");
+        let missing =
+            || TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing");
         self.functions.get_mut(&number).ok_or_else(missing)
     }
 
@@ -419,33 +515,49 @@ impl Queue {
 /// Returns the bytes that a request counts against the limits.
 fn stored_bytes(enqueue: &Enqueue) -> u64 {
     let body = enqueue.body_file.map_or(0, |file| file.bytes);
-    (enqueue.request.len() as u64).saturating_add(body).saturating_add(REQUEST_OVERHEAD_BYTES)
+    (enqueue.request.len() as u64)
+        .saturating_add(body)
+        .saturating_add(REQUEST_OVERHEAD_BYTES)
 }
 
 /// The time of the earliest timer.
 pub(crate) fn next_due_ms(tables: &impl TableReader) -> Result<Option<u64>> {
-    let Some((key, _)) = tables.first(StateTable::Timers, &[])? else { return Ok(None) };
+    let Some((key, _)) = tables.first(StateTable::Timers, &[])? else {
+        return Ok(None);
+    };
     first_number(StateTable::Timers, &key).map(Some)
 }
 
 /// The number with which a key begins.
 fn first_number(table: StateTable, key: &[u8]) -> Result<u64> {
-    let number = key.first_chunk().ok_or_else(|| TableError::corrupt(table, key, "does not begin with a number"))?;
+    let number = key
+        .first_chunk()
+        .ok_or_else(|| TableError::corrupt(table, key, "does not begin with a number"))?;
     Ok(u64::from_be_bytes(*number))
 }
 
-/// Reads the encoded head and body of a queued request: from the log, or from a table if its entry was purged.
-pub(crate) fn request(tables: &impl TableReader, id: RequestId, queued: &QueuedRequest) -> Result<Bytes> {
+/// Reads the encoded head and body of a queued request: from the log, or from a table if its entry
+/// was purged.
+pub(crate) fn request(
+    tables: &impl TableReader,
+    id: RequestId,
+    queued: &QueuedRequest,
+) -> Result<Bytes> {
     if let Some(request) = tables.value(StateTable::Requests, &id.0)? {
         return Ok(request);
     }
     let content = tables.entry(queued.position.entry)?;
-    let request = content.as_ref().and_then(|content| queued.position.within(content));
+    let request = content
+        .as_ref()
+        .and_then(|content| queued.position.within(content));
     request.ok_or_else(|| TableError::corrupt(StateTable::Requests, &id.0, "is missing"))
 }
 
 /// The stored state of a request.
-pub(crate) fn queued_request(tables: &impl TableReader, id: RequestId) -> Result<Option<QueuedRequest>> {
+pub(crate) fn queued_request(
+    tables: &impl TableReader,
+    id: RequestId,
+) -> Result<Option<QueuedRequest>> {
     tables.decoded(StateTable::QueuedRequests, &id.0)
 }
 
@@ -455,18 +567,28 @@ pub(crate) fn result(tables: &impl TableReader, id: RequestId) -> Result<Option<
 }
 
 /// The first request from `from` on, by id, whose body is a file.
-pub(crate) fn body_from(tables: &impl TableReader, from: &[u8]) -> Result<Option<(RequestId, BodyFile)>> {
-    let Some((key, value)) = tables.first(StateTable::Bodies, from)? else { return Ok(None) };
+pub(crate) fn body_from(
+    tables: &impl TableReader,
+    from: &[u8],
+) -> Result<Option<(RequestId, BodyFile)>> {
+    let Some((key, value)) = tables.first(StateTable::Bodies, from)? else {
+        return Ok(None);
+    };
     let id = index::id_in(StateTable::Bodies, &key, &key)?;
     Ok(Some((id, decode(StateTable::Bodies, &key, value)?)))
 }
 
 /// All requests whose body is a file.
 pub(crate) fn bodies(tables: &impl TableReader) -> Result<BTreeMap<RequestId, BodyFile>> {
-    let rows = tables.scan(StateTable::Bodies, &[]).map(|row| -> Result<_> {
-        let (key, value) = row?;
-        Ok((index::id_in(StateTable::Bodies, &key, &key)?, decode::<BodyFile>(StateTable::Bodies, &key, value)?))
-    });
+    let rows = tables
+        .scan(StateTable::Bodies, &[])
+        .map(|row| -> Result<_> {
+            let (key, value) = row?;
+            Ok((
+                index::id_in(StateTable::Bodies, &key, &key)?,
+                decode::<BodyFile>(StateTable::Bodies, &key, value)?,
+            ))
+        });
     rows.collect()
 }
 

@@ -31,7 +31,8 @@ record! {
     /// Delivery policy of a request, from the annotations that its function had when it was queued.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Policy {
-        /// Timeout in milliseconds from sending the request to the end of the response, and from a 202 to its callback.
+        /// Timeout in milliseconds from sending the request to the end of the response, and from a
+        /// 202 to its callback.
         pub timeout_ms: u64,
         /// Delay before each retry in milliseconds; at most [`RETRIES_MAX`] entries.
         pub retry_delays_ms: Vec<u64>,
@@ -50,8 +51,8 @@ tagged! {
         TimedOut = 1,
         /// The request could not be sent, or the connection broke.
         Failed(String as error_text) = 2,
-        /// The peer returned the request without an outcome: the function has no replica or free slot, or the peer is
-        /// shutting down.
+        /// The peer returned the request without an outcome: the function has no replica or free
+        /// slot, or the peer is shutting down.
         Returned = 3,
         /// The peer that made the attempt is gone.
         PeerLost = 4,
@@ -82,16 +83,30 @@ impl AttemptEnd {
     /// Returns the status of the response, if the attempt got a complete one.
     pub fn status(&self) -> Option<u16> {
         match self {
-            Self::Status(status) | Self::RetryAfter { status, .. } | Self::Redirected { status, .. } => Some(*status),
+            Self::Status(status)
+            | Self::RetryAfter { status, .. }
+            | Self::Redirected { status, .. } => Some(*status),
             _ => None,
         }
     }
 }
 
 impl From<CompleteResponse> for AttemptEnd {
-    fn from(CompleteResponse { status, retry_after, redirect_error }: CompleteResponse) -> Self {
-        match (redirect_error, u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX)) {
-            (Some(error), _) => Self::Redirected { status, error: shortened(&error).to_owned() },
+    fn from(
+        CompleteResponse {
+            status,
+            retry_after,
+            redirect_error,
+        }: CompleteResponse,
+    ) -> Self {
+        match (
+            redirect_error,
+            u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX),
+        ) {
+            (Some(error), _) => Self::Redirected {
+                status,
+                error: shortened(&error).to_owned(),
+            },
             (None, 0) => Self::Status(status),
             (None, delay_ms) => Self::RetryAfter { status, delay_ms },
         }
@@ -120,7 +135,8 @@ record! {
     /// An attempt that ended.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AttemptRecord {
-        /// Number of the attempt among those that count against the retry policy. A replay restarts it at 1.
+        /// Number of the attempt among those that count against the retry policy. A replay restarts
+        /// it at 1.
         pub try_number: u32,
         /// Raft id of the node that made the attempt.
         pub node: u64 as fixed,
@@ -171,7 +187,8 @@ tagged! {
 }
 
 record! {
-    /// Position of an encoded request in the log. As long as the entry is kept, the request is stored nowhere else.
+    /// Position of an encoded request in the log. As long as the entry is kept, the request is
+    /// stored nowhere else.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct LogPosition {
         /// Index of the log entry.
@@ -239,12 +256,16 @@ impl QueuedRequest {
 
     /// Returns how many receivers the response of the next attempt has.
     pub(crate) fn receivers(&self) -> usize {
-        self.extras.as_ref().map_or(0, |extras| extras.options.receivers())
+        self.extras
+            .as_ref()
+            .map_or(0, |extras| extras.options.receivers())
     }
 
     /// Returns whether this is the callback with the result of another call.
     pub fn is_callback(&self) -> bool {
-        self.extras.as_ref().is_some_and(|extras| extras.is_callback)
+        self.extras
+            .as_ref()
+            .is_some_and(|extras| extras.is_callback)
     }
 
     pub(crate) fn ordering(&self) -> Option<[u8; 16]> {
@@ -252,7 +273,9 @@ impl QueuedRequest {
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.extras.as_ref().is_some_and(|extras| extras.is_cancelled)
+        self.extras
+            .as_ref()
+            .is_some_and(|extras| extras.is_cancelled)
     }
 
     pub(crate) fn remember(&mut self, attempt: AttemptRecord) {
@@ -274,7 +297,13 @@ mod tests {
         let mut queued = QueuedRequest::default();
         for status in 0..=u16::try_from(ATTEMPTS_KEPT).unwrap() {
             let end = AttemptEnd::Status(status);
-            queued.remember(AttemptRecord { try_number: 1, node: 7, started_ms: 1, ended_ms: 2, end });
+            queued.remember(AttemptRecord {
+                try_number: 1,
+                node: 7,
+                started_ms: 1,
+                ended_ms: 2,
+                end,
+            });
         }
         assert_eq!(queued.history.len(), ATTEMPTS_KEPT);
         assert_eq!(queued.history[0].end, AttemptEnd::Status(1));
@@ -283,6 +312,9 @@ mod tests {
     #[test]
     fn truncates_long_errors_between_characters() {
         let row = AttemptEnd::Failed(format!("x{}", "é".repeat(200))).to_row();
-        assert_eq!(AttemptEnd::from_row(row.into()), Ok(AttemptEnd::Failed(format!("x{}", "é".repeat(127)))));
+        assert_eq!(
+            AttemptEnd::from_row(row.into()),
+            Ok(AttemptEnd::Failed(format!("x{}", "é".repeat(127))))
+        );
     }
 }

@@ -4,12 +4,12 @@ use slimfaas_model::delivery::{self, ResponseClass};
 
 use crate::state::queue::request::{AttemptEnd, Policy};
 
-/// Delay before a request that a peer returned unsent is assigned again, so that a function that loses its replicas
-/// does not cause a busy loop.
+/// Delay before a request that a peer returned unsent is assigned again, so that a function that
+/// loses its replicas does not cause a busy loop.
 pub(crate) const RETURNED_DELAY_MS: u64 = 100;
 
-/// Number of attempts that may be lost with their peer without using up a retry. It is limited because the request may
-/// be what crashes the peers.
+/// Number of attempts that may be lost with their peer without using up a retry. It is limited
+/// because the request may be what crashes the peers.
 pub(crate) const LOSSES_FREE: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,15 +26,21 @@ pub(crate) enum NextAction {
     Dead,
 }
 
-/// Decides the next action. `tries` and `losses` (attempts lost with their peer) include the attempt that ended.
+/// Decides the next action. `tries` and `losses` (attempts lost with their peer) include the
+/// attempt that ended.
 pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd) -> NextAction {
     match end {
-        AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => after_response(policy, tries, *status, 0),
-        AttemptEnd::RetryAfter { status, delay_ms } => after_response(policy, tries, *status, *delay_ms),
+        AttemptEnd::Status(status) | AttemptEnd::Redirected { status, .. } => {
+            after_response(policy, tries, *status, 0)
+        }
+        AttemptEnd::RetryAfter { status, delay_ms } => {
+            after_response(policy, tries, *status, *delay_ms)
+        }
         AttemptEnd::CalledBack => NextAction::Done,
         AttemptEnd::Returned => NextAction::Repeat(RETURNED_DELAY_MS),
         AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::Repeat(0),
-        // The function may not have finished: delivery is at least once, whatever `retry_statuses` lists.
+        // The function may not have finished: delivery is at least once, whatever `retry_statuses`
+        // lists.
         AttemptEnd::PeerLost
         | AttemptEnd::TimedOut
         | AttemptEnd::NoCallback
@@ -60,7 +66,9 @@ fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64)
 }
 
 fn retry(policy: &Policy, tries: u32, retry_after_ms: u64) -> NextAction {
-    delay(policy, tries).map_or(NextAction::Dead, |delay_ms| NextAction::Retry(delay_ms.max(retry_after_ms)))
+    delay(policy, tries).map_or(NextAction::Dead, |delay_ms| {
+        NextAction::Retry(delay_ms.max(retry_after_ms))
+    })
 }
 
 fn delay(policy: &Policy, tries: u32) -> Option<u64> {
@@ -74,7 +82,11 @@ mod tests {
 
     #[track_caller]
     fn check(tries: u32, end: AttemptEnd, expected: NextAction) {
-        let policy = Policy { timeout_ms: 1000, retry_delays_ms: vec![20, 40], retry_statuses: vec![500, 404] };
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: vec![20, 40],
+            retry_statuses: vec![500, 404],
+        };
         assert_eq!(decide(&policy, tries, 0, &end), expected, "{end:?}");
     }
 
@@ -82,7 +94,14 @@ mod tests {
     fn decides_by_end_and_tries() {
         check(1, AttemptEnd::Status(200), NextAction::Done);
         check(1, AttemptEnd::Status(303), NextAction::Done);
-        check(1, AttemptEnd::Redirected { status: 302, error: String::new() }, NextAction::Dead);
+        check(
+            1,
+            AttemptEnd::Redirected {
+                status: 302,
+                error: String::new(),
+            },
+            NextAction::Dead,
+        );
         check(1, AttemptEnd::Status(202), NextAction::AwaitCallback);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
@@ -93,9 +112,17 @@ mod tests {
         check(1, AttemptEnd::TimedOut, NextAction::Retry(20));
         check(1, AttemptEnd::NoCallback, NextAction::Retry(20));
         check(1, AttemptEnd::CallbackFailed, NextAction::Retry(20));
-        check(3, AttemptEnd::Failed("refused".to_owned()), NextAction::Dead);
+        check(
+            3,
+            AttemptEnd::Failed("refused".to_owned()),
+            NextAction::Dead,
+        );
         check(3, AttemptEnd::CalledBack, NextAction::Done);
-        check(3, AttemptEnd::Returned, NextAction::Repeat(RETURNED_DELAY_MS));
+        check(
+            3,
+            AttemptEnd::Returned,
+            NextAction::Repeat(RETURNED_DELAY_MS),
+        );
         check(3, AttemptEnd::PeerLost, NextAction::Repeat(0));
     }
 
@@ -112,15 +139,35 @@ mod tests {
 
     #[test]
     fn repeated_peer_losses_count_as_tries() {
-        let policy = Policy { timeout_ms: 1000, retry_delays_ms: vec![20], retry_statuses: Vec::new() };
-        assert_eq!(decide(&policy, 1, LOSSES_FREE, &AttemptEnd::PeerLost), NextAction::Repeat(0));
-        assert_eq!(decide(&policy, 1, LOSSES_FREE + 1, &AttemptEnd::PeerLost), NextAction::Retry(20));
-        assert_eq!(decide(&policy, 2, LOSSES_FREE + 2, &AttemptEnd::PeerLost), NextAction::Dead);
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: vec![20],
+            retry_statuses: Vec::new(),
+        };
+        assert_eq!(
+            decide(&policy, 1, LOSSES_FREE, &AttemptEnd::PeerLost),
+            NextAction::Repeat(0)
+        );
+        assert_eq!(
+            decide(&policy, 1, LOSSES_FREE + 1, &AttemptEnd::PeerLost),
+            NextAction::Retry(20)
+        );
+        assert_eq!(
+            decide(&policy, 2, LOSSES_FREE + 2, &AttemptEnd::PeerLost),
+            NextAction::Dead
+        );
     }
 
     #[test]
     fn is_last_after_all_retries() {
-        let policy = Policy { timeout_ms: 1000, retry_delays_ms: vec![20, 40], retry_statuses: Vec::new() };
-        assert_eq!([1, 2, 3, 4].map(|number| is_last(&policy, number)), [false, false, true, true]);
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: vec![20, 40],
+            retry_statuses: Vec::new(),
+        };
+        assert_eq!(
+            [1, 2, 3, 4].map(|number| is_last(&policy, number)),
+            [false, false, true, true]
+        );
     }
 }

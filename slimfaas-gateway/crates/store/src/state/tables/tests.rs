@@ -16,7 +16,9 @@ pub(crate) struct MemoryTables {
 impl MemoryTables {
     /// All rows in order.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (StateTable, &[u8], &Bytes)> {
-        self.rows.iter().map(|((table, key), value)| (*table, &**key, value))
+        self.rows
+            .iter()
+            .map(|((table, key), value)| (*table, &**key, value))
     }
 
     pub(crate) fn count(&self, table: StateTable) -> usize {
@@ -31,7 +33,9 @@ impl TableReader for MemoryTables {
 
     fn first(&self, table: StateTable, from: &[u8]) -> Result<Option<Row>> {
         let next = self.rows.range((table, from.to_vec())..).next();
-        Ok(next.filter(|((of, _), _)| *of == table).map(|((_, key), value)| (key.clone(), value.clone())))
+        Ok(next
+            .filter(|((of, _), _)| *of == table)
+            .map(|((_, key), value)| (key.clone(), value.clone())))
     }
 
     fn entry(&self, index: u64) -> Result<Option<Bytes>> {
@@ -41,7 +45,8 @@ impl TableReader for MemoryTables {
 
 impl Tables for MemoryTables {
     fn put(&mut self, table: StateTable, key: &[u8], value: &[u8]) -> Result<()> {
-        self.rows.insert((table, key.to_vec()), Bytes::copy_from_slice(value));
+        self.rows
+            .insert((table, key.to_vec()), Bytes::copy_from_slice(value));
         Ok(())
     }
 

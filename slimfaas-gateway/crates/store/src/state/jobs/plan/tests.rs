@@ -23,7 +23,14 @@ fn job(number: u8) -> FunctionId {
 
 fn new_run(number: u8) -> NewRun {
     let spec = Bytes::from(vec![number]);
-    NewRun { id: id(number), job: job(number), spec, ttl_ms: 1000, job_max: JOB_MAX, total_max: TOTAL_MAX }
+    NewRun {
+        id: id(number),
+        job: job(number),
+        spec,
+        ttl_ms: 1000,
+        job_max: JOB_MAX,
+        total_max: TOTAL_MAX,
+    }
 }
 
 /// A model of the jobs that uses linear search.
@@ -38,7 +45,10 @@ struct Model {
 impl Model {
     fn holding(&self, job: &FunctionId) -> usize {
         let holds = |phase: &str| matches!(phase, "started" | "created" | "deleting with slot");
-        self.runs.iter().filter(|(_, of, phase)| of == job && holds(phase)).count()
+        self.runs
+            .iter()
+            .filter(|(_, of, phase)| of == job && holds(phase))
+            .count()
     }
 
     fn run(&mut self, number: u8, job: FunctionId) -> Reply {
@@ -46,7 +56,14 @@ impl Model {
             return Reply::Done;
         }
         let waits = |run: &&(u8, FunctionId, &str)| run.2 == "queued";
-        if self.runs.iter().filter(waits).filter(|run| run.1 == job).count() >= JOB_MAX as usize {
+        if self
+            .runs
+            .iter()
+            .filter(waits)
+            .filter(|run| run.1 == job)
+            .count()
+            >= JOB_MAX as usize
+        {
             return Reply::Refused(Limit::JobRuns);
         }
         if self.runs.iter().filter(waits).count() >= TOTAL_MAX as usize {
@@ -57,7 +74,11 @@ impl Model {
     }
 
     fn step(&mut self, number: u8, from: &[&str], to: &'static str) -> Reply {
-        match self.runs.iter_mut().find(|run| run.0 == number && from.contains(&run.2)) {
+        match self
+            .runs
+            .iter_mut()
+            .find(|run| run.0 == number && from.contains(&run.2))
+        {
             Some(run) => {
                 run.2 = to;
                 Reply::Done
@@ -68,29 +89,45 @@ impl Model {
 
     fn drop_run(&mut self, number: u8, from: &[&str]) -> Reply {
         let before = self.runs.len();
-        self.runs.retain(|run| run.0 != number || !from.contains(&run.2));
-        if self.runs.len() < before { Reply::Done } else { Reply::Stale }
+        self.runs
+            .retain(|run| run.0 != number || !from.contains(&run.2));
+        if self.runs.len() < before {
+            Reply::Done
+        } else {
+            Reply::Stale
+        }
     }
 
     fn apply(&mut self, step: &Step, now_ms: u64) -> Reply {
         match *step {
             Step::Run(number) => self.run(number, job(number)),
-            Step::Start(number, concurrency) => match self.runs.iter().find(|run| run.0 == number).cloned() {
-                Some((_, job, "queued")) if self.holding(&job) < concurrency as usize => {
-                    self.step(number, &["queued"], "started")
+            Step::Start(number, concurrency) => {
+                match self.runs.iter().find(|run| run.0 == number).cloned() {
+                    Some((_, job, "queued")) if self.holding(&job) < concurrency as usize => {
+                        self.step(number, &["queued"], "started")
+                    }
+                    _ => Reply::Stale,
                 }
-                _ => Reply::Stale,
-            },
+            }
             Step::Created(number) => self.step(number, &["started"], "created"),
             Step::Finish(number, _) => self.step(number, &["started", "created"], "finished"),
-            Step::Delete(number) => match self.runs.iter().find(|run| run.0 == number).map(|run| run.2) {
+            Step::Delete(number) => match self
+                .runs
+                .iter()
+                .find(|run| run.0 == number)
+                .map(|run| run.2)
+            {
                 Some("queued") => self.drop_run(number, &["queued"]),
-                Some("started" | "created") => self.step(number, &["started", "created"], "deleting with slot"),
+                Some("started" | "created") => {
+                    self.step(number, &["started", "created"], "deleting with slot")
+                }
                 Some("finished") => self.step(number, &["finished"], "deleting"),
                 Some(_) => Reply::Done,
                 None => Reply::Stale,
             },
-            Step::Forget(number) => self.drop_run(number, &["finished", "deleting", "deleting with slot"]),
+            Step::Forget(number) => {
+                self.drop_run(number, &["finished", "deleting", "deleting with slot"])
+            }
             Step::Adopt(number) if self.runs.iter().any(|run| run.0 == number) => Reply::Stale,
             Step::Adopt(number) => {
                 self.runs.push((number, job(number), "created"));
@@ -100,14 +137,20 @@ impl Model {
                 if self.schedules.iter().any(|known| known.0 == number) {
                     return Reply::Done;
                 }
-                let of_job = self.schedules.iter().filter(|known| known.3 && known.1 == job(number)).count();
+                let of_job = self
+                    .schedules
+                    .iter()
+                    .filter(|known| known.3 && known.1 == job(number))
+                    .count();
                 if of_job >= 1 {
                     return Reply::Refused(Limit::JobSchedules);
                 }
                 self.schedules.push((number, job(number), now_ms, true));
                 Reply::Done
             }
-            Step::See(number) if self.schedules.iter().any(|known| known.0 == number) => Reply::Stale,
+            Step::See(number) if self.schedules.iter().any(|known| known.0 == number) => {
+                Reply::Stale
+            }
             Step::See(number) => {
                 self.schedules.push((number, job(number), now_ms, false));
                 Reply::Done
@@ -115,11 +158,19 @@ impl Model {
             Step::Unschedule(number) => {
                 let before = self.schedules.len();
                 self.schedules.retain(|known| known.0 != number);
-                if self.schedules.len() < before { Reply::Done } else { Reply::Stale }
+                if self.schedules.len() < before {
+                    Reply::Done
+                } else {
+                    Reply::Stale
+                }
             }
             Step::Fire(number, back_ms, run) => {
                 let planned = now_ms.saturating_sub(back_ms);
-                let Some(at) = self.schedules.iter().position(|known| known.0 == number && known.2 < planned) else {
+                let Some(at) = self
+                    .schedules
+                    .iter()
+                    .position(|known| known.0 == number && known.2 < planned)
+                else {
                     return Reply::Stale;
                 };
                 let reply = self.run(run, job(run));
@@ -151,26 +202,55 @@ impl Step {
     fn command(&self, now_ms: u64) -> JobCommand {
         match *self {
             Self::Run(number) => JobCommand::Run(new_run(number)),
-            Self::Start(number, concurrency) => JobCommand::Start { id: id(number), concurrency },
+            Self::Start(number, concurrency) => JobCommand::Start {
+                id: id(number),
+                concurrency,
+            },
             Self::Created(number) => JobCommand::Created { id: id(number) },
             Self::Finish(number, well) => {
-                let end = if well { RunEnd::Succeeded } else { RunEnd::failed("exit code 1") };
-                JobCommand::Finish { id: id(number), end }
+                let end = if well {
+                    RunEnd::Succeeded
+                } else {
+                    RunEnd::failed("exit code 1")
+                };
+                JobCommand::Finish {
+                    id: id(number),
+                    end,
+                }
             }
             Self::Delete(number) => JobCommand::Delete { id: id(number) },
             Self::Forget(number) => JobCommand::Forget { id: id(number) },
-            Self::Adopt(number) => {
-                JobCommand::Adopt { id: id(number), job: job(number), queued_ms: 1, started_ms: 2, ttl_ms: 3 }
-            }
+            Self::Adopt(number) => JobCommand::Adopt {
+                id: id(number),
+                job: job(number),
+                queued_ms: 1,
+                started_ms: 2,
+                ttl_ms: 3,
+            },
             Self::Schedule(number) => {
                 let spec = Bytes::from_static(b"{}");
-                JobCommand::Schedule { id: schedule_id(number), job: job(number), spec, job_max: 1, total_max: 10 }
+                JobCommand::Schedule {
+                    id: schedule_id(number),
+                    job: job(number),
+                    spec,
+                    job_max: 1,
+                    total_max: 10,
+                }
             }
-            Self::See(number) => JobCommand::See { id: schedule_id(number), job: job(number) },
-            Self::Unschedule(number) => JobCommand::Unschedule { id: schedule_id(number) },
+            Self::See(number) => JobCommand::See {
+                id: schedule_id(number),
+                job: job(number),
+            },
+            Self::Unschedule(number) => JobCommand::Unschedule {
+                id: schedule_id(number),
+            },
             Self::Fire(number, back_ms, run) => {
                 let planned_ms = now_ms.saturating_sub(back_ms);
-                JobCommand::Fire { schedule: schedule_id(number), planned_ms, run: Some(new_run(run)) }
+                JobCommand::Fire {
+                    schedule: schedule_id(number),
+                    planned_ms,
+                    run: Some(new_run(run)),
+                }
             }
         }
     }
@@ -196,11 +276,19 @@ fn steps() -> impl Strategy<Value = Step> {
 fn phase(run: &JobRun) -> &'static str {
     match run.phase {
         RunPhase::Queued => "queued",
-        RunPhase::Started { is_created: false, .. } => "started",
-        RunPhase::Started { is_created: true, .. } => "created",
+        RunPhase::Started {
+            is_created: false, ..
+        } => "started",
+        RunPhase::Started {
+            is_created: true, ..
+        } => "created",
         RunPhase::Finished { .. } => "finished",
-        RunPhase::Deleting { holds_slot: true, .. } => "deleting with slot",
-        RunPhase::Deleting { holds_slot: false, .. } => "deleting",
+        RunPhase::Deleting {
+            holds_slot: true, ..
+        } => "deleting with slot",
+        RunPhase::Deleting {
+            holds_slot: false, ..
+        } => "deleting",
     }
 }
 
@@ -242,15 +330,49 @@ fn fires_each_instant_once_and_none_in_the_future() {
     cov_mark::check!(schedule_does_not_fire_twice);
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
     let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    let fire = |planned_ms, run| JobCommand::Fire { schedule: schedule_id(9), planned_ms, run: Some(new_run(run)) };
-    assert_eq!(apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 1000), Reply::Done);
-    assert_eq!(apply(fire(1000, 0), 1500), Reply::Stale, "it was before the schedule");
+    let fire = |planned_ms, run| JobCommand::Fire {
+        schedule: schedule_id(9),
+        planned_ms,
+        run: Some(new_run(run)),
+    };
+    assert_eq!(
+        apply(
+            JobCommand::See {
+                id: schedule_id(9),
+                job: job(0)
+            },
+            1000
+        ),
+        Reply::Done
+    );
+    assert_eq!(
+        apply(fire(1000, 0), 1500),
+        Reply::Stale,
+        "it was before the schedule"
+    );
     assert_eq!(apply(fire(2000, 0), 1999), Reply::Stale, "it has not come");
     assert_eq!(apply(fire(2000, 0), 2000), Reply::Done);
-    assert_eq!(apply(fire(2000, 2), 2000), Reply::Stale, "another leader, another run");
-    assert_eq!(apply(fire(1999, 2), 9000), Reply::Stale, "an instant before the last");
+    assert_eq!(
+        apply(fire(2000, 2), 2000),
+        Reply::Stale,
+        "another leader, another run"
+    );
+    assert_eq!(
+        apply(fire(1999, 2), 9000),
+        Reply::Stale,
+        "an instant before the last"
+    );
     // Seen again: nothing changes.
-    assert_eq!(apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 5000), Reply::Stale);
+    assert_eq!(
+        apply(
+            JobCommand::See {
+                id: schedule_id(9),
+                job: job(0)
+            },
+            5000
+        ),
+        Reply::Stale
+    );
     assert_eq!(apply(fire(3000, 2), 5000), Reply::Done);
     assert_eq!(view(&tables).unwrap().runs.len(), 2);
 }
@@ -259,16 +381,41 @@ fn fires_each_instant_once_and_none_in_the_future() {
 fn rejects_runs_over_the_limit_and_fires_later() {
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
     let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    apply(JobCommand::See { id: schedule_id(9), job: job(0) }, 1);
+    apply(
+        JobCommand::See {
+            id: schedule_id(9),
+            job: job(0),
+        },
+        1,
+    );
     for number in [0, 2, 4] {
         assert_eq!(apply(JobCommand::Run(new_run(number)), 1), Reply::Done);
     }
-    assert_eq!(apply(JobCommand::Run(new_run(6)), 1), Reply::Refused(Limit::JobRuns));
+    assert_eq!(
+        apply(JobCommand::Run(new_run(6)), 1),
+        Reply::Refused(Limit::JobRuns)
+    );
     assert_eq!(apply(JobCommand::Run(new_run(1)), 1), Reply::Done);
-    assert_eq!(apply(JobCommand::Run(new_run(3)), 1), Reply::Refused(Limit::AllJobRuns));
-    let fire = || JobCommand::Fire { schedule: schedule_id(9), planned_ms: 5, run: Some(new_run(8)) };
+    assert_eq!(
+        apply(JobCommand::Run(new_run(3)), 1),
+        Reply::Refused(Limit::AllJobRuns)
+    );
+    let fire = || JobCommand::Fire {
+        schedule: schedule_id(9),
+        planned_ms: 5,
+        run: Some(new_run(8)),
+    };
     assert_eq!(apply(fire(), 9), Reply::Refused(Limit::JobRuns));
-    assert_eq!(apply(JobCommand::Start { id: id(0), concurrency: 1 }, 10), Reply::Done);
+    assert_eq!(
+        apply(
+            JobCommand::Start {
+                id: id(0),
+                concurrency: 1
+            },
+            10
+        ),
+        Reply::Done
+    );
     assert_eq!(apply(fire(), 11), Reply::Done);
 }
 
@@ -276,26 +423,51 @@ fn rejects_runs_over_the_limit_and_fires_later() {
 fn schedules_fire_again_after_a_clock_that_was_ahead() {
     const MONTH: u64 = 30 * AHEAD_MAX_MS;
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let fire = |planned_ms, run| JobCommand::Fire { schedule: schedule_id(9), planned_ms, run: Some(new_run(run)) };
-    let see = |number| JobCommand::See { id: schedule_id(number), job: job(0) };
+    let fire = |planned_ms, run| JobCommand::Fire {
+        schedule: schedule_id(9),
+        planned_ms,
+        run: Some(new_run(run)),
+    };
+    let see = |number| JobCommand::See {
+        id: schedule_id(number),
+        job: job(0),
+    };
     assert_eq!(jobs.apply(see(8), 1000, &mut tables).unwrap(), Reply::Done);
     assert_eq!(jobs.apply(see(9), 1000, &mut tables).unwrap(), Reply::Done);
-    assert_eq!(jobs.apply(fire(MONTH, 0), MONTH, &mut tables).unwrap(), Reply::Done);
-    assert_eq!(jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(), Reply::Stale);
+    assert_eq!(
+        jobs.apply(fire(MONTH, 0), MONTH, &mut tables).unwrap(),
+        Reply::Done
+    );
+    assert_eq!(
+        jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(),
+        Reply::Stale
+    );
     let before = generation(&tables).unwrap();
     jobs.correct_schedules(5000, MONTH, &mut tables).unwrap();
-    assert!(generation(&tables).unwrap() > before, "the worker looks again");
+    assert!(
+        generation(&tables).unwrap() > before,
+        "the worker looks again"
+    );
     let last = |number| view(&tables).unwrap().schedules[&schedule_id(number)].last_ms;
     assert_eq!((last(8), last(9)), (1000, 5000));
     assert_eq!(JobRegistry::load(&tables).unwrap(), jobs);
-    assert_eq!(jobs.apply(fire(5000, 2), MONTH, &mut tables).unwrap(), Reply::Stale);
-    assert_eq!(jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(), Reply::Done);
+    assert_eq!(
+        jobs.apply(fire(5000, 2), MONTH, &mut tables).unwrap(),
+        Reply::Stale
+    );
+    assert_eq!(
+        jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(),
+        Reply::Done
+    );
 }
 
 #[test]
 fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
     let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let see = |number| JobCommand::See { id: schedule_id(number), job: job(0) };
+    let see = |number| JobCommand::See {
+        id: schedule_id(number),
+        job: job(0),
+    };
     jobs.apply(see(8), 1000, &mut tables).unwrap();
     jobs.apply(see(9), 2000, &mut tables).unwrap();
     jobs.correct_schedules(9000, 1500, &mut tables).unwrap();

@@ -10,7 +10,8 @@ use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
 impl Queue {
-    /// Makes a detached request a dead letter. Above the limits, the oldest dead letters are deleted.
+    /// Makes a detached request a dead letter. Above the limits, the oldest dead letters are
+    /// deleted.
     pub(super) fn dead_letter(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -20,13 +21,17 @@ impl Queue {
     ) -> Result<()> {
         self.conclude(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
-        let phase = RequestPhase::Dead { since_ms: self.meta.clock_ms, order: self.take_order() };
+        let phase = RequestPhase::Dead {
+            since_ms: self.meta.clock_ms,
+            order: self.take_order(),
+        };
         let age = self.meta.limits.dead_age_ms;
         let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
         self.enter(txn, id, queued, phase, expiry)?;
         self.function_mut(queued.function)?.totals.died += 1;
         while let Some(function) = self.with_too_many_dead(queued.function) {
-            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)? else {
+            let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)?
+            else {
                 break;
             };
             cov_mark::hit!(oldest_dead_letter_makes_room);
@@ -47,13 +52,19 @@ impl Queue {
         self.dead_letter(txn, id, &mut queued, None)
     }
 
-    /// Returns the function that must drop a dead letter after `function` got one. The dead letters of all functions
-    /// may fill half of the queue, so that they never block it.
+    /// Returns the function that must drop a dead letter after `function` got one. The dead letters
+    /// of all functions may fill half of the queue, so that they never block it.
     fn with_too_many_dead(&self, function: u64) -> Option<u64> {
         let limits = &self.meta.limits;
         // A single dead letter above the limit of bytes is kept until there is another one.
-        let exceeds = |dead: u64, bytes: u64| dead > limits.dead_letters || dead > 1 && bytes > limits.dead_bytes;
-        if self.functions.get(&function).is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes)) {
+        let exceeds = |dead: u64, bytes: u64| {
+            dead > limits.dead_letters || dead > 1 && bytes > limits.dead_bytes
+        };
+        if self
+            .functions
+            .get(&function)
+            .is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes))
+        {
             return Some(function);
         }
         // Saves the scan of all functions.
@@ -62,11 +73,18 @@ impl Queue {
         }
         let dead: u64 = self.functions().map(|queue| queue.dead).sum();
         let bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
-        let (largest, _) = self.functions.iter().max_by_key(|(_, queue)| queue.dead_bytes)?;
+        let (largest, _) = self
+            .functions
+            .iter()
+            .max_by_key(|(_, queue)| queue.dead_bytes)?;
         (dead > 1 && bytes > limits.total_bytes / 2).then_some(*largest)
     }
 
-    pub(super) fn replay(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
+    pub(super) fn replay(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+    ) -> Result<Reply> {
         match super::queued_request(txn.tables, id)? {
             Some(queued) if matches!(queued.phase, RequestPhase::Dead { .. }) => {
                 self.requeue(txn, id, queued)?;
@@ -76,8 +94,8 @@ impl Queue {
         }
     }
 
-    /// Makes a dead letter ready again. Resets its retries, and keeps its history. With an ordering key, it follows the
-    /// requests that have that key now.
+    /// Makes a dead letter ready again. Resets its retries, and keeps its history. With an ordering
+    /// key, it follows the requests that have that key now.
     pub(super) fn requeue(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -95,10 +113,20 @@ impl Queue {
         self.dispatch(txn, queued.function)
     }
 
-    pub(super) fn delete(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<Reply> {
-        let Some(queued) = super::queued_request(txn.tables, id)? else { return Ok(Reply::Stale) };
+    pub(super) fn delete(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+    ) -> Result<Reply> {
+        let Some(queued) = super::queued_request(txn.tables, id)? else {
+            return Ok(Reply::Stale);
+        };
         if let RequestPhase::Running { by, .. } = queued.phase {
-            txn.effects.push(StateEffect::Revoked { id, attempt: queued.attempts, from: by });
+            txn.effects.push(StateEffect::Revoked {
+                id,
+                attempt: queued.attempts,
+                from: by,
+            });
         }
         let function = queued.function;
         self.remove(txn, id, queued)?;
@@ -107,8 +135,18 @@ impl Queue {
     }
 
     /// Deletes up to `max` requests that wait for a slot, a start time or an ordering key.
-    pub(super) fn purge(&mut self, txn: &mut Txn<'_, impl Tables>, function: &FunctionId, max: u32) -> Result<Reply> {
-        let Some(number) = self.number_of(function) else { return Ok(Reply::Changed { count: 0, more: false }) };
+    pub(super) fn purge(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: &FunctionId,
+        max: u32,
+    ) -> Result<Reply> {
+        let Some(number) = self.number_of(function) else {
+            return Ok(Reply::Changed {
+                count: 0,
+                more: false,
+            });
+        };
         let mut count = 0;
         let more = loop {
             let next = match index::first_under(txn.tables, StateTable::Ready, number)? {
@@ -122,10 +160,12 @@ impl Queue {
             count += 1;
         };
         // The last one may have unblocked its successor.
-        self.dispatch(txn, number).map(|()| Reply::Changed { count, more })
+        self.dispatch(txn, number)
+            .map(|()| Reply::Changed { count, more })
     }
 
-    /// Calls `act`, which removes a request from the index, for the first `max` requests of a function in `table`.
+    /// Calls `act`, which removes a request from the index, for the first `max` requests of a
+    /// function in `table`.
     pub(super) fn for_first<T: Tables>(
         &mut self,
         txn: &mut Txn<'_, T>,
@@ -134,7 +174,12 @@ impl Queue {
         table: StateTable,
         act: impl Fn(&mut Self, &mut Txn<'_, T>, RequestId, QueuedRequest) -> Result<()>,
     ) -> Result<Reply> {
-        let Some(number) = self.number_of(function) else { return Ok(Reply::Changed { count: 0, more: false }) };
+        let Some(number) = self.number_of(function) else {
+            return Ok(Reply::Changed {
+                count: 0,
+                more: false,
+            });
+        };
         for count in 0..max {
             match index::first_under(txn.tables, table, number)? {
                 Some((id, queued)) => act(self, txn, id, queued)?,

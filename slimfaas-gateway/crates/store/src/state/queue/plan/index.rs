@@ -10,24 +10,34 @@ use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
 impl Queue {
-    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter` another phase or `end`
-    /// it.
-    pub(super) fn leave(&mut self, txn: &mut Txn<'_, impl Tables>, queued: &mut QueuedRequest) -> Result<()> {
+    /// Detaches the request from its phase. Its own row is unchanged: the caller must `enter`
+    /// another phase or `end` it.
+    pub(super) fn leave(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        queued: &mut QueuedRequest,
+    ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
         match queued.phase {
-            RequestPhase::Ready => txn.tables.remove(StateTable::Ready, &pair(queued.function, queued.order))?,
+            RequestPhase::Ready => txn
+                .tables
+                .remove(StateTable::Ready, &pair(queued.function, queued.order))?,
             RequestPhase::Running { by, .. } => {
-                txn.tables.remove(StateTable::Held, &pair(by.node, queued.order))?;
+                txn.tables
+                    .remove(StateTable::Held, &pair(by.node, queued.order))?;
                 self.count_running(by, -1);
             }
-            RequestPhase::Dead { order, .. } => txn.tables.remove(StateTable::Dead, &pair(queued.function, order))?,
-            RequestPhase::Delayed | RequestPhase::Blocked => {
-                txn.tables.remove(StateTable::Deferred, &pair(queued.function, queued.order))?
-            }
+            RequestPhase::Dead { order, .. } => txn
+                .tables
+                .remove(StateTable::Dead, &pair(queued.function, order))?,
+            RequestPhase::Delayed | RequestPhase::Blocked => txn
+                .tables
+                .remove(StateTable::Deferred, &pair(queued.function, queued.order))?,
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(time) = queued.timer_ms.take() {
-            txn.tables.remove(StateTable::Timers, &pair(time, queued.order))?;
+            txn.tables
+                .remove(StateTable::Timers, &pair(time, queued.order))?;
         }
         Ok(())
     }
@@ -45,24 +55,34 @@ impl Queue {
         queued.timer_ms = timer_ms;
         self.function_mut(queued.function)?.count(queued);
         match phase {
-            RequestPhase::Ready => txn.tables.put(StateTable::Ready, &pair(queued.function, queued.order), &id.0)?,
+            RequestPhase::Ready => txn.tables.put(
+                StateTable::Ready,
+                &pair(queued.function, queued.order),
+                &id.0,
+            )?,
             RequestPhase::Running { by, .. } => {
-                txn.tables.put(StateTable::Held, &pair(by.node, queued.order), &id.0)?;
+                txn.tables
+                    .put(StateTable::Held, &pair(by.node, queued.order), &id.0)?;
                 self.meta.last_assigned = by.node;
                 self.count_running(by, 1);
             }
             RequestPhase::Dead { order, .. } => {
-                txn.tables.put(StateTable::Dead, &pair(queued.function, order), &id.0)?
+                txn.tables
+                    .put(StateTable::Dead, &pair(queued.function, order), &id.0)?
             }
-            RequestPhase::Delayed | RequestPhase::Blocked => {
-                txn.tables.put(StateTable::Deferred, &pair(queued.function, queued.order), &id.0)?
-            }
+            RequestPhase::Delayed | RequestPhase::Blocked => txn.tables.put(
+                StateTable::Deferred,
+                &pair(queued.function, queued.order),
+                &id.0,
+            )?,
             RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
         }
         if let Some(time) = timer_ms {
-            txn.tables.put(StateTable::Timers, &pair(time, queued.order), &id.0)?;
+            txn.tables
+                .put(StateTable::Timers, &pair(time, queued.order), &id.0)?;
         }
-        txn.tables.put(StateTable::QueuedRequests, &id.0, &queued.to_row())
+        txn.tables
+            .put(StateTable::QueuedRequests, &id.0, &queued.to_row())
     }
 
     /// Deletes a request in any phase.
@@ -109,11 +129,14 @@ pub(super) fn queued_request(
     named_by: (StateTable, &[u8]),
 ) -> Result<QueuedRequest> {
     let (table, key) = named_by;
-    super::queued_request(tables, id)?.ok_or_else(|| TableError::corrupt(table, key, "names a missing request"))
+    super::queued_request(tables, id)?
+        .ok_or_else(|| TableError::corrupt(table, key, "names a missing request"))
 }
 
 pub(super) fn id_in(table: StateTable, key: &[u8], value: &[u8]) -> Result<RequestId> {
-    let id = value.try_into().map_err(|_length| TableError::corrupt(table, key, "does not hold a request's id"))?;
+    let id = value
+        .try_into()
+        .map_err(|_length| TableError::corrupt(table, key, "does not hold a request's id"))?;
     Ok(RequestId(id))
 }
 
@@ -123,8 +146,11 @@ pub(super) fn first_under(
     table: StateTable,
     prefix: u64,
 ) -> Result<Option<(RequestId, QueuedRequest)>> {
-    let Some((key, value)) = tables.first(table, &pair(prefix, 0))? else { return Ok(None) };
-    let (found, _) = unpair(&key).ok_or_else(|| TableError::corrupt(table, &key, "is not a pair of numbers"))?;
+    let Some((key, value)) = tables.first(table, &pair(prefix, 0))? else {
+        return Ok(None);
+    };
+    let (found, _) =
+        unpair(&key).ok_or_else(|| TableError::corrupt(table, &key, "is not a pair of numbers"))?;
     if found != prefix {
         return Ok(None);
     }

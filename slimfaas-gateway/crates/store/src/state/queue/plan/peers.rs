@@ -1,4 +1,5 @@
-//! The gateway processes that deliver: selection for the next request, and release of the requests of a lost one.
+//! The gateway processes that deliver: selection for the next request, and release of the requests
+//! of a lost one.
 
 use slimfaas_model::codec::{fixed, record};
 
@@ -22,33 +23,54 @@ record! {
 impl Queue {
     /// Returns whether the process is registered.
     pub(crate) fn is_up(&self, run: PeerRun) -> bool {
-        self.peers.get(&run.node).is_some_and(|peer| peer.incarnation == run.incarnation)
+        self.peers
+            .get(&run.node)
+            .is_some_and(|peer| peer.incarnation == run.incarnation)
     }
 
     /// The registered processes.
     pub(crate) fn peers(&self) -> impl Iterator<Item = PeerRun> {
-        self.peers.iter().map(|(node, peer)| PeerRun { node: *node, incarnation: peer.incarnation })
+        self.peers.iter().map(|(node, peer)| PeerRun {
+            node: *node,
+            incarnation: peer.incarnation,
+        })
     }
 
     /// The peer with the fewest requests; among equals, the one after the last assigned.
     pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
         let after_last = |node: u64| node <= self.meta.last_assigned;
         let able = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
-        let (node, peer) = able.min_by_key(|(node, peer)| (peer.running, after_last(**node), **node))?;
-        Some(PeerRun { node: *node, incarnation: peer.incarnation })
+        let (node, peer) =
+            able.min_by_key(|(node, peer)| (peer.running, after_last(**node), **node))?;
+        Some(PeerRun {
+            node: *node,
+            incarnation: peer.incarnation,
+        })
     }
 
     pub(super) fn count_running(&mut self, run: PeerRun, change: i64) {
-        if let Some(peer) = self.peers.get_mut(&run.node).filter(|peer| peer.incarnation == run.incarnation) {
+        if let Some(peer) = self
+            .peers
+            .get_mut(&run.node)
+            .filter(|peer| peer.incarnation == run.incarnation)
+        {
             peer.running = peer.running.saturating_add_signed(change);
             self.changed_peers.insert(run.node);
         }
     }
 
-    pub(super) fn peer_up(&mut self, txn: &mut Txn<'_, impl Tables>, run: PeerRun) -> Result<Reply> {
+    pub(super) fn peer_up(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        run: PeerRun,
+    ) -> Result<Reply> {
         if !self.is_up(run) {
             self.release(txn, run.node)?;
-            let peer = DeliveryPeer { incarnation: run.incarnation, is_draining: false, running: 0 };
+            let peer = DeliveryPeer {
+                incarnation: run.incarnation,
+                is_draining: false,
+                running: 0,
+            };
             self.peers.insert(run.node, peer);
             self.changed_peers.insert(run.node);
             self.dispatch_all(txn)?;
@@ -67,7 +89,11 @@ impl Queue {
         }
     }
 
-    pub(super) fn peer_down(&mut self, txn: &mut Txn<'_, impl Tables>, run: PeerRun) -> Result<Reply> {
+    pub(super) fn peer_down(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        run: PeerRun,
+    ) -> Result<Reply> {
         if !self.is_up(run) {
             return Ok(Reply::Stale);
         }
@@ -91,6 +117,8 @@ impl Queue {
     fn dispatch_all(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<()> {
         let waiting = self.functions.iter().filter(|(_, queue)| queue.ready > 0);
         let waiting: Vec<u64> = waiting.map(|(number, _)| *number).collect();
-        waiting.into_iter().try_for_each(|function| self.dispatch(txn, function))
+        waiting
+            .into_iter()
+            .try_for_each(|function| self.dispatch(txn, function))
     }
 }

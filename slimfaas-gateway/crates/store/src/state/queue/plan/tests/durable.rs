@@ -6,13 +6,16 @@ use slimfaas_model::request::{QueuedBody, RequestPayload};
 
 use super::*;
 use crate::state::queue::call::{
-    CallOptions, CallOutcome, CallResponse, CallbackTarget, DropReason, IdempotencyKey, ResponseContent,
-    ResultRetention, Start,
+    CallOptions, CallOutcome, CallResponse, CallbackTarget, DropReason, IdempotencyKey,
+    ResponseContent, ResultRetention, Start,
 };
 
 const SECRET: CallSecret = CallSecret { bytes: [7; 16] };
 const TTL_MS: u64 = 10_000;
-const FILE: BodyFile = BodyFile { digest: [1; 32], bytes: 100_000 };
+const FILE: BodyFile = BodyFile {
+    digest: [1; 32],
+    bytes: 100_000,
+};
 
 fn machine(slots: u32) -> Machine {
     let mut machine = Machine::default();
@@ -22,49 +25,104 @@ fn machine(slots: u32) -> Machine {
 }
 
 fn submit(number: u8, options: CallOptions) -> Command {
-    let Command::Enqueue(enqueue) = enqueue(number, "a") else { unreachable!() };
-    Command::Submit { enqueue, options: Box::new(options) }
+    let Command::Enqueue(enqueue) = enqueue(number, "a") else {
+        unreachable!()
+    };
+    Command::Submit {
+        enqueue,
+        options: Box::new(options),
+    }
 }
 
 fn kept() -> CallOptions {
-    CallOptions { result: Some(ResultRetention { secret: SECRET, ttl_ms: TTL_MS }), ..CallOptions::default() }
+    CallOptions {
+        result: Some(ResultRetention {
+            secret: SECRET,
+            ttl_ms: TTL_MS,
+        }),
+        ..CallOptions::default()
+    }
 }
 
 fn keyed(key: u8, fingerprint: u8) -> CallOptions {
-    let key = IdempotencyKey { digest: [key; 16], fingerprint: [fingerprint; 16], retention_ms: TTL_MS };
-    CallOptions { key: Some(key), ..kept() }
+    let key = IdempotencyKey {
+        digest: [key; 16],
+        fingerprint: [fingerprint; 16],
+        retention_ms: TTL_MS,
+    };
+    CallOptions {
+        key: Some(key),
+        ..kept()
+    }
 }
 
 fn ordered(key: u8) -> CallOptions {
-    CallOptions { ordering: Some([key; 16]), ..kept() }
+    CallOptions {
+        ordering: Some([key; 16]),
+        ..kept()
+    }
 }
 
 fn with_callback(number: u8, options: CallOptions) -> CallOptions {
-    let (queue, target) = (function("a").part(StoredPart::Callbacks), "http://hooks.test/done".to_owned());
-    let policy = Policy { timeout_ms: 1000, ..Policy::default() };
-    let callback = CallbackTarget { id: id(number), queue, target, policy, is_internal: false, traceparent: None };
-    CallOptions { callback: Some(callback), ..options }
+    let (queue, target) = (
+        function("a").part(StoredPart::Callbacks),
+        "http://hooks.test/done".to_owned(),
+    );
+    let policy = Policy {
+        timeout_ms: 1000,
+        ..Policy::default()
+    };
+    let callback = CallbackTarget {
+        id: id(number),
+        queue,
+        target,
+        policy,
+        is_internal: false,
+        traceparent: None,
+    };
+    CallOptions {
+        callback: Some(callback),
+        ..options
+    }
 }
 
 fn finish(number: u8, attempt: u32, status: u16, body: ResponseContent) -> Command {
-    let response = CallResponse { status, headers: Vec::new(), body };
-    Command::Finish { id: id(number), attempt, end: AttemptEnd::Status(status), response }
+    let response = CallResponse {
+        status,
+        headers: Vec::new(),
+        body,
+    };
+    Command::Finish {
+        id: id(number),
+        attempt,
+        end: AttemptEnd::Status(status),
+        response,
+    }
 }
 
 impl Machine {
     fn started(&mut self, now_ms: u64, command: Command) -> Vec<u8> {
-        self.assigned(now_ms, command).into_iter().map(|(number, ..)| number).collect()
+        self.assigned(now_ms, command)
+            .into_iter()
+            .map(|(number, ..)| number)
+            .collect()
     }
 
     fn outcome(&self, number: u8) -> Option<CallOutcome> {
-        result(&self.tables, id(number)).unwrap().map(|result| result.outcome)
+        result(&self.tables, id(number))
+            .unwrap()
+            .map(|result| result.outcome)
     }
 
     fn released(&mut self, now_ms: u64, command: Command) -> Vec<u8> {
-        let released = self.apply(now_ms, command).1.into_iter().filter_map(|effect| match effect {
-            StateEffect::BodyReleased { id, .. } => Some(id.0[15]),
-            _ => None,
-        });
+        let released =
+            self.apply(now_ms, command)
+                .1
+                .into_iter()
+                .filter_map(|effect| match effect {
+                    StateEffect::BodyReleased { id, .. } => Some(id.0[15]),
+                    _ => None,
+                });
         released.collect()
     }
 }
@@ -72,7 +130,10 @@ impl Machine {
 #[test]
 fn key_is_remembered_until_its_retention_after_the_end() {
     let mut machine = machine(1);
-    let duplicate = Reply::Duplicate { id: id(1).0, secret: Some(SECRET) };
+    let duplicate = Reply::Duplicate {
+        id: id(1).0,
+        secret: Some(SECRET),
+    };
     assert_eq!(machine.apply(0, submit(1, keyed(1, 1))).0, Reply::Done);
     assert_eq!(machine.apply(0, submit(2, keyed(1, 2))).0, Reply::KeyReused);
     machine.apply(50_000, complete(1, 1, 200));
@@ -86,9 +147,36 @@ fn key_is_remembered_until_its_retention_after_the_end() {
 #[test]
 fn delayed_call_is_not_pending_and_holds_its_ordering_key() {
     let mut machine = machine(5);
-    assert_eq!(machine.started(100, submit(1, CallOptions { start: Start::After(500), ..ordered(1) })), []);
-    assert_eq!(machine.started(100, submit(2, CallOptions { start: Start::At(900), ..ordered(1) })), []);
-    assert_eq!((machine.of("a").pending(), machine.of("a").deferred()), (0, 2));
+    assert_eq!(
+        machine.started(
+            100,
+            submit(
+                1,
+                CallOptions {
+                    start: Start::After(500),
+                    ..ordered(1)
+                }
+            )
+        ),
+        []
+    );
+    assert_eq!(
+        machine.started(
+            100,
+            submit(
+                2,
+                CallOptions {
+                    start: Start::At(900),
+                    ..ordered(1)
+                }
+            )
+        ),
+        []
+    );
+    assert_eq!(
+        (machine.of("a").pending(), machine.of("a").deferred()),
+        (0, 2)
+    );
     assert_eq!(machine.started(599, Command::Due), []);
     assert_eq!(machine.started(600, Command::Due), [1]);
     assert_eq!(machine.started(700, complete(1, 1, 200)), []);
@@ -98,8 +186,8 @@ fn delayed_call_is_not_pending_and_holds_its_ordering_key() {
 #[test]
 fn retry_blocks_an_ordering_key_and_a_dead_letter_releases_it() {
     let mut machine = machine(5);
-    let started =
-        [(1, 1), (2, 1), (3, 2), (4, 1)].map(|(number, key)| machine.started(0, submit(number, ordered(key))));
+    let started = [(1, 1), (2, 1), (3, 2), (4, 1)]
+        .map(|(number, key)| machine.started(0, submit(number, ordered(key))));
     assert_eq!(started, [vec![1], vec![], vec![3], vec![]]);
     assert_eq!(machine.started(0, complete(1, 1, 500)), []);
     assert_eq!(machine.started(200, Command::Due), [1]);
@@ -119,7 +207,10 @@ fn cancelled_attempt_keeps_its_slot_and_is_not_retried() {
     machine.apply(0, submit(2, kept()));
     assert_eq!(machine.started(0, Command::Cancel(id(1))), []);
     assert_eq!(machine.started(0, complete(1, 1, 500)), [2]);
-    assert_eq!((machine.outcome(1), machine.of("a").waiting), (Some(CallOutcome::Cancelled), 0));
+    assert_eq!(
+        (machine.outcome(1), machine.of("a").waiting),
+        (Some(CallOutcome::Cancelled), 0)
+    );
 }
 
 #[test]
@@ -127,9 +218,21 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
     let mut machine = machine(2);
     for (number, status, expected) in [(1, 202, Some(CallOutcome::Succeeded)), (2, 500, None)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(0, Command::Callback { id: id(number), succeeded: true });
+        machine.apply(
+            0,
+            Command::Callback {
+                id: id(number),
+                succeeded: true,
+            },
+        );
         machine.apply(0, complete(number, 1, status));
-        machine.apply(0, Command::Callback { id: id(number), succeeded: true });
+        machine.apply(
+            0,
+            Command::Callback {
+                id: id(number),
+                succeeded: true,
+            },
+        );
         assert_eq!(machine.outcome(number), expected);
     }
 }
@@ -137,15 +240,27 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
 #[test]
 fn result_and_callback_each_own_a_file() {
     let mut machine = machine(1);
-    let files = |first| ResponseContent::Files { ids: vec![id(first), id(first + 1)], file: FILE };
+    let files = |first| ResponseContent::Files {
+        ids: vec![id(first), id(first + 1)],
+        file: FILE,
+    };
     machine.apply(0, submit(1, with_callback(9, kept())));
     assert_eq!(machine.released(0, finish(1, 1, 500, files(10))), [10, 11]);
     machine.apply(200, Command::Due);
     assert_eq!(machine.started(200, finish(1, 2, 201, files(20))), [21]);
-    assert_eq!(machine.released(200, finish(1, 2, 201, files(20))), [], "a repeated command");
+    assert_eq!(
+        machine.released(200, finish(1, 2, 201, files(20))),
+        [],
+        "a repeated command"
+    );
     let queued = queued_request(&machine.tables, id(21)).unwrap().unwrap();
-    let payload = RequestPayload::decode(request(&machine.tables, id(21), &queued).unwrap()).unwrap();
-    assert!(payload.headers.contains(&("x-function-status".to_owned(), "201".into())));
+    let payload =
+        RequestPayload::decode(request(&machine.tables, id(21), &queued).unwrap()).unwrap();
+    assert!(
+        payload
+            .headers
+            .contains(&("x-function-status".to_owned(), "201".into()))
+    );
     assert_eq!(payload.body, QueuedBody::File(FILE));
     assert_eq!(machine.released(200, complete(21, 1, 202)), [21]);
     assert_eq!(machine.released(60_000, Command::Due), [20]);
@@ -154,34 +269,95 @@ fn result_and_callback_each_own_a_file() {
 #[test]
 fn retained_data_leaves_room_for_other_calls() {
     let mut machine = machine(1);
-    machine.apply(0, Command::Limits(QueueQuota { function_bytes: 8000, ..QueueQuota::default() }));
+    machine.apply(
+        0,
+        Command::Limits(QueueQuota {
+            function_bytes: 8000,
+            ..QueueQuota::default()
+        }),
+    );
     for (number, expected) in [(1, 1600), (2, 0)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(0, finish(number, 1, 200, ResponseContent::Inline(vec![0; 1600].into())));
-        let body = result(&machine.tables, id(number)).unwrap().unwrap().response.unwrap().body;
-        assert_eq!((body.bytes(), body == ResponseContent::Dropped(DropReason::Quota)), (expected, expected == 0));
+        machine.apply(
+            0,
+            finish(
+                number,
+                1,
+                200,
+                ResponseContent::Inline(vec![0; 1600].into()),
+            ),
+        );
+        let body = result(&machine.tables, id(number))
+            .unwrap()
+            .unwrap()
+            .response
+            .unwrap()
+            .body;
+        assert_eq!(
+            (
+                body.bytes(),
+                body == ResponseContent::Dropped(DropReason::Quota)
+            ),
+            (expected, expected == 0)
+        );
     }
-    let delayed = CallOptions { start: Start::After(1), ..keyed(1, 1) };
-    let replies: Vec<_> =
-        (3..9).map(|n| machine.apply(0, submit(n, CallOptions { key: None, ..delayed.clone() })).0).collect();
-    assert_eq!((replies[0], replies[5]), (Reply::Done, Reply::Refused(Limit::FunctionRetained)));
-    for command in [submit(10, keyed(1, 1)), submit(11, kept()), enqueue(12, "a")] {
+    let delayed = CallOptions {
+        start: Start::After(1),
+        ..keyed(1, 1)
+    };
+    let replies: Vec<_> = (3..9)
+        .map(|n| {
+            machine
+                .apply(
+                    0,
+                    submit(
+                        n,
+                        CallOptions {
+                            key: None,
+                            ..delayed.clone()
+                        },
+                    ),
+                )
+                .0
+        })
+        .collect();
+    assert_eq!(
+        (replies[0], replies[5]),
+        (Reply::Done, Reply::Refused(Limit::FunctionRetained))
+    );
+    for command in [
+        submit(10, keyed(1, 1)),
+        submit(11, kept()),
+        enqueue(12, "a"),
+    ] {
         assert_eq!(machine.apply(0, command).0, Reply::Done);
     }
 }
 
 fn step() -> impl Strategy<Value = Command> {
     let options = (any::<[bool; 4]>(), 0..4_u8, 0..3_u8);
-    let submitted =
-        (0..40_u8, options).prop_map(|(number, ([has_key, is_ordered, is_delayed, calls_back], key, line))| {
+    let submitted = (0..40_u8, options).prop_map(
+        |(number, ([has_key, is_ordered, is_delayed, calls_back], key, line))| {
             let options = CallOptions {
                 key: keyed(key, 0).key.filter(|_| has_key),
                 ordering: is_ordered.then_some([line; 16]),
-                start: if is_delayed { Start::After(300) } else { Start::Now },
+                start: if is_delayed {
+                    Start::After(300)
+                } else {
+                    Start::Now
+                },
                 ..kept()
             };
-            submit(number, if calls_back { with_callback(100 + number, options) } else { options })
-        });
+            submit(
+                number,
+                if calls_back {
+                    with_callback(100 + number, options)
+                } else {
+                    options
+                },
+            )
+        },
+    );
     let status = prop::sample::select(vec![200, 202, 400, 500]);
     prop_oneof![
         6 => submitted,

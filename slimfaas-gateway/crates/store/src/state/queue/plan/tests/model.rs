@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{
-    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, Policy, Reply, RequestId, StateEffect, function, id,
+    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, Policy, Reply, RequestId, StateEffect,
+    function, id,
 };
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
@@ -15,23 +16,68 @@ const FUNCTIONS: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    Enqueue { number: u8, function: usize, retries: usize, delay: u64 },
-    Complete { pick: usize, wrong_attempt: bool, end: AttemptEnd },
-    Callback { number: u8, succeeded: bool },
-    Due { after: u64 },
-    Up { node: u64, incarnation: u64 },
-    Draining { node: u64 },
-    Down { node: u64 },
-    Budget { function: usize, slots: u32 },
-    Pause { function: usize, paused: bool },
+    Enqueue {
+        number: u8,
+        function: usize,
+        retries: usize,
+        delay: u64,
+    },
+    Complete {
+        pick: usize,
+        wrong_attempt: bool,
+        end: AttemptEnd,
+    },
+    Callback {
+        number: u8,
+        succeeded: bool,
+    },
+    Due {
+        after: u64,
+    },
+    Up {
+        node: u64,
+        incarnation: u64,
+    },
+    Draining {
+        node: u64,
+    },
+    Down {
+        node: u64,
+    },
+    Budget {
+        function: usize,
+        slots: u32,
+    },
+    Pause {
+        function: usize,
+        paused: bool,
+    },
     Replay(u8),
-    ReplayAll { function: usize, max: u32 },
+    ReplayAll {
+        function: usize,
+        max: u32,
+    },
     Delete(u8),
-    DeleteDead { function: usize, max: u32 },
-    Purge { function: usize, max: u32 },
-    Expire { function: usize, max: u32 },
-    Limits { requests: u64, dead: u64, dead_age: u64 },
-    Clock { after: u64 },
+    DeleteDead {
+        function: usize,
+        max: u32,
+    },
+    Purge {
+        function: usize,
+        max: u32,
+    },
+    Expire {
+        function: usize,
+        max: u32,
+    },
+    Limits {
+        requests: u64,
+        dead: u64,
+        dead_age: u64,
+    },
+    Clock {
+        after: u64,
+    },
 }
 
 pub(super) fn step() -> impl Strategy<Value = Step> {
@@ -40,8 +86,14 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         Just(AttemptEnd::Status(202)),
         Just(AttemptEnd::Status(500)),
         Just(AttemptEnd::Status(404)),
-        (0..600_u64).prop_map(|delay_ms| AttemptEnd::RetryAfter { status: 500, delay_ms }),
-        Just(AttemptEnd::Redirected { status: 302, error: "/login".to_owned() }),
+        (0..600_u64).prop_map(|delay_ms| AttemptEnd::RetryAfter {
+            status: 500,
+            delay_ms
+        }),
+        Just(AttemptEnd::Redirected {
+            status: 302,
+            error: "/login".to_owned()
+        }),
         Just(AttemptEnd::TimedOut),
         Just(AttemptEnd::Failed("refused".to_owned())),
         Just(AttemptEnd::Returned),
@@ -112,15 +164,27 @@ impl Model {
     /// The command that a step means here and now.
     pub(super) fn concrete(&self, step: Step) -> (u64, Command) {
         let run = |node: u64| {
-            let incarnation = self.peers.get(&node).map_or(9, |(incarnation, _)| *incarnation);
+            let incarnation = self
+                .peers
+                .get(&node)
+                .map_or(9, |(incarnation, _)| *incarnation);
             PeerRun { node, incarnation }
         };
         let of = |index: usize| function(FUNCTIONS[index]);
         let mut now_ms = self.now_ms;
         let command = match step {
-            Step::Enqueue { number, function, retries, delay } => {
+            Step::Enqueue {
+                number,
+                function,
+                retries,
+                delay,
+            } => {
                 let retry_delays_ms = vec![delay; retries];
-                let policy = Policy { timeout_ms: 1000, retry_delays_ms, retry_statuses: vec![500] };
+                let policy = Policy {
+                    timeout_ms: 1000,
+                    retry_delays_ms,
+                    retry_statuses: vec![500],
+                };
                 let request = vec![number; 10].into();
                 Command::Enqueue(Enqueue {
                     id: id(number),
@@ -131,14 +195,32 @@ impl Model {
                     body_file: None,
                 })
             }
-            Step::Complete { pick, wrong_attempt, end } => {
-                let running: Vec<_> =
-                    self.items.iter().filter(|item| matches!(item.phase, Phase::Running(..))).collect();
-                let picked = if running.is_empty() { None } else { Some(running[pick % running.len()]) };
+            Step::Complete {
+                pick,
+                wrong_attempt,
+                end,
+            } => {
+                let running: Vec<_> = self
+                    .items
+                    .iter()
+                    .filter(|item| matches!(item.phase, Phase::Running(..)))
+                    .collect();
+                let picked = if running.is_empty() {
+                    None
+                } else {
+                    Some(running[pick % running.len()])
+                };
                 let (id, attempt) = picked.map_or((id(0), 1), |item| (item.id, item.attempts));
-                Command::Complete { id, attempt: attempt - u32::from(wrong_attempt), end }
+                Command::Complete {
+                    id,
+                    attempt: attempt - u32::from(wrong_attempt),
+                    end,
+                }
             }
-            Step::Callback { number, succeeded } => Command::Callback { id: id(number), succeeded },
+            Step::Callback { number, succeeded } => Command::Callback {
+                id: id(number),
+                succeeded,
+            },
             Step::Due { after } => {
                 now_ms += after;
                 Command::Due
@@ -146,22 +228,47 @@ impl Model {
             Step::Up { node, incarnation } => Command::PeerUp(PeerRun { node, incarnation }),
             Step::Draining { node } => Command::PeerDraining(run(node)),
             Step::Down { node } => Command::PeerDown(run(node)),
-            Step::Budget { function, slots } => Command::Budget { function: of(function), slots },
-            Step::Pause { function, paused } => Command::Pause { function: of(function), paused },
+            Step::Budget { function, slots } => Command::Budget {
+                function: of(function),
+                slots,
+            },
+            Step::Pause { function, paused } => Command::Pause {
+                function: of(function),
+                paused,
+            },
             Step::Replay(number) => Command::Replay(id(number)),
-            Step::ReplayAll { function, max } => Command::ReplayAll { function: of(function), max },
+            Step::ReplayAll { function, max } => Command::ReplayAll {
+                function: of(function),
+                max,
+            },
             Step::Delete(number) => Command::Delete(id(number)),
-            Step::DeleteDead { function, max } => Command::DeleteDead { function: of(function), max },
-            Step::Purge { function, max } => Command::Purge { function: of(function), max },
-            Step::Expire { function, max } => Command::Expire { function: of(function), max },
-            Step::Limits { requests, dead, dead_age } => Command::Limits(QueueQuota {
+            Step::DeleteDead { function, max } => Command::DeleteDead {
+                function: of(function),
+                max,
+            },
+            Step::Purge { function, max } => Command::Purge {
+                function: of(function),
+                max,
+            },
+            Step::Expire { function, max } => Command::Expire {
+                function: of(function),
+                max,
+            },
+            Step::Limits {
+                requests,
+                dead,
+                dead_age,
+            } => Command::Limits(QueueQuota {
                 function_requests: requests,
                 total_requests: 2 * requests,
                 dead_letters: dead,
                 dead_age_ms: dead_age,
                 ..QueueQuota::default()
             }),
-            Step::Clock { after } => Command::Clock { now_ms: self.now_ms + after, since_ms: 0 },
+            Step::Clock { after } => Command::Clock {
+                now_ms: self.now_ms + after,
+                since_ms: 0,
+            },
         };
         (now_ms, command)
     }
@@ -170,9 +277,12 @@ impl Model {
         self.now_ms = self.now_ms.max(now_ms);
         let reply = self.reply(command);
         let known = std::mem::take(&mut self.functions);
-        let has_items = |function: &FunctionId| self.items.iter().any(|item| item.function == *function);
-        self.functions =
-            known.into_iter().filter(|(name, slots, paused)| *slots > 0 || *paused || has_items(name)).collect();
+        let has_items =
+            |function: &FunctionId| self.items.iter().any(|item| item.function == *function);
+        self.functions = known
+            .into_iter()
+            .filter(|(name, slots, paused)| *slots > 0 || *paused || has_items(name))
+            .collect();
         (reply, std::mem::take(&mut self.effects))
     }
 
@@ -191,15 +301,22 @@ impl Model {
             }
             counts
         };
-        self.functions.iter().map(|(name, ..)| (name.clone(), of(name))).collect()
+        self.functions
+            .iter()
+            .map(|(name, ..)| (name.clone(), of(name)))
+            .collect()
     }
 
     fn reply(&mut self, command: &Command) -> Reply {
         match command {
             Command::Enqueue(enqueue) => return self.enqueue(enqueue),
             Command::Complete { id, attempt, end } => {
-                let running = |item: &Item| matches!(item.phase, Phase::Running(..)) && item.attempts == *attempt;
-                let Some(at) = self.find(*id).filter(|at| running(&self.items[*at])) else { return Reply::Stale };
+                let running = |item: &Item| {
+                    matches!(item.phase, Phase::Running(..)) && item.attempts == *attempt
+                };
+                let Some(at) = self.find(*id).filter(|at| running(&self.items[*at])) else {
+                    return Reply::Stale;
+                };
                 if *end == AttemptEnd::PeerLost {
                     return Reply::Stale;
                 }
@@ -225,22 +342,36 @@ impl Model {
                 self.effects.push(StateEffect::PeerGone(*run));
                 self.lose(run.node);
             }
-            Command::Budget { function, slots } => self.set(function, *slots > 0, |known| known.1 = *slots),
-            Command::Pause { function, paused } => self.set(function, *paused, |known| known.2 = *paused),
+            Command::Budget { function, slots } => {
+                self.set(function, *slots > 0, |known| known.1 = *slots)
+            }
+            Command::Pause { function, paused } => {
+                self.set(function, *paused, |known| known.2 = *paused)
+            }
             Command::Replay(id) => match self.find(*id) {
                 Some(at) if matches!(self.items[at].phase, Phase::Dead(_)) => self.requeue(at),
                 _ => return Reply::Stale,
             },
-            Command::ReplayAll { function, max } => return self.each(function, *max, true, Self::requeue),
+            Command::ReplayAll { function, max } => {
+                return self.each(function, *max, true, Self::requeue);
+            }
             Command::Delete(id) => {
-                let Some(at) = self.find(*id) else { return Reply::Stale };
+                let Some(at) = self.find(*id) else {
+                    return Reply::Stale;
+                };
                 self.revoke(at);
                 let function = self.items.remove(at).function;
                 self.dispatch(&function);
             }
-            Command::DeleteDead { function, max } => return self.each(function, *max, true, Self::remove),
-            Command::Purge { function, max } => return self.each(function, *max, false, Self::remove),
-            Command::Expire { function, max } => return self.each(function, *max, false, Self::dead_letter),
+            Command::DeleteDead { function, max } => {
+                return self.each(function, *max, true, Self::remove);
+            }
+            Command::Purge { function, max } => {
+                return self.each(function, *max, false, Self::remove);
+            }
+            Command::Expire { function, max } => {
+                return self.each(function, *max, false, Self::dead_letter);
+            }
             Command::Limits(limits) => self.limits = *limits,
             Command::Job(_) | Command::Document(_) | Command::Version(_) => return Reply::Stale,
             Command::Submit { .. }
@@ -269,7 +400,12 @@ impl Model {
         self.items.iter().position(|item| item.id == id)
     }
 
-    fn set(&mut self, function: &FunctionId, creates: bool, set: impl FnOnce(&mut (FunctionId, u32, bool))) {
+    fn set(
+        &mut self,
+        function: &FunctionId,
+        creates: bool,
+        set: impl FnOnce(&mut (FunctionId, u32, bool)),
+    ) {
         if creates {
             self.know(function);
         }
@@ -289,7 +425,9 @@ impl Model {
         if self.find(enqueue.id).is_some() {
             return Reply::Done;
         }
-        let is_live = |item: &&Item| item.function == enqueue.function && !matches!(item.phase, Phase::Dead(_));
+        let is_live = |item: &&Item| {
+            item.function == enqueue.function && !matches!(item.phase, Phase::Dead(_))
+        };
         if self.items.iter().filter(is_live).count() as u64 >= self.limits.function_requests {
             return Reply::Refused(Limit::FunctionRequests);
         }
@@ -322,23 +460,40 @@ impl Model {
 
     fn dispatch(&mut self, function: &FunctionId) {
         loop {
-            let Some((_, slots, paused)) = self.functions.iter().find(|known| known.0 == *function) else { return };
-            let holds_slot = |item: &Item| matches!(item.phase, Phase::Running(..) | Phase::Accepted(_));
+            let Some((_, slots, paused)) = self.functions.iter().find(|known| known.0 == *function)
+            else {
+                return;
+            };
+            let holds_slot =
+                |item: &Item| matches!(item.phase, Phase::Running(..) | Phase::Accepted(_));
             let mine = |item: &&Item| item.function == *function && holds_slot(item);
             if *paused || self.items.iter().filter(mine).count() as u64 >= u64::from(*slots) {
                 return;
             }
             let load = |node: u64| {
-                let at = |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
+                let at =
+                    |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
                 self.items.iter().filter(at).count()
             };
-            let able = self.peers.iter().filter(|(_, peer)| !peer.1).map(|(node, peer)| (*node, peer.0));
-            let Some((node, incarnation)) = able.min_by_key(|(node, _)| (load(*node), *node <= self.last, *node))
+            let able = self
+                .peers
+                .iter()
+                .filter(|(_, peer)| !peer.1)
+                .map(|(node, peer)| (*node, peer.0));
+            let Some((node, incarnation)) =
+                able.min_by_key(|(node, _)| (load(*node), *node <= self.last, *node))
             else {
                 return;
             };
             let ready = |item: &&mut Item| item.function == *function && item.phase == Phase::Ready;
-            let Some(item) = self.items.iter_mut().filter(ready).min_by_key(|item| item.order) else { return };
+            let Some(item) = self
+                .items
+                .iter_mut()
+                .filter(ready)
+                .min_by_key(|item| item.order)
+            else {
+                return;
+            };
             self.last = node;
             let to = PeerRun { node, incarnation };
             item.attempts += 1;
@@ -360,11 +515,20 @@ impl Model {
     }
 
     fn callback(&mut self, id: RequestId, succeeded: bool) -> Reply {
-        let Some(at) = self.find(id) else { return Reply::Stale };
+        let Some(at) = self.find(id) else {
+            return Reply::Stale;
+        };
         match (&self.items[at].phase, succeeded) {
             (Phase::Running(..) | Phase::Accepted(_), _) => {
                 self.revoke(at);
-                self.end(at, if succeeded { &AttemptEnd::CalledBack } else { &AttemptEnd::CallbackFailed });
+                self.end(
+                    at,
+                    if succeeded {
+                        &AttemptEnd::CalledBack
+                    } else {
+                        &AttemptEnd::CallbackFailed
+                    },
+                );
             }
             (Phase::Ready | Phase::Waiting, true) => {
                 self.items.remove(at);
@@ -377,15 +541,25 @@ impl Model {
     fn revoke(&mut self, at: usize) {
         let item = &self.items[at];
         if let Phase::Running(from, _) = item.phase {
-            self.effects.push(StateEffect::Revoked { id: item.id, attempt: item.attempts, from });
+            self.effects.push(StateEffect::Revoked {
+                id: item.id,
+                attempt: item.attempts,
+                from,
+            });
         }
     }
 
     fn due(&mut self) -> Reply {
         let mut count = 0;
         loop {
-            let due = self.items.iter().enumerate().filter_map(|(at, item)| Some((item.due?, item.order, at)));
-            let Some((_, _, at)) = due.min().filter(|(time, ..)| *time <= self.now_ms) else { break };
+            let due = self
+                .items
+                .iter()
+                .enumerate()
+                .filter_map(|(at, item)| Some((item.due?, item.order, at)));
+            let Some((_, _, at)) = due.min().filter(|(time, ..)| *time <= self.now_ms) else {
+                break;
+            };
             count += 1;
             match self.items[at].phase {
                 Phase::Ready => panic!("a ready request has no timer"),
@@ -410,12 +584,19 @@ impl Model {
     fn end(&mut self, at: usize, end: &AttemptEnd) {
         let item = &mut self.items[at];
         let function = item.function.clone();
-        let (Phase::Running(_, started) | Phase::Accepted(started)) = item.phase else { panic!("{item:?}") };
+        let (Phase::Running(_, started) | Phase::Accepted(started)) = item.phase else {
+            panic!("{item:?}")
+        };
         item.due = None;
         item.losses += u32::from(*end == AttemptEnd::PeerLost);
-        let uncounted = *end == AttemptEnd::Returned || *end == AttemptEnd::PeerLost && item.losses <= LOSSES_FREE;
+        let uncounted = *end == AttemptEnd::Returned
+            || *end == AttemptEnd::PeerLost && item.losses <= LOSSES_FREE;
         let is_done = matches!(end, AttemptEnd::Status(200) | AttemptEnd::CalledBack);
-        let delay = item.policy.retry_delays_ms.get(item.tries as usize - 1).copied();
+        let delay = item
+            .policy
+            .retry_delays_ms
+            .get(item.tries as usize - 1)
+            .copied();
         let is_final = matches!(end, AttemptEnd::Status(404) | AttemptEnd::Redirected { .. });
         if is_done {
             self.items.remove(at);
@@ -424,10 +605,18 @@ impl Model {
             item.due = Some(self.now_ms + item.policy.timeout_ms);
         } else if uncounted {
             item.tries -= 1;
-            let delay = if *end == AttemptEnd::Returned { RETURNED_DELAY_MS } else { 0 };
+            let delay = if *end == AttemptEnd::Returned {
+                RETURNED_DELAY_MS
+            } else {
+                0
+            };
             Self::later(item, self.now_ms, delay);
         } else if let Some(delay) = delay.filter(|_| !is_final) {
-            let asked = if let AttemptEnd::RetryAfter { delay_ms, .. } = end { *delay_ms } else { 0 };
+            let asked = if let AttemptEnd::RetryAfter { delay_ms, .. } = end {
+                *delay_ms
+            } else {
+                0
+            };
             Self::later(item, self.now_ms, delay.max(asked));
         } else {
             self.dead_letter(at);
@@ -475,17 +664,33 @@ impl Model {
         self.items.remove(at);
     }
 
-    fn each(&mut self, function: &FunctionId, max: u32, dead: bool, act: impl Fn(&mut Self, usize)) -> Reply {
+    fn each(
+        &mut self,
+        function: &FunctionId,
+        max: u32,
+        dead: bool,
+        act: impl Fn(&mut Self, usize),
+    ) -> Reply {
         let first = |model: &Self| match dead {
             true => model.dead_of(function).first().map(|(_, at)| *at),
             false => {
-                let ready = |(_, item): &(usize, &Item)| item.function == *function && item.phase == Phase::Ready;
-                let oldest = model.items.iter().enumerate().filter(ready).min_by_key(|(_, item)| item.order);
+                let ready = |(_, item): &(usize, &Item)| {
+                    item.function == *function && item.phase == Phase::Ready
+                };
+                let oldest = model
+                    .items
+                    .iter()
+                    .enumerate()
+                    .filter(ready)
+                    .min_by_key(|(_, item)| item.order);
                 oldest.map(|(at, _)| at)
             }
         };
         if self.functions.iter().all(|known| known.0 != *function) {
-            return Reply::Changed { count: 0, more: false };
+            return Reply::Changed {
+                count: 0,
+                more: false,
+            };
         }
         for count in 0..max {
             match first(self) {
@@ -493,14 +698,20 @@ impl Model {
                 None => return Reply::Changed { count, more: false },
             }
         }
-        Reply::Changed { count: max, more: first(self).is_some() }
+        Reply::Changed {
+            count: max,
+            more: first(self).is_some(),
+        }
     }
 
     fn lose(&mut self, node: u64) {
         self.peers.remove(&node);
         loop {
-            let held = |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
-            let Some(item) = self.items.iter().filter(held).min_by_key(|item| item.order) else { return };
+            let held =
+                |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
+            let Some(item) = self.items.iter().filter(held).min_by_key(|item| item.order) else {
+                return;
+            };
             let at = self.find(item.id).unwrap();
             self.end(at, &AttemptEnd::PeerLost);
         }

@@ -18,19 +18,19 @@ use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::spec::{Dependency, FunctionSpec};
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::metrics::Instruments;
 use slimfaas_proxy::stats::TrafficStats;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
+use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::decide::Reason;
 use slimfaas_scaler::{Authority, ScaleObserver, Scaler, WakeHandle};
 use slimfaas_store::bodies::{self, Bodies};
 use slimfaas_store::volume::Volume;
 use slimfaas_store::{Storage, Store, StoreOptions};
-use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
-use slimfaas_table::{FunctionReport, Table};
 use slimfaas_telemetry::metrics::Metrics;
 use tokio::sync::{mpsc, watch};
 
@@ -48,19 +48,19 @@ const ACTIVE_FUNCTIONS: usize = 100;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// A fake cluster that accepts every scale request but never starts pods.
-struct FakeCluster {
-    table: Arc<Table>,
+struct FakeOrchestrator {
+    registry: Arc<Registry>,
     scaled: mpsc::UnboundedSender<()>,
 }
 
-impl Cluster for FakeCluster {
+impl Orchestrator for FakeOrchestrator {
     fn scale<'a>(
         &'a self,
         scaling: &'a Scaling,
-    ) -> ClusterFuture<'a, std::result::Result<(), ScaleError>> {
+    ) -> OrchestratorFuture<'a, std::result::Result<(), ScaleError>> {
         let closed = self.scaled.send(()).is_err();
         assert!(!closed, "the benchmark waits for scalings");
-        self.table
+        self.registry
             .put(report(&scaling.function.name, scaling.to, &Arc::default()));
         Box::pin(std::future::ready(Ok(())))
     }
@@ -100,7 +100,7 @@ fn name(number: usize) -> String {
     format!("function-{number}")
 }
 
-async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
+async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> {
     let peers = watch::Sender::new(Arc::from([])).subscribe();
     let name: Arc<str> = "node".into();
     let (store, running, effects) =
@@ -121,7 +121,7 @@ async fn spawn_queue_worker(dir: &Path, table: &Arc<Table>) -> Result<()> {
         store,
         bodies,
         Arc::new(slimfaas_proxy::budget::body::BodyMemory::new(0)),
-        Arc::clone(table),
+        Arc::clone(registry),
         Arc::new(Noop),
         Vec::new(),
         stats,
@@ -153,21 +153,21 @@ async fn cpu_per(mut change: impl FnMut(u32)) -> Result<Duration> {
 }
 
 async fn measure(functions: usize) -> Result<()> {
-    let table = Table::new(NAMESPACE);
-    table.update(
+    let registry = Registry::new(NAMESPACE);
+    registry.update(
         (0..functions)
             .map(|number| report(&name(number), 0, &Arc::default()))
             .collect(),
         &[],
     );
     let (scaled, mut scalings) = mpsc::unbounded_channel();
-    let cluster = Arc::new(FakeCluster {
-        table: Arc::clone(&table),
+    let cluster = Arc::new(FakeOrchestrator {
+        registry: Arc::clone(&registry),
         scaled,
     });
     let wake = WakeHandle::default();
     let scaler = Scaler::new(
-        Arc::clone(&table),
+        Arc::clone(&registry),
         cluster,
         Arc::new(Noop),
         Authority::sole(),
@@ -176,7 +176,7 @@ async fn measure(functions: usize) -> Result<()> {
     );
     tokio::spawn(scaler.run(std::future::pending()));
     let dir = tempfile::tempdir()?;
-    spawn_queue_worker(dir.path(), &table).await?;
+    spawn_queue_worker(dir.path(), &registry).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
 
     let idle = cpu_per(|_| {}).await?;
@@ -185,7 +185,7 @@ async fn measure(functions: usize) -> Result<()> {
             idle_timeout: Duration::from_secs(u64::from(number) + 1),
             ..FunctionSpec::default()
         };
-        table.put(report(
+        registry.put(report(
             &name(number as usize * 7 % functions),
             0,
             &Arc::new(spec),
@@ -196,10 +196,10 @@ async fn measure(functions: usize) -> Result<()> {
     let mut decisions = Vec::new();
     for number in 0..COLD_STARTS {
         let function = Arc::clone(
-            table
+            registry
                 .view()
                 .route(&name(number))
-                .ok_or("the function is in the table")?,
+                .ok_or("the function is in the registry")?,
         );
         let began = clock::now();
         wake.wake(&function, Tick::of(began));
@@ -209,10 +209,10 @@ async fn measure(functions: usize) -> Result<()> {
     }
     decisions.sort();
 
-    let view = table.view();
+    let view = registry.view();
     let metrics = Metrics::new(None, |_| true);
     let stats = TrafficStats::register(&metrics.instruments());
-    slimfaas_table::metrics::register(&metrics.instruments(), &table);
+    slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
     for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
         stats.ended(
             Some(function),

@@ -33,19 +33,19 @@ use http::{HeaderValue, Response, StatusCode, header};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::percent;
 use slimfaas_model::request::BodyFile;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_orchestrator::logs::LogReader;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::readiness::Readiness;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::readiness::Readiness;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 use slimfaas_scaler::WakeHandle;
 use slimfaas_scaler::scraper::reader::SampleReader;
 use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::{Store, StoreAdmin};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::cluster::logs::LogReader;
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
 use slimfaas_telemetry::metrics::Metrics;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -62,9 +62,9 @@ use crate::queue::rejection::store_rejection;
 /// The state that route handlers share.
 pub(crate) struct Api {
     pub tokens: RoleTokens,
-    pub table: Arc<Table>,
+    pub registry: Arc<Registry>,
     pub history: Arc<History>,
-    pub cluster: Arc<dyn Cluster>,
+    pub cluster: Arc<dyn Orchestrator>,
     pub wake: Arc<dyn Wake>,
     /// True if the landing page and the dashboard are enabled.
     pub has_pages: bool,

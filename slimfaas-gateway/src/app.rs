@@ -22,7 +22,15 @@ use std::time::Duration;
 use futures::FutureExt;
 use slimfaas_config::{ClusterSource, Config, Limits};
 use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
+use slimfaas_platform::drain;
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::net;
+use slimfaas_platform::net::upstream::UpstreamConnector;
+use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_platform::resources::{ProcessResources, fit_allocator};
+use slimfaas_platform::workers::{RuntimeThread, Workers};
 use slimfaas_proxy::admission::Admission;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::Deliveries;
@@ -33,18 +41,10 @@ use slimfaas_proxy::publish::{Events, EventsError};
 use slimfaas_proxy::service::ServicePorts;
 use slimfaas_proxy::stats::TrafficStats;
 use slimfaas_proxy::{Gateway, listener};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::metrics::Instruments;
-use slimfaas_runtime::net;
-use slimfaas_runtime::net::upstream::UpstreamConnector;
-use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
-use slimfaas_runtime::resources::{ProcessResources, fit_allocator};
-use slimfaas_runtime::workers::{RuntimeThread, Workers};
+use slimfaas_registry::Registry;
+use slimfaas_registry::wake::Wake;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::logs::{self, LogStreamer};
-use slimfaas_table::wake::Wake;
 use slimfaas_telemetry::otlp::TargetError;
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
@@ -129,31 +129,31 @@ impl App {
             .and_then(|listener| listener.local_addr().ok());
         // One core is enough for the dashboard's few users.
         listeners[0].extend(dashboard);
-        let table = Arc::clone(&source.table);
+        let registry = Arc::clone(&source.registry);
         let Budgets {
             memory, process, ..
         } = Budgets::new(&config, None);
-        let functions = Arc::clone(&table);
+        let functions = Arc::clone(&registry);
         let exists = move |id: &_| functions.view().function(id).is_some();
         let telemetry = Telemetry::start(&config, memory, process.telemetry, exists)?;
         let instruments = &telemetry.metrics.instruments();
         let stats = TrafficStats::register(instruments);
-        slimfaas_table::metrics::register(instruments, &table);
+        slimfaas_registry::metrics::register(instruments, &registry);
         let readiness = Readiness::default();
         let wake = WakeHandle::default();
-        let bind = |peers| Channel::bind(&config, peers, &table, instruments, wake.clone());
+        let bind = |peers| Channel::bind(&config, peers, &registry, instruments, wake.clone());
         let channel = source.peers.as_ref().map(bind).transpose()?;
         if source.identities.is_some() {
-            slimfaas_table::metrics::register_identity(instruments, &table);
+            slimfaas_registry::metrics::register_identity(instruments, &registry);
         }
-        let asynchronous = open_store(&config, &table, channel.as_ref(), instruments).await?;
+        let asynchronous = open_store(&config, &registry, channel.as_ref(), instruments).await?;
         let budgets = asynchronous
             .as_ref()
             .map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
         budgets.log();
         fit_allocator(budgets.memory);
         let (admission, limits) = admission(&config, budgets.process.connections, instruments);
-        let history = History::new(&table, budgets.process.history);
+        let history = History::new(&registry, budgets.process.history);
         instruments.observe(Arc::clone(&history)).value(
             "slimfaas_history_bytes",
             "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
@@ -169,16 +169,16 @@ impl App {
             allows_loopback: config.cluster != ClusterSource::Kubernetes,
         };
         let scraper = Scraper::new(
-            Arc::clone(&table),
+            Arc::clone(&registry),
             authority.clone(),
             wake.clone(),
             scraping,
         );
         let scaler = Scaler::new(
-            Arc::clone(&table),
+            Arc::clone(&registry),
             Arc::clone(&source.cluster),
             Arc::new(history::ScaleLog {
-                table: Arc::clone(&table),
+                registry: Arc::clone(&registry),
                 history: Arc::clone(&history),
             }),
             authority,
@@ -212,7 +212,7 @@ impl App {
         let tokens = RoleTokens::load(&config);
         let api = Api {
             tokens: tokens.clone(),
-            table: Arc::clone(&table),
+            registry: Arc::clone(&registry),
             history: Arc::clone(&history),
             cluster: Arc::clone(&source.cluster),
             wake: Arc::clone(&wake),
@@ -245,7 +245,7 @@ impl App {
         let jobs = jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::clone(&wake)));
         let gateway = Arc::new(Gateway {
             admission,
-            table,
+            registry,
             callers: Arc::clone(&source.callers),
             identities: source.identities.clone(),
             wake: Arc::clone(&wake),
@@ -363,7 +363,7 @@ impl App {
         let grace = self.source.grace_period;
         let backlog = store
             .clone()
-            .map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.table));
+            .map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.registry));
         let (cluster, dir) = (self.source.cluster, self.config.store_directory.clone());
         let history = self
             .history
@@ -463,14 +463,14 @@ pub fn start_log(config: &Config) -> Result<(), log::LogError> {
 /// Creates the store. Returns `None` if none is configured.
 async fn open_store(
     config: &Config,
-    table: &Arc<Table>,
+    registry: &Arc<Registry>,
     channel: Option<&Channel>,
     instruments: &Instruments,
 ) -> Result<Option<Asynchronous>, BuildError> {
     let Some(dir) = config.store_directory.clone() else {
         return Ok(None);
     };
-    let asynchronous = Asynchronous::open(config, dir, table, channel, instruments).await?;
+    let asynchronous = Asynchronous::open(config, dir, registry, channel, instruments).await?;
     let documents = Arc::clone(&asynchronous.documents);
     instruments.budget("api_documents", move || documents.budget());
     Ok(Some(asynchronous))

@@ -1,6 +1,6 @@
 //! Enforces concurrency limits across all gateways by transferring permits between them.
 //!
-//! Each gateway owns a share of every limit ([`slimfaas_table::permits`]) and uses it without
+//! Each gateway owns a share of every limit ([`slimfaas_registry::permits`]) and uses it without
 //! coordination. It borrows from its peers only while requests wait for a permit. Four rules keep
 //! the total within the limit:
 //!
@@ -35,12 +35,12 @@ use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
 };
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::workers;
-use slimfaas_table::Table;
-use slimfaas_table::permits::{Gateways, PermitScope, Shortage};
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::workers;
+use slimfaas_registry::Registry;
+use slimfaas_registry::permits::{Gateways, PermitScope, Shortage};
+use slimfaas_registry::view::Function;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -117,7 +117,7 @@ impl PermitTransport for PeerPermitTransport {
 pub struct ConcurrencyLimiter(Arc<PermitBroker>);
 
 struct PermitBroker {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     mesh: Mesh,
     /// Pending borrow requests of this gateway, by request number.
     pending_borrows: Mutex<BTreeMap<u64, PendingBorrow>>,
@@ -140,10 +140,10 @@ struct PendingBorrow {
 impl ConcurrencyLimiter {
     /// Creates the limiter and suspends all permits until it runs, because a previous process of
     /// this gateway may have transferred them.
-    pub fn new(table: Arc<Table>, own: &Arc<str>, peers: impl PermitTransport) -> Self {
-        table.lease_permits(Tick::NEVER);
+    pub fn new(registry: Arc<Registry>, own: &Arc<str>, peers: impl PermitTransport) -> Self {
+        registry.lease_permits(Tick::NEVER);
         let broker = PermitBroker {
-            table,
+            registry,
             mesh: Mesh::new(own, peers),
             pending_borrows: Mutex::default(),
             next_number: AtomicU64::new(0),
@@ -190,15 +190,15 @@ impl PermitBroker {
                 workers::changed_or_pending(&mut decided).await;
                 continue;
             };
-            if !self.table.has_lease() {
-                self.table.share_limits(gateways.clone());
-                self.table
+            if !self.registry.has_lease() {
+                self.registry.share_limits(gateways.clone());
+                self.registry
                     .view()
                     .iter()
                     .for_each(|function| function.suspend());
-                self.table.lease_permits(Tick::of(clock::now() + LEASE));
-            } else if gateways != self.table.gateways() {
-                self.table.share_limits(gateways.clone());
+                self.registry.lease_permits(Tick::of(clock::now() + LEASE));
+            } else if gateways != self.registry.gateways() {
+                self.registry.share_limits(gateways.clone());
             }
             tokio::select! {
                 biased; // sharing depends on the gateways and on the lease
@@ -214,10 +214,10 @@ impl PermitBroker {
         loop {
             // Read first, so that a pause after the check does not extend the lease.
             let now = clock::now();
-            if !self.table.has_lease() {
+            if !self.registry.has_lease() {
                 return;
             }
-            self.table.lease_permits(Tick::of(now + LEASE));
+            self.registry.lease_permits(Tick::of(now + LEASE));
             tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
         }
     }
@@ -236,10 +236,10 @@ impl PermitBroker {
                 tokio::time::sleep(backoff.next_delay()).await;
             }
         }
-        self.table.agree(&gateways);
+        self.registry.agree(&gateways);
         let limited = |function: &&Arc<Function>| function.is_limited();
         *self.moved.lock() = self
-            .table
+            .registry
             .view()
             .iter()
             .filter(limited)
@@ -249,7 +249,7 @@ impl PermitBroker {
         if gateways.others().next().is_none() {
             return std::future::pending().await;
         }
-        self.table
+        self.registry
             .view()
             .iter()
             .filter(limited)
@@ -258,7 +258,7 @@ impl PermitBroker {
         loop {
             tokio::select! {
                 biased; // waiting calls first
-                short = self.table.shortages() => {
+                short = self.registry.shortages() => {
                     for id in short.into_iter().filter(|id| acquiring.insert(id.clone())) {
                         acquisitions.spawn(Arc::clone(self).acquire(gateways.clone(), id));
                     }
@@ -276,12 +276,12 @@ impl PermitBroker {
     }
 
     fn function(&self, id: &FunctionId) -> Option<Arc<Function>> {
-        self.table.view().function(id).cloned()
+        self.registry.view().function(id).cloned()
     }
 
     fn note_if_awaited(&self, function: &Function) {
         if function.awaits_permit() {
-            self.table.note_shortage(function);
+            self.registry.note_shortage(function);
         }
     }
 
@@ -393,7 +393,7 @@ impl PermitBroker {
                 },
             )
         };
-        if self.table.while_shared_by(gateways, borrow).is_some() {
+        if self.registry.while_shared_by(gateways, borrow).is_some() {
             function.notify_permit_waiters();
         }
     }
@@ -457,7 +457,7 @@ impl PermitBroker {
                     function.reclaim(&mut ledger);
                 }
             };
-            self.table.while_shared_by(gateways, reclaim);
+            self.registry.while_shared_by(gateways, reclaim);
             function.notify_permit_waiters();
         }
         used.is_empty()
@@ -559,7 +559,7 @@ impl PermitBroker {
                 .reserve(&ledger, &wanted, !is_starved)
                 .map(|scope| (scope, ledger.reclaimed))
         };
-        let reserve = || self.table.while_shared_by(gateways, reserve).flatten();
+        let reserve = || self.registry.while_shared_by(gateways, reserve).flatten();
         let mut permit = reserve();
         if permit.is_none() && is_starved && function.has_transferred(&function.live.ledger.lock())
         {
@@ -581,7 +581,7 @@ impl PermitBroker {
             drop(unanswered);
             ledger.reclaimed == reclaimed
         };
-        let is_transferred = self.table.while_shared_by(gateways, transfer) == Some(true);
+        let is_transferred = self.registry.while_shared_by(gateways, transfer) == Some(true);
         self.moved.lock().insert(function.id.clone());
         if !is_transferred {
             return PermitsReply::Refused;
@@ -671,8 +671,8 @@ impl PermitBroker {
             request => (from, request),
         };
         self.mesh.note_heard(&from);
-        let gateways = self.table.gateways();
-        let agrees = |theirs: &str| self.table.has_lease() && theirs == list(&gateways);
+        let gateways = self.registry.gateways();
+        let agrees = |theirs: &str| self.registry.has_lease() && theirs == list(&gateways);
         let reply = match request {
             PermitsRequest::Ping => PermitsReply::Pong,
             PermitsRequest::Relay { to, request } => {

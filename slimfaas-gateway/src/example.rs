@@ -15,8 +15,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::net::{self, TcpListener};
+use slimfaas_platform::clock;
+use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

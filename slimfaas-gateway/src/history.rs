@@ -1,6 +1,6 @@
 //! Recent events of each function, and the reason for its current state.
 //!
-//! Every gateway records the table and the decisions of its own scaler, which also runs on
+//! Every gateway records the registry and the decisions of its own scaler, which also runs on
 //! followers, so a change of leader loses nothing. `record` holds the history of one function, and
 //! `failures` tracks failed starts.
 
@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::Registry;
+use slimfaas_registry::start::{StartPhase, StartReceipt};
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::Decision;
 use slimfaas_scaler::demand::DemandSummary;
 use slimfaas_scaler::explain::{self, ExplainInput, Explanation, FunctionState, LastCall};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::ScaleError;
-use slimfaas_table::start::{StartPhase, StartReceipt};
-use slimfaas_table::view::Function;
 
 use crate::history::record::{FunctionRecord, HistoryTime};
 pub(crate) use crate::history::record::{HistoryEntry, HistoryKind, ReplicaStep};
@@ -33,7 +33,7 @@ const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The shared event history of all functions.
 pub(crate) struct History {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     records: Mutex<Records>,
 }
 
@@ -50,9 +50,9 @@ struct Records {
 }
 
 impl History {
-    pub(crate) fn new(table: &Arc<Table>, bytes_max: usize) -> Arc<Self> {
+    pub(crate) fn new(registry: &Arc<Registry>, bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            table: Arc::clone(table),
+            registry: Arc::clone(registry),
             records: Mutex::new(Records {
                 bytes_max,
                 ..Records::default()
@@ -174,7 +174,7 @@ impl History {
         self.records.lock().functions.get(id)?.cold_start()
     }
 
-    /// Records an event that cannot be derived from the table.
+    /// Records an event that cannot be derived from the registry.
     pub(crate) fn note(
         &self,
         id: &FunctionId,
@@ -221,7 +221,7 @@ impl History {
     /// Records errors and removes expired history. Runs once a minute.
     fn sweep(&self) {
         let now = clock::unix_millis();
-        let view = Arc::clone(&self.table.view());
+        let view = Arc::clone(&self.registry.view());
         let mut records = self.records.lock();
         for function in view.iter() {
             records.change(&function.id, |record| {
@@ -250,7 +250,7 @@ impl History {
 
     /// Imports the function's latest cold start.
     fn refresh(&self, id: &FunctionId) {
-        if let Some(function) = self.table.view().function(id) {
+        if let Some(function) = self.registry.view().function(id) {
             self.records
                 .lock()
                 .change(id, |record| record.import_cold_start(function));
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn evicts_oldest_entries_when_memory_is_full() {
         const BYTES_MAX: usize = 8 << 20;
-        let history = History::new(&Table::new("shop"), BYTES_MAX);
+        let history = History::new(&Registry::new("shop"), BYTES_MAX);
         let id = |number: usize| FunctionId::new("shop", &number.to_string());
         let mut written = 0;
         while history.bytes() + 1000 < BYTES_MAX {

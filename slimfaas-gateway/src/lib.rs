@@ -15,6 +15,7 @@ mod api;
 pub mod app;
 pub mod concurrency_limit;
 pub mod example;
+pub mod fixed;
 mod history;
 pub mod jobs;
 mod openapi;

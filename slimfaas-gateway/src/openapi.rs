@@ -28,12 +28,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::Visibility;
+use slimfaas_platform::net::upstream::UpstreamConnector;
+use slimfaas_platform::resources::ProcessBudget;
 use slimfaas_proxy::visibility;
-use slimfaas_runtime::net::upstream::UpstreamConnector;
-use slimfaas_runtime::resources::ProcessBudget;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::Table;
-use slimfaas_table::view::Function;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::collect::ASLEEP;
@@ -47,7 +47,7 @@ const CACHE_ENTRIES: usize = 16;
 const MERGED_BYTES_MAX: usize = 16 << 20;
 
 pub(crate) struct ApiDocuments {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     store: Store,
     limits: ProcessBudget,
     connector: Arc<UpstreamConnector>,
@@ -118,12 +118,12 @@ impl PartialEq for Selected {
 impl ApiDocuments {
     pub(crate) fn new(
         config: &Config,
-        table: Arc<Table>,
+        registry: Arc<Registry>,
         store: Store,
         limits: ProcessBudget,
     ) -> Arc<Self> {
         Arc::new(Self {
-            table,
+            registry,
             store,
             limits,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
@@ -191,7 +191,7 @@ impl ApiDocuments {
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<Vec<Selected>, DocumentsError> {
-        let view = self.table.view();
+        let view = self.registry.view();
         let failures = self.failures.lock();
         let select = |name: &str, function: &Arc<Function>| {
             let spec = &function.spec;

@@ -13,15 +13,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, manifest};
+use slimfaas_local::{LocalOptions, LocalOrchestrator, Output, StateDirectory, manifest};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
 use slimfaas_model::visibility::{Trust, Visibility};
-use slimfaas_table::cluster::{Cluster, Scaling};
-use slimfaas_table::pod::PodState;
-use slimfaas_table::view::{Address, Function};
-use slimfaas_table::{CallerIndex, Table};
+use slimfaas_orchestrator::{Orchestrator, Scaling};
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::view::{Address, Function};
+use slimfaas_registry::{CallerIndex, Registry};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -32,8 +32,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cluster with a directory of its own.
 struct Running {
-    cluster: Arc<LocalCluster>,
-    table: Arc<Table>,
+    cluster: Arc<LocalOrchestrator>,
+    registry: Arc<Registry>,
     directory: PathBuf,
     stop: Option<oneshot::Sender<()>>,
     tasks: JoinSet<()>,
@@ -72,20 +72,21 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
     let (manifest, _) =
         manifest::load(&[file], &[], &env).unwrap_or_else(|problems| panic!("{problems:#?}"));
     let state = StateDirectory::open(&manifest, false).unwrap();
-    let table = Table::new("default");
+    let registry = Registry::new("default");
     let options = LocalOptions {
         output: Output::new(std::io::sink(), false),
         wrapper: Some(SLIMFAAS.into()),
         reload: None,
     };
-    let cluster = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
+    let cluster =
+        LocalOrchestrator::new(manifest, state, Arc::clone(&registry), "default", options);
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();
     let running = Arc::clone(&cluster).run(async { drop(stopped.await) });
     tasks.spawn(running);
     Running {
         cluster,
-        table,
+        registry,
         directory,
         stop: Some(stop),
         tasks,
@@ -130,10 +131,10 @@ impl Running {
 
     fn function(&self) -> Arc<Function> {
         Arc::clone(
-            self.table
+            self.registry
                 .view()
                 .function(&fib())
-                .expect("fib is in the table"),
+                .expect("fib is in the registry"),
         )
     }
 
@@ -149,7 +150,7 @@ impl Running {
 
     /// Waits until the function satisfies `wanted`.
     async fn until(&self, wanted: impl Fn(&Function) -> bool) -> Arc<Function> {
-        let mut changes = self.table.changes();
+        let mut changes = self.registry.changes();
         let reached = async {
             loop {
                 changes.borrow_and_update();
@@ -266,7 +267,7 @@ async fn scales_from_zero_to_three_and_back() {
     assert_eq!(
         running.function().endpoints.len(),
         2,
-        "removed from the table before scale returns"
+        "removed from the registry before scale returns"
     );
     running.until_ready(2).await;
     running
@@ -313,7 +314,7 @@ async fn crash_loops_and_missing_binaries_are_visible() {
     running.until_states(&[("fib-0", "CrashLoopBackOff")]).await;
     let gone = FunctionId::new("default", "gone");
     let failed = |_: &Function| {
-        let view = running.table.view();
+        let view = running.registry.view();
         view.function(&gone)
             .is_some_and(|f| f.pods[0].state == PodState::Failed("CrashLoopBackOff".into()))
     };

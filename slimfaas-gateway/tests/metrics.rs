@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::stats::TrafficStats;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_table::{FunctionReport, Table};
+use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_telemetry::metrics::Metrics;
 
 fn id(number: usize) -> FunctionId {
@@ -15,10 +15,10 @@ fn id(number: usize) -> FunctionId {
 
 /// Creates `count` functions, and calls the first `used` of them with a cold start and with these
 /// statuses.
-fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Table>, Metrics) {
-    let table = Table::new("default");
+fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Registry>, Metrics) {
+    let registry = Registry::new("default");
     for number in 0..count {
-        table.put(FunctionReport {
+        registry.put(FunctionReport {
             id: id(number),
             kind: WorkloadKind::Deployment,
             created: 0,
@@ -30,13 +30,13 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Table
             pods: Vec::new(),
         });
     }
-    let functions = Arc::clone(&table);
+    let functions = Arc::clone(&registry);
     let metrics = Metrics::new(Some(memory), move |id| {
         functions.view().function(id).is_some()
     });
     let stats = TrafficStats::register(&metrics.instruments());
-    slimfaas_table::metrics::register(&metrics.instruments(), &table);
-    for function in (0..used).filter_map(|number| table.view().function(&id(number)).cloned()) {
+    slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
+    for function in (0..used).filter_map(|number| registry.view().function(&id(number)).cloned()) {
         function.live.note_call(Tick(1));
         stats.started_cold(
             &function,
@@ -51,7 +51,7 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Table
             );
         }
     }
-    (table, metrics)
+    (registry, metrics)
 }
 
 fn count_series(text: &str, name: &str) -> usize {
@@ -80,7 +80,7 @@ fn used_functions_have_all_their_series_and_others_none() {
 
 #[test]
 fn series_end_with_their_function() {
-    let (table, metrics) = setup(512 << 20, 2, 2, &[200]);
+    let (registry, metrics) = setup(512 << 20, 2, 2, &[200]);
     let of = |name: &str| {
         metrics
             .render()
@@ -89,7 +89,7 @@ fn series_end_with_their_function() {
     };
     let before = of("f0");
     assert!(before > 0);
-    table.remove(&id(0));
+    registry.remove(&id(0));
     assert_eq!((of("f0"), of("f1")), (0, before));
 }
 

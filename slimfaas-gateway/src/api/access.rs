@@ -6,7 +6,7 @@ use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::visibility;
-use slimfaas_table::view::Function;
+use slimfaas_registry::view::Function;
 
 use super::Api;
 
@@ -72,12 +72,12 @@ pub(super) async fn internal_functions(
     request: &OwnRequest<'_>,
 ) -> Result<Vec<FunctionId>, Rejection> {
     let caller = request.caller().await;
-    // External callers must not cause a scan of the table.
+    // External callers must not cause a scan of the registry.
     if caller.is_external() && caller != Caller::Page {
         return Err(Rejection::NotFound);
     }
     request.pages().check_administration(request.head)?;
-    let view = api.table.view();
+    let view = api.registry.view();
     let internal = view
         .iter()
         .filter(|function| visibility::is_internal(&caller, &function.id, &function.spec));
@@ -91,7 +91,7 @@ pub(super) async fn internal_functions(
 
 /// Returns the functions that an operator sees.
 pub(super) fn all_functions(api: &Api) -> Vec<FunctionId> {
-    api.table
+    api.registry
         .view()
         .iter()
         .map(|function| function.id.clone())

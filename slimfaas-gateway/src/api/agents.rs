@@ -5,11 +5,11 @@ use http::Response;
 use slimfaas_model::agent::{Denial, GuardReport, NodeReport, ReportReply};
 use slimfaas_model::freeze::{MayFreeze, PodReport};
 use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_table::protection::DeniedCaller;
+use slimfaas_registry::protection::DeniedCaller;
 
 use super::{Api, json};
 
@@ -25,7 +25,7 @@ pub(super) async fn serve(
     if !request.is_from_agent() {
         // Agents never connect through an ingress.
         if !request.head.headers.contains_key("x-forwarded-for") {
-            api.table.agents.record_rejection(now);
+            api.registry.agents.record_rejection(now);
         }
         return Err(Rejection::NotFound.into());
     }
@@ -33,12 +33,12 @@ pub(super) async fn serve(
         .read_body(FunctionId::default(), REPORT_BYTES_MAX)
         .await?;
     let mut report: NodeReport = serde_json::from_slice(&body).map_err(|_invalid| {
-        api.table.agents.record_rejection(now);
+        api.registry.agents.record_rejection(now);
         Rejection::BadRequest(
             "unreadable report; check that agents and gateways have compatible versions",
         )
     })?;
-    let view = api.table.view();
+    let view = api.registry.view();
     // Before the confirmations, on which the leader may act at once.
     for pod in std::mem::take(&mut report.connections) {
         if let Some(function) = view.function(&FunctionId::new(&pod.namespace, &pod.function))
@@ -47,7 +47,7 @@ pub(super) async fn serve(
             api.wake.called(function, at);
         }
     }
-    api.table.agents.record_report(&report, now);
+    api.registry.agents.record_report(&report, now);
     for GuardReport {
         namespace,
         function,
@@ -95,7 +95,7 @@ fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
         state,
         working_set,
     } = report;
-    let view = api.table.view();
+    let view = api.registry.view();
     let function = view.function(&FunctionId::new(&namespace, &function))?;
     if !function.pods.iter().any(|known| *known.name == *pod) {
         return None;

@@ -12,14 +12,14 @@ use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{QueuedBody, RequestPayload};
+use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
-use slimfaas_runtime::clock;
+use slimfaas_registry::view::View;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
-use slimfaas_table::view::View;
 
 use super::queue::{self, QueueAction, QueueRoute, time};
 use super::{Api, access, catch_up, json_with_status, open_body, parameter, text};
@@ -175,7 +175,7 @@ async fn perform(
             Box::pin(download(api, function, queue::parsed(id)?)).await
         }
         DeadLetterAction::Requeue(id) => {
-            if api.table.view().function(&function.owner()).is_none() {
+            if api.registry.view().function(&function.owner()).is_none() {
                 return Ok(conflict(
                     "the function no longer exists: deploy it again, or delete the dead letter",
                 ));
@@ -268,7 +268,7 @@ async fn read<T: Send + 'static>(
     let revision = store.role().borrow().last_applied;
     let reader = DeadLetterReader {
         store,
-        view: Arc::clone(&api.table.view()),
+        view: Arc::clone(&api.registry.view()),
         retention: api.retention,
         revision,
     };

@@ -8,12 +8,12 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use slimfaas_model::caller::Access;
 use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::reader::SampleReader;
-use slimfaas_table::Table;
 
 use super::{Api, access, json, json_with_status, text};
 
@@ -46,13 +46,13 @@ impl DebugQuery {
     /// names. Blocks.
     fn evaluate(
         self,
-        table: &Table,
+        registry: &Registry,
         samples: &SampleReader,
         mut visible: Vec<FunctionId>,
     ) -> Result<f64, String> {
         let source = self.source.filter(|name| !name.is_empty());
         if let Some(name) = self.function.filter(|name| !name.is_empty()) {
-            let named = table
+            let named = registry
                 .view()
                 .route(&name)
                 .map(|function| function.id.clone())
@@ -90,10 +90,10 @@ pub(super) async fn evaluate(
         .await?;
     let query = DebugQuery::parse(&body)
         .map_err(|error| format!("expected a JSON object with a query: {error}"));
-    let (table, samples) = (Arc::clone(&api.table), api.samples.clone());
+    let (registry, samples) = (Arc::clone(&api.registry), api.samples.clone());
     let result = api
         .queries
-        .run(move || Ok(query.and_then(|query| query.evaluate(&table, &samples, visible))))
+        .run(move || Ok(query.and_then(|query| query.evaluate(&registry, &samples, visible))))
         .await?;
     Ok(match result {
         // Unlike serde_json, `Display` writes whole numbers without a fraction, as SlimFaas (.NET)

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
+use slimfaas_platform::readiness::Readiness;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::readiness::Readiness;
 
 use super::{Api, text};
 

@@ -5,12 +5,12 @@ use http::Response;
 use serde::Serialize;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::trigger::TriggerStatus;
+use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock;
+use slimfaas_registry::Registry;
+use slimfaas_registry::protection::{DeniedCaller, ProtectionStatus};
 use slimfaas_scaler::explain::{self, Explanation};
-use slimfaas_table::Table;
-use slimfaas_table::protection::{DeniedCaller, ProtectionStatus};
 
 use super::json;
 use crate::history::shown::{self, ColdStartView, StepRow};
@@ -42,11 +42,11 @@ struct HistoryView<'a> {
 
 /// Returns the history of a function to a caller that is already authorized.
 pub(super) fn answer(
-    table: &Table,
+    registry: &Registry,
     history: &History,
     id: &FunctionId,
 ) -> Result<Response<Body>, Rejection> {
-    let function = table
+    let function = registry
         .view()
         .function(id)
         .cloned()

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use slimfaas_model::percent::has_flag;
+use slimfaas_orchestrator::logs::{LogError, ReplicaLog};
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_table::cluster::logs::{LogError, ReplicaLog};
 
 use super::{Api, parameter, text};
 
@@ -20,7 +20,7 @@ pub(super) async fn answer(
     query: Option<&str>,
 ) -> Result<Response<Body>, Rejection> {
     let function = api
-        .table
+        .registry
         .view()
         .route(name)
         .ok_or(Rejection::NotFound)?

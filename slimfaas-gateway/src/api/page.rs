@@ -9,7 +9,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::visibility::Visibility;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_table::view::{Function, View};
+use slimfaas_registry::view::{Function, View};
 
 use super::{Api, text};
 
@@ -32,7 +32,7 @@ pub(super) fn answer(
     if !api.has_pages {
         return Err(Rejection::NotFound);
     }
-    let view = api.table.view();
+    let view = api.registry.view();
     let wake = query
         .filter(|_| method == Method::POST)
         .and_then(|query| query.strip_prefix("wake="));
@@ -140,12 +140,12 @@ mod tests {
     use http_body_util::BodyExt;
     use slimfaas_model::function::{FunctionId, WorkloadKind};
     use slimfaas_model::spec::FunctionSpec;
-    use slimfaas_table::{FunctionReport, Table};
+    use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
 
-    fn put(table: &Table, name: &str, visibility: Visibility, replicas_requested: u32) {
-        table.put(FunctionReport {
+    fn put(registry: &Registry, name: &str, visibility: Visibility, replicas_requested: u32) {
+        registry.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
             created: 0,
@@ -161,8 +161,8 @@ mod tests {
         });
     }
 
-    async fn page(table: &Table) -> (Option<HeaderValue>, String) {
-        let response = show(&table.view());
+    async fn page(registry: &Registry) -> (Option<HeaderValue>, String) {
+        let response = show(&registry.view());
         let refresh = response.headers().get(REFRESH).cloned();
         let body = response
             .into_body()
@@ -175,16 +175,16 @@ mod tests {
 
     #[tokio::test]
     async fn shows_public_functions_only() {
-        let table = Table::new("default");
-        put(&table, "secret", Visibility::Private, 1);
-        let (refresh, empty) = page(&table).await;
+        let registry = Registry::new("default");
+        put(&registry, "secret", Visibility::Private, 1);
+        let (refresh, empty) = page(&registry).await;
         assert!(
             refresh.is_none() && empty.contains("no public functions") && !empty.contains("secret"),
             "{empty}"
         );
-        put(&table, "catalog", Visibility::Public, 0);
-        put(&table, "<b>&", Visibility::Public, 0);
-        let (refresh, html) = page(&table).await;
+        put(&registry, "catalog", Visibility::Public, 0);
+        put(&registry, "<b>&", Visibility::Public, 0);
+        let (refresh, html) = page(&registry).await;
         assert!(
             refresh.is_none()
                 && html.contains("action=\"?wake=catalog\"")
@@ -195,17 +195,17 @@ mod tests {
             html.contains("&lt;b>&amp;") && !html.contains("<b>"),
             "{html}"
         );
-        put(&table, "catalog", Visibility::Public, 1);
-        let (refresh, html) = page(&table).await;
+        put(&registry, "catalog", Visibility::Public, 1);
+        let (refresh, html) = page(&registry).await;
         assert!(refresh.is_some() && html.contains("Starting"), "{html}");
     }
 
     #[tokio::test]
     async fn has_a_limit() {
-        let table = Table::new("default");
+        let registry = Registry::new("default");
         (0..ROWS_MAX + 5)
-            .for_each(|number| put(&table, &format!("f{number}"), Visibility::Public, 0));
-        let (_, html) = page(&table).await;
+            .for_each(|number| put(&registry, &format!("f{number}"), Visibility::Public, 0));
+        let (_, html) = page(&registry).await;
         assert_eq!(html.matches("<th scope=row>").count(), ROWS_MAX);
         assert!(html.contains("And 5 more."), "{html}");
     }

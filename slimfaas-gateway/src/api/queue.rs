@@ -228,7 +228,7 @@ async fn authorize_function(
     request: &OwnRequest<'_>,
     name: &str,
 ) -> Result<FunctionId, Rejection> {
-    let function = api.table.view().route(name).cloned();
+    let function = api.registry.view().route(name).cloned();
     if api.tokens.is_authorized(request.head) {
         let id = function
             .map(|function| function.id.clone())
@@ -244,7 +244,7 @@ async fn authorize_function(
 
 /// Finds a stored queue by the name of its function, which may no longer exist.
 fn find_queue(api: &Api, name: &str) -> Option<FunctionId> {
-    let view = api.table.view();
+    let view = api.registry.view();
     let is_named = |id: &FunctionId| {
         view.name_of(id) == name || format!("{}.{}", id.name, id.namespace) == name
     };

@@ -1,4 +1,4 @@
-//! The table of the gateway's own routes: their paths, required permissions and handlers.
+//! The registry of the gateway's own routes: their paths, required permissions and handlers.
 
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
@@ -172,7 +172,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         ApiRoute::Health => Ok(health::alive()),
         ApiRoute::Ready => Ok(health::ready(
             &api.readiness,
-            api.table.agents.kernel_identifies_callers(),
+            api.registry.agents.kernel_identifies_callers(),
         )),
         ApiRoute::Metrics if access::hides_private(api, &request) => {
             return Err(api.tokens.required().into());
@@ -181,12 +181,12 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         ApiRoute::Page => page::answer(api, &head.method, query),
         ApiRoute::Document => documents::answer(api, &request).await,
         ApiRoute::StatusAll => Ok(status::all(
-            &api.table,
+            &api.registry,
             &*api.cluster,
             &Audience::of(api, &request).await,
         )),
         ApiRoute::Status { name } => status::one(
-            &api.table,
+            &api.registry,
             &*api.cluster,
             &Audience::of(api, &request).await,
             name,
@@ -214,7 +214,7 @@ async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, 
         }
         ApiRoute::History { name } => {
             let function = queue::authorize(api, &request, name).await?;
-            history::answer(&api.table, &api.history, &function)
+            history::answer(&api.registry, &api.history, &function)
         }
         ApiRoute::Queue(route) => {
             let function = queue::authorize(api, &request, route.name).await?;

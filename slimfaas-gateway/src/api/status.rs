@@ -8,12 +8,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::Resources;
 use slimfaas_model::service::ServiceStatus;
+use slimfaas_orchestrator::Orchestrator;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::dependency_problems;
-use slimfaas_table::Table;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::view::Function;
 
 use super::access::Audience;
 use super::json;
@@ -100,8 +100,12 @@ impl<'a> Status<'a> {
     }
 }
 
-pub(super) fn all(table: &Table, cluster: &dyn Cluster, audience: &Audience) -> Response<Body> {
-    let view = table.view();
+pub(super) fn all(
+    registry: &Registry,
+    cluster: &dyn Orchestrator,
+    audience: &Audience,
+) -> Response<Body> {
+    let view = registry.view();
     let unmet = dependency_problems(view.functions(), cluster);
     let visible = view
         .functions()
@@ -115,12 +119,12 @@ pub(super) fn all(table: &Table, cluster: &dyn Cluster, audience: &Audience) -> 
 }
 
 pub(super) fn one(
-    table: &Table,
-    cluster: &dyn Cluster,
+    registry: &Registry,
+    cluster: &dyn Orchestrator,
     audience: &Audience,
     name: &str,
 ) -> Result<Response<Body>, Rejection> {
-    let view = table.view();
+    let view = registry.view();
     let function = view
         .route(name)
         .filter(|function| audience.sees(function))
@@ -134,7 +138,7 @@ mod tests {
     use std::sync::Arc;
 
     use slimfaas_model::function::WorkloadKind;
-    use slimfaas_table::FunctionReport;
+    use slimfaas_registry::FunctionReport;
 
     use super::*;
 
@@ -154,9 +158,9 @@ mod tests {
 
     #[test]
     fn fields_and_casing_match_slimfaas_dotnet() {
-        let table = Table::new("default");
-        table.put(report("fibonacci", Vec::new()));
-        let view = table.view();
+        let registry = Registry::new("default");
+        registry.put(report("fibonacci", Vec::new()));
+        let view = registry.view();
         let text = serde_json::to_string(&Status::of(view.route("fibonacci").expect("put"), &[]))
             .expect("serializes");
         assert_eq!(
@@ -167,12 +171,12 @@ mod tests {
 
     #[test]
     fn problems_show() {
-        let table = Table::new("default");
-        table.put(report(
+        let registry = Registry::new("default");
+        registry.put(report(
             "f",
             vec![Problem::new("SlimFaas/ReplicasMin", "not a number")],
         ));
-        let view = table.view();
+        let view = registry.view();
         let unmet = [
             (
                 FunctionId::new("default", "f"),

@@ -20,12 +20,12 @@ use slimfaas_config::DashboardOptions;
 use slimfaas_model::caller::Access;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_model::visibility::Visibility;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::drain;
+use slimfaas_platform::workers::unless_panicked;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::budget::{Budget, Grant, Revocation};
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::workers::unless_panicked;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 

@@ -13,8 +13,8 @@ use http::{HeaderMap, header, request};
 use rand::RngCore as _;
 use slimfaas_config::Config;
 use slimfaas_model::caller::Access;
+use slimfaas_platform::{drain, workers};
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::{drain, workers};
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
 

@@ -8,7 +8,7 @@ use super::access::Audience;
 use super::{Api, no_content};
 
 pub(super) fn all(api: &Api, audience: &Audience) -> Response<Body> {
-    let view = api.table.view();
+    let view = api.registry.view();
     view.functions()
         .iter()
         .filter(|function| audience.sees(function))
@@ -18,7 +18,7 @@ pub(super) fn all(api: &Api, audience: &Audience) -> Response<Body> {
 
 pub(super) fn one(api: &Api, audience: &Audience, name: &str) -> Result<Response<Body>, Rejection> {
     api.wake_now(
-        api.table
+        api.registry
             .view()
             .route(name)
             .filter(|function| audience.sees(function))

@@ -9,17 +9,17 @@ use std::time::Duration;
 use slimfaas_config::{ClusterSource, Config};
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_platform::{drain, workers};
 use slimfaas_proxy::Gateway;
 use slimfaas_proxy::deliver::{Deliveries, Delivery};
-use slimfaas_runtime::metrics::Instruments;
-use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
-use slimfaas_runtime::{drain, workers};
+use slimfaas_registry::Registry;
+use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};
 use slimfaas_store::state::version::VERSION_MAX;
 use slimfaas_store::volume::Volume;
 use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, private};
-use slimfaas_table::Table;
-use slimfaas_table::wake::Wake;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -105,7 +105,7 @@ impl Asynchronous {
     pub(super) async fn open(
         config: &Config,
         dir: PathBuf,
-        table: &Arc<Table>,
+        registry: &Arc<Registry>,
         channel: Option<&Channel>,
         instruments: &Instruments,
     ) -> Result<Self, AsynchronousError> {
@@ -161,7 +161,7 @@ impl Asynchronous {
         let stats = Arc::new(AsyncStats::new(instruments));
         let readiness_worker = ReadinessWorker::new(store.clone(), channel);
         let documents =
-            ApiDocuments::new(config, Arc::clone(table), store.clone(), budgets.process);
+            ApiDocuments::new(config, Arc::clone(registry), store.clone(), budgets.process);
         Ok(Self {
             admin: StoreAdmin::new(store.clone(), bodies.clone()).map_err(unusable)?,
             store,
@@ -220,7 +220,10 @@ impl Asynchronous {
             listed,
             ..
         } = self;
-        let (table, memory) = (Arc::clone(&gateway.table), Arc::clone(&gateway.body_memory));
+        let (registry, memory) = (
+            Arc::clone(&gateway.registry),
+            Arc::clone(&gateway.body_memory),
+        );
         let (stop, stopped) = watch::channel(false);
 
         // 1. Start the storage, and what only depends on it.
@@ -231,9 +234,9 @@ impl Asynchronous {
             tasks.spawn(store_admin::run(self.admin)),
             tasks.spawn_on(documents.collect(), &self.control),
             tasks.spawn(evictions::run(store.clone())),
-            tasks.spawn(removed::run(store.clone(), Arc::clone(&table))),
+            tasks.spawn(removed::run(store.clone(), Arc::clone(&registry))),
             tasks.spawn_on(
-                cron::run(store.clone(), Arc::clone(&table), Arc::clone(&stats)),
+                cron::run(store.clone(), Arc::clone(&registry), Arc::clone(&stats)),
                 &self.control,
             ),
             tasks.spawn(log_unreached(self.unreached)),
@@ -241,7 +244,7 @@ impl Asynchronous {
         ];
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
-        let worker = QueueWorker::new(store, bodies.clone(), memory, table, wake, cores, stats);
+        let worker = QueueWorker::new(store, bodies.clone(), memory, registry, wake, cores, stats);
         while_running(&mut tasks, worker.run(effects, leaving, end)).await;
 
         // 3. Hand over the bodies that the remaining nodes lack.
@@ -268,7 +271,7 @@ pub async fn open_offline_store(
     let opened = Asynchronous::open(
         config,
         dir,
-        &Table::new(&config.namespace),
+        &Registry::new(&config.namespace),
         None,
         &Instruments::default(),
     )

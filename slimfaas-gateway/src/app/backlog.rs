@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use slimfaas_config::Config;
 use slimfaas_model::function::{FunctionId, StoredPart};
+use slimfaas_registry::Registry;
 use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::status::ProblemKind;
 use slimfaas_store::{JobsView, Store};
-use slimfaas_table::Table;
 use tokio::time::{sleep, timeout};
 
 /// Part of the grace period that is kept for the shutdown after the drain delay.
@@ -27,7 +27,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct StoreBacklog {
     store: Store,
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     is_ephemeral: bool,
     /// Maximum time by which deliveries delay the shutdown.
     limit: Duration,
@@ -49,7 +49,7 @@ impl StoreBacklog {
         config: &Config,
         grace_period: Option<Duration>,
         store: Store,
-        table: &Arc<Table>,
+        registry: &Arc<Registry>,
     ) -> Self {
         if config.store_is_ephemeral {
             tracing::warn!(
@@ -62,7 +62,7 @@ impl StoreBacklog {
             grace_period.map_or(config.drain_timeout, |grace| grace.saturating_sub(reserved));
         Self {
             store,
-            table: Arc::clone(table),
+            registry: Arc::clone(registry),
             is_ephemeral: config.store_is_ephemeral,
             limit,
         }
@@ -106,7 +106,7 @@ impl StoreBacklog {
         }
         let is_deliverable = |queue: &FunctionQueue| {
             let has_receiver = queue.id.is_part(StoredPart::Callbacks)
-                || self.table.view().function(&queue.id).is_some();
+                || self.registry.view().function(&queue.id).is_some();
             queue.pending() > 0 && !queue.paused && has_receiver
         };
         self.store.queues().iter().any(is_deliverable)

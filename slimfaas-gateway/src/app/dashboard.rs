@@ -4,9 +4,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use slimfaas_config::{ClusterSource, Config};
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::net;
 use slimfaas_proxy::port_guard::PortGuard;
-use slimfaas_runtime::metrics::Instruments;
-use slimfaas_runtime::net;
 
 use crate::api::dashboard::Dashboard;
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};
@@ -70,7 +70,7 @@ pub(super) fn status(
     instruments: &Instruments,
 ) -> (StatusStream, StatusWorker) {
     let sources = StatusSources {
-        table: Arc::clone(&source.table),
+        registry: Arc::clone(&source.registry),
         history: Arc::clone(history),
         cluster: Arc::clone(&source.cluster),
         store: asynchronous.map(|asynchronous| asynchronous.store.clone()),

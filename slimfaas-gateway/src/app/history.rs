@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::ScaleObserver;
 use slimfaas_scaler::decide::{Decision, Reason};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::ScaleError;
-use slimfaas_table::view::Function;
 
 use crate::history::History;
 
 /// The observers of the scaler.
 pub(super) struct ScaleLog {
-    pub(super) table: Arc<Table>,
+    pub(super) registry: Arc<Registry>,
     pub(super) history: Arc<History>,
 }
 
 impl ScaleObserver for ScaleLog {
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
-        if let Some(function) = self.table.view().function(function) {
+        if let Some(function) = self.registry.view().function(function) {
             let direction = if to > from { "up" } else { "down" };
             *function
                 .live

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use slimfaas_config::Config;
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_platform::metrics::Instruments;
 use slimfaas_telemetry::tracer::Tracer;
 
 use crate::app::asynchronous::Asynchronous;
@@ -33,7 +33,7 @@ pub(super) fn open(
         store: asynchronous.store.clone(),
         definitions: Definitions::new(configured, runner.jobs(), &config.namespace),
         runner: Arc::clone(runner),
-        table: Arc::clone(&source.table),
+        registry: Arc::clone(&source.registry),
         cluster: Arc::clone(&source.cluster),
         limits: config.jobs,
         spec_bytes: asynchronous.budgets.process.job_specs,

@@ -8,10 +8,10 @@ use slimfaas_config::Config;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_peer::activity::{Activity, PeerSilence};
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_platform::drain;
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_registry::Registry;
 use slimfaas_scaler::{Authority, WakeHandle};
-use slimfaas_table::Table;
 use tokio::sync::watch;
 
 use crate::app::source::Peers;
@@ -21,7 +21,7 @@ pub(super) struct Channel {
     peers: Peers,
     node: PeerNetwork,
     /// Exchanges call activity with peers; `None` if all gateways are in this process and share
-    /// their table.
+    /// their registry.
     activity: Option<Activity>,
     concurrency_limit: Option<ConcurrencyLimiter>,
 }
@@ -31,7 +31,7 @@ impl Channel {
     pub(super) fn bind(
         config: &Config,
         peers: &Peers,
-        table: &Arc<Table>,
+        registry: &Arc<Registry>,
         instruments: &Instruments,
         wake: WakeHandle,
     ) -> Result<Self, BindError> {
@@ -44,7 +44,7 @@ impl Channel {
         let activity = || {
             Activity::new(
                 &node,
-                Arc::clone(table),
+                Arc::clone(registry),
                 peers.membership.clone(),
                 move |function| wake.notify(function),
             )
@@ -54,8 +54,13 @@ impl Channel {
             client: node.client(),
             membership: peers.membership.clone(),
         };
-        let concurrency_limit =
-            || ConcurrencyLimiter::new(Arc::clone(table), &config.pod_name.as_str().into(), port());
+        let concurrency_limit = || {
+            ConcurrencyLimiter::new(
+                Arc::clone(registry),
+                &config.pod_name.as_str().into(),
+                port(),
+            )
+        };
         let concurrency_limit = (!peers.share_table).then(concurrency_limit);
         if let Some(concurrency_limit) = &concurrency_limit {
             node.register(CallKind::Permits, concurrency_limit.service());

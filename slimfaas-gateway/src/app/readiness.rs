@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::peer::Peer;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::readiness::{Readiness, ReadinessBlocker};
-use slimfaas_runtime::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
 use slimfaas_store::Store;
 use slimfaas_store::status::ProblemKind::{CatchingUp, NoLeader, Opening, SplitBrain};
 use slimfaas_store::status::{MemberStatus, ProblemKind};

@@ -8,24 +8,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::fixed::{FixedOrchestrator, FixedPeers};
 use futures::future::BoxFuture;
-use slimfaas_cluster::fixed::{FixedCluster, FixedPeers};
-use slimfaas_cluster::kube::{ConnectError, KubeCluster, KubeOptions};
-use slimfaas_cluster::local::manifest::Manifest;
-use slimfaas_cluster::local::{
-    LocalCluster, LocalOptions, ManifestReload, Output, StateDirectory, StateError,
-};
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
+use slimfaas_kubernetes::{ConnectError, KubeOptions, KubeOrchestrator};
+use slimfaas_local::manifest::Manifest;
+use slimfaas_local::{
+    LocalOptions, LocalOrchestrator, ManifestReload, Output, StateDirectory, StateError,
+};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::peer::{DesiredNodes, Peer, StoreRecord};
 use slimfaas_model::problem::Problem;
+use slimfaas_orchestrator::jobs::JobRunner;
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture};
 use slimfaas_peer::key::{KeySource, Keys};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::readiness::Readiness;
-use slimfaas_table::cluster::jobs::JobRunner;
-use slimfaas_table::cluster::{Cluster, ClusterFuture};
-use slimfaas_table::{CallerIndex, IdentityIndex, Table};
+use slimfaas_platform::drain;
+use slimfaas_platform::readiness::Readiness;
+use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use tokio::sync::watch;
 
 use crate::api::token;
@@ -36,14 +36,14 @@ const DASHBOARD_TOKEN: &str = "dashboard-token";
 
 /// A cluster with everything that depends on its type.
 pub struct FunctionSource {
-    pub(crate) table: Arc<Table>,
-    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) cluster: Arc<dyn Orchestrator>,
     /// Runs jobs; `None` if the cluster cannot.
     pub(crate) jobs: Option<Arc<dyn JobRunner>>,
     pub(crate) callers: Arc<dyn CallerIndex>,
     /// Workload identities; `None` if the cluster cannot have node agents.
     pub(crate) identities: Option<Arc<dyn IdentityIndex>>,
-    /// Changes when the result of `Cluster::dependency_ready` may have changed.
+    /// Changes when the result of `Orchestrator::dependency_ready` may have changed.
     pub(crate) dependency_changes: Option<watch::Receiver<u64>>,
     /// The other gateways; `None` if this one runs alone.
     pub(crate) peers: Option<Peers>,
@@ -53,7 +53,7 @@ pub struct FunctionSource {
     pub(crate) grace_period: Option<Duration>,
     /// Runs until the signal, then stops what the cluster started. The process is not ready until
     /// the functions are known.
-    pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> ClusterFuture<'static, ()> + Send>,
+    pub worker: Box<dyn FnOnce(Readiness, drain::Watch) -> OrchestratorFuture<'static, ()> + Send>,
 }
 
 /// The other gateways, and this one's role.
@@ -71,7 +71,7 @@ pub(crate) struct Peers {
     pub(crate) knows_all: watch::Receiver<bool>,
     /// True if only running gateways have an address in `membership`.
     pub(crate) lists_only_running: bool,
-    /// All gateways are in this process and share the table.
+    /// All gateways are in this process and share the registry.
     pub(crate) share_table: bool,
 }
 
@@ -101,7 +101,7 @@ pub fn local(
     let mut configs: Vec<Config> = (0..manifest.nodes)
         .map(|node| local_node(node, &manifest, &config))
         .collect();
-    let table = Table::with_hosts(&config.namespace, configs[0].host_rules());
+    let registry = Registry::with_hosts(&config.namespace, configs[0].host_rules());
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
     let options = LocalOptions {
@@ -109,10 +109,10 @@ pub fn local(
         wrapper,
         reload,
     };
-    let cluster = LocalCluster::new(
+    let cluster = LocalOrchestrator::new(
         manifest,
         state,
-        Arc::clone(&table),
+        Arc::clone(&registry),
         &config.namespace,
         options,
     );
@@ -124,27 +124,28 @@ pub fn local(
     let keys = KeySource::Fixed(Keys::random());
     let source = |node: usize| {
         let running = Arc::clone(&cluster);
-        let run =
-            move |_readiness: Readiness, mut end: drain::Watch| -> ClusterFuture<'static, ()> {
-                Box::pin(async move {
-                    if node == 0 {
-                        running.run(async { end.signaled().await }).await
-                    } else {
-                        end.signaled().await
-                    }
-                })
-            };
+        let run = move |_readiness: Readiness,
+                        mut end: drain::Watch|
+              -> OrchestratorFuture<'static, ()> {
+            Box::pin(async move {
+                if node == 0 {
+                    running.run(async { end.signaled().await }).await
+                } else {
+                    end.signaled().await
+                }
+            })
+        };
         FunctionSource {
-            table: Arc::clone(&table),
+            registry: Arc::clone(&registry),
             callers: cluster.callers(),
-            jobs: Some(Arc::<LocalCluster>::clone(&cluster)),
+            jobs: Some(Arc::<LocalOrchestrator>::clone(&cluster)),
             identities: None,
             dependency_changes: Some(cluster.dependency_changes()),
             peers: (configs.len() > 1).then(|| local_peers(node, &configs, &keys)),
             led_store: None,
             grace_period: None,
             worker: Box::new(run),
-            cluster: Arc::<LocalCluster>::clone(&cluster),
+            cluster: Arc::<LocalOrchestrator>::clone(&cluster),
         }
     };
     let sources: Vec<FunctionSource> = (0..configs.len()).map(source).collect();
@@ -215,7 +216,7 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
 ///
 /// Returns the problems of an invalid list or URL template.
 pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem>), Vec<Problem>> {
-    let table = Table::with_hosts(&config.namespace, config.host_rules());
+    let registry = Registry::with_hosts(&config.namespace, config.host_rules());
     let templates = config
         .url_templates()
         .map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
@@ -239,11 +240,11 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         share_table: false,
     };
     let source = FunctionSource {
-        table: Arc::clone(&table),
-        cluster: Arc::new(FixedCluster::new(
+        registry: Arc::clone(&registry),
+        cluster: Arc::new(FixedOrchestrator::new(
             functions.functions,
             &config.namespace,
-            &table,
+            &registry,
         )),
         callers: Arc::new(NoCallers),
         jobs: None,
@@ -320,7 +321,7 @@ pub fn create_private_directory(dir: &Path) -> io::Result<()> {
 ///
 /// Fails if the URL template is invalid, or no API client can be created.
 pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, KubernetesError> {
-    let table = Table::with_hosts(&config.namespace, config.host_rules());
+    let registry = Registry::with_hosts(&config.namespace, config.host_rules());
     let options = KubeOptions {
         namespace: config.namespace.clone(),
         other_namespaces: config.other_namespaces.clone(),
@@ -331,7 +332,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         service_ports: config.service_ports.clone(),
         release_percent: config.release_percent,
     };
-    let cluster = KubeCluster::connect(options, Arc::clone(&table)).await?;
+    let cluster = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
     let pod = match &config.store_directory {
         Some(dir) => cluster.read_own_pod(dir).await,
         None => None,
@@ -346,10 +347,10 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
     }
     let running = Arc::clone(&cluster);
     Ok(FunctionSource {
-        table,
-        callers: Arc::<KubeCluster>::clone(&cluster),
-        jobs: Some(Arc::<KubeCluster>::clone(&cluster)),
-        identities: Some(Arc::<KubeCluster>::clone(&cluster)),
+        registry,
+        callers: Arc::<KubeOrchestrator>::clone(&cluster),
+        jobs: Some(Arc::<KubeOrchestrator>::clone(&cluster)),
+        identities: Some(Arc::<KubeOrchestrator>::clone(&cluster)),
         dependency_changes: Some(cluster.dependency_changes()),
         peers: Some(Peers {
             keys: match config.peer.key_file.clone() {

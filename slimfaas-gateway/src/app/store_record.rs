@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use slimfaas_model::peer::StoreRecord;
-use slimfaas_runtime::drain;
+use slimfaas_platform::drain;
 use slimfaas_store::Store;
 use slimfaas_store::status::ProblemKind::{Opening, Replaced, SplitBrain};
 use tokio::sync::watch;

@@ -14,7 +14,7 @@ use serde_json::json;
 use slimfaas_model::address::Address;
 use slimfaas_model::percent;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_runtime::net::{self, client};
+use slimfaas_platform::net::{self, client};
 use tokio::time::{sleep, timeout};
 
 pub(super) type ExampleResponse = Response<UnsyncBoxBody<Bytes, hyper::Error>>;

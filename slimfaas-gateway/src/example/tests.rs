@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use slimfaas_table::view::Address;
+use slimfaas_registry::view::Address;
 use tokio::sync::oneshot;
 
 use super::*;

@@ -3,18 +3,18 @@
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
-use slimfaas_runtime::clock;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::BlockerKind;
 use slimfaas_scaler::decide::Reason;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::view::Function;
 
 use super::History;
 use super::record::Seen;
 
 impl History {
     /// Updates the function's failure, and whether its calls are rejected.
-    pub(super) fn diagnose(&self, function: &Function, cluster: &dyn Cluster) {
+    pub(super) fn diagnose(&self, function: &Function, cluster: &dyn Orchestrator) {
         let causes = [
             self.scaling_failure(function, cluster),
             cluster.start_failure(&function.id),
@@ -32,7 +32,11 @@ impl History {
 
     /// Returns why a function is not started or thawed: the scale request is denied, or a
     /// dependency does not start.
-    fn scaling_failure(&self, function: &Function, cluster: &dyn Cluster) -> Option<StartFailure> {
+    fn scaling_failure(
+        &self,
+        function: &Function,
+        cluster: &dyn Orchestrator,
+    ) -> Option<StartFailure> {
         let seen = self
             .last_seen(&function.id)
             .filter(|_| !function.is_serving)?;

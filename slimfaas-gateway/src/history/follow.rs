@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::agents::AgentPresence;
+use slimfaas_registry::protection::{ProtectionState, ProtectionStatus};
 use slimfaas_scaler::explain::Concern;
 use slimfaas_store::Store;
-use slimfaas_table::agents::AgentPresence;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::protection::{ProtectionState, ProtectionStatus};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -42,7 +42,7 @@ impl History {
     /// Records until `end`, then saves the history in `dir`. Without `dir`, nothing is persisted.
     pub(crate) async fn run(
         self: Arc<Self>,
-        cluster: Arc<dyn Cluster>,
+        cluster: Arc<dyn Orchestrator>,
         store: Option<Store>,
         dir: Option<PathBuf>,
         mut end: drain::Watch,
@@ -102,7 +102,7 @@ impl History {
             .map(|queue| (queue.id.clone(), queue))
             .collect();
         let now = clock::unix_millis();
-        let view = Arc::clone(&self.table.view());
+        let view = Arc::clone(&self.registry.view());
         let mut records = self.records.lock();
         for function in view.iter() {
             records.change(&function.id, |record| {
@@ -112,9 +112,9 @@ impl History {
     }
 
     /// Updates the protection status of all functions, and reports lost and restored guards.
-    fn follow_protection(&self, cluster: &dyn Cluster) {
-        let (view, now) = (Arc::clone(&self.table.view()), Tick::of(clock::now()));
-        let agents = self.table.agents.presence(now);
+    fn follow_protection(&self, cluster: &dyn Orchestrator) {
+        let (view, now) = (Arc::clone(&self.registry.view()), Tick::of(clock::now()));
+        let agents = self.registry.agents.presence(now);
         // The leader cannot know that this gateway's node has no working agent.
         let sends_events = self.records.lock().leads || agents == AgentPresence::Unauthenticated;
         for function in view.iter() {
@@ -143,8 +143,8 @@ impl History {
 
     /// Diagnoses failed starts, and reports each new reason for attention once. Only the leader
     /// sends reports.
-    fn report_attention(&self, cluster: &dyn Cluster) {
-        let view = Arc::clone(&self.table.view());
+    fn report_attention(&self, cluster: &dyn Orchestrator) {
+        let view = Arc::clone(&self.registry.view());
         let concerned =
             |record: &FunctionRecord| record.is_reported() || record.may_need_attention();
         let records = self.records.lock();

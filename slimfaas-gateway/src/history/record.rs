@@ -7,14 +7,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_orchestrator::ScaleError;
+use slimfaas_platform::clock::Instant;
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::start::StartReceipt;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::decide::{Decision, Reason};
 use slimfaas_scaler::explain::{self, Concern, Failure, QueueSummary};
 use slimfaas_store::state::queue::function::FunctionQueue;
-use slimfaas_table::cluster::ScaleError;
-use slimfaas_table::pod::PodState;
-use slimfaas_table::start::StartReceipt;
-use slimfaas_table::view::Function;
 
 const ENTRIES_MAX: usize = 64;
 

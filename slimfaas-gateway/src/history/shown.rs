@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use slimfaas_table::start::StartReceipt;
+use slimfaas_registry::start::StartReceipt;
 
 use super::record::ReplicaStep;
 

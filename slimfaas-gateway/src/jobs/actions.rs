@@ -10,10 +10,10 @@ use slimfaas_model::cron::Cron;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
-use slimfaas_runtime::clock::Instant;
+use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_platform::clock::Instant;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
-use slimfaas_table::cluster::seen_runs::SeenRuns;
 
 /// A request to the cluster about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -314,9 +314,9 @@ mod tests {
     use bytes::Bytes;
     use chrono::TimeDelta;
     use slimfaas_config::jobs::configured as configured_schedule;
-    use slimfaas_runtime::clock;
+    use slimfaas_orchestrator::seen_runs::SeenRun;
+    use slimfaas_platform::clock;
     use slimfaas_store::state::jobs::plan::JobSchedule;
-    use slimfaas_table::cluster::seen_runs::SeenRun;
 
     use super::*;
 

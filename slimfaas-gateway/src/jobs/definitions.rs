@@ -7,8 +7,8 @@ use std::sync::Arc;
 use slimfaas_config::jobs::JobsConfiguration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::job::DEFAULT_JOB;
-pub use slimfaas_table::cluster::jobs::ClusterJob as Definition;
-use slimfaas_table::cluster::jobs::{ClusterJob, ClusterJobs};
+pub use slimfaas_orchestrator::jobs::ClusterJob as Definition;
+use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs};
 use tokio::sync::watch;
 
 /// Looks up job definitions in the cluster and in the configuration.

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
-use slimfaas_runtime::clock;
+use slimfaas_orchestrator::jobs::{JobError, RunName, RunToStart};
+use slimfaas_platform::clock;
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, Reply, ScheduledWork};
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::cluster::jobs::{JobError, RunName, RunToStart};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
 use slimfaas_telemetry::tracer::Message;
 

@@ -8,15 +8,15 @@ use slimfaas_config::JobLimits;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
-use slimfaas_runtime::clock;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_orchestrator::jobs::JobRunner;
+use slimfaas_platform::clock;
+use slimfaas_registry::Registry;
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::{Command, Limit, Reply};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::cluster::jobs::JobRunner;
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::Tracer;
 
@@ -42,9 +42,9 @@ pub struct Jobs {
     /// Executes runs in the cluster.
     pub runner: Arc<dyn JobRunner>,
     /// The functions that runs may depend on.
-    pub table: Arc<Table>,
+    pub registry: Arc<Registry>,
     /// Source of the state of other dependencies.
-    pub cluster: Arc<dyn Cluster>,
+    pub cluster: Arc<dyn Orchestrator>,
     /// Limits on request size, queued runs and schedules.
     pub limits: JobLimits,
     /// Bytes for the specs of queued runs. Those of schedules get a quarter as much.

@@ -6,9 +6,9 @@ use slimfaas_model::failure::FailureSeverity;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
+use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
-use slimfaas_table::cluster::jobs::RunName;
-use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
 
 use super::handle::Jobs;
 
@@ -18,10 +18,10 @@ pub(crate) fn dependency_failure(
     job: &FunctionId,
     names: &[String],
 ) -> Option<String> {
-    let table = jobs.table.view();
+    let registry = jobs.registry.view();
     names.iter().find_map(|name| {
         let id = FunctionId::new(&job.namespace, name);
-        let is_ready = match table.function(&id) {
+        let is_ready = match registry.function(&id) {
             Some(function) => {
                 Some(function.replicas_ready() >= function.spec.replicas_at_start.max(1))
             }

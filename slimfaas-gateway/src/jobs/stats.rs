@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::metrics::{Counter, Instruments, KeyValue, Series};
+use slimfaas_platform::metrics::{Counter, Instruments, KeyValue, Series};
 use slimfaas_store::Store;
 use slimfaas_store::state::jobs::plan::RunPhase;
 

@@ -6,25 +6,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use slimfaas_cluster::local::{LocalCluster, LocalOptions, Output, StateDirectory, manifest};
 use slimfaas_config::JobLimits;
 use slimfaas_config::jobs::JobsConfiguration;
+use slimfaas_local::{LocalOptions, LocalOrchestrator, Output, StateDirectory, manifest};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, ScheduleRequest};
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
+use slimfaas_orchestrator::OrchestratorFuture;
+use slimfaas_orchestrator::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
+use slimfaas_orchestrator::logs::{self, LogError, LogStream};
+use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 use slimfaas_store::Store;
 use slimfaas_store::state::jobs::command::RunEnd;
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::test_util::cluster::{StoreCluster, WAIT};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::ClusterFuture;
-use slimfaas_table::cluster::jobs::{ClusterJobs, JobError, JobRunner, RunName, RunToStart};
-use slimfaas_table::cluster::logs::{self, LogError, LogStream};
-use slimfaas_table::cluster::seen_runs::SeenRuns;
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -47,8 +47,8 @@ impl Wake for NothingToWake {
 /// The nodes, their workers, and the one cluster of processes that they share.
 struct Fixture {
     stores: StoreCluster,
-    processes: Arc<LocalCluster>,
-    table: Arc<Table>,
+    processes: Arc<LocalOrchestrator>,
+    registry: Arc<Registry>,
     workers: BTreeMap<&'static str, JoinSet<()>>,
     running: JoinSet<()>,
     /// The end of the workers, which is never triggered.
@@ -63,13 +63,14 @@ impl Fixture {
         std::fs::write(&file, format!("schemaVersion: 1\njobs:\n{jobs}")).unwrap();
         let (manifest, _) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
         let state = StateDirectory::open(&manifest, false).unwrap();
-        let table = Table::new("default");
+        let registry = Registry::new("default");
         let options = LocalOptions {
             output: Output::new(std::io::sink(), false),
             wrapper: None,
             reload: None,
         };
-        let processes = LocalCluster::new(manifest, state, Arc::clone(&table), "default", options);
+        let processes =
+            LocalOrchestrator::new(manifest, state, Arc::clone(&registry), "default", options);
         let mut running = JoinSet::new();
         running.spawn(Arc::clone(&processes).run(std::future::pending()));
         let stores = StoreCluster::of(&NODES).await;
@@ -77,7 +78,7 @@ impl Fixture {
         let mut fixture = Self {
             stores,
             processes,
-            table,
+            registry,
             workers: BTreeMap::new(),
             running,
             _end: end,
@@ -102,22 +103,22 @@ impl Fixture {
             self.processes.jobs(),
             "default",
         );
-        let runner: Arc<dyn JobRunner> = Arc::<LocalCluster>::clone(&self.processes);
+        let runner: Arc<dyn JobRunner> = Arc::<LocalOrchestrator>::clone(&self.processes);
         let (store, stats) = (
             self.stores.store(node),
             Arc::new(super::stats::JobStats::new(
-                &slimfaas_runtime::metrics::Instruments::default(),
+                &slimfaas_platform::metrics::Instruments::default(),
             )),
         );
-        let (table, cluster) = (
-            Arc::clone(&self.table),
-            Arc::<LocalCluster>::clone(&self.processes),
+        let (registry, cluster) = (
+            Arc::clone(&self.registry),
+            Arc::<LocalOrchestrator>::clone(&self.processes),
         );
         Jobs {
             store,
             definitions,
             runner,
-            table,
+            registry,
             cluster,
             limits,
             spec_bytes: u64::MAX,
@@ -127,7 +128,7 @@ impl Fixture {
     }
 
     fn start_worker(&mut self, node: &'static str) {
-        self.start_worker_with(node, Arc::<LocalCluster>::clone(&self.processes));
+        self.start_worker_with(node, Arc::<LocalOrchestrator>::clone(&self.processes));
     }
 
     /// Replaces the running worker.
@@ -164,7 +165,7 @@ impl Fixture {
 
 /// Panics when it creates the first run.
 struct PanicsOnce {
-    processes: Arc<LocalCluster>,
+    processes: Arc<LocalOrchestrator>,
     has_panicked: AtomicBool,
 }
 
@@ -181,7 +182,7 @@ impl JobRunner for PanicsOnce {
         self.processes.check(job, spec)
     }
 
-    fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn create<'a>(&'a self, run: &'a RunToStart) -> OrchestratorFuture<'a, Result<(), JobError>> {
         assert!(
             self.has_panicked.swap(true, Ordering::Relaxed),
             "the first time"
@@ -193,15 +194,15 @@ impl JobRunner for PanicsOnce {
         &'a self,
         run: &'a RunName,
         held: &'a str,
-    ) -> ClusterFuture<'a, Result<(), JobError>> {
+    ) -> OrchestratorFuture<'a, Result<(), JobError>> {
         self.processes.unsuspend(run, held)
     }
 
-    fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
+    fn exists<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<bool, JobError>> {
         self.processes.exists(run)
     }
 
-    fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn delete<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<(), JobError>> {
         self.processes.delete(run)
     }
 
@@ -209,7 +210,7 @@ impl JobRunner for PanicsOnce {
         &'a self,
         run: &'a RunName,
         follow: bool,
-    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+    ) -> OrchestratorFuture<'a, Result<LogStream, JobError>> {
         self.processes.logs(run, follow)
     }
 }

@@ -11,16 +11,16 @@ use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::spec::Dependency;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::drain;
+use slimfaas_orchestrator::jobs::{ClusterJobs, RunName};
+use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::wake::Wake;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, ScheduledWork};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Role, Store, StoreError};
-use slimfaas_table::cluster::jobs::{ClusterJobs, RunName};
-use slimfaas_table::cluster::seen_runs::SeenRuns;
-use slimfaas_table::wake::Wake;
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 
@@ -280,7 +280,7 @@ impl JobsWorker {
     /// The runs whose dependencies are not ready, and the queued ones with a dependency that does
     /// not exist. Wakes dependencies that are not ready, and keeps the others awake.
     fn blocked(&self, view: &JobsView) -> (BTreeSet<RunId>, BTreeSet<RunId>) {
-        let (table, now) = (self.jobs.table.view(), Tick::of(clock::now()));
+        let (registry, now) = (self.jobs.registry.view(), Tick::of(clock::now()));
         let (mut blocked, mut without) = (BTreeSet::new(), BTreeSet::new());
         for (id, names) in &self.depends {
             let Some(run) = view.runs.get(id) else {
@@ -288,7 +288,7 @@ impl JobsWorker {
             };
             for name in names {
                 let function = FunctionId::new(&run.job.namespace, name);
-                let is_ready = match table.function(&function) {
+                let is_ready = match registry.function(&function) {
                     Some(function)
                         if function.is_serving
                             && function.replicas_ready()
@@ -466,7 +466,7 @@ struct JobsChanges {
     applied: watch::Receiver<Option<u64>>,
     runs: watch::Receiver<Option<Arc<SeenRuns>>>,
     definitions: watch::Receiver<Arc<ClusterJobs>>,
-    table: watch::Receiver<u64>,
+    registry: watch::Receiver<u64>,
     role: watch::Receiver<Role>,
 }
 
@@ -479,7 +479,7 @@ impl JobsChanges {
             applied: jobs.store.applied(),
             runs: jobs.runner.runs(),
             definitions: jobs.definitions.changes(),
-            table: jobs.table.changes(),
+            registry: jobs.registry.changes(),
             role: jobs.store.role(),
         }
     }
@@ -492,7 +492,7 @@ impl JobsChanges {
             applied,
             runs,
             definitions,
-            table,
+            registry,
             role,
         } = self;
         let log = async {
@@ -510,7 +510,7 @@ impl JobsChanges {
             () = log => {}
             () = changed(runs) => {}
             () = changed(definitions) => {}
-            () = changed(table), if functions => {}
+            () = changed(registry), if functions => {}
             _ = role.wait_for(|role| role.leads != leads) => {}
         }
     }

@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::net::upstream::UpstreamConnector;
-use slimfaas_runtime::workers;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::net::upstream::UpstreamConnector;
+use slimfaas_platform::workers;
+use slimfaas_registry::view::Function;
 use slimfaas_store::state::documents::command::{DocumentCommand, DocumentPart, PART_BYTES};
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::view::Function;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -96,7 +96,7 @@ impl ApiDocuments {
 
     /// Collects documents for as long as it is polled.
     pub(crate) async fn collect(self: Arc<Self>) {
-        let (mut wanted, mut changes) = (self.wanted.subscribe(), self.table.changes());
+        let (mut wanted, mut changes) = (self.wanted.subscribe(), self.registry.changes());
         let (mut fetches, mut due) = (BTreeMap::<FunctionId, LastFetch>::new(), BTreeSet::new());
         let mut running = JoinSet::new();
         let (mut generation, mut previous) = (0, 0);
@@ -113,7 +113,7 @@ impl ApiDocuments {
             }
             let request = *wanted.borrow_and_update();
             let changed = self
-                .table
+                .registry
                 .changed_since(&mut generation)
                 .filter(|_| request == previous);
             previous = request;
@@ -129,7 +129,7 @@ impl ApiDocuments {
             while running.len() < FETCH_CONCURRENCY
                 && let Some((_failed, id)) = due.pop_first()
             {
-                let Some(function) = self.table.view().function(&id).cloned() else {
+                let Some(function) = self.registry.view().function(&id).cloned() else {
                     continue;
                 };
                 let endpoints = function
@@ -179,7 +179,7 @@ impl ApiDocuments {
         changed: Option<BTreeSet<FunctionId>>,
         fetches: &mut BTreeMap<FunctionId, LastFetch>,
     ) -> Vec<FunctionId> {
-        let view = self.table.view();
+        let view = self.registry.view();
         let is_due = |function: &&Arc<Function>| {
             let is_new = fetches.get(&function.id).is_none_or(|last| {
                 let remains = function
@@ -308,7 +308,7 @@ impl ApiDocuments {
     /// may be absent just for the duration of an update.
     async fn remove_orphans(&self) -> Result<(), StoreError> {
         for function in self.store.read_async(Store::document_owners).await? {
-            if self.table.view().function(&function).is_none() {
+            if self.registry.view().function(&function).is_none() {
                 propose(&self.store, DocumentCommand::Remove { function }).await?;
             }
         }

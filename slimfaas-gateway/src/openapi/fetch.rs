@@ -7,10 +7,10 @@ use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
+use slimfaas_platform::net::client::{self, BUFFER_BYTES};
+use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector};
 use slimfaas_proxy::h2_limits::LimitedHttp2;
-use slimfaas_runtime::net::client::{self, BUFFER_BYTES};
-use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector};
-use slimfaas_table::view::Endpoint;
+use slimfaas_registry::view::Endpoint;
 use tokio::time::timeout;
 
 use super::document::{ApiDocument, InvalidDocument};

@@ -14,14 +14,14 @@ use slimfaas_model::function::StoredPart;
 use slimfaas_model::id::ScheduleId;
 use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::ScheduledCall;
-use slimfaas_runtime::workers::changed_or_pending;
+use slimfaas_platform::workers::changed_or_pending;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use slimfaas_store::state::jobs::command::JobCommand;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply, ScheduledWork};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::Table;
-use slimfaas_table::view::Function;
 
 use super::options::{new_id, policy};
 use super::stats::AsyncStats;
@@ -37,11 +37,11 @@ const PASS_SPACING: Duration = Duration::from_secs(1);
 const PROPOSALS_MAX: usize = 256;
 
 /// Runs until it is aborted.
-pub(crate) async fn run(store: Store, table: Arc<Table>, stats: Arc<AsyncStats>) {
-    let (mut role, mut changes) = (store.role(), table.changes());
+pub(crate) async fn run(store: Store, registry: Arc<Registry>, stats: Arc<AsyncStats>) {
+    let (mut role, mut changes) = (store.role(), registry.changes());
     // The store has a leader only after the cluster's functions were listed.
     while role.wait_for(|role| role.leads).await.is_ok() {
-        let sleep = reconcile(&store, &table, &stats).await.unwrap_or_else(|error| {
+        let sleep = reconcile(&store, &registry, &stats).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to reconcile the schedules of functions; will retry");
             PASS_SPACING
         });
@@ -56,7 +56,7 @@ pub(crate) async fn run(store: Store, table: Arc<Table>, stats: Arc<AsyncStats>)
 /// Adds, removes and fires schedules. Returns the time until the next pass.
 async fn reconcile(
     store: &Store,
-    table: &Table,
+    registry: &Registry,
     stats: &AsyncStats,
 ) -> Result<Duration, StoreError> {
     if store.version() < VERSION_DURABLE_CALLS || !store.is_time_settled() {
@@ -64,7 +64,7 @@ async fn reconcile(
     }
     let mut known = store.read_async(Store::jobs).await?.schedules;
     known.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
-    let (view, now) = (Arc::clone(&table.view()), schedule_time(store));
+    let (view, now) = (Arc::clone(&registry.view()), schedule_time(store));
     let mut configured = BTreeMap::new();
     for function in view.iter() {
         let id = |call| ScheduleId(schedule_id(&function.id.to_string(), call));

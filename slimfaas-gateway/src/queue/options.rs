@@ -8,16 +8,16 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::QueuedBody;
 use slimfaas_model::spec::CallPolicy;
+use slimfaas_platform::clock;
 use slimfaas_proxy::callback::CallbackReceiver;
 use slimfaas_proxy::enqueue::RequestedOptions;
 use slimfaas_proxy::enqueue::options::{Delay, ScopedKey};
-use slimfaas_runtime::clock;
+use slimfaas_registry::view::Function;
 use slimfaas_store::state::queue::call::{
     CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start,
 };
 use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
 use slimfaas_store::{Entropy, Store};
-use slimfaas_table::view::Function;
 
 /// Timeout of a callback to another server.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::{FunctionId, StoredPart};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_registry::Registry;
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
-use slimfaas_table::Table;
 
 /// Grace period in which a redeployed function still gets its requests. Runs of removed jobs are
 /// kept as long.
@@ -23,13 +23,13 @@ const BATCH: u32 = 1000;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted. A restart of the process counts the time anew.
-pub(crate) async fn run(store: Store, table: Arc<Table>) {
+pub(crate) async fn run(store: Store, registry: Arc<Registry>) {
     let mut since = BTreeMap::new();
     loop {
         let role = store.role().borrow().clone();
         // The store has a leader only after the cluster's functions were listed.
         if role.leader.is_some() {
-            for function in expired(&mut since, removed(&store, &table), clock::now()) {
+            for function in expired(&mut since, removed(&store, &registry), clock::now()) {
                 if role.leads && store.queue(&function).is_some_and(|queue| queue.ready > 0) {
                     expire(&store, &function).await;
                 }
@@ -40,8 +40,8 @@ pub(crate) async fn run(store: Store, table: Arc<Table>) {
 }
 
 /// Returns the functions that have queued requests but do not exist.
-fn removed(store: &Store, table: &Table) -> BTreeSet<FunctionId> {
-    let view = table.view();
+fn removed(store: &Store, registry: &Registry) -> BTreeSet<FunctionId> {
+    let view = registry.view();
     let queues = store
         .queues()
         .into_iter()

@@ -1,6 +1,6 @@
 //! Metrics of the asynchronous calls that this gateway stores and delivers.
 
-use slimfaas_runtime::metrics::{Counter, Histogram, Instruments, KeyValue};
+use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
 
 /// The instruments of queued requests; durations are in seconds.
 pub struct AsyncStats {

@@ -12,20 +12,20 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{BodyFile, QueuedBody, RequestPayload};
 use slimfaas_model::spec::{CONCURRENCY_DEFAULT, ConcurrencyLimits};
 use slimfaas_model::stats::{STATUS_CLASSES, status_class};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::{Content, Delivered, Delivery, ResponsePart};
 use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing, StoredBody};
 use slimfaas_store::state::queue::command::{Assignment, Command};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::status::MemberStatus;
 use slimfaas_store::{AssignedRequest, Effect, Effects, Store, StoreError};
-use slimfaas_table::Table;
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -71,7 +71,7 @@ pub struct QueueWorker {
     store: Store,
     bodies: Bodies,
     recorder: Recorder,
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     wake: Arc<dyn Wake>,
     cores: Vec<mpsc::UnboundedSender<Delivery>>,
     stats: Arc<AsyncStats>,
@@ -85,7 +85,7 @@ pub struct QueueWorker {
     /// Functions that have requests to deliver.
     pending: BTreeSet<FunctionId>,
     proposals: JoinSet<()>,
-    /// Table generation at the last update.
+    /// Registry generation at the last update.
     generation: u64,
     leads: bool,
 }
@@ -97,7 +97,7 @@ impl QueueWorker {
         store: Store,
         bodies: Bodies,
         memory: Arc<BodyMemory>,
-        table: Arc<Table>,
+        registry: Arc<Registry>,
         wake: Arc<dyn Wake>,
         cores: Vec<mpsc::UnboundedSender<Delivery>>,
         stats: Arc<AsyncStats>,
@@ -110,7 +110,7 @@ impl QueueWorker {
             },
             store,
             bodies,
-            table,
+            registry,
             wake,
             cores,
             stats,
@@ -132,7 +132,7 @@ impl QueueWorker {
         let (mut applied, mut role, mut views) = (
             self.store.applied(),
             self.store.role(),
-            self.table.changes(),
+            self.registry.changes(),
         );
         let mut leaving = Some(leaving);
         let mut updated = clock::now();
@@ -312,8 +312,8 @@ impl QueueWorker {
         let leads_anew = leads && !self.leads;
         self.leads = leads;
         let queues = self.store.take_changed_queues();
-        let functions = self.table.changed_since(&mut self.generation);
-        let view = Arc::clone(&self.table.view());
+        let functions = self.registry.changed_since(&mut self.generation);
+        let view = Arc::clone(&self.registry.view());
         let mut changed = std::mem::take(&mut self.unsettled);
         match (queues, functions) {
             (Some(queues), Some(functions)) if !leads_anew => {
@@ -581,10 +581,10 @@ fn head_and_body(
 #[cfg(test)]
 mod tests {
     use slimfaas_model::function::WorkloadKind;
+    use slimfaas_registry::FunctionReport;
     use slimfaas_scaler::WakeHandle;
     use slimfaas_store::test_util::bodies::BodiesCluster;
     use slimfaas_store::test_util::cluster::{WAIT, enqueue, function};
-    use slimfaas_table::FunctionReport;
 
     use super::*;
 
@@ -597,8 +597,8 @@ mod tests {
             cluster.bodies("a").clone(),
         );
         store.propose(enqueue(1, "f"), WAIT).await.unwrap();
-        let table = Table::new("demo");
-        table.put(FunctionReport {
+        let registry = Registry::new("demo");
+        registry.put(FunctionReport {
             id: function("f"),
             kind: WorkloadKind::Deployment,
             created: 0,
@@ -609,16 +609,16 @@ mod tests {
             autoscaler: None,
             pods: Vec::new(),
         });
-        let live = Arc::clone(&table.view().function(&function("f")).unwrap().live);
+        let live = Arc::clone(&registry.view().function(&function("f")).unwrap().live);
         let wake = Arc::new(WakeHandle::default());
         let stats = Arc::new(AsyncStats::new(
-            &slimfaas_runtime::metrics::Instruments::default(),
+            &slimfaas_platform::metrics::Instruments::default(),
         ));
         let worker = QueueWorker::new(
             store,
             bodies,
             Arc::new(BodyMemory::new(0)),
-            table,
+            registry,
             wake,
             Vec::new(),
             stats,

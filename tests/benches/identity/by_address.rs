@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use slimfaas_cluster::kube::{KubeCluster, KubeOptions};
 use slimfaas_config::url_template::UrlTemplates;
+use slimfaas_kubernetes::{KubeOptions, KubeOrchestrator};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::drain;
-use slimfaas_runtime::readiness::Readiness;
-use slimfaas_table::{CallerIndex, Table};
+use slimfaas_platform::drain;
+use slimfaas_platform::readiness::Readiness;
+use slimfaas_registry::{CallerIndex, Registry};
 use slimfaas_tests::api_server::{self, ApiServer};
 use slimfaas_tests::process::Scratch;
 
@@ -89,7 +89,7 @@ fn address(pod: u32) -> IpAddr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + pod).into()
 }
 
-/// Prints a line of the table.
+/// Prints a line of the registry.
 pub(crate) fn measure(pods: u32) -> Result<()> {
     // One thread follows the API server, the other asks, as one of a gateway's cores does.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -107,7 +107,7 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
             service_ports: None,
             release_percent: 0,
         };
-        let cluster = KubeCluster::connect(options, Table::new(NAMESPACE)).await?;
+        let cluster = KubeOrchestrator::connect(options, Registry::new(NAMESPACE)).await?;
         let (_trigger, end) = drain::channel();
         let mut listed = cluster.is_listed();
         tokio::spawn(Arc::clone(&cluster).run(Readiness::default().block("the first list"), end));
@@ -140,7 +140,7 @@ pub(crate) fn measure(pods: u32) -> Result<()> {
 }
 
 /// Returns the mean time of a lookup in nanoseconds, over `pods` addresses starting at `first`.
-async fn round(cluster: &KubeCluster, pods: u32, first: u32) -> f64 {
+async fn round(cluster: &KubeOrchestrator, pods: u32, first: u32) -> f64 {
     // A prime stride visits all addresses equally often, without locality.
     const STRIDE: u32 = 7_919;
     let start = Instant::now();
@@ -150,7 +150,7 @@ async fn round(cluster: &KubeCluster, pods: u32, first: u32) -> f64 {
     start.elapsed().as_nanos() as f64 / f64::from(LOOKUPS)
 }
 
-async fn ask(cluster: &KubeCluster, ip: IpAddr) -> Caller {
+async fn ask(cluster: &KubeOrchestrator, ip: IpAddr) -> Caller {
     cluster
         .identify(SocketAddr::new(ip, 40_000), SocketAddr::new(ip, 5_000))
         .await

@@ -10,12 +10,12 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{JobSpec, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::spec::Dependency;
-use slimfaas_table::cluster::jobs::{
+use slimfaas_orchestrator::jobs::{
     ClusterJob, ClusterJobs, JobError, JobRunner, RunName, RunToStart,
 };
-use slimfaas_table::cluster::logs::LogStream;
-use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
-use slimfaas_table::cluster::{Cluster, ClusterFuture, ScaleError, Scaling};
+use slimfaas_orchestrator::logs::LogStream;
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use tokio::sync::watch;
 
 use crate::journal::{Event, Journal};
@@ -335,7 +335,7 @@ impl JobRunner for Runner {
         Ok(())
     }
 
-    fn create<'a>(&'a self, run: &'a RunToStart) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn create<'a>(&'a self, run: &'a RunToStart) -> OrchestratorFuture<'a, Result<(), JobError>> {
         Box::pin(async {
             let outcome = self.runs.outcome().await;
             let mut state = self.runs.state();
@@ -358,7 +358,7 @@ impl JobRunner for Runner {
         &'a self,
         run: &'a RunName,
         held: &'a str,
-    ) -> ClusterFuture<'a, Result<(), JobError>> {
+    ) -> OrchestratorFuture<'a, Result<(), JobError>> {
         Box::pin(async {
             let outcome = self.runs.outcome().await;
             let mut state = self.runs.state();
@@ -380,7 +380,7 @@ impl JobRunner for Runner {
         })
     }
 
-    fn exists<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<bool, JobError>> {
+    fn exists<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<bool, JobError>> {
         Box::pin(async {
             match self.runs.outcome().await {
                 ApiOutcome::Done => Ok(self.runs.state().runs.contains_key(&run.id)),
@@ -389,7 +389,7 @@ impl JobRunner for Runner {
         })
     }
 
-    fn delete<'a>(&'a self, run: &'a RunName) -> ClusterFuture<'a, Result<(), JobError>> {
+    fn delete<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<(), JobError>> {
         Box::pin(async {
             match self.runs.outcome().await {
                 ApiOutcome::Done => self.runs.state().remove(run.id),
@@ -405,14 +405,17 @@ impl JobRunner for Runner {
         &'a self,
         _run: &'a RunName,
         _follow: bool,
-    ) -> ClusterFuture<'a, Result<LogStream, JobError>> {
+    ) -> OrchestratorFuture<'a, Result<LogStream, JobError>> {
         Box::pin(async { Err(JobError::Unknown) })
     }
 }
 
 /// Simulated runs have no dependencies.
-impl Cluster for Runner {
-    fn scale<'a>(&'a self, _scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
+impl Orchestrator for Runner {
+    fn scale<'a>(
+        &'a self,
+        _scaling: &'a Scaling,
+    ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         Box::pin(async { Err(ScaleError::Unsupported) })
     }
 

@@ -21,12 +21,12 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::Peer;
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
 use slimfaas_peer::{CallError, Lost, NotDone, PeerService};
+use slimfaas_platform::clock::Tick;
+use slimfaas_platform::drain;
+use slimfaas_platform::workers::wait_or_pending;
 use slimfaas_proxy::slot::{self, SlotUse};
-use slimfaas_runtime::clock::Tick;
-use slimfaas_runtime::drain;
-use slimfaas_runtime::workers::wait_or_pending;
-use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::{FunctionReport, Table};
+use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::{FunctionReport, Registry};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -257,7 +257,7 @@ impl PermitTransport for Port {
 struct Gateway {
     world: Arc<World>,
     name: Arc<str>,
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     _limiter: JoinSet<()>,
     callers: JoinSet<()>,
     _drain: drain::Trigger,
@@ -269,12 +269,12 @@ fn name(gateway: usize) -> Arc<str> {
 
 impl Gateway {
     fn start(world: &Arc<World>, number: usize, membership: &watch::Sender<Arc<[Peer]>>) -> Self {
-        let (name, table) = (name(number), Table::new("default"));
+        let (name, registry) = (name(number), Registry::new("default"));
         FUNCTIONS
             .iter()
-            .for_each(|function| table.put(function.report()));
+            .for_each(|function| registry.put(function.report()));
         let concurrency_limit = ConcurrencyLimiter::new(
-            Arc::clone(&table),
+            Arc::clone(&registry),
             &name,
             Port(Arc::clone(world), Arc::clone(&name)),
         );
@@ -293,7 +293,7 @@ impl Gateway {
         for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
             callers.spawn(call(
                 Arc::clone(world),
-                Arc::clone(&table),
+                Arc::clone(&registry),
                 function,
                 number,
             ));
@@ -301,7 +301,7 @@ impl Gateway {
         Self {
             world: Arc::clone(world),
             name,
-            table,
+            registry,
             _limiter: limiter,
             callers,
             _drain: drain,
@@ -316,16 +316,16 @@ impl Drop for Gateway {
 }
 
 /// Calls one function again and again.
-async fn call(world: Arc<World>, table: Arc<Table>, function: &Function, gateway: usize) {
+async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, gateway: usize) {
     loop {
         world.pass(world.load.load(Ordering::Relaxed)).await;
-        let found = table
+        let found = registry
             .view()
             .function(&function.id())
             .cloned()
             .expect("it is never removed");
         let slot = slot::acquire(
-            &table,
+            &registry,
             &found,
             function.kind,
             Tick::NEVER,
@@ -521,7 +521,7 @@ async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Re
         .for_each(|gateway| gateway.callers.abort_all());
     tokio::time::sleep(QUIET).await;
     let is_settled = |gateway: &Gateway| {
-        gateway.table.view().iter().all(|function| {
+        gateway.registry.view().iter().all(|function| {
             let ledger = function.live.ledger.lock();
             !ledger.has_borrowed(None) && !function.has_transferred(&ledger)
         })
@@ -537,8 +537,8 @@ async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Re
 fn describe(gateways: &[Option<Gateway>]) -> String {
     let mut text = String::new();
     for gateway in gateways.iter().flatten() {
-        let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.table.gateways());
-        for function in gateway.table.view().functions() {
+        let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.registry.gateways());
+        for function in gateway.registry.view().functions() {
             let (ledger, live) = (function.live.ledger.lock(), &function.live);
             let pods: Vec<_> = function
                 .endpoints

@@ -16,21 +16,21 @@ use slimfaas_gateway::jobs::stats::JobStats;
 use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
 use slimfaas_model::peer::{DesiredNodes, Peer};
+use slimfaas_orchestrator::jobs::JobRunner;
+use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::metrics::Instruments;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::deliver::Delivery;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, BodiesOptions};
 use slimfaas_store::budget::StoreBudget;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::test_util::disk::SimulatedDisk;
 use slimfaas_store::{DiskWriter, Effect, Effects, Storage, Store, StoreOptions, StoreWorker};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::jobs::JobRunner;
-use slimfaas_table::cluster::seen_runs::SeenRuns;
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -55,7 +55,7 @@ pub struct Node {
     pub name: Arc<str>,
     pub at: SocketAddr,
     pub store: Store,
-    pub table: Arc<Table>,
+    pub registry: Arc<Registry>,
     pub peers: watch::Sender<Arc<[Peer]>>,
     pub desired: watch::Sender<DesiredNodes>,
     /// The runs of jobs that were reported to it.
@@ -149,13 +149,13 @@ impl Node {
             show_wall_clock(began, skew_ms);
             Store::new(options).expect("a simulated disk has no directory to lock")
         });
-        let table = Table::new("demo");
-        let (store_of, table_of) = (store.clone(), Arc::clone(&table));
+        let registry = Registry::new("demo");
+        let (store_of, table_of) = (store.clone(), Arc::clone(&registry));
         let shown = watch::Sender::new(None);
         let runner = Arc::new(runs.runner(shown.subscribe()));
         let process = Process {
             store: store_of,
-            table: table_of,
+            registry: table_of,
             runner,
             name: Arc::clone(&name),
             repeats_effects,
@@ -166,7 +166,7 @@ impl Node {
             name,
             at,
             store,
-            table,
+            registry,
             peers,
             desired,
             runs: shown,
@@ -308,7 +308,7 @@ pub(crate) fn runtime(rng: &SharedRng) -> Runtime {
 
 struct Process {
     store: Store,
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     runner: Arc<Runner>,
     name: Arc<str>,
     repeats_effects: bool,
@@ -334,7 +334,7 @@ impl Process {
             self.store,
             bodies,
             Arc::new(BodyMemory::new(0)),
-            self.table,
+            self.registry,
             Arc::new(NeverSleeps),
             vec![core],
             Arc::new(AsyncStats::new(&Instruments::default())),
@@ -369,12 +369,15 @@ impl Process {
         let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
         let (store, spec_bytes) = (self.store.clone(), u64::MAX);
         let stats = Arc::new(JobStats::new(&Instruments::default()));
-        let (table, cluster) = (Arc::clone(&self.table), Arc::<Runner>::clone(&self.runner));
+        let (registry, cluster) = (
+            Arc::clone(&self.registry),
+            Arc::<Runner>::clone(&self.runner),
+        );
         let handle = Jobs {
             store,
             definitions,
             runner,
-            table,
+            registry,
             cluster,
             limits,
             spec_bytes,

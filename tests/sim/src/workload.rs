@@ -10,11 +10,11 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::{ConcurrencyLimits, FunctionSpec};
+use slimfaas_registry::FunctionReport;
+use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::queue::command::{Command, Enqueue, QueueQuota};
 use slimfaas_store::state::queue::request::{LogPosition, Policy};
-use slimfaas_table::FunctionReport;
-use slimfaas_table::pod::{Pod, PodState};
 
 use crate::rng::SharedRng;
 

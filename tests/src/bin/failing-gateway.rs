@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, bail};
 use slimfaas_config::ClusterSource;
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_gateway::app::{App, source};
-use slimfaas_runtime::signal::Termination;
+use slimfaas_platform::signal::Termination;
 use tokio::signal::unix::{SignalKind, signal};
 
 fn main() -> Result<()> {

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use slimfaas_runtime::net::socket_options::{keep_syns, kernel_caller};
+use slimfaas_platform::net::socket_options::{keep_syns, kernel_caller};
 use slimfaas_tests::forge;
 use slimfaas_tests::http1::Connection;
 
@@ -262,7 +262,7 @@ impl Actor {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()?;
-        let stream = runtime.block_on(slimfaas_runtime::net::connect_anonymously(address))?;
+        let stream = runtime.block_on(slimfaas_platform::net::connect_anonymously(address))?;
         self.opened.push(stream.into_std()?);
         Ok("connected".to_owned())
     }

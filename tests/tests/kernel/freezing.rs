@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use slimfaas_model::agent::NodeReport;
 use slimfaas_model::freeze::FreezeState;
-use slimfaas_runtime::net::connections;
+use slimfaas_platform::net::connections;
 use slimfaas_tests::api_server::pod;
 use slimfaas_tests::backend::{Backend, keep};
 use slimfaas_tests::process::Server;

@@ -287,7 +287,7 @@ fn retries_wait_for_retry_after() -> Result<()> {
 #[test]
 fn a_replica_postpones_a_limited_number_of_events() -> Result<()> {
     let setup = RetryingGateway::start(&Backend::start(busy)?)?;
-    let limit = u64::from(slimfaas_table::deliveries::WAITING_MAX);
+    let limit = u64::from(slimfaas_registry::deliveries::WAITING_MAX);
     for _ in 0..limit {
         assert_eq!(
             setup

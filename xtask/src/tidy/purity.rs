@@ -30,19 +30,19 @@ const IMPURE_PATHS: &[&str] = &[
 
 /// Data types that pure modules may use although they are defined beside impure code.
 const VALUES: &[&str] = &[
-    "slimfaas_cluster::kube::Uid",
-    "slimfaas_cluster::kube::readiness::ProbeResult",
-    "slimfaas_cluster::kube::readiness::ProbeTarget",
+    "slimfaas_kubernetes::Uid",
+    "slimfaas_kubernetes::readiness::ProbeResult",
+    "slimfaas_kubernetes::readiness::ProbeTarget",
     "slimfaas_ebpf",
     "slimfaas_proxy::pages::Untrusted",
     "slimfaas_proxy::rejection::Rejection",
-    "slimfaas_runtime::clock::Instant",
-    "slimfaas_runtime::clock::Tick",
-    "slimfaas_table::FunctionReport",
-    "slimfaas_table::cluster::jobs::ClusterJob",
-    "slimfaas_table::cluster::jobs::RunToStart",
-    "slimfaas_table::start::StartPhase",
-    "slimfaas_table::view::Function",
+    "slimfaas_platform::clock::Instant",
+    "slimfaas_platform::clock::Tick",
+    "slimfaas_registry::FunctionReport",
+    "slimfaas_orchestrator::jobs::ClusterJob",
+    "slimfaas_orchestrator::jobs::RunToStart",
+    "slimfaas_registry::start::StartPhase",
+    "slimfaas_registry::view::Function",
 ];
 
 /// Checks all pure modules in `files`, which maps paths to contents.
@@ -168,10 +168,13 @@ mod tests {
         for (code, named) in [
             ("use std::collections::HashMap;", "`HashMap`"),
             ("async fn f() {}", "`async`"),
-            ("use slimfaas_table::Table;", "`slimfaas_table::Table`"),
             (
-                "use slimfaas_runtime::clock::{self, Tick};",
-                "`slimfaas_runtime::clock`",
+                "use slimfaas_registry::Registry;",
+                "`slimfaas_registry::Registry`",
+            ),
+            (
+                "use slimfaas_platform::clock::{self, Tick};",
+                "`slimfaas_platform::clock`",
             ),
             (
                 "use super::super::scraper::Scraper;",
@@ -194,7 +197,7 @@ mod tests {
         for (module, code) in [
             (
                 "decide/part",
-                "use slimfaas_model::spec::Spec; use slimfaas_runtime::clock::Tick; use super::Reason;",
+                "use slimfaas_model::spec::Spec; use slimfaas_platform::clock::Tick; use super::Reason;",
             ),
             (
                 "decide/part",

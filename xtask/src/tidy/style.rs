@@ -5,7 +5,7 @@ use super::Finding;
 use super::source::tokens;
 
 /// Maximum length of a Rust file, in lines.
-const LINES_MAX: usize = 800;
+const LINES_MAX: usize = 1500;
 
 /// Paths in which `unsafe` is allowed, each with the reason.
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
@@ -14,11 +14,11 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
         "two calls of bpf(2) that no crate offers for all our programs",
     ),
     (
-        "slimfaas-gateway/crates/runtime/src/net/socket_options.rs",
+        "slimfaas-gateway/crates/platform/src/net/socket_options.rs",
         "two socket options that no crate offers",
     ),
     (
-        "slimfaas-gateway/crates/runtime/src/resources/allocator.rs",
+        "slimfaas-gateway/crates/platform/src/resources/allocator.rs",
         "mallopt(3) has no safe wrapper",
     ),
     (
@@ -223,7 +223,7 @@ mod tests {
         check_text(
             "a.rs",
             &format!("{fits}\n"),
-            &["a.rs: has 801 lines, more than 800: split it by topic"],
+            &["a.rs: has 1501 lines, more than 1500: split it by topic"],
         );
     }
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_cluster::kube::node::objects::Installation;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_kubernetes::node::objects::Installation;
+use slimfaas_platform::clock::Instant;
 
 /// Maximum installations per namespace: any tenant can label ServiceAccounts, and each one causes
 /// reviews.
@@ -262,7 +262,7 @@ impl AuthorityCache {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_runtime::clock;
+    use slimfaas_platform::clock;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use slimfaas_cluster::kube::node::objects::{NodePod, PodOwner};
 use slimfaas_ebpf::contract::{Connections, Identity};
+use slimfaas_kubernetes::node::objects::{NodePod, PodOwner};
 use slimfaas_model::agent::PodConnections;
 
 /// Maximum number of callers that a report names for one pod.

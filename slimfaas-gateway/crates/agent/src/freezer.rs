@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use slimfaas_cluster::kube::node::objects::NodePod;
+use slimfaas_kubernetes::node::objects::NodePod;
 use slimfaas_model::freeze::{FreezeState, PodReport};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::{mpsc, watch};
 pub use watchdog::watch as run_watchdog;
 

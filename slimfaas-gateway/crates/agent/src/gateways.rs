@@ -23,9 +23,9 @@ use slimfaas_model::agent::{
 };
 use slimfaas_model::freeze::PodReport;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::net;
-use slimfaas_runtime::net::client;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::net;
+use slimfaas_platform::net::client;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

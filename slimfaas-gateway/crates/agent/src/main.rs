@@ -13,7 +13,7 @@ use slimfaas_agent::kernel::{Kernel, LoadOptions};
 use slimfaas_agent::pins::Pins;
 use slimfaas_agent::{AgentPaths, RunOptions, read_object};
 use slimfaas_config::{Log, LogFormat};
-use slimfaas_runtime::signal::Termination;
+use slimfaas_platform::signal::Termination;
 use slimfaas_telemetry::log;
 
 /// Exit status if identity cannot run on this node, or the command failed.

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use slimfaas_cluster::kube::node::objects::{
-    AgentSecret, AgentWatch, Installation, NodeChange, NodePod,
-};
 use slimfaas_ebpf::contract::{GuardFlags, IdentityEntry, KNOWN_MAX};
 use slimfaas_ebpf::identity::{entry_of, namespace_digest};
-use slimfaas_runtime::clock::Instant;
+use slimfaas_kubernetes::node::objects::{
+    AgentSecret, AgentWatch, Installation, NodeChange, NodePod,
+};
+use slimfaas_platform::clock::Instant;
 
 use super::authority::AuthorityCache;
 use super::desired::MapContents;

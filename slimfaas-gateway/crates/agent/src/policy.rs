@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use slimfaas_cluster::kube::node::objects::{
-    AGENT_NAME, Installation, NodePod, PodAccess, PodOwner,
-};
 use slimfaas_ebpf::contract::{
     GuardEntry, GuardFlags, Identity, IdentityFlags, Key, NameDigest, PortFlags, PortKey,
     RULES_PER_POD, RuleFlags, RuleKey, TagKeys,
 };
 use slimfaas_ebpf::identity::{identity_of, installation_digest, name_digest, namespace_digest};
+use slimfaas_kubernetes::node::objects::{AGENT_NAME, Installation, NodePod, PodAccess, PodOwner};
 use slimfaas_model::agent::GuardReport;
 use slimfaas_model::visibility::{CallerSelector, Trust};
 

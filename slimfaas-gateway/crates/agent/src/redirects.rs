@@ -10,11 +10,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_cluster::kube::node::objects::{NodePod, NodeService, PodOwner, ServiceSlice};
 use slimfaas_ebpf::contract::REDIRECTS_MAX;
+use slimfaas_kubernetes::node::objects::{NodePod, NodeService, PodOwner, ServiceSlice};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::switch::SliceMode;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_platform::clock::Instant;
 
 /// Maximum number of cached Services and slices in one namespace; Kubernetes is tested with 5,000
 /// Services in one.
@@ -221,7 +221,7 @@ fn remove<T>(all: &mut ByService<T>, uid: &str, (namespace, name): &(Arc<str>, S
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use slimfaas_runtime::clock;
+    use slimfaas_platform::clock;
 
     use super::*;
 

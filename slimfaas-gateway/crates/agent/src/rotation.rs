@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::OsRng;
-use slimfaas_cluster::kube::ConnectError;
-use slimfaas_cluster::kube::node::{NodeApi, NodeApiError};
+use slimfaas_kubernetes::ConnectError;
+use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
 
 use super::secrets::Keyring;
 

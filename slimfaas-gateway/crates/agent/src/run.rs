@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use futures::stream::StreamExt;
 use parking_lot::Mutex;
-use slimfaas_cluster::kube::ConnectError;
-use slimfaas_cluster::kube::node::objects::{AGENT_NAME, AgentWatch, NodeChange, NodePod};
-use slimfaas_cluster::kube::node::{NodeApi, NodeApiError};
 use slimfaas_ebpf::contract::{GuardFlags, Identity};
+use slimfaas_kubernetes::ConnectError;
+use slimfaas_kubernetes::node::objects::{AGENT_NAME, AgentWatch, NodeChange, NodePod};
+use slimfaas_kubernetes::node::{NodeApi, NodeApiError};
 use slimfaas_model::visibility::CallerSelector;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::net;
-use slimfaas_runtime::signal::Termination;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::net;
+use slimfaas_platform::signal::Termination;
 use tokio::task::JoinSet;
 
 use super::authority::ReviewRequest;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use slimfaas_cluster::kube::node::objects::AgentSecret;
 use slimfaas_ebpf::contract::{Key, TagKeys};
+use slimfaas_kubernetes::node::objects::AgentSecret;
 
 /// Entries of the Secret, each with 32 hexadecimal digits. The last two exist only during a
 /// rotation.

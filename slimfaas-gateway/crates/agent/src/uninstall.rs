@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_cluster::kube::node::objects::AgentWatch;
+use slimfaas_kubernetes::node::objects::AgentWatch;
 
 /// Wait after SIGTERM for watch events that are still in transit.
 const EVENT_WAIT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ impl OwnObjects {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_cluster::kube::node::objects::AgentWatch::{DaemonSet, Namespace, ServiceAccount};
+    use slimfaas_kubernetes::node::objects::AgentWatch::{DaemonSet, Namespace, ServiceAccount};
 
     use super::*;
 

@@ -20,7 +20,7 @@ use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use dotnet::ImpliedOption;
-use draft::{ConfigDraft, Orchestrator};
+use draft::{ConfigDraft, OrchestratorKind};
 use options::OPTIONS;
 use otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
 use schema::{EnvOption, OptionValue};
@@ -104,7 +104,7 @@ pub fn from_process() -> Result<Loaded, Invalid> {
 
 /// The default log of local mode, which shares the terminal with the functions: problems, and why
 /// processes start and stop.
-const LOCAL_LOG_FILTER: &str = "warn,openraft=off,slimfaas_cluster=info,slimfaas_scaler=info,\
+const LOCAL_LOG_FILTER: &str = "warn,openraft=off,slimfaas_local=info,slimfaas_scaler=info,\
     slimfaas_gateway::app=info,slimfaas_gateway::app::budgets=warn,slimfaas_gateway::app::dashboard=warn";
 
 /// Loads the configuration for local mode, overriding the orchestrator in the environment.
@@ -353,7 +353,7 @@ fn choose_cluster(
 ) {
     let functions = draft.functions.take();
     draft.config.cluster = match (draft.orchestrator, functions) {
-        (Orchestrator::Unset | Orchestrator::Fixed, Some(text)) => {
+        (OrchestratorKind::Unset | OrchestratorKind::Fixed, Some(text)) => {
             // An invalid template was already reported.
             if let Ok(base) = draft.config.url_templates() {
                 match fixed_functions::parse(&text, &base, &draft.config.namespace) {
@@ -363,7 +363,7 @@ fn choose_cluster(
             }
             ClusterSource::Fixed(text)
         }
-        (Orchestrator::Fixed, None) => {
+        (OrchestratorKind::Fixed, None) => {
             let message = format!(
                 "the orchestrator is Mock, but {} is not set",
                 fixed_functions::KEY
@@ -371,12 +371,12 @@ fn choose_cluster(
             problems.push(Problem::new(options::ORCHESTRATOR, message));
             ClusterSource::Fixed(String::new())
         }
-        (Orchestrator::Unset | Orchestrator::Kubernetes, None) => ClusterSource::Kubernetes,
-        (Orchestrator::Local, None) => ClusterSource::Local,
+        (OrchestratorKind::Unset | OrchestratorKind::Kubernetes, None) => ClusterSource::Kubernetes,
+        (OrchestratorKind::Local, None) => ClusterSource::Local,
         (configured, Some(_)) => {
             let message = "ignored: another orchestrator is configured; to use the list, set SLIMFAAS_ORCHESTRATOR to Mock";
             warnings.push(Problem::new(fixed_functions::KEY, message));
-            if configured == Orchestrator::Local {
+            if configured == OrchestratorKind::Local {
                 ClusterSource::Local
             } else {
                 ClusterSource::Kubernetes

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use http::StatusCode;
 use slimfaas_model::problem::Problem;
-use slimfaas_runtime::drain;
-use slimfaas_runtime::net;
-use slimfaas_runtime::signal::Termination;
-use slimfaas_runtime::workers::Workers;
+use slimfaas_platform::drain;
+use slimfaas_platform::net;
+use slimfaas_platform::signal::Termination;
+use slimfaas_platform::workers::Workers;
 use tokio::task::JoinSet;
 
 use crate::gateway::GatewayClient;

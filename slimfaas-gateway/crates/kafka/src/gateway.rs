@@ -13,7 +13,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use slimfaas_model::delivery::{self, RETRY_AFTER_IN_MEMORY_MAX};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain::Watch;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain::Watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::{ClientSettings, ConnectorContext};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rdkafka::consumer::Consumer as _;
-use slimfaas_runtime::workers::unless_panicked;
+use slimfaas_platform::workers::unless_panicked;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WakeRule {

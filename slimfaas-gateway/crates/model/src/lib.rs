@@ -24,6 +24,7 @@ pub mod codec;
 pub mod credentials;
 pub mod cron;
 pub mod delivery;
+pub mod duration;
 pub mod failure;
 pub mod freeze;
 pub mod function;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_peer::{CallKind, PeerClient};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::task::JoinSet;
 
 use crate::fixture::{KEY, Size, bind, echo, fixed, run, soon};

@@ -1,5 +1,5 @@
 //! Exchanges function activity (last call, requests in flight and waiting) with the peers and
-//! merges theirs into the table: the scaler needs the calls of every gateway.
+//! merges theirs into the registry: the scaler needs the calls of every gateway.
 //!
 //! The first call after an idle period is reported at once, other changes within 250 ms, and the
 //! full state every 5 seconds.
@@ -17,11 +17,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::Peer;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::workers;
-use slimfaas_table::Table;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::workers;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -64,7 +64,7 @@ impl PeerSilence {
 }
 
 struct ActivityState {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     /// Notifies the scaler of a call.
     wake: Box<dyn Fn(&Function) + Send + Sync>,
     stats: Arc<PeerStats>,
@@ -82,12 +82,12 @@ impl Activity {
     /// peer; it must be quick.
     pub fn new(
         network: &PeerNetwork,
-        table: Arc<Table>,
+        registry: Arc<Registry>,
         membership: watch::Receiver<Arc<[Peer]>>,
         wake: impl Fn(&Function) + Send + Sync + 'static,
     ) -> Self {
         let state = Arc::new(ActivityState {
-            table,
+            registry,
             wake: Box::new(wake),
             stats: network.stats(),
             remote: Mutex::default(),
@@ -162,9 +162,9 @@ impl ActivityState {
         Ok(())
     }
 
-    /// Writes the peers' activity of some functions into the table.
+    /// Writes the peers' activity of some functions into the registry.
     fn publish(&self, remote: &mut RemoteActivity, changed: &BTreeSet<FunctionId>) {
-        let view = self.table.view();
+        let view = self.registry.view();
         for function in changed.iter().filter_map(|id| view.function(id)) {
             let sum = remote.sum(&function.id);
             let live = &function.live;
@@ -212,9 +212,9 @@ impl ActivityState {
         next
     }
 
-    /// Reacts to changes of the membership and of the table, to digests and to timeouts.
+    /// Reacts to changes of the membership and of the registry, to digests and to timeouts.
     async fn follow_peers(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
-        let (mut changes, mut generation) = (self.table.changes(), 0);
+        let (mut changes, mut generation) = (self.registry.changes(), 0);
         let mut silent = Vec::new();
         membership.mark_changed();
         loop {
@@ -232,12 +232,12 @@ impl ActivityState {
         }
     }
 
-    /// Publishes the activity of functions that appeared in the table after peers had reported
+    /// Publishes the activity of functions that appeared in the registry after peers had reported
     /// them.
     fn publish_changed(&self, generation: &mut u64) {
-        let changed = self.table.changed_since(generation);
+        let changed = self.registry.changed_since(generation);
         let all = || {
-            self.table
+            self.registry
                 .view()
                 .iter()
                 .map(|function| function.id.clone())
@@ -248,10 +248,10 @@ impl ActivityState {
 
     /// Scans the functions of this gateway for changes and announces each version.
     async fn scan(&self, versions: &watch::Sender<u64>) {
-        let first_call = self.table.first_call();
+        let first_call = self.registry.first_call();
         loop {
             let began = clock::now();
-            let scan = self.local.lock().scan(&self.table.view());
+            let scan = self.local.lock().scan(&self.registry.view());
             versions
                 .send_if_modified(|known| std::mem::replace(known, scan.version) != scan.version);
             // Idle functions announce their next call themselves; other changes need a scan.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::backoff::Backoff;
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::mpsc;
 
 use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, CONNECTIONS_MAX, IDLE_MAX, bulk_bytes};

@@ -9,8 +9,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use h2::client::Builder;
 use slimfaas_model::address::Address;
-use slimfaas_runtime::metrics::InProgress;
-use slimfaas_runtime::{clock, net};
+use slimfaas_platform::metrics::InProgress;
+use slimfaas_platform::{clock, net};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::Work;
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 
 const VERSION: u8 = 2;
 /// The previous format version, which is still decoded.

@@ -14,7 +14,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use slimfaas_runtime::net::TcpStream;
+use slimfaas_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::key::{Keys, PeerKey};

@@ -38,9 +38,9 @@ pub use service::{
     CallError, CallKind, Lost, NotDone, PayloadLimits, PeerService, ServiceError, ServiceFuture,
 };
 use slimfaas_model::peer::Peer;
-use slimfaas_runtime::drain;
-use slimfaas_runtime::net::{self, TcpListener};
-use slimfaas_runtime::workers;
+use slimfaas_platform::drain;
+use slimfaas_platform::net::{self, TcpListener};
+use slimfaas_platform::workers;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use slimfaas_runtime::metrics::{Instruments, KeyValue, Measurement, Series};
+use slimfaas_platform::metrics::{Instruments, KeyValue, Measurement, Series};
 
 use crate::service::{CallError, CallKind};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use slimfaas_runtime::net::{self, TcpStream};
+use slimfaas_platform::net::{self, TcpStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::limits::{UNREAD_BYTES, UNSENT_BYTES};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::net::TcpStream;
+use slimfaas_platform::clock;
+use slimfaas_platform::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 

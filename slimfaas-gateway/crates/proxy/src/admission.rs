@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use http::request;
 use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::resources::CONNECTION_BYTES;
-use slimfaas_table::activity::Live;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::resources::CONNECTION_BYTES;
+use slimfaas_registry::activity::Live;
 use tokio::task::AbortHandle;
 
 use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};

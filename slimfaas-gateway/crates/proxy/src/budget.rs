@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::sync::Notify;
 
 /// Grants of one function that are compared to find one to revoke. Bounds the work if an attacker

@@ -19,10 +19,10 @@ use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::callback::CallbackUrl;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::{self, CompleteResponse};
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::net::upstream::UpstreamStream;
-use slimfaas_runtime::net::{self, client};
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::net::upstream::UpstreamStream;
+use slimfaas_platform::net::{self, client};
+use slimfaas_registry::view::Function;
 
 use crate::deliver::Delivered;
 use crate::headers::CALLBACK;
@@ -97,7 +97,7 @@ pub(crate) fn authorize(
                 )
                 .is_ok()
             };
-            let function = crate::find(&gateway.table.view(), call.name, false)
+            let function = crate::find(&gateway.registry.view(), call.name, false)
                 .filter(may_call)
                 .cloned();
             let function = function.ok_or_else(|| rejected("there is no such function"))?;
@@ -249,7 +249,7 @@ async fn leads_to_private_function(gateway: &Gateway, address: SocketAddr) -> bo
     if gateway.callers.leads_to_private_function(address.ip()) {
         return true;
     }
-    let view = Arc::clone(&gateway.table.view());
+    let view = Arc::clone(&gateway.registry.view());
     let pods = view
         .iter()
         .filter(|function| function.spec.is_restricted())

@@ -13,14 +13,14 @@ use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::visibility::Trust;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::net::TcpStream;
-use slimfaas_runtime::net::socket_options::kernel_caller;
-use slimfaas_table::activity::Live;
-use slimfaas_table::edges::CallCounts;
-use slimfaas_table::protection::DeniedCaller;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::net::TcpStream;
+use slimfaas_platform::net::socket_options::kernel_caller;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::edges::CallCounts;
+use slimfaas_registry::protection::DeniedCaller;
+use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use crate::Core;
@@ -125,7 +125,7 @@ impl Connection {
     pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
         self.core
             .gateway
-            .table
+            .registry
             .view()
             .function(&self.service.as_ref()?.function)
             .cloned()
@@ -373,7 +373,7 @@ fn authenticated(reply: &CallerReply) -> Option<&IdentityEntry> {
 /// Returns the workload of a connection, or `None` if its address identifies it: no agent serves
 /// this gateway, or the caller's node adds no tags.
 fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<NameDigest> {
-    let agents = &core.gateway.table.agents;
+    let agents = &core.gateway.registry.agents;
     let identities = core
         .gateway
         .identities

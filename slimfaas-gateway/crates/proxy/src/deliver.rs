@@ -9,8 +9,8 @@ use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
@@ -187,10 +187,10 @@ async fn attempt(
     sink: Option<ResponseSink>,
     trace: &mut AttemptTrace,
 ) -> Delivered {
-    let (table, limits) = (&core.gateway.table, &core.gateway.limits);
+    let (registry, limits) = (&core.gateway.registry, &core.gateway.limits);
     let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);
     let mut affinity = None;
-    if let Some(function) = table.view().function(id) {
+    if let Some(function) = registry.view().function(id) {
         affinity =
             Session::extract(function, outbound.headers_mut()).map(|session| session.affinity);
         if function.spec.web.preserves_host {
@@ -205,14 +205,14 @@ async fn attempt(
         (
             sink,
             Mount::new(
-                &format!("/function/{}", table.view().name_of(id)),
+                &format!("/function/{}", registry.view().name_of(id)),
                 None,
                 false,
             ),
         )
     });
     for attempt in 0..CONNECT_ATTEMPTS_MAX {
-        let Some(function) = table.view().function(id).map(Arc::clone) else {
+        let Some(function) = registry.view().function(id).map(Arc::clone) else {
             return Delivered::Unsent;
         };
         if !function.is_serving {

@@ -16,8 +16,8 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::request::PayloadHead;
-use slimfaas_runtime::clock;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock;
+use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use http::{HeaderValue, Response, StatusCode, Uri, header};
 use slimfaas_model::delivery::{self, CompleteResponse};
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_table::view::Endpoint;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_registry::view::Endpoint;
 
 use crate::deliver::{ResponsePart, ResponseSink};
 use crate::headers::X_FORWARDED_HOST;

@@ -25,8 +25,8 @@ use hyper::rt::Write as _;
 use hyper_util::rt::TokioIo;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_table::view::{Endpoint, Function, View};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::view::{Endpoint, Function, View};
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use super::caller::Connection;
@@ -139,7 +139,7 @@ fn plan(
         // `serve_request` accounts for larger heads.
         let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
         let is_token = |value: &[u8]| gateway.own.is_own_token(value);
-        let (view, peer) = (gateway.table.view(), connection.peer_header());
+        let (view, peer) = (gateway.registry.view(), connection.peer_header());
         let (mut request, head) = FastPathRequest::read(
             &input,
             peer,

@@ -10,7 +10,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use slimfaas_runtime::resources::is_under_memory_pressure;
+use slimfaas_platform::resources::is_under_memory_pressure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum response heads per request, including interim ones, in any version of HTTP.

@@ -17,7 +17,7 @@
 //! 6. [`own`] hands every other request to the gateway crate, which can also install a
 //!    [`port_guard`].
 //!
-//! Invariants: a request never waits for the cluster's API, and cores share nothing but the table
+//! Invariants: a request never waits for the cluster's API, and cores share nothing but the registry
 //! and its counters.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -75,11 +75,11 @@ use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::network::IpNetwork;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::net::upstream::UpstreamConnector;
-use slimfaas_table::start::ColdStart;
-use slimfaas_table::view::{Function, View};
-use slimfaas_table::{CallerIndex, IdentityIndex, Table};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::net::upstream::UpstreamConnector;
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::{Function, View};
+use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use slimfaas_telemetry::tracer::{TRACEPARENT, Tracer};
 use tokio::sync::Semaphore;
 
@@ -109,14 +109,14 @@ pub struct Gateway {
     /// The budget of client connections.
     pub admission: Admission,
     /// The current functions and their endpoints.
-    pub table: Arc<Table>,
+    pub registry: Arc<Registry>,
     /// Identifies callers by their address.
     pub callers: Arc<dyn CallerIndex>,
     /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over
     /// `callers`.
     pub identities: Option<Arc<dyn IdentityIndex>>,
     /// Reports calls to the scaler, which wakes functions.
-    pub wake: Arc<dyn slimfaas_table::wake::Wake>,
+    pub wake: Arc<dyn slimfaas_registry::wake::Wake>,
     /// Answers all requests that are not for a function.
     pub own: Arc<dyn OwnRoutes>,
     /// Stores asynchronous calls; `None`: this gateway has no store.
@@ -350,7 +350,7 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, is_htt
 
 /// Checks the host and origin of a request, and returns its host name if that belongs to functions.
 fn check_host(gateway: &Gateway, head: &request::Parts) -> Result<Option<String>, Rejection> {
-    let host = router::function_host(head, gateway.table.view().host_rules())?;
+    let host = router::function_host(head, gateway.registry.view().host_rules())?;
     gateway.pages.check_local(head).inspect_err(|untrusted| {
         // Browsers hide the response from the page's developer. Logged once: a page can send
         // thousands of requests.
@@ -486,7 +486,7 @@ async fn serve_call(
         Err(ForwardFailure::Unsent(_)) => {
             // The function may have gone to sleep meanwhile.
             let now = gateway
-                .table
+                .registry
                 .view()
                 .function(&function.id)
                 .filter(|_| is_passive)
@@ -594,7 +594,7 @@ async fn admit(
             .filter(|it| !it.spec.is_tcp)
             .inspect(|it| service::count(it)),
         None => find(
-            &connection.core.gateway.table.view(),
+            &connection.core.gateway.registry.view(),
             call.name,
             call.is_by_host,
         )
@@ -664,7 +664,7 @@ async fn forward<R: Offer>(
             .wake_timeout
             .unwrap_or(function.spec.sync_calls.http_timeout);
         let ready = wake::ready::<true>(
-            &gateway.table,
+            &gateway.registry,
             &*gateway.wake,
             function,
             waiting_max,
@@ -725,7 +725,7 @@ async fn forward<R: Offer>(
                     .is_ok();
             }
         }
-        let current = gateway.table.view().function(&function.id).cloned();
+        let current = gateway.registry.view().function(&function.id).cloned();
         function = current.ok_or(Rejection::FunctionRemoved)?;
     }
 }

@@ -16,9 +16,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use slimfaas_config::Limits;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::net::{TcpListener, TcpStream};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::JoinSet;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use http::{HeaderValue, Method};
 use slimfaas_model::call;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::RequestSummary;
 
 use crate::admission::BudgetHolder;

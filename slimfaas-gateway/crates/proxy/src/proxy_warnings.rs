@@ -12,8 +12,8 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_table::cluster::Cluster;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{self, Instant};
 
 use crate::headers::is_forwarded;
 
@@ -25,7 +25,7 @@ const CALLERS_MAX: usize = 8;
 
 /// Logs rate-limited warnings, and reports them to the cluster.
 pub struct ProxyWarnings {
-    cluster: Arc<dyn Cluster>,
+    cluster: Arc<dyn Orchestrator>,
     /// The current intervals, by the function or job that was called.
     reported: Mutex<BTreeMap<FunctionId, ReportedCallers>>,
 }
@@ -37,7 +37,7 @@ struct ReportedCallers {
 
 impl ProxyWarnings {
     /// Creates the warnings for the functions of `cluster`.
-    pub fn new(cluster: Arc<dyn Cluster>) -> Self {
+    pub fn new(cluster: Arc<dyn Orchestrator>) -> Self {
         Self {
             cluster,
             reported: Mutex::default(),

@@ -23,10 +23,10 @@ use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
 use slimfaas_model::stats::BudgetState;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::metrics::Instruments;
-use slimfaas_runtime::resources::ProcessBudget;
-use slimfaas_table::view::{Endpoint, Function, View};
+use slimfaas_platform::clock;
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::resources::ProcessBudget;
+use slimfaas_registry::view::{Endpoint, Function, View};
 use slimfaas_telemetry::tracer::TRACEPARENT;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -320,7 +320,7 @@ fn find_subscribers(
     event: &str,
     path: &RequestPath<'_>,
 ) -> Result<Subscribers, Rejection> {
-    let view = connection.core.gateway.table.view();
+    let view = connection.core.gateway.registry.view();
     connection
         .core
         .gateway

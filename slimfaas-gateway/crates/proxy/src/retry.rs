@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::delivery::{self, ResponseClass};
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::view::Function;
 
 use crate::budget::body::Purpose;
 use crate::rejection::Side;

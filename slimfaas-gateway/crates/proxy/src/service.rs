@@ -15,10 +15,10 @@ use slimfaas_ebpf::identity::{name_digest, namespace_digest};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::visibility::CallerSelector;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_runtime::drain;
-use slimfaas_runtime::net::{self, TcpListener, TcpStream};
-use slimfaas_table::view::{Endpoint, Function};
+use slimfaas_platform::clock::Tick;
+use slimfaas_platform::drain;
+use slimfaas_platform::net::{self, TcpListener, TcpStream};
+use slimfaas_registry::view::{Endpoint, Function};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -73,7 +73,7 @@ impl ServiceClient {
         entry: Option<&IdentityEntry>,
         id: &FunctionId,
     ) -> Option<Self> {
-        let function = Arc::clone(connection.core.gateway.table.view().function(id)?);
+        let function = Arc::clone(connection.core.gateway.registry.view().function(id)?);
         let (spec, caller) = (
             &function.spec,
             connection.known_caller().unwrap_or(Caller::Outside),
@@ -173,14 +173,14 @@ pub(crate) fn count(function: &Function) {
     .fetch_add(1, Ordering::Relaxed);
 }
 
-/// Listens on this core's share of the table's ports until the drain.
+/// Listens on this core's share of the registry's ports until the drain.
 pub(crate) async fn listen(
     share: ServicePorts,
     core: Rc<Core>,
     servers: Servers,
     mut drain: drain::Watch,
 ) {
-    let mut ports = core.gateway.table.service_ports.subscribe();
+    let mut ports = core.gateway.registry.service_ports.subscribe();
     let (mut tasks, mut open) = (
         JoinSet::new(),
         BTreeMap::<u16, (FunctionId, AbortHandle)>::new(),

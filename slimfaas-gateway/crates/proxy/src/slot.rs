@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::Table;
-use slimfaas_table::activity::Live;
-use slimfaas_table::permits::Permits;
-use slimfaas_table::view::{Endpoint, Function};
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::Registry;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::permits::Permits;
+use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::rejection::Rejection;
 use crate::wake::WaitingRequest;
@@ -85,15 +85,15 @@ enum NoSlot {
 /// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests.
 /// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
 pub(crate) async fn acquire_at(
-    table: &Table,
+    registry: &Registry,
     id: &FunctionId,
     endpoint: &Arc<Endpoint>,
     kind: SlotUse,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
-    let take_now = || match table.view().function(id) {
+    let take_now = || match registry.view().function(id) {
         Some(function) => Ok(take(
-            table,
+            registry,
             function,
             kind,
             kind.needs_permit(function),
@@ -102,7 +102,7 @@ pub(crate) async fn acquire_at(
         None => Err(Rejection::FunctionRemoved),
     };
     let queued = async {
-        let Some(function) = table.view().function(id).cloned() else {
+        let Some(function) = registry.view().function(id).cloned() else {
             return Err(Rejection::FunctionRemoved);
         };
         if !kind.needs_permit(&function) || function.live.slot_queue.is_empty() {
@@ -115,7 +115,7 @@ pub(crate) async fn acquire_at(
         loop {
             let waiter = function.live.slot_queue.join();
             let (freed, _awaiting) = endpoint.deliveries.await_slot();
-            table.note_shortage(&function);
+            registry.note_shortage(&function);
             tokio::pin!(freed);
             loop {
                 waiter.notified().await;
@@ -144,7 +144,7 @@ pub(crate) async fn acquire_at(
 /// Fails if `waiting_max` requests are already waiting, the timeout expires, or the function is
 /// removed.
 pub async fn acquire(
-    table: &Table,
+    registry: &Registry,
     function: &Function,
     kind: SlotUse,
     now: Tick,
@@ -154,7 +154,7 @@ pub async fn acquire(
     let is_limited = kind.needs_permit(function);
     if !is_limited || function.live.slot_queue.is_empty() {
         match take(
-            table,
+            registry,
             function,
             kind,
             is_limited,
@@ -168,17 +168,17 @@ pub async fn acquire(
     }
     let _waiting = WaitingRequest::enter(function, waiting_max)?;
     let waiter = function.live.slot_queue.join();
-    table.note_shortage(function);
+    registry.note_shortage(function);
     let queued = async {
         loop {
             waiter.notified().await;
-            let view = table.view();
+            let view = registry.view();
             let Some(current) = view.function(&function.id) else {
                 return Err(Rejection::FunctionRemoved);
             };
             let is_limited = kind.needs_permit(current);
             match take(
-                table,
+                registry,
                 current,
                 kind,
                 is_limited,
@@ -200,7 +200,7 @@ pub async fn acquire(
 
 /// Takes a slot of the function and of the endpoint, with permits if the request `is_limited`.
 fn take(
-    table: &Table,
+    registry: &Registry,
     function: &Function,
     kind: SlotUse,
     is_limited: bool,
@@ -208,7 +208,7 @@ fn take(
 ) -> Result<Slot, NoSlot> {
     let endpoint = endpoint.ok_or(NoSlot::Gone)?;
     if is_limited {
-        take_permits(table, function, endpoint)?;
+        take_permits(registry, function, endpoint)?;
     }
     let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
     kind.counter(&live).fetch_add(1, Ordering::SeqCst);
@@ -235,9 +235,13 @@ fn take(
 
 /// Counts a request against the limits of the function and of the endpoint, or against neither.
 #[inline(never)]
-fn take_permits(table: &Table, function: &Function, endpoint: &Endpoint) -> Result<(), NoSlot> {
+fn take_permits(
+    registry: &Registry,
+    function: &Function,
+    endpoint: &Endpoint,
+) -> Result<(), NoSlot> {
     let (limits, live) = (function.spec.concurrency.needing_permits(), &function.live);
-    if !table.has_lease() || !raise(&live.permits, limits.per_function.is_some(), live) {
+    if !registry.has_lease() || !raise(&live.permits, limits.per_function.is_some(), live) {
         return Err(NoSlot::FunctionBusy);
     }
     if !raise(&endpoint.permits, limits.per_pod.is_some(), live) {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use http::Method;
 use slimfaas_ebpf::contract::Verdict;
 use slimfaas_model::stats::{METHODS, StatusCounts};
-use slimfaas_runtime::metrics::{
+use slimfaas_platform::metrics::{
     BoundHistogram, Counter, Histogram, InProgress, Instruments, KeyValue, Series, function_labels,
 };
-use slimfaas_table::start::ColdStart;
-use slimfaas_table::view::Function;
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::Function;
 
 /// Values of `Rejection::name`.
 const REASONS: [&str; 35] = [

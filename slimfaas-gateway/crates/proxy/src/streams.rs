@@ -5,7 +5,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 use tokio::task::AbortHandle;
 
 use crate::admission::Admitted;

@@ -16,8 +16,8 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes, BytesMut};
 use hyper::rt::{Read, ReadBuf, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::net::{self, TcpStream, socket_options};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::net::{self, TcpStream, socket_options};
 use tokio::io::AsyncRead as _;
 use tokio::time::Sleep;
 

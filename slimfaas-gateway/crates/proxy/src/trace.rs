@@ -5,9 +5,9 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::Instant;
-use slimfaas_table::start::ColdStart;
-use slimfaas_table::view::Endpoint;
+use slimfaas_platform::clock::Instant;
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::Endpoint;
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{
     AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT,

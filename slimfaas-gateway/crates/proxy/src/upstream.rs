@@ -29,7 +29,7 @@ pub(crate) use pool::{Pool, PoolLimits};
 use response::FunctionBody;
 use slimfaas_model::host::Host;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_table::view::Endpoint;
+use slimfaas_registry::view::Endpoint;
 use upgrade::Tunnel;
 
 use crate::budget::Exhausted;

@@ -8,7 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
 use slimfaas_model::visibility::{ALL_WORKLOADS, PathRule, Trust, Visibility};
-use slimfaas_table::view::Function;
+use slimfaas_registry::view::Function;
 
 use crate::pages::Untrusted;
 use crate::rejection::Rejection;

@@ -1,14 +1,14 @@
-//! Waits until a function has a ready endpoint. Changes of the table end the wait, without polling.
+//! Waits until a function has a ready endpoint. Changes of the registry end the wait, without polling.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_table::Table;
-use slimfaas_table::start::{ColdStart, StartReceipt};
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_registry::Registry;
+use slimfaas_registry::start::{ColdStart, StartReceipt};
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 
 use crate::Gateway;
 use crate::rejection::Rejection;
@@ -54,7 +54,7 @@ impl Ready {
 /// `FAIL_FAST`, the wait also ends once the function is known to be broken; the call still counts
 /// as demand.
 pub(crate) async fn ready<const FAIL_FAST: bool>(
-    table: &Table,
+    registry: &Registry,
     wake: &dyn Wake,
     function: Arc<Function>,
     waiting_max: u32,
@@ -69,7 +69,7 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
     let started = clock::now();
     let waiting = WaitingRequest::enter(&function, waiting_max)?;
     wake.wake(&function, Tick::of(started));
-    let ready = tokio::time::timeout_at(started + after, endpoint(table, &function, FAIL_FAST))
+    let ready = tokio::time::timeout_at(started + after, endpoint(registry, &function, FAIL_FAST))
         .await
         .map_err(|_elapsed| Rejection::WakeTimeout { after })??;
     drop(waiting);
@@ -93,7 +93,7 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
 }
 
 async fn endpoint(
-    table: &Table,
+    registry: &Registry,
     function: &Function,
     fail_fast: bool,
 ) -> Result<Arc<Function>, Rejection> {
@@ -101,7 +101,7 @@ async fn endpoint(
         let changed = function.live.changed();
         tokio::pin!(changed);
         changed.as_mut().enable();
-        match table.view().function(&function.id) {
+        match registry.view().function(&function.id) {
             None => return Err(Rejection::FunctionRemoved),
             Some(now) if now.is_serving => return Ok(Arc::clone(now)),
             Some(now) if fail_fast && now.live.is_broken() => return Err(Rejection::StartFailed),

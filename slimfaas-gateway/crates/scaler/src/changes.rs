@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::autoscaler::Autoscaler;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::pod::PodState;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::view::Function;
 
 use crate::decide::{Decision, GracePeriod, Reason, ReplicaConflict};
 use crate::depends::BlockerKind;

@@ -61,7 +61,7 @@ pub enum BlockerKind {
 }
 
 impl Blocker {
-    /// Returns the time until the next check; `None`: the table reports the change.
+    /// Returns the time until the next check; `None`: the registry reports the change.
     pub(crate) fn recheck(&self) -> Option<Duration> {
         match self.kind {
             BlockerKind::Function => None,

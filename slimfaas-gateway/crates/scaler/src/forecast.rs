@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 
 /// Shortest gap between calls that is recorded; after shorter ones, most functions are still awake.
 const GAP_MIN: Duration = Duration::from_secs(600);

@@ -1,6 +1,6 @@
 //! Decides how many replicas each function needs, and scales it.
 //!
-//! The worker sleeps until a decision may have changed: the table changes, a call needs a function
+//! The worker sleeps until a decision may have changed: the registry changes, a call needs a function
 //! that sleeps, or a deadline passes. There is no period, and a pass costs time in proportion to
 //! the functions concerned.
 //!
@@ -37,11 +37,11 @@ pub use depends::BlockerKind;
 use parking_lot::Mutex;
 pub use plan::dependency_problems;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_table::Table;
-use slimfaas_table::cluster::{Cluster, ScaleError, Scaling};
-use slimfaas_table::view::Function;
-use slimfaas_table::wake::Wake;
+use slimfaas_orchestrator::{Orchestrator, ScaleError, Scaling};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::wake::Wake;
 use tokio::sync::Notify;
 use tokio::task::{self, JoinError, JoinSet};
 use tracing::{debug, error, info, warn};
@@ -124,10 +124,10 @@ impl WakeHandle {
 
 /// The worker that scales all functions.
 pub struct Scaler {
-    table: Arc<Table>,
-    /// Table generation last applied to the plan.
+    registry: Arc<Registry>,
+    /// Registry generation last applied to the plan.
     generation: u64,
-    cluster: Arc<dyn Cluster>,
+    cluster: Arc<dyn Orchestrator>,
     observer: Arc<dyn ScaleObserver>,
     wake: WakeHandle,
     authority: Authority,
@@ -148,7 +148,7 @@ enum AttemptState {
     Running(task::Id, u32),
     /// The request was refused this many times in a row, and is not retried before the instant.
     Refused(u32, Instant),
-    /// The request was accepted, and is not repeated before the instant, whatever the table shows.
+    /// The request was accepted, and is not repeated before the instant, whatever the registry shows.
     Accepted(Instant),
 }
 
@@ -180,15 +180,15 @@ impl Scaler {
     /// Creates the worker. With `awake_when_never_called`, a function counts as called when it is
     /// first seen.
     pub fn new(
-        table: Arc<Table>,
-        cluster: Arc<dyn Cluster>,
+        registry: Arc<Registry>,
+        cluster: Arc<dyn Orchestrator>,
         observer: Arc<dyn ScaleObserver>,
         authority: Authority,
         wake: WakeHandle,
         awake_when_never_called: bool,
     ) -> Self {
         Self {
-            table,
+            registry,
             generation: 0,
             cluster,
             observer,
@@ -210,12 +210,12 @@ impl Scaler {
     /// dropped.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let mut changes = self.table.changes();
+        let mut changes = self.registry.changes();
         let wake = self.wake.clone();
         let mut authority = self.authority.clone();
         let mut scaling: JoinSet<Scaled> = JoinSet::new();
         loop {
-            // Before the table is read, so that a change in between causes one more pass.
+            // Before the registry is read, so that a change in between causes one more pass.
             changes.mark_unchanged();
             let began = clock::now();
             let started = self.pass(&mut scaling);
@@ -268,7 +268,7 @@ impl Scaler {
                     .live
                     .start
                     .set_blocked(is_blocked || decision.holds_requests, now);
-                self.table
+                self.registry
                     .hold_requests(&function.id, decision.holds_requests);
                 if let Some((wanted, _)) = decision.demand {
                     function.live.wanted.store(wanted, Ordering::Relaxed);
@@ -311,8 +311,8 @@ impl Scaler {
     }
 
     fn follow_table(&mut self, now: Tick) {
-        let changed = self.table.changed_since(&mut self.generation);
-        let view = self.table.view();
+        let changed = self.registry.changed_since(&mut self.generation);
+        let view = self.registry.view();
         let changed = changed.unwrap_or_else(|| {
             let present = view.iter().map(|function| function.id.clone());
             present.chain(self.plan.ids().cloned()).collect()
@@ -354,7 +354,7 @@ impl Scaler {
             self.plan.recheck_frozen();
         }
         let called = std::mem::take(&mut *self.wake.0.called.lock());
-        let view = self.table.view();
+        let view = self.registry.view();
         for function in called.iter().filter_map(|id| view.function(id)) {
             function.live.is_announced.swap(false, Ordering::SeqCst);
             self.plan.called(&function.id);
@@ -477,7 +477,7 @@ impl Scaler {
             }
             Err(ScaleError::Outdated) => {
                 debug!(%function, from, to, "replicas were changed meanwhile; not scaled");
-                // Repeated only if the table does not show the change by then.
+                // Repeated only if the registry does not show the change by then.
                 self.set_attempt(
                     &function,
                     to,

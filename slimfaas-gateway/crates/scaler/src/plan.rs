@@ -12,10 +12,10 @@ use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
-use slimfaas_runtime::clock::{Instant, Tick};
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::pod::PodState;
-use slimfaas_table::view::Function;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::view::Function;
 
 use crate::changes::ReplicaChanges;
 use crate::decide::{self, Decision, Dependents, Reason, ScaleInput, ScheduleAges};
@@ -96,12 +96,12 @@ impl ScalePlan {
         self.functions.known.contains_key(id)
     }
 
-    /// Follows the table: `function` is new or has changed. True: its dependencies have changed.
+    /// Follows the registry: `function` is new or has changed. True: its dependencies have changed.
     pub(crate) fn put(
         &mut self,
         function: &Arc<Function>,
         now: Tick,
-        cluster: &dyn Cluster,
+        cluster: &dyn Orchestrator,
     ) -> bool {
         let id = &function.id;
         let former = self.functions.known.remove(id);
@@ -160,7 +160,7 @@ impl ScalePlan {
         changed
     }
 
-    /// Follows the table: the function is gone.
+    /// Follows the registry: the function is gone.
     pub(crate) fn remove(&mut self, id: &FunctionId) {
         self.set_deadline(id, None);
         self.due.extend(
@@ -243,7 +243,7 @@ impl ScalePlan {
     pub(crate) fn decide(
         &mut self,
         now: Moment,
-        cluster: &dyn Cluster,
+        cluster: &dyn Orchestrator,
     ) -> Vec<(Arc<Function>, Decision)> {
         while let Some((_, id)) = self
             .deadlines
@@ -273,7 +273,7 @@ impl ScalePlan {
         &mut self,
         id: &FunctionId,
         now: Moment,
-        cluster: &dyn Cluster,
+        cluster: &dyn Orchestrator,
     ) -> Option<(Arc<Function>, Decision)> {
         let function = Arc::clone(&self.functions.known.get(id)?.function);
         let dependents = self.dependents(id, now);
@@ -329,7 +329,7 @@ impl ScalePlan {
     }
 
     /// Returns the first direct dependency that is not ready.
-    fn blocker(&self, id: &FunctionId, cluster: &dyn Cluster) -> Option<Blocker> {
+    fn blocker(&self, id: &FunctionId, cluster: &dyn Orchestrator) -> Option<Blocker> {
         let is_ready = |id: &FunctionId| {
             self.functions
                 .known
@@ -351,7 +351,7 @@ impl ScalePlan {
         function: &Function,
         is_frozen: bool,
         now: Tick,
-        cluster: &dyn Cluster,
+        cluster: &dyn Orchestrator,
     ) -> Option<(Blocker, Option<Duration>)> {
         if function.replicas_requested == 0 {
             return None;
@@ -617,7 +617,7 @@ impl TrackedFunction {
 /// Lists the dependency cycles among `functions`, and their dependencies that do not exist.
 pub fn dependency_problems(
     functions: &[Arc<Function>],
-    cluster: &dyn Cluster,
+    cluster: &dyn Orchestrator,
 ) -> Vec<(FunctionId, Problem)> {
     let mut graph = DependencyGraph::default();
     for function in functions {
@@ -660,10 +660,10 @@ mod tests {
     use proptest::prelude::*;
     use slimfaas_model::function::WorkloadKind;
     use slimfaas_model::spec::FunctionSpec;
-    use slimfaas_table::cluster::{ClusterFuture, ScaleError, Scaling};
-    use slimfaas_table::pod::Pod;
-    use slimfaas_table::view::{Address, BaseUrl};
-    use slimfaas_table::{FunctionReport, Table};
+    use slimfaas_orchestrator::{OrchestratorFuture, ScaleError, Scaling};
+    use slimfaas_registry::pod::Pod;
+    use slimfaas_registry::view::{Address, BaseUrl};
+    use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
 
@@ -672,8 +672,11 @@ mod tests {
     /// A cluster without anything but functions.
     struct Empty;
 
-    impl Cluster for Empty {
-        fn scale<'a>(&'a self, _scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
+    impl Orchestrator for Empty {
+        fn scale<'a>(
+            &'a self,
+            _scaling: &'a Scaling,
+        ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
             Box::pin(std::future::ready(Err(ScaleError::Unsupported)))
         }
 
@@ -747,7 +750,7 @@ mod tests {
     }
 
     struct World {
-        table: Arc<Table>,
+        registry: Arc<Registry>,
         reports: BTreeMap<usize, FunctionReport>,
         now: Instant,
         generation: u64,
@@ -760,12 +763,12 @@ mod tests {
 
     impl World {
         fn new() -> Self {
-            let now = slimfaas_runtime::clock::now();
+            let now = slimfaas_platform::clock::now();
             // Ticks count from the first reading of this process, which must not lie ahead of other
             // tests.
             Tick::of(now);
             Self {
-                table: Table::new("default"),
+                registry: Registry::new("default"),
                 reports: BTreeMap::new(),
                 now,
                 generation: 0,
@@ -791,12 +794,12 @@ mod tests {
                     pods: Vec::new(),
                 });
             change(report);
-            self.table.put(report.clone());
+            self.registry.put(report.clone());
         }
 
         /// Records a call as the proxy and `WakeHandle::called` do.
         fn call(&mut self, function: usize, in_flight: impl Fn(u32) -> u32) {
-            let Some(function) = self.table.view().function(&id(function)).cloned() else {
+            let Some(function) = self.registry.view().function(&id(function)).cloned() else {
                 return;
             };
             let live = &function.live;
@@ -855,7 +858,7 @@ mod tests {
                         .any(|report| report.spec.wakes_with_any) => {}
                 Step::Remove(function) => {
                     self.reports.remove(&function);
-                    self.table.remove(&id(function));
+                    self.registry.remove(&id(function));
                 }
                 Step::Wait { millis } => {
                     let until = self.now + Duration::from_millis(millis);
@@ -891,9 +894,9 @@ mod tests {
 
         /// Runs one pass; returns true if something was scaled.
         fn pass(&mut self, now: Moment) -> bool {
-            let view = Arc::clone(&self.table.view());
+            let view = Arc::clone(&self.registry.view());
             for id in self
-                .table
+                .registry
                 .changed_since(&mut self.generation)
                 .expect("few changes")
             {

@@ -23,10 +23,10 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{FunctionSpec, PodMetrics, ScaleSpec};
 use slimfaas_model::trigger::TriggerResult;
 use slimfaas_model::visibility::Trust;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::workers;
-use slimfaas_table::Table;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::workers;
+use slimfaas_registry::Registry;
+use slimfaas_registry::view::Function;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::scraper::budget::{TriggerBudget, TriggerShare};
@@ -58,7 +58,7 @@ pub struct ScraperOptions {
 
 /// The worker that scrapes and evaluates the triggers of all functions.
 pub struct Scraper {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     authority: Authority,
     wake: WakeHandle,
     options: ScraperOptions,
@@ -97,7 +97,7 @@ pub fn query_problems(function: &Function) -> Vec<Problem> {
 impl Scraper {
     /// Creates the worker.
     pub fn new(
-        table: Arc<Table>,
+        registry: Arc<Registry>,
         authority: Authority,
         wake: WakeHandle,
         options: ScraperOptions,
@@ -107,7 +107,7 @@ impl Scraper {
             TriggerBudget::new(options.sample_bytes),
         );
         Self {
-            table,
+            registry,
             authority,
             wake,
             options,
@@ -125,7 +125,7 @@ impl Scraper {
     /// Evaluates triggers until `stop` resolves, while this gateway leads.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let (mut authority, mut changes) = (self.authority.clone(), self.table.changes());
+        let (mut authority, mut changes) = (self.authority.clone(), self.registry.changes());
         let scraper = Arc::new(self);
         let mut tasks: JoinSet<FunctionId> = JoinSet::new();
         let mut followed: BTreeMap<FunctionId, AbortHandle> = BTreeMap::new();
@@ -133,8 +133,8 @@ impl Scraper {
         loop {
             changes.mark_unchanged();
             if authority.leads() {
-                let changed = scraper.table.changed_since(&mut generation);
-                let view = scraper.table.view();
+                let changed = scraper.registry.changed_since(&mut generation);
+                let view = scraper.registry.view();
                 let changed = changed
                     .unwrap_or_else(|| view.iter().map(|function| function.id.clone()).collect());
                 for id in changed.iter().filter(|id| {
@@ -147,7 +147,7 @@ impl Scraper {
                 }
             } else if !followed.is_empty() {
                 tasks.shutdown().await;
-                let view = scraper.table.view();
+                let view = scraper.registry.view();
                 for function in std::mem::take(&mut followed)
                     .keys()
                     .filter_map(|id| view.function(id))
@@ -177,7 +177,7 @@ impl Scraper {
     async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
         let mut known: Option<(Arc<FunctionSpec>, Arc<Mutex<TriggerMemory>>)> = None;
         loop {
-            let changed_function = self.table.view().function(&id).cloned();
+            let changed_function = self.registry.view().function(&id).cloned();
             let Some(function) = changed_function.filter(|function| function.spec.has_triggers())
             else {
                 return id;

@@ -7,16 +7,16 @@ use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::WorkloadKind;
 use slimfaas_model::schedule::Schedule;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
-use slimfaas_table::FunctionReport;
-use slimfaas_table::cluster::ClusterFuture;
-use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::view::{Address, BaseUrl, Function};
+use slimfaas_orchestrator::OrchestratorFuture;
+use slimfaas_registry::FunctionReport;
+use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::view::{Address, BaseUrl, Function};
 
 use super::*;
 
 /// A cluster that records scale requests; pods start only when a test says so.
-struct MemoryCluster {
-    table: Arc<Table>,
+struct MemoryOrchestrator {
+    registry: Arc<Registry>,
     began: Instant,
     /// Scale requests so far: milliseconds since the start, function, replicas.
     asked: Mutex<Vec<(u64, String, u32)>>,
@@ -40,8 +40,8 @@ enum ScaleFault {
     Ignores,
 }
 
-impl Cluster for MemoryCluster {
-    fn scale<'a>(&'a self, scaling: &'a Scaling) -> ClusterFuture<'a, Result<(), ScaleError>> {
+impl Orchestrator for MemoryOrchestrator {
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         let (function, replicas) = (&scaling.function, scaling.to);
         let at = u64::try_from(clock::now().duration_since(self.began).as_millis())
             .expect("a short test");
@@ -79,7 +79,7 @@ impl Cluster for MemoryCluster {
     }
 }
 
-impl MemoryCluster {
+impl MemoryOrchestrator {
     fn put(&self, name: &str, requested: u32, ready: u32) {
         let function = self.function(name);
         self.report(name, &function.spec, requested, ready);
@@ -97,7 +97,7 @@ impl MemoryCluster {
             },
             message: None,
         };
-        self.table.put(FunctionReport {
+        self.registry.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
             created: 0,
@@ -112,7 +112,7 @@ impl MemoryCluster {
 
     fn function(&self, name: &str) -> Arc<Function> {
         Arc::clone(
-            self.table
+            self.registry
                 .view()
                 .route(name)
                 .expect("a function of the test"),
@@ -163,7 +163,7 @@ impl ScaleObserver for Counts {
 
 /// A running scaler, which stops when dropped.
 struct Running {
-    cluster: Arc<MemoryCluster>,
+    cluster: Arc<MemoryOrchestrator>,
     counts: Arc<Counts>,
     wake: WakeHandle,
     worker: JoinSet<()>,
@@ -193,10 +193,10 @@ fn start_with_fault(
     functions: &[(&str, FunctionSpec)],
     fault: Option<(&'static str, ScaleFault)>,
 ) -> Running {
-    let table = Table::new("default");
+    let registry = Registry::new("default");
     let began = clock::now();
-    let cluster = Arc::new(MemoryCluster {
-        table: Arc::clone(&table),
+    let cluster = Arc::new(MemoryOrchestrator {
+        registry: Arc::clone(&registry),
         began,
         asked: Mutex::default(),
         refusals: AtomicU32::new(0),
@@ -210,8 +210,8 @@ fn start_with_fault(
     let counts = Arc::new(Counts::default());
     let observer: Arc<dyn ScaleObserver> = Arc::<Counts>::clone(&counts);
     let mut scaler = Scaler::new(
-        table,
-        Arc::<MemoryCluster>::clone(&cluster),
+        registry,
+        Arc::<MemoryOrchestrator>::clone(&cluster),
         observer,
         Authority::sole(),
         WakeHandle::default(),
@@ -481,7 +481,10 @@ async fn a_dependency_that_does_not_exist_blocks() {
     running.call("a");
     at(&running, 200_000).await;
     running.cluster.check_asked(&[]);
-    let problems = dependency_problems(running.cluster.table.view().functions(), &*running.cluster);
+    let problems = dependency_problems(
+        running.cluster.registry.view().functions(),
+        &*running.cluster,
+    );
     let text = "DependsOn: no workload typo in namespace default; the function does not start until there is one";
     assert_eq!(problems.len(), 1);
     assert_eq!(problems[0].1.to_string(), text);
@@ -647,7 +650,7 @@ async fn a_change_of_the_spec_is_followed() {
         .check_asked(&[(1_000, "a", 3), (60_000, "a", 1)]);
     running
         .cluster
-        .table
+        .registry
         .remove(&FunctionId::new("default", "a"));
     at(&running, 200_000).await;
     running.cluster.check_asked(&[]);

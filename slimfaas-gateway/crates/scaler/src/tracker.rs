@@ -1,4 +1,4 @@
-//! Feeds the demand rule with what the table shows of one function.
+//! Feeds the demand rule with what the registry shows of one function.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_model::stats::Work;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::view::Function;
 
 use crate::demand::{Demand, DemandMemory, Needed, needed};
 

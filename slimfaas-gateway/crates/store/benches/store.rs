@@ -21,7 +21,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::{PayloadHead, QueuedBody};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply};
 use slimfaas_store::state::queue::request::{AttemptEnd, LogPosition, Policy};
 use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};

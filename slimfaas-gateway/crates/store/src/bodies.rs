@@ -43,8 +43,8 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{PeerClient, PeerService};
-use slimfaas_runtime::metrics::{Instruments, KeyValue};
-use slimfaas_runtime::workers;
+use slimfaas_platform::metrics::{Instruments, KeyValue};
+use slimfaas_platform::workers;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use slimfaas_runtime::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
+use slimfaas_platform::metrics::{Instruments, KeyValue, Reader, Series, function_labels};
 
 use crate::Store;
 use crate::bodies::Bodies;

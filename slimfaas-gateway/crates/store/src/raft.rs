@@ -51,8 +51,8 @@ use futures::future::OptionFuture;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_platform::clock;
+use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 pub use self::database::{StorageBackend, StoreBackend};

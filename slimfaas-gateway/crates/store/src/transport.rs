@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use slimfaas_peer::{CallError, CallKind, PeerClient, PeerService, ServiceFuture};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 use super::Store;
 

@@ -4,7 +4,7 @@ use opentelemetry_sdk::metrics::{Instrument, MeterProviderBuilder, SdkMeterProvi
 use prometheus::proto::{Metric, MetricType};
 use prometheus::{Registry, TextEncoder};
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::metrics::{Instruments, WORKLOAD_SCOPE};
+use slimfaas_platform::metrics::{Instruments, WORKLOAD_SCOPE};
 
 use crate::process;
 

@@ -26,7 +26,7 @@ use opentelemetry_sdk::trace::{
 use parking_lot::Mutex;
 use slimfaas_config::otlp::{OtlpProtocol, OtlpTarget};
 use slimfaas_config::{ClusterSource, Config};
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_platform::metrics::Instruments;
 use tokio::runtime::{Builder, Runtime};
 
 pub(crate) use self::logs::LogQueue;

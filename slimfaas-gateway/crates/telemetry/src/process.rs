@@ -7,8 +7,8 @@ use procfs_core::FromRead as _;
 use procfs_core::process::Stat;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
-use slimfaas_runtime::clock;
-use slimfaas_runtime::metrics::Instruments;
+use slimfaas_platform::clock;
+use slimfaas_platform::metrics::Instruments;
 
 pub(crate) fn register(instruments: &Instruments) {
     instruments

@@ -9,7 +9,7 @@ pub use opentelemetry::trace::{SpanId, TraceId};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler as SdkSampler, SamplingDecision, ShouldSample as _};
 use slimfaas_config::otlp::TraceSampler;
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 
 /// New traces that are recorded in any case, per second.
 pub(crate) const NEW_PER_SECOND: u32 = 100;

@@ -13,7 +13,7 @@ use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
 use slimfaas_config::otlp::Otlp;
 use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_platform::clock::{self, Instant, Tick};
 
 use self::spans::{RequestSpans, delivery_span};
 use crate::trace::{LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId};

@@ -9,12 +9,12 @@ use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{self, EnvVar, Resources, RunSpec, RunState, ScheduleRequest};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
+use slimfaas_orchestrator::jobs::RunName;
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
+use slimfaas_platform::clock;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_runtime::clock;
 use slimfaas_store::state::jobs::command::RunEnd;
 use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
-use slimfaas_table::cluster::jobs::RunName;
-use slimfaas_table::cluster::seen_runs::{SeenRun, SeenRuns};
 
 use crate::api::access::Audience;
 use crate::jobs::actions::in_order;

@@ -9,18 +9,18 @@ use arc_swap::Guard;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::peer::Peer;
 use slimfaas_model::problem::Problem;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_peer::activity::PeerSilence;
-use slimfaas_runtime::clock::{self, Instant, Tick};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::Registry;
+use slimfaas_registry::edges::{CallSource, Calls};
+use slimfaas_registry::view::{Function, View};
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::explain::FunctionState;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::status::MemberStatus;
-use slimfaas_table::Table;
-use slimfaas_table::cluster::Cluster;
-use slimfaas_table::cluster::seen_runs::SeenRuns;
-use slimfaas_table::edges::{CallSource, Calls};
-use slimfaas_table::view::{Function, View};
 use tokio::sync::watch;
 
 use super::object::{Age, EdgeRow, FunctionRow, GatewayRow, QueueRow, Summary};
@@ -31,7 +31,7 @@ use crate::history::{History, ReplicaStep};
 use crate::jobs::handle::Jobs;
 
 /// Recheck interval for dependencies: those that are not functions change without a change of the
-/// table.
+/// registry.
 const DEPENDENCIES_EVERY: Duration = Duration::from_secs(5);
 
 /// Refresh interval for jobs, whose schedules show their next execution.
@@ -45,9 +45,9 @@ const DAY_SECS: u64 = 24 * 3600;
 
 /// The components that the status is read from.
 pub(crate) struct StatusSources {
-    pub table: Arc<Table>,
+    pub registry: Arc<Registry>,
     pub history: Arc<History>,
-    pub cluster: Arc<dyn Cluster>,
+    pub cluster: Arc<dyn Orchestrator>,
     pub store: Option<Store>,
     pub jobs: Option<Jobs>,
     /// This gateway's name.
@@ -155,7 +155,7 @@ impl StatusCollector {
         );
         for function in self
             .sources
-            .table
+            .registry
             .view()
             .iter()
             .filter(|function| function.live.was_used())
@@ -193,7 +193,7 @@ impl StatusCollector {
     pub(super) fn read(&mut self) -> StatusReading {
         self.follow_requests();
         let now = clock::now();
-        let view = Guard::into_inner(self.sources.table.view());
+        let view = Guard::into_inner(self.sources.registry.view());
         self.check_dependencies(&view, now);
         let mut queues = self.read_queues();
         let functions: Vec<FunctionRow> = view
@@ -402,7 +402,7 @@ impl StatusCollector {
                 .as_ref()
                 .map(|role| role.last_log.saturating_sub(role.last_applied)),
             disk_used: status.as_ref().and_then(|status| self.disk_used(status)),
-            callers: match sources.table.agents.kernel_identifies_callers() {
+            callers: match sources.registry.agents.kernel_identifies_callers() {
                 Some(true) => Some("kernel"),
                 Some(false) | None => Some(sources.callers),
             },

@@ -17,10 +17,10 @@ use slimfaas_model::spec::{
     ScaleSpec, ScheduledCall,
 };
 use slimfaas_model::visibility::Visibility;
+use slimfaas_registry::pod::Pod;
+use slimfaas_registry::start::StartReceipt;
+use slimfaas_registry::view::Function;
 use slimfaas_scaler::explain::Explanation;
-use slimfaas_table::pod::Pod;
-use slimfaas_table::start::StartReceipt;
-use slimfaas_table::view::Function;
 
 use super::diff::Entry;
 use super::rates::RequestRates;

@@ -1,17 +1,17 @@
 use std::net::Ipv4Addr;
 
+use crate::fixed::FixedOrchestrator;
 use http_body_util::BodyExt;
 use serde_json::Value;
-use slimfaas_cluster::fixed::FixedCluster;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_model::visibility::{EventSubscription, PathRule};
+use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::view::{Address, BaseUrl};
+use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::explain::{Explanation, FunctionState};
-use slimfaas_table::pod::{Pod, PodState};
-use slimfaas_table::view::{Address, BaseUrl};
-use slimfaas_table::{FunctionReport, Table};
 use tokio::task::unconstrained;
 
 use super::object::{Age, EdgeRow, GatewayRow, QueueRow, Summary};
@@ -67,22 +67,22 @@ fn report(
 
 /// A public function that is up, and a private one that cannot start.
 fn reading() -> StatusReading {
-    let table = Table::new("shop");
-    table.put(report(
+    let registry = Registry::new("shop");
+    registry.put(report(
         "catalog",
         Visibility::Public,
         1,
         vec![pod("catalog-7c9d", PodState::Ready, None)],
     ));
     let failed = PodState::Failed("ImagePullBackOff".to_owned());
-    table.put(report(
+    registry.put(report(
         "reports",
         Visibility::Private,
         1,
         vec![pod("reports-5f6b", failed, Some("not found"))],
     ));
     let row = |name: &str, state, text: &str| FunctionRow {
-        function: table.view().route(name).cloned().expect("it was put"),
+        function: registry.view().route(name).cloned().expect("it was put"),
         now: NOW,
         verdict: Explanation {
             state,
@@ -196,7 +196,7 @@ fn anonymous_state_has_public_functions_and_nothing_of_the_cluster() {
 
 /// A status that can be changed, and its viewers.
 struct Scene {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     stream: StatusStream,
     joining: mpsc::UnboundedReceiver<Viewer>,
     broadcast: Box<Broadcast>,
@@ -204,9 +204,9 @@ struct Scene {
 
 impl Scene {
     fn new(functions: usize) -> Self {
-        let table = Table::new("shop");
+        let registry = Registry::new("shop");
         for number in 0..functions {
-            table.put(report(
+            registry.put(report(
                 &format!("f{number:04}"),
                 Visibility::Public,
                 0,
@@ -214,9 +214,9 @@ impl Scene {
             ));
         }
         let sources = StatusSources {
-            history: History::new(&table, usize::MAX),
-            cluster: Arc::new(FixedCluster::new(Vec::new(), "shop", &table)),
-            table: Arc::clone(&table),
+            history: History::new(&registry, usize::MAX),
+            cluster: Arc::new(FixedOrchestrator::new(Vec::new(), "shop", &registry)),
+            registry: Arc::clone(&registry),
             store: None,
             jobs: None,
             name: "slimfaas-0".into(),
@@ -239,7 +239,7 @@ impl Scene {
             },
         ) = channel(sources, &options);
         Self {
-            table,
+            registry,
             stream,
             joining,
             broadcast,
@@ -263,7 +263,7 @@ impl Scene {
     }
 
     fn change(&mut self, name: &str, replicas: u32) {
-        self.table
+        self.registry
             .put(report(name, Visibility::Public, replicas, Vec::new()));
         self.broadcast.step(true);
     }

@@ -6,9 +6,7 @@ use std::{fs, io};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use slimfaas_cluster::kube::check::{
-    self, Examination, Finding, Permission, ScalerRules, Severity,
-};
+use slimfaas_kubernetes::check::{self, Examination, Finding, Permission, ScalerRules, Severity};
 use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 

@@ -12,10 +12,10 @@ use http::{Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use slimfaas_cluster::kube::remote::{RemoteCluster, RemoteError};
+use slimfaas_kubernetes::remote::{RemoteCluster, RemoteError};
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_runtime::net::client::{self, OpenResponse};
-use slimfaas_runtime::net::{self, TcpListener};
+use slimfaas_platform::net::client::{self, OpenResponse};
+use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -12,16 +12,16 @@ use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
 use http::Uri;
 use serde::{Deserialize, Serialize};
-use slimfaas_cluster::local::manifest::{self, Manifest};
-use slimfaas_cluster::local::starter::{self, Starter};
-use slimfaas_cluster::local::{ManifestReload, schema};
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_gateway::app::{App, BuildError, source};
+use slimfaas_local::manifest::{self, Manifest};
+use slimfaas_local::starter::{self, Starter};
+use slimfaas_local::{ManifestReload, schema};
 use slimfaas_model::problem::Problem;
-use slimfaas_runtime::net;
-use slimfaas_table::view::stable_hash;
+use slimfaas_platform::net;
+use slimfaas_registry::view::stable_hash;
 
-use crate::output::{print, table};
+use crate::output::{print, registry};
 use crate::{CliFailure, EXIT_MANIFEST, control_runtime, invalid, listed, serve, start_log, warn};
 
 /// The port of `local run` if it is free, and the step to the next candidate.
@@ -354,7 +354,7 @@ fn up(
     })
 }
 
-/// Returns a table of the manifest's functions.
+/// Returns a registry of the manifest's functions.
 fn functions(manifest: &Manifest) -> String {
     let port = manifest.node_http_port;
     let rows = manifest.functions.iter().map(|(name, entry)| {
@@ -371,7 +371,7 @@ fn functions(manifest: &Manifest) -> String {
             ],
         }
     });
-    table(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
+    registry(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
 }
 
 /// Returns the closest directory with a manifest, from the working directory upwards.

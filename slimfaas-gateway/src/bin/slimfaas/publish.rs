@@ -8,8 +8,8 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use http::StatusCode;
 use serde_json::Value;
+use slimfaas_platform::clock;
 use slimfaas_proxy::events::publisher::{self, CloudEvent};
-use slimfaas_runtime::clock;
 
 use crate::connection::GatewayOptions;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use slimfaas_gateway::store_admin::{AdminOperation, StoreStatusView, format_bytes};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use slimfaas_store::backup::{BackupError, BackupHeader, BackupSummary, verify};
 use slimfaas_store::private;
 use tokio::runtime::Runtime;

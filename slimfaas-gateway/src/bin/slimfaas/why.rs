@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde::Deserialize;
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use slimfaas_scaler::explain::span;
 
 const ENTRIES_SHOWN: usize = 12;

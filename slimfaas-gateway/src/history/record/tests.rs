@@ -1,16 +1,16 @@
 use slimfaas_model::address::{Address, BaseUrl};
 use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
+use slimfaas_registry::pod::Pod;
+use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_scaler::decide::Reason;
-use slimfaas_table::pod::Pod;
-use slimfaas_table::{FunctionReport, Table};
 
 use super::*;
 
 /// One function and its record, with a simulated clock.
 struct Fixture {
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     report: FunctionReport,
     record: FunctionRecord,
     now: HistoryTime,
@@ -35,7 +35,7 @@ impl Fixture {
             millis: 1_000_000_000,
         };
         Self {
-            table: Table::new("shop"),
+            registry: Registry::new("shop"),
             report,
             record: FunctionRecord::default(),
             now,
@@ -58,9 +58,9 @@ impl Fixture {
             message: None,
         };
         self.report.pods = pods.iter().enumerate().map(pod).collect();
-        self.table.put(self.report.clone());
+        self.registry.put(self.report.clone());
         let function = self
-            .table
+            .registry
             .view()
             .function(&self.report.id)
             .cloned()
@@ -138,7 +138,7 @@ fn follower_knows_why_the_leader_scaled() {
         ..Fixture::new()
     };
     fixture.pass(0, &[], wants(0, Reason::Idle));
-    // The table shows the replicas before this gateway knows of the request.
+    // The registry shows the replicas before this gateway knows of the request.
     fixture.pass(1, &[], wants(1, Reason::WaitingRequests));
     let ends = Decision {
         needed_for: Some(Duration::from_millis(1500)),
@@ -268,7 +268,7 @@ fn keeps_why_a_pod_was_not_frozen() {
     });
     fixture.pass(1, &[PodState::Ready], wants(1, Reason::Frozen));
     let function = fixture
-        .table
+        .registry
         .view()
         .function(&fixture.report.id)
         .cloned()

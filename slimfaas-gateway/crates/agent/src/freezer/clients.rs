@@ -10,7 +10,7 @@ use std::path::Path;
 
 use futures::FutureExt as _;
 use slimfaas_ebpf::contract::Connections;
-use slimfaas_runtime::net::connections::to_servers_of;
+use slimfaas_platform::net::connections::to_servers_of;
 use tokio::task::JoinHandle;
 
 use crate::connections::open;

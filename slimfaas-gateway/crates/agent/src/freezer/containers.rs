@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 /// Maximum wait for all processes to stop. One that is blocked on a device can take longer; then
 /// the pod is thawed.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use slimfaas_ebpf::contract::Arrivals;
 use slimfaas_model::freeze::FreezeState;
-use slimfaas_runtime::clock::Instant;
+use slimfaas_platform::clock::Instant;
 
 /// The configurable idle periods.
 #[derive(Clone, Copy, Debug)]

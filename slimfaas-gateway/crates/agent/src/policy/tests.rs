@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
-use slimfaas_cluster::kube::node::objects::{AgentSecret, AgentWatch, NodeChange};
-use slimfaas_runtime::clock;
+use slimfaas_kubernetes::node::objects::{AgentSecret, AgentWatch, NodeChange};
+use slimfaas_platform::clock;
 
 use super::*;
 use crate::observed::{PODS_MAX, PodCgroup};

@@ -14,7 +14,7 @@ use crate::{Config, CorsOrigins};
 #[derive(Default)]
 pub(super) struct ConfigDraft {
     pub(super) config: Config,
-    pub(super) orchestrator: Orchestrator,
+    pub(super) orchestrator: OrchestratorKind,
     /// The text of the fixed list.
     pub(super) functions: Option<String>,
     /// Configured drain delay. The default depends on the orchestrator.
@@ -28,7 +28,7 @@ pub(super) struct ConfigDraft {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Orchestrator {
+pub(super) enum OrchestratorKind {
     #[default]
     Unset,
     Kubernetes,
@@ -36,7 +36,7 @@ pub(super) enum Orchestrator {
     Fixed,
 }
 
-impl Orchestrator {
+impl OrchestratorKind {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
             "kubernetes" => Ok(Self::Kubernetes),

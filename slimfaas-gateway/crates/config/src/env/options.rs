@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::draft::Orchestrator;
+use super::draft::OrchestratorKind;
 use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values;
@@ -99,7 +99,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
               fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` if there is such a list, else \
               `Kubernetes`.",
         value: Text("`Kubernetes`, `Local`, `Process`, `Mock`", |draft, text| {
-            set(&mut draft.orchestrator, Orchestrator::parse(text))
+            set(&mut draft.orchestrator, OrchestratorKind::parse(text))
         }),
     },
     EnvOption {

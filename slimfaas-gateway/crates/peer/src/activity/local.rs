@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::activity::Live;
-use slimfaas_table::view::View;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::view::View;
 
 use crate::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
 
@@ -121,7 +121,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use slimfaas_model::function::WorkloadKind;
-    use slimfaas_table::{FunctionReport, Table};
+    use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
 
@@ -149,13 +149,13 @@ mod tests {
 
     #[test]
     fn reports_only_changed_functions_again() {
-        let table = Table::new("demo");
+        let registry = Registry::new("demo");
         ["a", "b"]
             .into_iter()
-            .for_each(|name| table.put(report(name)));
+            .for_each(|name| registry.put(report(name)));
         let live = |name| {
             Arc::clone(
-                &table
+                &registry
                     .view()
                     .function(&FunctionId::new("demo", name))
                     .unwrap()
@@ -164,7 +164,7 @@ mod tests {
         };
         let mut local = LocalActivity::default();
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 0,
                 idle: true
@@ -184,14 +184,14 @@ mod tests {
         live("a").note_call(Tick(5));
         live("a").in_flight.store(1, Ordering::Relaxed);
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 1,
                 idle: false
             }
         );
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 1,
                 idle: false
@@ -203,14 +203,14 @@ mod tests {
         live("a").in_flight.store(0, Ordering::Relaxed);
         live("b").note_call(Tick(6));
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 2,
                 idle: false
             }
         );
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 2,
                 idle: true
@@ -223,7 +223,7 @@ mod tests {
         live("b").note_remote_call(Tick(9));
         live("b").set_remote(3, 3);
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 2,
                 idle: true
@@ -231,9 +231,9 @@ mod tests {
             "activity of peers is not reported"
         );
 
-        table.remove(&FunctionId::new("demo", "a"));
+        registry.remove(&FunctionId::new("demo", "a"));
         assert_eq!(
-            local.scan(&table.view()),
+            local.scan(&registry.view()),
             ActivityScan {
                 version: 2,
                 idle: true
@@ -244,20 +244,20 @@ mod tests {
 
     #[test]
     fn splits_many_functions_into_several_digests() {
-        let table = Table::new("demo");
-        table.update(
+        let registry = Registry::new("demo");
+        registry.update(
             (0..FUNCTIONS_MAX + 1)
                 .map(|n| report(&format!("f{n:05}")))
                 .collect(),
             &[],
         );
-        table
+        registry
             .view()
             .functions()
             .iter()
             .for_each(|function| function.live.note_call(Tick(1)));
         let mut local = LocalActivity::default();
-        local.scan(&table.view());
+        local.scan(&registry.view());
         let scopes: Vec<_> = local
             .parts(None)
             .iter()

@@ -8,7 +8,7 @@ use slimfaas_model::codec::DecodeError;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
-use slimfaas_runtime::clock::{Instant, Tick};
+use slimfaas_platform::clock::{Instant, Tick};
 
 use crate::digest::{Digest, FunctionActivity, Scope};
 
@@ -279,7 +279,7 @@ fn before(tick: Tick, age: Duration) -> Tick {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_runtime::clock;
+    use slimfaas_platform::clock;
 
     use super::*;
 

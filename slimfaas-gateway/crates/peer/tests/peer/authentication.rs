@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use slimfaas_peer::key::KeySource;
 use slimfaas_peer::{CallError, CallKind, NotDone};
-use slimfaas_runtime::clock;
-use slimfaas_runtime::net::TcpStream;
+use slimfaas_platform::clock;
+use slimfaas_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::fixture::{Echo, KEY, Running, bind, echo, run, soon, until};

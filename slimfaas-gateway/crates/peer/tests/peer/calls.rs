@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use slimfaas_model::peer::Peer;
 use slimfaas_peer::{CallError, CallKind, Lost, NotDone, PeerService, ServiceError, ServiceFuture};
-use slimfaas_runtime::clock;
-use slimfaas_runtime::net::{TcpListener, listen};
+use slimfaas_platform::clock;
+use slimfaas_platform::net::{TcpListener, listen};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 

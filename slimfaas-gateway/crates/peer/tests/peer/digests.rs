@@ -8,11 +8,11 @@ use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_model::peer::Peer;
 use slimfaas_peer::CallKind;
 use slimfaas_peer::activity::Activity;
-use slimfaas_runtime::clock::{self, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_table::activity::Live;
-use slimfaas_table::view::Function;
-use slimfaas_table::{FunctionReport, Table};
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::view::Function;
+use slimfaas_registry::{FunctionReport, Registry};
 use tokio::sync::watch;
 
 use crate::fixture::{KEY, Running, bind, fixed, run_with, until};
@@ -20,7 +20,7 @@ use crate::paused::{without_timers, yield_until};
 
 struct Member {
     gateway: Running,
-    table: Arc<Table>,
+    registry: Arc<Registry>,
     complete: watch::Receiver<bool>,
     wakes: Arc<AtomicU32>,
     _drain: drain::Trigger,
@@ -30,7 +30,7 @@ impl Member {
     fn live(&self, name: &str) -> Arc<Live> {
         Arc::clone(
             &self
-                .table
+                .registry
                 .view()
                 .function(&FunctionId::new("demo", name))
                 .expect("it is there")
@@ -65,24 +65,24 @@ fn report(name: &str) -> FunctionReport {
 
 fn member(name: &str) -> Member {
     let gateway = bind(name, fixed(KEY));
-    let table = Table::new("demo");
+    let registry = Registry::new("demo");
     ["f", "g"]
         .into_iter()
-        .for_each(|name| table.put(report(name)));
+        .for_each(|name| registry.put(report(name)));
     let members = watch::Sender::new(Arc::from([]));
     let wakes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&wakes);
     let wake = move |_: &Function| {
         counted.fetch_add(1, Ordering::SeqCst);
     };
-    let activity = Activity::new(&gateway, Arc::clone(&table), members.subscribe(), wake);
+    let activity = Activity::new(&gateway, Arc::clone(&registry), members.subscribe(), wake);
     let complete = activity.is_complete();
     let (trigger, watch) = drain::channel();
     let mut gateway = run_with(gateway, members);
     gateway.tasks.spawn(activity.run(watch));
     Member {
         gateway,
-        table,
+        registry,
         complete,
         wakes,
         _drain: trigger,
@@ -143,8 +143,8 @@ async fn shares_activity_until_the_gateway_is_gone() {
     .await;
 
     // A function that appears later gets the earlier reports.
-    three.table.remove(&FunctionId::new("demo", "f"));
-    three.table.put(report("f"));
+    three.registry.remove(&FunctionId::new("demo", "f"));
+    three.registry.put(report("f"));
     until("it is known again", || three.counts("f") == (5, 0)).await;
 
     // A killed gateway becomes silent and leaves the membership later.

@@ -11,8 +11,8 @@ use slimfaas_peer::stats::PeerStats;
 use slimfaas_peer::{
     CallKind, PeerClient, PeerNetwork, PeerNetworkOptions, PeerService, ServiceFuture,
 };
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::drain;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::drain;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::BudgetState;
-use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_platform::clock::{self, Tick};
 
 use super::{Budget, Exhausted, Grant, Holding, Priority, Revocation};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_model::percent;
-use slimfaas_runtime::net::client::{self, ClientError};
+use slimfaas_platform::net::client::{self, ClientError};
 
 /// An event with its attributes.
 #[derive(Clone, Debug)]

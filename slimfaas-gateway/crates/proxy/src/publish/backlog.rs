@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_table::deliveries::CONCURRENCY_MAX;
+use slimfaas_registry::deliveries::CONCURRENCY_MAX;
 
 /// A number of events, and their memory.
 #[derive(Clone, Copy, Default)]

@@ -12,11 +12,11 @@ use slimfaas_model::delivery::{
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::drain;
-use slimfaas_runtime::metrics::{InProgress, KeyValue};
-use slimfaas_table::deliveries;
-use slimfaas_table::view::{Endpoint, Function};
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::metrics::{InProgress, KeyValue};
+use slimfaas_registry::deliveries;
+use slimfaas_registry::view::{Endpoint, Function};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
 use tokio::sync::mpsc;
@@ -186,7 +186,7 @@ async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, De
     let timeout = function.spec.publish_calls.http_timeout;
     // No caller retries an event, so it waits even for a broken function.
     let ready = wake::ready::<false>(
-        &gateway.table,
+        &gateway.registry,
         &*gateway.wake,
         function,
         waiting_max,
@@ -369,7 +369,7 @@ async fn slot(
 ) -> Result<Slot, DeliveryOutcome> {
     let gateway = &core.gateway;
     let (kind, timeout) = (slot::SlotUse::Synchronous, gateway.limits.slot_timeout);
-    let slot = slot::acquire_at(&gateway.table, &function.id, endpoint, kind, timeout).await;
+    let slot = slot::acquire_at(&gateway.registry, &function.id, endpoint, kind, timeout).await;
     match slot {
         Ok(Some(slot)) => {
             let now = Tick::of(clock::now());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
-use slimfaas_runtime::metrics::{Counter, Histogram, Instruments, KeyValue};
+use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
 
 /// The outcome of an event at one of its targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

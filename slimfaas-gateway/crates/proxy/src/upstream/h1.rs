@@ -11,9 +11,9 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, Method};
 use hyper::body::{Body as _, Frame, SizeHint};
 use slimfaas_model::delivery;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::net::upstream::UpstreamStream;
-use slimfaas_table::view::Endpoint;
+use slimfaas_platform::clock;
+use slimfaas_platform::net::upstream::UpstreamStream;
+use slimfaas_registry::view::Endpoint;
 use tokio::io::AsyncWrite as _;
 
 use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};

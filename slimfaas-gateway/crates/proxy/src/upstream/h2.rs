@@ -9,7 +9,7 @@ use http::uri::{Parts, Scheme};
 use http::{Response, Uri, Version, header};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use slimfaas_table::view::Endpoint;
+use slimfaas_registry::view::Endpoint;
 
 use super::pool::Pool;
 use super::response::FunctionBody;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::client::conn::http2::SendRequest;
-use slimfaas_runtime::clock::{self, Instant, Tick};
-use slimfaas_runtime::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
-use slimfaas_table::reachability::Reachability;
-use slimfaas_table::view::Endpoint;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
+use slimfaas_registry::reachability::Reachability;
+use slimfaas_registry::view::Endpoint;
 
 use crate::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
 use crate::io::ReadBuffers;

@@ -10,7 +10,7 @@ use http::header::{self, HeaderValue};
 use http::{Response, Version, request};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use slimfaas_runtime::net::upstream::UpstreamStream;
+use slimfaas_platform::net::upstream::UpstreamStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::h1::H1Body;

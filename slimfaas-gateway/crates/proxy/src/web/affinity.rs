@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use slimfaas_model::spec::AffinityKey;
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::pod::PodState;
-use slimfaas_table::view::{Endpoint, Function, stable_hash};
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::view::{Endpoint, Function, stable_hash};
 
 use crate::Gateway;
 use crate::headers::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
@@ -174,7 +174,7 @@ impl Placement {
         match self.affinity {
             None => {
                 slot::acquire(
-                    &gateway.table,
+                    &gateway.registry,
                     function,
                     self.kind,
                     now,
@@ -211,7 +211,7 @@ impl Affinity {
         is_retry: bool,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
-        let (table, waiting_max) = (&gateway.table, gateway.limits.waiting_per_function);
+        let (registry, waiting_max) = (&gateway.registry, gateway.limits.waiting_per_function);
         let mut current = Arc::clone(function);
         if !is_retry && self.is_starting(function) {
             let _waiting = WaitingRequest::enter(function, waiting_max)?;
@@ -220,7 +220,7 @@ impl Affinity {
                     let changed = function.live.changed();
                     tokio::pin!(changed);
                     changed.as_mut().enable();
-                    let Some(latest) = table.view().function(&function.id).cloned() else {
+                    let Some(latest) = registry.view().function(&function.id).cloned() else {
                         return;
                     };
                     current = latest;
@@ -237,13 +237,13 @@ impl Affinity {
         let is_usable =
             |endpoint: &&Arc<Endpoint>| !is_retry || endpoint.direct().avoided_until() <= now;
         let Some(endpoint) = self.choose(current.endpoints.iter().filter(is_usable)) else {
-            return slot::acquire(table, &current, kind, now, waiting_max, timeout).await;
+            return slot::acquire(registry, &current, kind, now, waiting_max, timeout).await;
         };
         let _waiting = kind
             .needs_permit(&current)
             .then(|| WaitingRequest::enter(function, waiting_max))
             .transpose()?;
-        slot::acquire_at(table, &function.id, endpoint, kind, timeout).await
+        slot::acquire_at(registry, &function.id, endpoint, kind, timeout).await
     }
 
     fn choose<'e>(

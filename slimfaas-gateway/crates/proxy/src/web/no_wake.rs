@@ -4,7 +4,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use slimfaas_model::freeze::MayFreeze;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::WebSpec;
-use slimfaas_table::view::Function;
+use slimfaas_registry::view::Function;
 
 use crate::body::Body;
 use crate::headers::STATE;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
-use slimfaas_runtime::clock;
-use slimfaas_table::start::StartProgress;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock;
+use slimfaas_registry::start::StartProgress;
+use slimfaas_registry::view::Function;
 
 use crate::Gateway;
 use crate::body::Body;
@@ -31,7 +31,7 @@ pub(crate) async fn wait(
 ) -> Result<Ready, Result<Response<Body>, Rejection>> {
     let waiting_max = gateway.limits.waiting_per_function;
     match wake::ready::<true>(
-        &gateway.table,
+        &gateway.registry,
         &*gateway.wake,
         Arc::clone(&function),
         waiting_max,

@@ -15,8 +15,8 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_model::address::Address;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_runtime::net::upstream::{UpstreamConnector, UpstreamStream};
-use slimfaas_runtime::net::{self, TcpStream, client};
+use slimfaas_platform::net::upstream::{UpstreamConnector, UpstreamStream};
+use slimfaas_platform::net::{self, TcpStream, client};
 use tokio::sync::Notify;
 
 use super::budget::TriggerBudget;

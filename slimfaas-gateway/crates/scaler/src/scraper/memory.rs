@@ -7,8 +7,8 @@ use std::time::Duration;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::{ScaleSpec, ScaleTrigger};
 use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
-use slimfaas_runtime::clock::Tick;
-use slimfaas_table::view::Function;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::view::Function;
 
 use crate::triggers::eval::{self, EvalError};
 use crate::triggers::policy::{ScaleHistory, TriggerReading, replicas_by_triggers};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
-use slimfaas_runtime::clock::Tick;
+use slimfaas_platform::clock::Tick;
 
 use super::memory::TriggerMemory;
 use crate::triggers::eval::{self, EvalError};

@@ -9,7 +9,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallKind, PeerClient};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 use super::dir::{FileCheck, PartialBody, Transfer, is_full};
 use super::wire::{PART_BYTES, ReadCall, ReadReply};

@@ -12,7 +12,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::peer::Peer;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 
 use super::fetch::{self, Missing};
 use super::wire::{ReadCall, ReadReply};

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{PeerService, ServiceError, ServiceFuture};
-use slimfaas_runtime::clock::{self, Tick};
+use slimfaas_platform::clock::{self, Tick};
 
 use super::dir::{FileCheck, PartialBody, Transfer, is_full, is_over_quota};
 use super::wire::{PART_BYTES, ReadCall, ReadReply, WriteCall, WriteReply};

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 use slimfaas_peer::{CallError, CallKind, PeerClient};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use rand::RngCore;
 use slimfaas_model::peer::{DesiredNodes, NOWHERE, Peer, RecordedStore};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 use super::files;
 use super::links::PeerLinks;

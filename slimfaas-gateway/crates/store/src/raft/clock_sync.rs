@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use slimfaas_model::codec::Reader;
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 
 use super::links::kind;
 use super::maintenance::{POLL_INTERVAL, PROPOSE_TIMEOUT};

@@ -17,7 +17,7 @@ use openraft::Raft;
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use rand::RngCore;
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::Notify;
 
 use super::shared::StoreShared;

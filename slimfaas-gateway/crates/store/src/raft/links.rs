@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
 use slimfaas_model::peer::{DesiredNodes, Peer};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::watch;
 
 use super::elections::ElectionState;

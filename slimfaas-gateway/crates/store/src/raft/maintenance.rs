@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft::RaftMetrics;
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 
 use super::proposer::StoreContext;
 use super::types::RaftMember;

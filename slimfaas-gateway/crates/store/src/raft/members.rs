@@ -15,8 +15,8 @@ use std::time::Duration;
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use parking_lot::Mutex;
 use slimfaas_model::peer::{DesiredNodes, Peer};
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::workers::changed_or_pending;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::changed_or_pending;
 use tokio::sync::Notify;
 
 use super::links::PeerLinks;

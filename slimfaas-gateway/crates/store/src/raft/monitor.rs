@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::workers::{changed_or_pending, wait_or_pending};
+use slimfaas_platform::clock;
+use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
 
 use super::files::{self, StoreFiles};
 use super::handle::{NodeState, StoreInner};

@@ -15,7 +15,7 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend, Snapshot};
 use parking_lot::Mutex;
 use slimfaas_model::codec::{Reader, Writer};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::sync::Semaphore;
 
 use super::links::{PeerLinks, RaftCallError, kind};

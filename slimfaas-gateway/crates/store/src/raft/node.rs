@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use openraft::metrics::RaftServerMetrics;
 use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy};
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::workers::{WorkerFailure, Workers, wait_or_pending};
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::{WorkerFailure, Workers, wait_or_pending};
 use tokio::sync::{mpsc, oneshot};
 
 use super::files::{self, StoreFiles};

@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::Raft;
 use slimfaas_model::codec::{Codec, Reader};
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::workers::{self, wait_or_pending};
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers::{self, wait_or_pending};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use slimfaas_runtime::clock::Instant;
+use slimfaas_platform::clock::Instant;
 
 use crate::budget::StoreBudget;
 
@@ -107,7 +107,7 @@ impl LogRetention {
 
 #[cfg(test)]
 mod tests {
-    use slimfaas_runtime::clock;
+    use slimfaas_platform::clock;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::Snapshot;
 use slimfaas_model::codec::{Codec, DecodeError, Reader, Writer};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::sync::Mutex;
 
 use super::conflict;

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use rand::RngCore;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_runtime::clock::{self, Instant};
-use slimfaas_runtime::workers;
+use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::workers;
 use tokio::sync::{mpsc, watch};
 
 use super::deliveries::DeliveryMemory;

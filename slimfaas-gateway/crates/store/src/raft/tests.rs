@@ -216,7 +216,7 @@ async fn the_log_stays_within_its_maximum_and_reuses_its_pages() {
             .shared
             .retention
             .lock()
-            .answered(7, 0, slimfaas_runtime::clock::now());
+            .answered(7, 0, slimfaas_platform::clock::now());
         files.write(index, padding(ENTRY_BYTES as usize)).await;
         first = (first..=index)
             .find(|index| files.has_entry(*index))

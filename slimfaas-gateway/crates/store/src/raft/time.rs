@@ -4,7 +4,7 @@
 //! a wall clock that is more than [`STEP_MAX_MS`] ahead is ignored until the clocks of most voters
 //! confirm it. `docs/storage-format.md` states the rule.
 
-use slimfaas_runtime::clock::Instant;
+use slimfaas_platform::clock::Instant;
 
 /// Largest step that the log time accepts from an unconfirmed wall clock, such as that of a new
 /// leader. Requests that await a callback lose this much of their timeout, and after the clock is
@@ -65,7 +65,7 @@ impl LogTime {
 mod tests {
     use std::time::Duration;
 
-    use slimfaas_runtime::clock;
+    use slimfaas_platform::clock;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use slimfaas_runtime::clock;
-use slimfaas_runtime::workers::wait_or_pending;
+use slimfaas_platform::clock;
+use slimfaas_platform::workers::wait_or_pending;
 use tokio::sync::mpsc;
 
 use super::handle::{FileTask, NodeState, StoreInner};

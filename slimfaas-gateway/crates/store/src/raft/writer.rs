@@ -19,7 +19,7 @@ use openraft::storage::LogFlushed;
 use openraft::{EntryPayload, LogIdOptionExt};
 use parking_lot::Mutex;
 use redb::{Durability, WriteTransaction};
-use slimfaas_runtime::clock::{self, Instant};
+use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 

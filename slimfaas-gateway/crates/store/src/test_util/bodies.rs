@@ -13,7 +13,7 @@ use slimfaas_model::peer::Peer;
 use slimfaas_model::request::{BodyFile, PayloadHead, QueuedBody};
 use slimfaas_peer::key::{KeySource, Keys};
 use slimfaas_peer::{CallKind, PeerNetwork, PeerNetworkOptions};
-use slimfaas_runtime::drain;
+use slimfaas_platform::drain;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -282,10 +282,10 @@ pub fn budget(slots: u32) -> Command {
 }
 
 pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = slimfaas_runtime::clock::now() + WAIT;
+    let end = slimfaas_platform::clock::now() + WAIT;
     while !done() {
         assert!(
-            slimfaas_runtime::clock::now() < end,
+            slimfaas_platform::clock::now() < end,
             "timed out waiting until {what}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;

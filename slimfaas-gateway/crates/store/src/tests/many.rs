@@ -272,7 +272,7 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     // The leader backs off while the node is away.
     let net = Arc::clone(&cluster.net);
     let offered = || net.snapshot_calls.load(Ordering::Relaxed);
-    let (before, began) = (offered(), slimfaas_runtime::clock::now());
+    let (before, began) = (offered(), slimfaas_platform::clock::now());
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (attempts, secs) = (offered() - before, began.elapsed().as_secs());
     assert!(attempts <= 20 * secs, "{attempts} attempts in {secs} s");

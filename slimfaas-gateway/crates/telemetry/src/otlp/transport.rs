@@ -12,7 +12,7 @@ use hyper_util::rt::TokioExecutor;
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{ExporterBuildError, RetryPolicy};
 use slimfaas_config::otlp::OtlpTarget;
-use slimfaas_runtime::net::https::{self, Connector, TrustRoots, TrustRootsError};
+use slimfaas_platform::net::https::{self, Connector, TrustRoots, TrustRootsError};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 

@@ -11,8 +11,8 @@ use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use slimfaas_model::address::Address;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::stats::METHODS;
-use slimfaas_runtime::clock::Instant;
-use slimfaas_runtime::metrics;
+use slimfaas_platform::clock::Instant;
+use slimfaas_platform::metrics;
 
 use super::{
     Attempt, AttemptResult, DeliveryTrace, Replica, RequestSummary, RequestTrace, SentMessage,

@@ -12,13 +12,13 @@ use bytes::{Buf, Bytes};
 use clap::Args;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
-use slimfaas_cluster::local::manifest;
 use slimfaas_config::{Config, env};
 use slimfaas_gateway::app::{self, AsynchronousError, source};
 use slimfaas_gateway::store_admin::{self, AdminOperation, AdminReply, AdminRequest};
+use slimfaas_local::manifest;
 use slimfaas_model::spec::UpstreamProtocol;
-use slimfaas_runtime::net::client::{self, OpenResponse};
-use slimfaas_runtime::{clock, net};
+use slimfaas_platform::net::client::{self, OpenResponse};
+use slimfaas_platform::{clock, net};
 use tokio::runtime::Runtime;
 
 use crate::{connection, listed, local};

@@ -1,4 +1,4 @@
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 use super::*;
 

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use slimfaas_config::annotations;
 use slimfaas_model::function::WorkloadKind;
-use slimfaas_table::{FunctionReport, Table};
+use slimfaas_registry::{FunctionReport, Registry};
 
 use super::*;
 
@@ -17,8 +17,8 @@ fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
         .collect();
     let (spec, problems) = annotations::parse(&given);
     assert!(problems.is_empty(), "{problems:?}");
-    let (table, id) = (Table::new("shop"), FunctionId::new("shop", "cart"));
-    table.put(FunctionReport {
+    let (registry, id) = (Registry::new("shop"), FunctionId::new("shop", "cart"));
+    registry.put(FunctionReport {
         id: id.clone(),
         kind: WorkloadKind::Deployment,
         created: 0,
@@ -29,7 +29,7 @@ fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
         autoscaler: None,
         pods: Vec::new(),
     });
-    Arc::clone(table.view().function(&id).expect("put"))
+    Arc::clone(registry.view().function(&id).expect("put"))
 }
 
 fn memory(function: &Function) -> (TriggerMemory, ScaleSpec) {

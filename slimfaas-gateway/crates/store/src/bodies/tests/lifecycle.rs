@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slimfaas_model::request::{QueuedBody, RequestPayload};
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 
 use crate::bodies::maintenance;
 use crate::state::queue::command::{Command, Reply};

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{AdminError, StoreAdmin};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::CommittedLeaderId;
 use redb::Durability;
 use slimfaas_model::id::RequestId;
-use slimfaas_runtime::clock;
+use slimfaas_platform::clock;
 use tempfile::TempDir;
 
 use super::AdminError;

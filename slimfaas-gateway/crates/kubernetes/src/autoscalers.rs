@@ -1,0 +1,77 @@
+//! Tracks the workloads that HorizontalPodAutoscalers target. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use slimfaas_model::autoscaler::Autoscaler;
+
+use crate::Uid;
+use crate::pod::PodOwner;
+
+/// One HorizontalPodAutoscaler, reduced to what the gateway needs.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct AutoscalerFacts {
+    pub(crate) uid: Uid,
+    target: PodOwner,
+    autoscaler: Arc<Autoscaler>,
+}
+
+impl AutoscalerFacts {
+    /// Extracts the facts, or returns `None` if the object is being deleted or lacks a required
+    /// field.
+    pub(crate) fn of(object: HorizontalPodAutoscaler) -> Option<Self> {
+        let (metadata, spec) = (object.metadata, object.spec?);
+        if metadata.deletion_timestamp.is_some() {
+            return None;
+        }
+        let owners = metadata.owner_references.unwrap_or_default();
+        let autoscaler = Autoscaler {
+            name: metadata.name?.into(),
+            is_keda: owners.iter().any(|owner| owner.kind == "ScaledObject"),
+            // The API server's default.
+            replicas_min: u32::try_from(spec.min_replicas.unwrap_or(1)).unwrap_or(1),
+        };
+        let target = PodOwner {
+            namespace: metadata.namespace?.into(),
+            kind: spec.scale_target_ref.kind.into(),
+            name: spec.scale_target_ref.name.into(),
+        };
+        Some(Self {
+            uid: metadata.uid?.into(),
+            target,
+            autoscaler: Arc::new(autoscaler),
+        })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Autoscalers(BTreeMap<Uid, AutoscalerFacts>);
+
+impl Autoscalers {
+    /// Stores an autoscaler and returns the workloads whose autoscaler may have changed.
+    pub(crate) fn put(&mut self, facts: AutoscalerFacts) -> Vec<PodOwner> {
+        let target = facts.target.clone();
+        match self.0.insert(Uid::clone(&facts.uid), facts.clone()) {
+            // Its status changes every few seconds.
+            Some(former) if former == facts => Vec::new(),
+            Some(former) if former.target != target => vec![former.target, target],
+            _ => vec![target],
+        }
+    }
+
+    pub(crate) fn remove(&mut self, uid: &Uid) -> Vec<PodOwner> {
+        self.0
+            .remove(uid)
+            .map(|former| former.target)
+            .into_iter()
+            .collect()
+    }
+
+    pub(crate) fn of(&self, workload: &PodOwner) -> Option<&Arc<Autoscaler>> {
+        self.0
+            .values()
+            .find(|facts| facts.target == *workload)
+            .map(|facts| &facts.autoscaler)
+    }
+}

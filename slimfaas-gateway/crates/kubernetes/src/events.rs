@@ -1,0 +1,227 @@
+//! Kubernetes Events on workloads: changes of replicas, and problems with annotations.
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::Client;
+use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use slimfaas_model::problem::Problem;
+use slimfaas_platform::drain;
+use tokio::sync::mpsc;
+
+use crate::rbac::MissingPermissions;
+
+/// Maximum number of queued Events; more are dropped, since they are only informational.
+const WAITING_MAX: usize = 256;
+
+/// Maximum length of an Event's note, in bytes. The API allows 1024.
+const NOTE_MAX: usize = 1000;
+
+/// Maximum length of an Event's action, in bytes. The API allows 128.
+const ACTION_MAX: usize = 120;
+
+/// Queues Events without waiting.
+#[derive(Clone)]
+pub(crate) struct EventSender(mpsc::Sender<QueuedEvent>);
+
+pub(crate) struct EventQueue(mpsc::Receiver<QueuedEvent>);
+
+pub(crate) struct QueuedEvent {
+    about: ObjectReference,
+    event: Event,
+}
+
+pub(crate) fn channel() -> (EventSender, EventQueue) {
+    let (sender, receiver) = mpsc::channel(WAITING_MAX);
+    (EventSender(sender), EventQueue(receiver))
+}
+
+impl EventSender {
+    pub(crate) fn scaled(&self, about: ObjectReference, from: u32, to: u32, why: &str) {
+        let reason = if to > from { "ScaledUp" } else { "ScaledDown" };
+        let note = format!("from {from} to {to} replicas: {why}");
+        // The recorder merges events with the same action, so the action contains the numbers.
+        self.send(
+            about,
+            EventType::Normal,
+            reason,
+            format!("Scale{from}To{to}"),
+            note,
+        );
+    }
+
+    pub(crate) fn not_scaled(&self, about: ObjectReference, to: u32, error: &str) {
+        self.send(
+            about,
+            EventType::Warning,
+            "NotScaled",
+            format!("ScaleTo{to}"),
+            error.to_owned(),
+        );
+    }
+
+    /// Queues a warning that a function or a run needs its owner's attention; `text` is the
+    /// explanation.
+    pub(crate) fn attention(&self, about: ObjectReference, text: &str) {
+        self.send(
+            about,
+            EventType::Warning,
+            "NeedsAttention",
+            text.to_owned(),
+            text.to_owned(),
+        );
+    }
+
+    /// Queues an Event that the guard of a function's pods was restored (`is_guarded`) or lost.
+    pub(crate) fn protection(&self, about: ObjectReference, is_guarded: bool, text: &str) {
+        match is_guarded {
+            true => self.send(
+                about,
+                EventType::Normal,
+                "Protected",
+                text.to_owned(),
+                text.to_owned(),
+            ),
+            false => self.send(
+                about,
+                EventType::Warning,
+                "Unprotected",
+                text.to_owned(),
+                text.to_owned(),
+            ),
+        }
+    }
+
+    /// Queues a warning that the API server denied the creation of a Job with `message`.
+    pub(crate) fn not_created(&self, about: ObjectReference, message: &str) {
+        self.send(
+            about,
+            EventType::Warning,
+            "FailedCreate",
+            message.to_owned(),
+            message.to_owned(),
+        );
+    }
+
+    pub(crate) fn not_resized(&self, about: ObjectReference, text: &str) {
+        self.send(
+            about,
+            EventType::Warning,
+            "NotResized",
+            text.to_owned(),
+            text.to_owned(),
+        );
+    }
+
+    pub(crate) fn replaced(&self, about: ObjectReference, pod: &str) {
+        let note = format!("evicted pod {pod}, which did not get its requests back after a thaw");
+        self.send(
+            about,
+            EventType::Normal,
+            "Replaced",
+            format!("Evict {pod}"),
+            note,
+        );
+    }
+
+    pub(crate) fn problem(&self, about: ObjectReference, problem: &Problem) {
+        let action = format!("Read {} {}", problem.key, problem.message);
+        self.send(
+            about,
+            EventType::Warning,
+            "InvalidConfiguration",
+            action,
+            problem.to_string(),
+        );
+    }
+
+    fn send(
+        &self,
+        about: ObjectReference,
+        type_: EventType,
+        reason: &str,
+        action: String,
+        note: String,
+    ) {
+        let event = Event {
+            type_,
+            reason: reason.to_owned(),
+            note: Some(shortened(note, NOTE_MAX)),
+            action: shortened(action, ACTION_MAX),
+            secondary: None,
+        };
+        if self.0.try_send(QueuedEvent { about, event }).is_err() {
+            tracing::warn!("dropped a Kubernetes Event: {WAITING_MAX} are already queued");
+        }
+    }
+}
+
+impl EventQueue {
+    /// Publishes queued Events until the drain. `instance` is the name of this gateway's pod.
+    pub(crate) async fn run(
+        mut self,
+        client: Client,
+        instance: String,
+        permissions: MissingPermissions,
+        mut end: drain::Watch,
+    ) {
+        let reporter = Reporter {
+            controller: "slimfaas".to_owned(),
+            instance: Some(instance),
+        };
+        let recorder = Recorder::new(client, reporter);
+        loop {
+            let QueuedEvent { about, event } = tokio::select! {
+                biased;
+                () = end.signaled() => return,
+                next = self.0.recv() => match next {
+                    Some(next) => next,
+                    None => return,
+                },
+            };
+            if let Err(error) = recorder.publish(&event, &about).await
+                && !permissions.explain(&error)
+            {
+                tracing::warn!(%error, reason = event.reason, "failed to create a Kubernetes Event");
+            }
+        }
+    }
+}
+
+fn shortened(mut text: String, max: usize) -> String {
+    if text.len() > max {
+        text.truncate(text.floor_char_boundary(max));
+        text.push('…');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_respect_the_limits_of_the_api() {
+        assert_eq!(shortened("é".repeat(3), 5), "éé…");
+        assert_eq!(shortened("short".to_owned(), 5), "short");
+        assert!(shortened("x".repeat(5000), NOTE_MAX).len() < 1024);
+        assert!(shortened("x".repeat(5000), ACTION_MAX).len() < 128);
+    }
+
+    #[tokio::test]
+    async fn drops_events_when_the_queue_is_full() {
+        let (event_sender, mut event_queue) = channel();
+        for number in 0..WAITING_MAX + 10 {
+            event_sender.scaled(
+                ObjectReference::default(),
+                0,
+                u32::try_from(number).unwrap(),
+                "a test",
+            );
+        }
+        drop(event_sender);
+        let mut count = 0;
+        while event_queue.0.recv().await.is_some() {
+            count += 1;
+        }
+        assert_eq!(count, WAITING_MAX);
+    }
+}

@@ -1,0 +1,220 @@
+//! Finds the container that runs a pod's application, and those of its probes that the gateway can
+//! run. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Container, PodSpec, Probe as ProbeObject};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+/// The startup and readiness probes of the serving container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Serving {
+    /// The probes that must succeed, in order; `None` if only the kubelet can decide.
+    pub(crate) checks: Option<Vec<ReadinessCheck>>,
+    /// The port of the HTTP readiness probe, on which a ready pod is known to listen.
+    pub(crate) answers_on: Option<u16>,
+    /// Without a readiness probe, Kubernetes calls the pod ready before it listens.
+    pub(crate) has_readiness_probe: bool,
+}
+
+/// A probe that the gateway can run in the same way as the kubelet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReadinessCheck {
+    pub(crate) port: u16,
+    /// Path of the GET request; `None` for a TCP probe.
+    pub(crate) path: Option<String>,
+    pub(crate) initial_delay: Duration,
+}
+
+impl Serving {
+    /// Reads the probes of `container`, which is part of `spec`.
+    pub(crate) fn of(spec: &PodSpec, container: &Container) -> Self {
+        let probes = [&container.startup_probe, &container.readiness_probe]
+            .into_iter()
+            .flatten();
+        let checks: Option<Vec<ReadinessCheck>> = probes
+            .map(|probe| readiness_check(probe, container))
+            .collect();
+        let over_http = container
+            .readiness_probe
+            .as_ref()
+            .filter(|probe| probe.http_get.is_some());
+        Self {
+            // On the node's network, another process may answer the probes.
+            checks: checks.filter(|_| spec.host_network != Some(true)),
+            has_readiness_probe: container.readiness_probe.is_some(),
+            answers_on: over_http.and_then(|probe| probed_port(probe, container)),
+        }
+    }
+}
+
+/// Returns the serving container: the first main container that declares a port, or else the first.
+/// Readiness does not depend on this guess, since the kubelet must report all other containers as
+/// ready.
+pub(crate) fn container<'a>(
+    spec: &'a PodSpec,
+    annotations: &BTreeMap<String, String>,
+) -> Option<&'a Container> {
+    main_containers(spec, annotations)
+        .into_iter()
+        .min_by_key(|container| container.ports.as_ref().is_none_or(Vec::is_empty))
+}
+
+/// Returns the containers that may run the application: the default container, else those not named
+/// like a sidecar.
+pub(crate) fn main_containers<'a>(
+    spec: &'a PodSpec,
+    annotations: &BTreeMap<String, String>,
+) -> Vec<&'a Container> {
+    let default = annotations.get("kubectl.kubernetes.io/default-container");
+    let rank = |container: &Container| {
+        let mut words = container.name.split('-');
+        let is_sidecar = words.any(|word| {
+            matches!(
+                word,
+                "exporter" | "metrics" | "reloader" | "istio" | "linkerd"
+            )
+        });
+        (default == Some(&container.name), !is_sidecar)
+    };
+    let best = spec.containers.iter().map(rank).max();
+    spec.containers
+        .iter()
+        .filter(|container| Some(rank(container)) == best)
+        .collect()
+}
+
+/// Returns the containers that run for the pod's lifetime, including native sidecars (KEP-753).
+pub(crate) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let init = spec.init_containers.iter().flatten();
+    spec.containers
+        .iter()
+        .chain(init.filter(|container| container.restart_policy.as_deref() == Some("Always")))
+}
+
+/// Returns the ports of a container's probes, starting with the readiness probe.
+pub(crate) fn probed_ports(container: &Container) -> impl Iterator<Item = u16> {
+    let probes = [
+        &container.readiness_probe,
+        &container.startup_probe,
+        &container.liveness_probe,
+    ];
+    probes
+        .into_iter()
+        .flatten()
+        .filter_map(move |probe| probed_port(probe, container))
+}
+
+/// Converts a port number of the Kubernetes API, or returns `None` if it is not from 1 to 65535.
+pub(crate) fn valid_port(number: i32) -> Option<u16> {
+    u16::try_from(number).ok().filter(|number| *number != 0)
+}
+
+/// Converts a TCP or plain HTTP probe whose first success counts.
+fn readiness_check(probe: &ProbeObject, container: &Container) -> Option<ReadinessCheck> {
+    let get = probe.http_get.as_ref();
+    let is_plain_http = get.is_some_and(|get| {
+        get.scheme.as_deref() != Some("HTTPS")
+            && get.http_headers.as_ref().is_none_or(Vec::is_empty)
+    });
+    if !(is_plain_http || probe.tcp_socket.is_some()) || probe.success_threshold > Some(1) {
+        return None;
+    }
+    let path = get.map(|get| get.path.as_deref().unwrap_or_default());
+    Some(ReadinessCheck {
+        port: probed_port(probe, container)?,
+        path: path.map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path))),
+        initial_delay: Duration::from_secs(
+            u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).ok()?,
+        ),
+    })
+}
+
+/// Returns the port of a probe that connects to the pod's address. Names refer to ports of the same
+/// container.
+fn probed_port(probe: &ProbeObject, container: &Container) -> Option<u16> {
+    let (host, port) = match (&probe.http_get, &probe.tcp_socket) {
+        (Some(get), _) => (&get.host, &get.port),
+        (_, Some(tcp)) => (&tcp.host, &tcp.port),
+        _ => return valid_port(probe.grpc.as_ref()?.port),
+    };
+    match port {
+        _ if host.is_some() => None,
+        IntOrString::Int(number) => valid_port(*number),
+        IntOrString::String(name) => {
+            let named = container
+                .ports
+                .iter()
+                .flatten()
+                .find(|port| port.name.as_ref() == Some(name))?;
+            valid_port(named.container_port)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn checks(
+        startup: &Value,
+        readiness: &Value,
+        host_network: bool,
+    ) -> Option<Vec<ReadinessCheck>> {
+        let spec = json!({"hostNetwork": host_network, "containers": [{
+            "name": "main", "ports": [{"name": "web", "containerPort": 5000}],
+            "startupProbe": startup, "readinessProbe": readiness,
+        }]});
+        let spec: PodSpec = serde_json::from_value(spec).expect("a pod spec");
+        Serving::of(&spec, &spec.containers[0]).checks
+    }
+
+    #[test]
+    fn startup_probe_precedes_readiness_probe() {
+        let startup = json!({"httpGet": {"path": "started", "port": "web", "scheme": "HTTP"}});
+        let readiness =
+            json!({"tcpSocket": {"port": 81}, "initialDelaySeconds": 15, "successThreshold": 1});
+        let expected = vec![
+            ReadinessCheck {
+                port: 5000,
+                path: Some("/started".to_owned()),
+                initial_delay: Duration::ZERO,
+            },
+            ReadinessCheck {
+                port: 81,
+                path: None,
+                initial_delay: Duration::from_secs(15),
+            },
+        ];
+        assert_eq!(checks(&startup, &readiness, false), Some(expected));
+        assert_eq!(checks(&Value::Null, &Value::Null, false), Some(Vec::new()));
+    }
+
+    #[test]
+    fn only_plain_http_and_tcp_probes_run_in_the_gateway() {
+        let plain = json!({"httpGet": {"port": 5000}});
+        assert_eq!(checks(&plain, &plain, true), None);
+        for opaque in [
+            json!({"exec": {"command": ["true"]}}),
+            json!({"grpc": {"port": 5000}}),
+            json!({"httpGet": {"port": 5000, "scheme": "HTTPS"}}),
+            json!({"httpGet": {"port": 5000, "httpHeaders": [{"name": "Host", "value": "x"}]}}),
+            json!({"httpGet": {"port": 5000, "host": "10.0.0.1"}}),
+            json!({"tcpSocket": {"port": 5000, "host": "10.0.0.1"}}),
+            json!({"httpGet": {"port": "nowhere"}}),
+            json!({"httpGet": {"port": 5000}, "successThreshold": 2}),
+        ] {
+            assert_eq!(
+                (
+                    checks(&opaque, &plain, false),
+                    checks(&plain, &opaque, false)
+                ),
+                (None, None),
+                "{opaque}"
+            );
+        }
+    }
+}

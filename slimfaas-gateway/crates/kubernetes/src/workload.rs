@@ -1,0 +1,298 @@
+//! A Deployment or StatefulSet, reduced to what the gateway needs. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, StatefulSet};
+use k8s_openapi::api::core::v1::{ObjectReference, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use slimfaas_config::annotations;
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::resources::Resources;
+
+use crate::Uid;
+use crate::failure::deployment_failure;
+use crate::pod::PodOwner;
+use crate::port::PodPorts;
+use crate::services::ServiceFacts;
+use crate::{requests, serving};
+
+/// The field manager of the gateways' scale requests.
+pub(crate) const FIELD_MANAGER: &str = "slimfaas";
+
+/// One Deployment or StatefulSet at one moment.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Workload {
+    pub(crate) uid: Uid,
+    pub(crate) id: FunctionId,
+    pub(crate) kind: WorkloadKind,
+    /// Creation time in Unix seconds. If two workloads share a name, the older one is the function.
+    pub(crate) created: i64,
+    /// `metadata.generation`, which each change of the spec increments.
+    pub(crate) generation: Option<i64>,
+    pub(crate) replicas_requested: u32,
+    /// The field manager that owns `spec.replicas`, unless a gateway does.
+    pub(crate) replicas_manager: Option<Arc<str>>,
+    pub(crate) replicas_ready: u32,
+    /// The explanation in the workload's status that applies if pods are missing.
+    pub(crate) failure: Option<StartFailure>,
+    /// The owner accepts that a pod runs beside its replacement.
+    pub(crate) can_surge: bool,
+    /// Ordinal of a StatefulSet's first pod.
+    first_ordinal: u32,
+    /// Labels of the pod template, by which Services select the workload.
+    pub(crate) labels: BTreeMap<String, String>,
+    /// The `SlimFaas/…` annotations and the serving ports; `None` if the workload is not a
+    /// function.
+    pub(crate) function: Option<FunctionParts>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct FunctionParts {
+    pub(crate) annotations: BTreeMap<String, String>,
+    pub(crate) ports: PodPorts,
+    /// Image of the serving container.
+    pub(crate) image: Option<Arc<str>>,
+    /// Requests of one pod.
+    pub(crate) requests: Resources,
+    /// The reason why its pods cannot be resized.
+    pub(crate) resize_obstacle: Option<&'static str>,
+}
+
+impl Workload {
+    /// Converts a Deployment, or returns `None` if it is being deleted or lacks a required field.
+    pub(crate) fn of_deployment(object: Deployment) -> Option<Self> {
+        let failure = deployment_failure(&object);
+        let spec = object.spec?;
+        let ready = object.status.and_then(|status| status.ready_replicas);
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::Deployment,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        Some(Self {
+            failure,
+            can_surge: spec.strategy.is_none_or(can_surge),
+            ..workload
+        })
+    }
+
+    pub(crate) fn of_stateful_set(object: StatefulSet) -> Option<Self> {
+        let spec = object.spec?;
+        let ready = object.status.and_then(|status| status.ready_replicas);
+        let workload = Self::new(
+            object.metadata,
+            WorkloadKind::StatefulSet,
+            spec.replicas,
+            ready,
+            &spec.template,
+        )?;
+        let first_ordinal = spec
+            .ordinals
+            .and_then(|ordinals| ordinals.start)
+            .unwrap_or(0);
+        Some(Self {
+            first_ordinal: u32::try_from(first_ordinal).unwrap_or(0),
+            ..workload
+        })
+    }
+
+    fn new(
+        metadata: ObjectMeta,
+        kind: WorkloadKind,
+        replicas: Option<i32>,
+        ready: Option<i32>,
+        template: &PodTemplateSpec,
+    ) -> Option<Self> {
+        if metadata.deletion_timestamp.is_some() {
+            return None;
+        }
+        let id = FunctionId::new(metadata.namespace.as_deref()?, metadata.name.as_deref()?);
+        Some(Self {
+            uid: metadata.uid?.into(),
+            id,
+            kind,
+            created: metadata
+                .creation_timestamp
+                .map_or(0, |time| time.0.as_second()),
+            generation: metadata.generation,
+            replicas_manager: metadata
+                .managed_fields
+                .as_deref()
+                .and_then(replicas_manager),
+            // The API server's default.
+            replicas_requested: u32::try_from(replicas.unwrap_or(1)).unwrap_or(0),
+            replicas_ready: u32::try_from(ready.unwrap_or(0)).unwrap_or(0),
+            failure: None,
+            can_surge: false,
+            first_ordinal: 0,
+            labels: template
+                .metadata
+                .as_ref()
+                .and_then(|metadata| metadata.labels.clone())
+                .unwrap_or_default(),
+            function: function_parts(template),
+        })
+    }
+
+    /// The names of the pods that a StatefulSet asks for.
+    pub(crate) fn pod_names(&self) -> impl Iterator<Item = Arc<str>> {
+        let ordinals =
+            self.first_ordinal..self.first_ordinal.saturating_add(self.replicas_requested);
+        ordinals.map(|ordinal| format!("{}-{ordinal}", self.id.name).into())
+    }
+
+    /// Returns whether `service` selects the pod template.
+    pub(crate) fn is_selected_by(&self, service: &ServiceFacts) -> bool {
+        service.selects(&self.id, self.kind, &self.labels)
+    }
+
+    /// The owner that its pods refer to.
+    pub(crate) fn as_owner(&self) -> PodOwner {
+        let FunctionId { namespace, name } = self.id.clone();
+        PodOwner {
+            namespace,
+            kind: self.kind.as_str().into(),
+            name,
+        }
+    }
+
+    /// Returns the sort key among workloads with the same name; the lowest one is the function.
+    pub(crate) fn precedence(&self) -> (i64, bool, &str) {
+        (
+            self.created,
+            self.kind == WorkloadKind::StatefulSet,
+            &self.uid,
+        )
+    }
+
+    /// Returns the object reference for Events about this workload.
+    pub(crate) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some("apps/v1".to_owned()),
+            kind: Some(self.kind.as_str().to_owned()),
+            namespace: Some(self.id.namespace.to_string()),
+            name: Some(self.id.name.to_string()),
+            uid: Some(self.uid.to_string()),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+fn function_parts(template: &PodTemplateSpec) -> Option<FunctionParts> {
+    let annotations = template.metadata.as_ref()?.annotations.as_ref()?;
+    if !annotations::is_function(annotations) {
+        return None;
+    }
+    let spec = template.spec.as_ref();
+    let image = spec.and_then(|spec| serving::container(spec, annotations)?.image.as_deref());
+    Some(FunctionParts {
+        annotations: annotations::relevant(annotations),
+        ports: spec
+            .map(|spec| PodPorts::of(spec, annotations))
+            .unwrap_or_default(),
+        image: image.map(Arc::from),
+        resize_obstacle: spec.and_then(requests::template_obstacle),
+        requests: spec.map(requests::of_template).unwrap_or_default(),
+    })
+}
+
+fn can_surge(strategy: DeploymentStrategy) -> bool {
+    let is_zero = match strategy.rolling_update.and_then(|update| update.max_surge) {
+        Some(IntOrString::Int(pods)) => pods == 0,
+        Some(IntOrString::String(percent)) => percent == "0%",
+        None => false,
+    };
+    strategy.type_.as_deref() != Some("Recreate") && !is_zero
+}
+
+fn replicas_manager(entries: &[ManagedFieldsEntry]) -> Option<Arc<str>> {
+    let owns = |entry: &&ManagedFieldsEntry| {
+        entry
+            .fields_v1
+            .as_ref()
+            .is_some_and(|fields| fields.0.pointer("/f:spec/f:replicas").is_some())
+    };
+    let owners: Vec<&str> = entries
+        .iter()
+        .filter(owns)
+        .filter_map(|entry| entry.manager.as_deref())
+        .collect();
+    // Clients that apply the current value share the ownership without having changed it.
+    owners
+        .first()
+        .filter(|_| !owners.contains(&FIELD_MANAGER))
+        .map(|owner| Arc::from(*owner))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_the_other_client_that_owns_the_replicas() {
+        let entry = |manager: &str, part: &str| -> ManagedFieldsEntry {
+            serde_json::from_value(
+                json!({"manager": manager, "fieldsV1": {part: {"f:replicas": {}}}}),
+            )
+            .unwrap()
+        };
+        let mut entries = vec![entry("kube-controller-manager", "f:status")];
+        assert_eq!(replicas_manager(&entries), None);
+        entries.push(entry("helm", "f:spec"));
+        assert_eq!(replicas_manager(&entries).as_deref(), Some("helm"));
+        entries.push(entry(FIELD_MANAGER, "f:spec"));
+        assert_eq!(replicas_manager(&entries), None);
+    }
+
+    #[test]
+    fn a_function_is_annotated_on_its_pod_template() {
+        let read = |object: serde_json::Value| {
+            Workload::of_deployment(serde_json::from_value(object).expect("a deployment"))
+        };
+        let template = json!({
+            "metadata": {"annotations": {"SlimFaas/Function": "True", "SlimFaas/ReplicasMin": "1", "other": "x"}},
+            "spec": {"containers": [{"name": "main", "ports": [{"containerPort": 5000}]}]},
+        });
+        let mut object = json!({
+            "metadata": {"uid": "u", "namespace": "demo", "name": "fib", "creationTimestamp": "1970-01-01T00:00:09Z"},
+            "spec": {"selector": {}, "template": template},
+            "status": {"readyReplicas": 3},
+        });
+        let workload = read(object.clone()).expect("a workload");
+        assert_eq!(workload.id, FunctionId::new("demo", "fib"));
+        assert_eq!(
+            (
+                workload.created,
+                workload.replicas_requested,
+                workload.replicas_ready
+            ),
+            (9, 1, 3)
+        );
+        let function = workload.function.expect("a function");
+        assert_eq!(
+            function
+                .annotations
+                .get("SlimFaas/ReplicasMin")
+                .map(String::as_str),
+            Some("1")
+        );
+        assert_eq!(function.ports.declared(), [5000]);
+
+        // Annotations of the workload itself are ignored, as in SlimFaas (.NET).
+        object["metadata"]["annotations"] = json!({"SlimFaas/Function": "true"});
+        object["spec"]["template"]["metadata"] = json!({});
+        object["spec"]["replicas"] = json!(0);
+        let plain = read(object.clone()).expect("a workload");
+        assert_eq!((plain.function, plain.replicas_requested), (None, 0));
+
+        object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        assert_eq!(read(object), None);
+    }
+}

@@ -1,0 +1,79 @@
+//! `slimfaas local-child`: executes the command of a replica so that its process dies with the
+//! gateway.
+//!
+//! Linux can kill a process when its parent ends, but only the process itself can request that. So
+//! the gateway starts itself with this subcommand, which sets the parent-death signal and then
+//! executes the command.
+//!
+//! That signal does not reach the command's own children. `slimfaas local-reaper` kills those when
+//! the gateway has ended.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::procfs;
+
+/// Name of the subcommand: `slimfaas local-child <pid of the gateway> <binary> [arguments…]`.
+pub const SUBCOMMAND: &str = "local-child";
+
+/// Name of the subcommand: `slimfaas local-reaper <value of RUN_VARIABLE>`.
+pub const REAPER_SUBCOMMAND: &str = "local-reaper";
+
+/// Variable that marks all descendants of one gateway, also those that have left their process
+/// group.
+pub(crate) const RUN_VARIABLE: &str = "SLIMFAAS_LOCAL_RUN";
+
+/// Maximum number of searches for marked processes, which may fork meanwhile.
+const SWEEPS_MAX: usize = 10;
+
+/// Waits for the end of standard input, and then kills every process with this value of
+/// `SLIMFAAS_LOCAL_RUN`.
+pub fn reap(run: &str) {
+    io::copy(&mut io::stdin(), &mut io::sink()).ok();
+    for _ in 0..SWEEPS_MAX {
+        let marked = procfs::all().filter(|stat| procfs::has_variable(stat.pid, RUN_VARIABLE, run));
+        if marked
+            .filter_map(|stat| kill_process(Pid::from_raw(stat.pid)?, Signal::KILL).ok())
+            .count()
+            == 0
+        {
+            return;
+        }
+    }
+}
+
+/// Executes `command`; returns only on failure. `parent` is the pid of the gateway.
+pub fn become_command(parent: u32, command: &[OsString]) -> io::Error {
+    let Some((binary, arguments)) = command.split_first() else {
+        return io::Error::new(io::ErrorKind::InvalidInput, "no command given");
+    };
+    if let Err(error) = die_with(parent) {
+        return error;
+    }
+    let error = Command::new(binary).args(arguments).exec();
+    io::Error::new(error.kind(), format!("{}: {error}", binary.display()))
+}
+
+#[cfg(target_os = "linux")]
+fn die_with(parent: u32) -> io::Result<()> {
+    use rustix::process::{getppid, set_parent_process_death_signal};
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The parent may have ended before the request.
+    let is_alive =
+        getppid().is_some_and(|pid| pid.as_raw_nonzero().get().cast_unsigned() == parent);
+    if is_alive {
+        Ok(())
+    } else {
+        Err(io::Error::other("the gateway has ended"))
+    }
+}
+
+/// Other systems have no such request: the next `up` ends the processes of a killed gateway.
+#[cfg(not(target_os = "linux"))]
+fn die_with(_parent: u32) -> io::Result<()> {
+    Ok(())
+}

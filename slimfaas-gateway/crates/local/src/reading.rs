@@ -1,0 +1,184 @@
+//! Typed access to a manifest's tree: each accessor reports problems and returns the default.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use slimfaas_config::suggest;
+
+use crate::document::{ManifestReport, SourcePosition, Text, YamlNode, YamlValue};
+use crate::schema::join;
+
+/// A position in the tree; the node may be missing.
+#[derive(Clone)]
+pub(crate) struct Cursor<'a> {
+    node: Option<&'a YamlNode>,
+    /// Position of the node, or of its closest existing ancestor.
+    at: SourcePosition,
+    path: String,
+    report: &'a ManifestReport,
+}
+
+impl<'a> Cursor<'a> {
+    pub(crate) fn root(node: &'a YamlNode, report: &'a ManifestReport) -> Self {
+        Self {
+            node: Some(node),
+            at: node.at,
+            path: String::new(),
+            report,
+        }
+    }
+
+    pub(crate) fn is_present(&self) -> bool {
+        self.node.is_some()
+    }
+
+    pub(crate) fn problem(&self, message: impl Into<String>) {
+        self.report.problem(self.at, &self.path, message);
+    }
+
+    pub(crate) fn warning(&self, message: impl Into<String>) {
+        self.report.warning(self.at, &self.path, message);
+    }
+
+    pub(crate) fn child(&self, key: &str) -> Self {
+        let node = match self.node.map(|node| &node.value) {
+            Some(YamlValue::Map(entries)) => entries.get(key),
+            _ => None,
+        };
+        // Children of an invalid node were already reported.
+        let node = node.or_else(|| self.node.filter(|node| node.value == YamlValue::Bad));
+        Self {
+            node,
+            at: node.map_or(self.at, |n| n.at),
+            path: join(&self.path, key),
+            report: self.report,
+        }
+    }
+
+    pub(crate) fn entries(&self) -> Vec<(&'a str, Self)> {
+        match self.node.map(|node| &node.value) {
+            Some(YamlValue::Map(entries)) => entries
+                .keys()
+                .map(|name| (name.as_str(), self.child(name)))
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn scalar(&self) -> Option<&'a Text> {
+        match self.node.map(|node| &node.value)? {
+            YamlValue::Text(text) => Some(text),
+            YamlValue::Bad => None,
+            YamlValue::Null | YamlValue::List(_) | YamlValue::Map(_) => {
+                self.problem("must be one value");
+                None
+            }
+        }
+    }
+
+    pub(crate) fn text(&self) -> Option<String> {
+        self.scalar().map(|text| text.value.clone())
+    }
+
+    pub(crate) fn number<T: FromStr + PartialOrd + Display>(
+        &self,
+        allowed: &RangeInclusive<T>,
+        default: T,
+    ) -> T {
+        let Some(text) = self.scalar() else {
+            return default;
+        };
+        match text.value.parse::<T>() {
+            Ok(number) if allowed.contains(&number) => number,
+            _ => {
+                let (from, to) = (allowed.start(), allowed.end());
+                self.problem(format!(
+                    "{:?} is not a whole number from {from} to {to}",
+                    text.written
+                ));
+                default
+            }
+        }
+    }
+
+    /// Parses one of `choices`, ignoring case.
+    pub(crate) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
+        let text = self.scalar()?;
+        let found = choices
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(&text.value));
+        if found.is_none() {
+            let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+            let hint = suggest::did_you_mean(&text.written, names.iter().copied());
+            self.problem(format!(
+                "{:?} is not one of {}{hint}",
+                text.written,
+                names.join(", ")
+            ));
+        }
+        found.map(|(_, value)| *value)
+    }
+
+    /// Reads an absolute URL path, which may contain placeholders.
+    pub(crate) fn url_path(&self, default: &str) -> String {
+        let Some(text) = self.scalar() else {
+            return default.to_owned();
+        };
+        let plain = |b: u8| matches!(b, b'!'..=b'~') && b != b'#';
+        if text.value.starts_with('/') && text.value.bytes().all(plain) {
+            return text.value.clone();
+        }
+        self.problem(format!(
+            "{:?} is not a URL path: start it with / and percent-encode what is not ASCII",
+            text.written
+        ));
+        default.to_owned()
+    }
+
+    pub(crate) fn texts(&self) -> Vec<String> {
+        match self.node.map(|node| &node.value) {
+            Some(YamlValue::List(nodes)) => nodes
+                .iter()
+                .enumerate()
+                .filter_map(|(i, node)| {
+                    let path = format!("{}[{i}]", self.path);
+                    Self {
+                        node: Some(node),
+                        at: node.at,
+                        path,
+                        report: self.report,
+                    }
+                    .text()
+                })
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn text_map(&self) -> BTreeMap<String, String> {
+        self.entries()
+            .into_iter()
+            .filter_map(|(name, entry)| Some((name.to_owned(), entry.text()?)))
+            .collect()
+    }
+
+    /// Reads a command, which must at least name a binary.
+    pub(crate) fn command(&self) -> Vec<String> {
+        let is_bad = |node: &YamlNode| node.value == YamlValue::Bad;
+        let already_reported = match self.node {
+            Some(YamlNode {
+                value: YamlValue::List(nodes),
+                ..
+            }) => nodes.iter().any(is_bad),
+            Some(node) => is_bad(node),
+            None => false,
+        };
+        let command = self.texts();
+        if command.first().is_none_or(String::is_empty) && !already_reported {
+            self.problem("a command is required: a list of the binary and its arguments, run without a shell");
+        }
+        command
+    }
+}

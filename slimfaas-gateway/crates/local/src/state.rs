@@ -1,0 +1,399 @@
+//! The state directory of a manifest: locks it for one `up`, and records the running processes.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::{Deserialize, Serialize};
+
+use crate::manifest::Manifest;
+use crate::procfs;
+
+const MARKER: &str = ".slimfaas-local.json";
+const MARKER_SCHEMA: u32 = 2;
+const LOCK: &str = "lock";
+/// One file per running process, named by its pid and containing its start time. The pid is also
+/// that of its group.
+const CHILDREN: &str = "children";
+
+/// Maximum number of file changes that wait for the disk.
+const CHANGES_MAX: usize = 4096;
+
+/// Maximum wait for those changes at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+type FileChange = Box<dyn FnOnce() + Send>;
+
+/// Variable that is set for every process, to recognize those that a killed `up` left behind.
+pub(crate) const STATE_VARIABLE: &str = "SLIMFAAS_LOCAL_STATE";
+
+/// The state directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    /// A file operation failed.
+    #[error("state directory {path}: {source}")]
+    Io {
+        /// Path of the file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// Another process holds the directory's lock.
+    #[error(
+        "state directory {0} is in use by another gateway; stop it, or serve all functions from one manifest"
+    )]
+    InUse(PathBuf),
+    /// The directory has content but no marker file.
+    #[error("state directory {0} is not empty and has no {MARKER}; choose another state.directory")]
+    NotOurs(PathBuf),
+    /// The marker file belongs to a different manifest.
+    #[error("state directory {path} belongs to {found}, not to {wanted}; use --clean to reset it")]
+    Different {
+        /// Path of the state directory.
+        path: PathBuf,
+        /// Description of the manifest in the marker file.
+        found: String,
+        /// Description of the manifest that is being started.
+        wanted: String,
+    },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Marker {
+    schema: u32,
+    name: String,
+    nodes: u32,
+}
+
+impl Marker {
+    fn describe(&self) -> String {
+        format!(
+            "manifest {:?} with {} node(s), schema {}",
+            self.name, self.nodes, self.schema
+        )
+    }
+}
+
+/// The state directory of a manifest, locked until it is dropped or the process ends.
+#[derive(Debug)]
+pub struct StateDirectory {
+    path: PathBuf,
+    persistent: bool,
+    lock: File,
+    /// Queue of the thread that changes files, so that processes start and stop while the disk
+    /// hangs.
+    changes: mpsc::SyncSender<FileChange>,
+}
+
+impl StateDirectory {
+    /// Locks the directory and ends the processes that a killed `up` left running. `clean` removes
+    /// its content first. A directory without a marker is never touched.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked, holds unrelated files or another manifest's state, or
+    /// cannot be written.
+    pub fn open(manifest: &Manifest, clean: bool) -> Result<Self, StateError> {
+        let path = std::path::absolute(&manifest.state.directory)
+            .unwrap_or(manifest.state.directory.clone());
+        let io = |source| StateError::Io {
+            path: path.clone(),
+            source,
+        };
+        fs::create_dir_all(&path).map_err(io)?;
+        let marker = fs::read(path.join(MARKER)).ok();
+        let only_a_lock = |path: &Path| {
+            let mut names = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.file_name()));
+            names.try_fold(true, |only, name| Ok(only && name? == LOCK))
+        };
+        if marker.is_none() && !only_a_lock(&path).map_err(io)? {
+            return Err(StateError::NotOurs(path));
+        }
+        let lock = File::options()
+            .create(true)
+            .append(true)
+            .open(path.join(LOCK))
+            .map_err(io)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path)),
+            Err(TryLockError::Error(source)) => return Err(io(source)),
+        }
+        let (changes, queued) = mpsc::sync_channel::<FileChange>(CHANGES_MAX);
+        let write = move || queued.into_iter().for_each(|change| change());
+        std::thread::Builder::new()
+            .name("local-state".to_owned())
+            .spawn(write)
+            .map_err(io)?;
+        let directory = Self {
+            path: path.clone(),
+            persistent: manifest.state.persistent,
+            lock,
+            changes,
+        };
+        let ended = directory.end_stale_processes();
+        if ended > 0 {
+            tracing::warn!(processes = ended, "killed processes of a previous run");
+        }
+        if clean || !directory.persistent {
+            Self::empty(&path).map_err(io)?;
+        }
+        directory.claim(&Marker {
+            schema: MARKER_SCHEMA,
+            name: manifest.name.clone(),
+            nodes: u32::from(manifest.nodes),
+        })?;
+        fs::create_dir_all(path.join(CHILDREN)).map_err(io)?;
+        Ok(directory)
+    }
+
+    /// Returns the absolute path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn claim(&self, wanted: &Marker) -> Result<(), StateError> {
+        let file = self.path.join(MARKER);
+        let io = |source| StateError::Io {
+            path: file.clone(),
+            source,
+        };
+        match fs::read(&file) {
+            Ok(bytes) => {
+                let found: Option<Marker> = serde_json::from_slice(&bytes).ok();
+                if found.as_ref() == Some(wanted) {
+                    return Ok(());
+                }
+                let found = found.map_or_else(
+                    || "an unreadable marker".to_owned(),
+                    |found| found.describe(),
+                );
+                Err(StateError::Different {
+                    path: self.path.clone(),
+                    found,
+                    wanted: wanted.describe(),
+                })
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let bytes = serde_json::to_vec_pretty(wanted).expect("a marker is plain data");
+                fs::write(&file, bytes).map_err(io)
+            }
+            Err(error) => Err(io(error)),
+        }
+    }
+
+    /// Removes everything except the lock.
+    fn empty(path: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            if entry.file_name() == LOCK {
+                continue;
+            }
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?
+            } else {
+                fs::remove_file(entry.path())?
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn record(&self, pid: Pid) {
+        let raw = pid.as_raw_nonzero().get();
+        let start = procfs::stat(raw).map_or(0, |stat| stat.starttime);
+        let file = self.child_file(raw);
+        self.change(move || {
+            if let Err(error) = fs::write(file, start.to_string()) {
+                tracing::warn!(%error, "failed to record a process; it would survive a SIGKILL of the gateway");
+            }
+        });
+    }
+
+    pub(crate) fn forget(&self, pid: Pid) {
+        let file = self.child_file(pid.as_raw_nonzero().get());
+        // A remaining file is harmless, since its process is no longer found.
+        self.change(move || drop(fs::remove_file(file)));
+    }
+
+    fn change(&self, change: impl FnOnce() + Send + 'static) {
+        if self.changes.try_send(Box::new(change)).is_err() {
+            tracing::warn!(
+                "writes to the state directory hang; processes may survive a SIGKILL of the gateway"
+            );
+        }
+    }
+
+    fn child_file(&self, pid: i32) -> PathBuf {
+        self.path.join(CHILDREN).join(pid.to_string())
+    }
+
+    /// Kills the groups of recorded processes; returns their number. A reused pid has another start
+    /// time, and the remaining members of a group without a leader are recognized by their
+    /// environment.
+    fn end_stale_processes(&self) -> usize {
+        let mut ended = 0;
+        for entry in fs::read_dir(self.path.join(CHILDREN))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let recorded: Option<i32> = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse().ok());
+            let start: Option<u64> = fs::read_to_string(entry.path())
+                .ok()
+                .and_then(|text| text.parse().ok());
+            if let (Some(group), Some(start)) = (recorded, start) {
+                let state = self.path.display().to_string();
+                let is_ours = |stat: &procfs_core::process::Stat| {
+                    stat.pgrp == group
+                        && ((stat.pid == group && stat.starttime == start)
+                            || procfs::has_variable(stat.pid, STATE_VARIABLE, &state))
+                };
+                let leader =
+                    Pid::from_raw(group).filter(|_| procfs::all().any(|stat| is_ours(&stat)));
+                ended += usize::from(
+                    leader.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()),
+                );
+            }
+            fs::remove_file(entry.path()).ok();
+        }
+        ended
+    }
+}
+
+impl Drop for StateDirectory {
+    fn drop(&mut self) {
+        if !self.persistent {
+            // The lock file remains: if it were removed, two processes could lock two files of the
+            // same name.
+            let path = self.path.clone();
+            self.change(move || drop(Self::empty(&path)));
+        }
+        let (flush, flushed) = mpsc::channel::<()>();
+        self.change(move || drop(flush));
+        flushed.recv_timeout(FLUSH_TIMEOUT).ok();
+        // Explicitly, since a child that has not called exec yet still has the file open.
+        self.lock.unlock().ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::{CommandExt, ExitStatusExt};
+    use std::process::Command;
+
+    use super::*;
+
+    struct Temporary(PathBuf);
+
+    impl Drop for Temporary {
+        fn drop(&mut self) {
+            fs::remove_dir_all(&self.0).ok();
+        }
+    }
+
+    fn temporary(name: &str) -> Temporary {
+        let path =
+            std::env::temp_dir().join(format!("slimfaas-state-{}-{name}", std::process::id()));
+        fs::create_dir_all(&path).unwrap();
+        Temporary(path)
+    }
+
+    fn manifest(directory: &Path, name: &str, mode: &str) -> Manifest {
+        let file = directory.join("m.yaml");
+        fs::write(&file, format!("name: {name}\nstate: {{mode: {mode}}}\n")).unwrap();
+        super::super::manifest::load(&[file], &[], &Default::default())
+            .unwrap()
+            .0
+    }
+
+    #[test]
+    fn only_one_process_can_open_it() {
+        let temporary = temporary("lock");
+        let manifest = manifest(&temporary.0, "a", "persistent");
+        let first = StateDirectory::open(&manifest, false).unwrap();
+        assert!(first.path().ends_with(".slimfaas/a"));
+        assert!(matches!(
+            StateDirectory::open(&manifest, true),
+            Err(StateError::InUse(_))
+        ));
+        drop(first);
+        StateDirectory::open(&manifest, false).unwrap();
+    }
+
+    #[test]
+    fn never_touches_foreign_directories() {
+        let temporary = temporary("foreign");
+        let manifest = manifest(&temporary.0, "a", "persistent");
+        fs::create_dir_all(&manifest.state.directory).unwrap();
+        fs::write(manifest.state.directory.join("thesis.txt"), "x").unwrap();
+        for clean in [false, true] {
+            assert!(matches!(
+                StateDirectory::open(&manifest, clean),
+                Err(StateError::NotOurs(_))
+            ));
+        }
+        assert!(manifest.state.directory.join("thesis.txt").is_file());
+        assert!(!manifest.state.directory.join(LOCK).is_file());
+    }
+
+    #[test]
+    fn clean_and_ephemeral_reset_the_directory() {
+        let temporary = temporary("clean");
+        let manifest_a = manifest(&temporary.0, "a", "persistent");
+        let kept = manifest_a.state.directory.join("kept");
+        drop(StateDirectory::open(&manifest_a, false).unwrap());
+        fs::write(&kept, "x").unwrap();
+        drop(StateDirectory::open(&manifest_a, false).unwrap());
+        assert!(kept.is_file());
+        fs::write(
+            manifest_a.state.directory.join(MARKER),
+            r#"{"schema":2,"name":"a","nodes":3}"#,
+        )
+        .unwrap();
+        assert!(matches!(
+            StateDirectory::open(&manifest_a, false),
+            Err(StateError::Different { .. })
+        ));
+        drop(StateDirectory::open(&manifest_a, true).unwrap());
+        assert!(!kept.is_file());
+        fs::write(&kept, "x").unwrap();
+        drop(StateDirectory::open(&manifest(&temporary.0, "a", "ephemeral"), false).unwrap());
+        assert!(!kept.is_file());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn ends_processes_of_a_killed_run() {
+        let temporary = temporary("stale");
+        let manifest = manifest(&temporary.0, "a", "persistent");
+        let directory = StateDirectory::open(&manifest, false).unwrap();
+        let sleep = || {
+            Command::new("/bin/sh")
+                .args(["-c", "sleep 60 & wait"])
+                .process_group(0)
+                .spawn()
+                .unwrap()
+        };
+        let (mut ours, mut others) = (sleep(), sleep());
+        let pid = |child: &std::process::Child| Pid::from_raw(child.id().cast_signed()).unwrap();
+        directory.record(pid(&ours));
+        // The pid of another process, as if it had been reused.
+        fs::write(
+            directory.child_file(pid(&others).as_raw_nonzero().get()),
+            "1",
+        )
+        .unwrap();
+        drop(directory);
+        StateDirectory::open(&manifest, false).unwrap();
+        assert_eq!(ours.wait().unwrap().signal(), Some(9));
+        assert!(others.try_wait().unwrap().is_none());
+        kill_process_group(pid(&others), Signal::KILL).unwrap();
+        others.wait().unwrap();
+    }
+}

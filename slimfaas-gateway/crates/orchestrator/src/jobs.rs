@@ -1,0 +1,194 @@
+//! Job runners: the part of a cluster that defines jobs and executes their runs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::id::RunId;
+use slimfaas_model::job::{JobSpec, RunSpec};
+use slimfaas_model::problem::Problem;
+use tokio::sync::watch;
+
+use crate::OrchestratorFuture;
+use crate::logs::{LogError, LogStream};
+use crate::seen_runs::SeenRuns;
+
+/// Executes runs. All requests are idempotent, since another gateway may repeat them.
+pub trait JobRunner: Send + Sync + 'static {
+    /// Subscribes to the jobs that are defined in the cluster.
+    fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>>;
+
+    /// Subscribes to the existing runs, which are `None` until they are known.
+    fn runs(&self) -> watch::Receiver<Option<Arc<SeenRuns>>>;
+
+    /// Validates a run before it is queued.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if a run with this spec could never start.
+    fn check(&self, job: &FunctionId, spec: &RunSpec) -> Result<(), String>;
+
+    /// Creates a run unless it exists. If the request may take effect late, after the run has ended
+    /// elsewhere, the run is created suspended
+    /// ([`SeenRun::held`](super::seen_runs::SeenRun::held)); otherwise it starts.
+    fn create<'a>(&'a self, run: &'a RunToStart) -> OrchestratorFuture<'a, Result<(), JobError>>;
+
+    /// Starts the suspended instance `held` of a run, and no other one.
+    fn unsuspend<'a>(
+        &'a self,
+        run: &'a RunName,
+        held: &'a str,
+    ) -> OrchestratorFuture<'a, Result<(), JobError>>;
+
+    /// Asks the cluster, not a cache, whether a run exists.
+    fn exists<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<bool, JobError>>;
+
+    /// Ends a run and removes it; returns once the deletion has started.
+    fn delete<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<(), JobError>>;
+
+    /// Opens the log of a run. With `follow`, the stream continues as the log grows.
+    fn logs<'a>(
+        &'a self,
+        run: &'a RunName,
+        follow: bool,
+    ) -> OrchestratorFuture<'a, Result<LogStream, JobError>>;
+
+    /// Returns why the cluster last denied the creation of a run, to any gateway. Sends no request.
+    fn creation_failure(&self, _run: RunId) -> Option<String> {
+        None
+    }
+
+    /// Reports why a run cannot start or has failed, if the cluster supports such reports.
+    fn report_failure(&self, _run: &RunName, _reason: &str) {}
+}
+
+/// The job definitions found in a cluster.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterJobs {
+    /// The list is complete.
+    pub listed: bool,
+    /// Definitions by job id.
+    pub jobs: BTreeMap<FunctionId, ClusterJob>,
+}
+
+/// A job definition found in a cluster.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterJob {
+    /// Parsed definition.
+    pub spec: Arc<JobSpec>,
+    /// Parts of the definition that were ignored.
+    pub problems: Vec<Problem>,
+}
+
+/// The identity of a run, from which its name in the cluster is derived.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunName {
+    /// Unique id of the run.
+    pub id: RunId,
+    /// Job that the run belongs to.
+    pub job: FunctionId,
+}
+
+/// A run to create in the cluster.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RunToStart {
+    /// Identity of the run.
+    pub name: RunName,
+    /// Parameters with all defaults applied.
+    pub spec: RunSpec,
+    /// Time at which the run was queued, in Unix milliseconds.
+    pub queued_ms: u64,
+    /// Time at which the run was started, in Unix milliseconds.
+    pub started_ms: u64,
+}
+
+/// The reason why an operation on a run failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JobError {
+    /// The run does not exist.
+    #[error("no such run in the cluster")]
+    Unknown,
+    /// The cluster rejected the operation; a retry cannot succeed.
+    #[error("rejected by the cluster: {0}")]
+    Refused(String),
+    /// The cluster is unavailable; a retry may succeed.
+    #[error("the cluster is unavailable: {0}")]
+    Unavailable(String),
+}
+
+impl From<JobError> for LogError {
+    fn from(error: JobError) -> Self {
+        match error {
+            JobError::Unknown => Self::Unknown,
+            JobError::Refused(reason) => Self::Refused(reason),
+            JobError::Unavailable(reason) => Self::Unavailable(reason),
+        }
+    }
+}
+
+/// Characters in the unique part of a run's name: 62 bits of its id.
+const SUFFIX_CHARACTERS: u32 = 12;
+
+impl RunName {
+    /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique
+    /// per run.
+    pub fn text(&self) -> String {
+        let job = self.job.name.replace('_', "-");
+        // Names start with a letter or digit.
+        format!(
+            "{}-slimfaas-job-{}",
+            job.trim_start_matches('-'),
+            self.suffix()
+        )
+    }
+
+    fn suffix(&self) -> String {
+        // Two runs may share the first half, which is time.
+        let mut bits =
+            u64::from_be_bytes(self.id.0[8..].try_into().expect("half of sixteen bytes"))
+                ^ u64::from_be_bytes(self.id.0[..8].try_into().expect("half of sixteen bytes"))
+                    .rotate_left(52);
+        let mut text = String::new();
+        for _ in 0..SUFFIX_CHARACTERS {
+            text.push(char::from_digit((bits % 36) as u32, 36).expect("a digit of base 36"));
+            bits /= 36;
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn names_are_stable_and_unique() {
+        let name = |job: &str, id| {
+            RunName {
+                id,
+                job: FunctionId::new("demo", job),
+            }
+            .text()
+        };
+        let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
+        assert_eq!(name("fib_1", id), name("fib-1", id));
+        assert!(
+            name("report", id).starts_with("report-slimfaas-job-"),
+            "{}",
+            name("report", id)
+        );
+        assert!(name("_a_", id).starts_with("a--slimfaas-job-"));
+        assert_eq!(name(&"x".repeat(30), id).len(), 56);
+        let entropy = |number: u32| {
+            let mut entropy = [0; 10];
+            entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
+            entropy
+        };
+        let names: BTreeSet<String> = (0..10_000)
+            .map(|n| name("job", RunId::new(1, entropy(n))))
+            .collect();
+        assert_eq!(names.len(), 10_000);
+    }
+}

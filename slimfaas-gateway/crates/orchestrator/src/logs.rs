@@ -1,0 +1,160 @@
+//! Streams the logs of replicas and job runs. The control runtime reads them, so that traffic
+//! threads never wait for the cluster.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use slimfaas_platform::drain;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use crate::OrchestratorFuture;
+use slimfaas_registry::pod::{Pod, PodState};
+
+/// Maximum concurrent streams; each holds a connection to the cluster and a few chunks.
+pub const STREAMS_MAX: usize = 64;
+
+/// Chunks that are buffered for a slow reader.
+const CHUNKS: usize = 8;
+
+/// A log, as a stream of byte chunks.
+pub type LogStream = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+
+/// The options of a request for a function's log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaLog {
+    /// Name of the pod; `None` selects it with [`most_relevant_pod`].
+    pub pod: Option<String>,
+    /// Name of the container; `None` selects the pod's default.
+    pub container: Option<String>,
+    /// Reads the log of the previous container instance.
+    pub previous: bool,
+    /// Keeps streaming until the reader disconnects.
+    pub follow: bool,
+    /// Number of trailing lines to read; `None` reads all.
+    pub tail: Option<u32>,
+}
+
+/// The reason why a log cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LogError {
+    /// The requested log does not exist.
+    #[error("log not found")]
+    Unknown,
+    /// The cluster rejected the request, or does not provide logs.
+    #[error("rejected by the cluster: {0}")]
+    Refused(String),
+    /// The cluster is unavailable, or too many streams are open.
+    #[error("the cluster is unavailable: {0}")]
+    Unavailable(String),
+}
+
+/// Selects the pod whose log is most useful for troubleshooting: failed before starting, and
+/// starting before ready.
+pub fn most_relevant_pod(pods: &[Pod]) -> Option<&Pod> {
+    pods.iter().min_by_key(|pod| match pod.state {
+        PodState::Failed(_) => 0,
+        PodState::Starting => 1,
+        PodState::Ready => 2,
+        PodState::Terminating | PodState::Pending(_) => 3,
+    })
+}
+
+/// The handle of a [`LogStreamer`]. Cheap to clone.
+#[derive(Clone)]
+pub struct LogReader(mpsc::Sender<LogRequest>);
+
+type Opening = OrchestratorFuture<'static, Result<LogStream, LogError>>;
+
+struct LogRequest {
+    opening: Opening,
+    stream: oneshot::Sender<Result<mpsc::Receiver<Bytes>, LogError>>,
+}
+
+/// Reads the streams that [`LogReader`] requests.
+pub struct LogStreamer(mpsc::Receiver<LogRequest>);
+
+/// Creates a reader and the worker that serves it.
+pub fn channel() -> (LogReader, LogStreamer) {
+    let (sender, wanted) = mpsc::channel(STREAMS_MAX);
+    (LogReader(sender), LogStreamer(wanted))
+}
+
+impl LogReader {
+    /// Runs `opening` on the control runtime and streams its log. Dropping the receiver ends the
+    /// stream.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `opening` fails, or if [`STREAMS_MAX`] streams are already open.
+    pub async fn read(
+        &self,
+        opening: impl Future<Output = Result<LogStream, LogError>> + Send + 'static,
+    ) -> Result<mpsc::Receiver<Bytes>, LogError> {
+        let busy = || LogError::Unavailable(format!("{STREAMS_MAX} logs are being read already"));
+        let (stream, answer) = oneshot::channel();
+        self.0
+            .try_send(LogRequest {
+                opening: Box::pin(opening),
+                stream,
+            })
+            .map_err(|_full| busy())?;
+        answer.await.unwrap_or_else(|_refused| Err(busy()))
+    }
+}
+
+impl LogStreamer {
+    /// Serves log requests until the drain starts.
+    pub async fn run(mut self, mut end: drain::Watch) {
+        let mut streams = JoinSet::new();
+        loop {
+            tokio::select! {
+                biased; // the end first
+                () = end.signaled() => break,
+                Some(_ended) = streams.join_next() => {}
+                Some(wanted) = self.0.recv() => {
+                    // A dropped request reports to its caller that there are too many streams.
+                    if streams.len() < STREAMS_MAX {
+                        streams.spawn(stream(wanted));
+                    }
+                }
+                else => break,
+            }
+        }
+        streams.shutdown().await;
+    }
+}
+
+async fn stream(
+    LogRequest {
+        opening,
+        mut stream,
+    }: LogRequest,
+) {
+    let found = tokio::select! {
+        biased; // a caller that has left must not keep a stream
+        () = stream.closed() => return,
+        found = opening => found,
+    };
+    let mut chunks = match found {
+        Ok(chunks) => chunks,
+        Err(error) => {
+            let _gone = stream.send(Err(error)).is_err();
+            return;
+        }
+    };
+    let (sender, receiver) = mpsc::channel(CHUNKS);
+    if stream.send(Ok(receiver)).is_err() {
+        return;
+    }
+    loop {
+        tokio::select! {
+            () = sender.closed() => return,
+            chunk = chunks.next() => match chunk {
+                Some(chunk) => if sender.send(chunk).await.is_err() { return },
+                None => return,
+            },
+        }
+    }
+}

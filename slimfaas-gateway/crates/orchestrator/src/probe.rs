@@ -1,0 +1,485 @@
+//! Probes a starting pod until it serves, within milliseconds, and then checks its health.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_platform::clock;
+use slimfaas_platform::net::{self, TcpStream, client};
+use tokio::io::AsyncReadExt;
+use tokio::time::{sleep, timeout};
+
+use slimfaas_model::address::Address;
+
+/// A readiness or health probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Succeeds if a GET request returns 2xx or 3xx.
+    Http {
+        /// Request path, starting with a slash.
+        path: String,
+        /// HTTP version that the pod speaks.
+        protocol: UpstreamProtocol,
+    },
+    /// Succeeds if an HTTP/1.1 GET request for this path returns 2xx. A redirect proves nothing
+    /// about a Kubernetes probe, because the kubelet follows it.
+    HttpSuccess(String),
+    /// Succeeds if a TCP connection is accepted.
+    Tcp,
+}
+
+/// The timeouts for probing a starting pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StartPolicy {
+    /// Maximum wait for the first successful probe.
+    pub startup_timeout: Duration,
+    /// Maximum wait for one response, once connected.
+    pub answer_timeout: Duration,
+}
+
+/// The timing of a ready pod's health checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HealthPolicy {
+    /// Interval between checks.
+    pub period: Duration,
+    /// Timeout of one check.
+    pub timeout: Duration,
+}
+
+/// Failed checks in a row after which a ready pod counts as not ready.
+const FAILURES_MAX: u32 = 3;
+
+/// Connect timeout while a pod starts. A SYN lost before the pod's network is up would otherwise
+/// cost one second, the kernel's first retransmission timeout.
+const START_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Maximum bytes that a probe reads, including interim responses and HTTP/2 frames.
+const RESPONSE_BYTES_MAX: u64 = 32 << 10;
+
+/// HTTP/2 stream window in bytes. It keeps a large body from exceeding [`RESPONSE_BYTES_MAX`].
+const STREAM_WINDOW: u16 = 1024;
+
+/// The kubelet's request headers. Applications and proxies recognize probes by the `kube-probe/`
+/// prefix.
+const KUBELET_HEADERS: &[(&str, &str)] = &[
+    ("user-agent", "kube-probe/1.0"),
+    ("accept", "*/*"),
+    ("connection", "close"),
+];
+
+/// Request headers of probes outside Kubernetes.
+const OWN_HEADERS: &[(&str, &str)] = &[("user-agent", "slimfaas-probe")];
+
+/// The reason why a probe failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Unhealthy {
+    /// The connection could not be established.
+    #[error("no connection: {0}")]
+    Connect(#[source] io::Error),
+    /// The pod did not send a valid HTTP response.
+    #[error("invalid HTTP response: {0}")]
+    Protocol(#[source] hyper::Error),
+    /// The response status does not count as a success.
+    #[error("status {0}; 2xx or 3xx is healthy")]
+    Status(StatusCode),
+    /// The pod did not respond in time.
+    #[error("the probe timed out")]
+    Timeout,
+    /// The configured path is invalid.
+    #[error("the health path is not a URL path")]
+    Path,
+}
+
+/// A pod did not become ready within its startup timeout.
+#[derive(Debug, thiserror::Error)]
+#[error("not ready within {} s of its start, check its health path and its log: {last}", startup_timeout.as_secs_f32())]
+pub struct NeverReady {
+    /// Timeout that expired.
+    pub startup_timeout: Duration,
+    /// Failure of the last probe.
+    #[source]
+    pub last: Unhealthy,
+}
+
+/// Returns as soon as `probe` succeeds, normally within 3 ms of the pod's `listen()`.
+///
+/// # Errors
+///
+/// Fails with the last probe error if the startup timeout expires.
+pub async fn wait_ready(
+    address: &Address,
+    probe: &Probe,
+    policy: StartPolicy,
+) -> Result<(), NeverReady> {
+    let begin = clock::now();
+    let mut last = Unhealthy::Timeout;
+    let attempts = async {
+        loop {
+            let connect_timeout = START_CONNECT_TIMEOUT.min(policy.answer_timeout);
+            match attempt(address, probe, connect_timeout, policy.answer_timeout).await {
+                Ok(()) => return,
+                Err(error) => last = error,
+            }
+            sleep(probe_interval(begin.elapsed())).await;
+        }
+    };
+    match timeout(policy.startup_timeout, attempts).await {
+        Ok(()) => Ok(()),
+        Err(_elapsed) => Err(NeverReady {
+            startup_timeout: policy.startup_timeout,
+            last,
+        }),
+    }
+}
+
+/// Returns the probe interval at `elapsed` after the start. A refused local connect costs tens of
+/// microseconds, so the first seconds, in which most starts complete, are probed at the timer's
+/// resolution.
+fn probe_interval(elapsed: Duration) -> Duration {
+    Duration::from_millis(match elapsed.as_millis() {
+        0..500 => 1,
+        500..2_000 => 2,
+        2_000..5_000 => 10,
+        5_000..30_000 => 50,
+        _ => 250,
+    })
+}
+
+/// Checks a ready pod every period. Calls `changed(false)` after three failures in a row, and
+/// `changed(true)` at the next success.
+pub async fn watch_health(
+    address: &Address,
+    probe: &Probe,
+    policy: HealthPolicy,
+    mut changed: impl FnMut(bool),
+) -> Infallible {
+    let mut failures = 0_u32;
+    loop {
+        sleep(policy.period).await;
+        match check(address, probe, policy.timeout).await {
+            Ok(()) => {
+                if failures >= FAILURES_MAX {
+                    changed(true);
+                }
+                failures = 0;
+            }
+            Err(error) => {
+                failures = failures.saturating_add(1);
+                tracing::debug!(%address, failures, %error, "health check failed");
+                if failures == FAILURES_MAX {
+                    changed(false);
+                }
+            }
+        }
+    }
+}
+
+/// Runs one probe.
+///
+/// # Errors
+///
+/// Fails if the probe fails or takes longer than `limit`.
+pub async fn check(address: &Address, probe: &Probe, limit: Duration) -> Result<(), Unhealthy> {
+    timeout(limit, attempt(address, probe, limit, limit))
+        .await
+        .unwrap_or(Err(Unhealthy::Timeout))
+}
+
+async fn attempt(
+    address: &Address,
+    probe: &Probe,
+    connect_timeout: Duration,
+    answer_timeout: Duration,
+) -> Result<(), Unhealthy> {
+    let stream = net::connect(address, connect_timeout)
+        .await
+        .map_err(Unhealthy::Connect)?;
+    let (path, protocol, headers, accepts_redirect) = match probe {
+        Probe::Http { path, protocol } => (path, *protocol, OWN_HEADERS, true),
+        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS, false),
+        Probe::Tcp => return Ok(()),
+    };
+    let status = timeout(
+        answer_timeout,
+        get(stream, address, path, protocol, headers),
+    )
+    .await;
+    match status.unwrap_or(Err(Unhealthy::Timeout))? {
+        status if status.is_success() || (accepts_redirect && status.is_redirection()) => Ok(()),
+        status => Err(Unhealthy::Status(status)),
+    }
+}
+
+/// Returns the status of a GET on a connection of its own. The body is not read: the connection
+/// ends with the answer.
+async fn get(
+    stream: TcpStream,
+    address: &Address,
+    path: &str,
+    protocol: UpstreamProtocol,
+    headers: &[(&str, &str)],
+) -> Result<StatusCode, Unhealthy> {
+    let request = match protocol {
+        UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, address.to_string()),
+        UpstreamProtocol::H2c => Request::get(format!("http://{address}{path}")),
+    };
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    let request = request
+        .body(Full::default())
+        .map_err(|_not_a_uri| Unhealthy::Path)?;
+    let (reader, writer) = stream.into_split();
+    let stream = tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer);
+    let buffer_bytes = if protocol == UpstreamProtocol::H2c {
+        STREAM_WINDOW
+    } else {
+        client::BUFFER_BYTES
+    };
+    Ok(client::open(stream, protocol, buffer_bytes, request)
+        .await
+        .map_err(Unhealthy::Protocol)?
+        .status)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use slimfaas_platform::net::TcpListener;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpSocket;
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_secs(60);
+    const START: StartPolicy = StartPolicy {
+        startup_timeout: DEADLINE,
+        answer_timeout: DEADLINE,
+    };
+
+    /// Reserves a port that refuses connections until the socket listens.
+    fn closed_port() -> (Address, TcpSocket) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        (Address::Socket(socket.local_addr().unwrap()), socket)
+    }
+
+    fn http() -> Probe {
+        Probe::Http {
+            path: "/health".into(),
+            protocol: UpstreamProtocol::Http1,
+        }
+    }
+
+    /// Answers the n-th connection with `answers[n]` (the last one for ever); `None` never answers.
+    async fn server(
+        answers: Vec<Option<&'static str>>,
+    ) -> (Address, JoinSet<()>, Arc<AtomicUsize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Socket(listener.local_addr().unwrap());
+        let count = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&count);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let mut open = Vec::new();
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let n = counted.fetch_add(1, Ordering::SeqCst);
+                let mut head = [0; 1024];
+                let read = stream.read(&mut head).await.unwrap();
+                assert!(
+                    read == 0 || head.starts_with(b"GET /health HTTP/1.1\r\n"),
+                    "{:?}",
+                    &head[..read]
+                );
+                match answers[n.min(answers.len() - 1)] {
+                    Some(status) => {
+                        let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+                        stream.write_all(answer.as_bytes()).await.unwrap();
+                    }
+                    None => open.push(stream),
+                }
+            }
+        });
+        (address, tasks, count)
+    }
+
+    #[tokio::test]
+    async fn ready_at_the_first_successful_probe() {
+        let cases = [
+            (vec![Some("200 OK")], 1),
+            (vec![Some("302 Found")], 1),
+            (
+                vec![
+                    Some("503 Service Unavailable"),
+                    Some("404 Not Found"),
+                    Some("204 No Content"),
+                ],
+                3,
+            ),
+            (vec![Some("garbage"), Some("200 OK")], 2),
+        ];
+        for (answers, attempts) in cases {
+            let (address, _server, count) = server(answers.clone()).await;
+            wait_ready(&address, &http(), START).await.unwrap();
+            assert_eq!(count.load(Ordering::SeqCst), attempts, "{answers:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn redirect_does_not_pass_a_kubernetes_probe() {
+        let (address, _server, count) = server(vec![Some("302 Found"), Some("200 OK")]).await;
+        wait_ready(&address, &Probe::HttpSuccess("/health".into()), START)
+            .await
+            .unwrap();
+        assert_eq!(count.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test]
+    async fn kubernetes_probe_has_the_kubelets_user_agent() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Socket(listener.local_addr().unwrap());
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(char::from(stream.read_u8().await.unwrap()));
+            }
+            stream
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .await
+                .unwrap();
+            head
+        };
+        let probe = Probe::HttpSuccess("/health".into());
+        let (head, result) = tokio::join!(serve, check(&address, &probe, DEADLINE));
+        result.unwrap();
+        assert!(head.contains("user-agent: kube-probe/"), "{head}");
+    }
+
+    #[tokio::test]
+    async fn retries_a_probe_that_times_out() {
+        let (address, _server, count) = server(vec![None, Some("200 OK")]).await;
+        let policy = StartPolicy {
+            answer_timeout: Duration::from_millis(300),
+            ..START
+        };
+        wait_ready(&address, &http(), policy).await.unwrap();
+        assert!(count.load(Ordering::SeqCst) >= 2);
+    }
+
+    /// Returns the last probe error of a failed start. Doubles the startup timeout until a probe
+    /// completes within it.
+    async fn last_error(address: &Address, probe: &Probe) -> Unhealthy {
+        let mut startup_timeout = Duration::from_millis(100);
+        loop {
+            match wait_ready(
+                address,
+                probe,
+                StartPolicy {
+                    startup_timeout,
+                    ..START
+                },
+            )
+            .await
+            .unwrap_err()
+            .last
+            {
+                Unhealthy::Timeout if startup_timeout < DEADLINE => startup_timeout *= 2,
+                last => return last,
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn startup_timeout_reports_the_last_probe_error() {
+        let (address, _server, _) = server(vec![Some("500 Oops")]).await;
+        let error = last_error(&address, &http()).await;
+        assert!(
+            matches!(error, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)),
+            "{error}"
+        );
+        let (address, _socket) = closed_port();
+        let error = last_error(&address, &Probe::Tcp).await;
+        assert!(matches!(error, Unhealthy::Connect(_)), "{error}");
+    }
+
+    #[tokio::test]
+    async fn keeps_probing_until_the_port_listens() {
+        let (address, socket) = closed_port();
+        let probe = Probe::Tcp;
+        let mut ready = std::pin::pin!(wait_ready(&address, &probe, START));
+        assert!(
+            timeout(Duration::from_millis(20), &mut ready)
+                .await
+                .is_err()
+        );
+        let _listener = socket.listen(8).unwrap();
+        ready.await.unwrap();
+    }
+
+    #[test]
+    fn probe_interval_grows_from_one_millisecond() {
+        let intervals = [0, 499, 500, 2_000, 5_000, 30_000]
+            .map(|ms| probe_interval(Duration::from_millis(ms)).as_millis());
+        assert_eq!(intervals, [1, 1, 2, 10, 50, 250]);
+    }
+
+    #[tokio::test]
+    async fn unready_after_three_failures_and_ready_after_one_success() {
+        let (bad, good) = (Some("500 Oops"), Some("200 OK"));
+        let (address, _server, count) =
+            server(vec![good, bad, bad, good, bad, bad, bad, bad, good]).await;
+        let policy = HealthPolicy {
+            period: Duration::from_millis(5),
+            timeout: DEADLINE,
+        };
+        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+        let changed = |ready| sender.send((ready, count.load(Ordering::SeqCst))).unwrap();
+        let probe = http();
+        let watching = watch_health(&address, &probe, policy, changed);
+        let seen = async {
+            (
+                receiver.recv().await.unwrap(),
+                receiver.recv().await.unwrap(),
+            )
+        };
+        let seen = tokio::select! { seen = seen => seen, never = watching => match never {} };
+        assert_eq!(seen, ((false, 7), (true, 9)));
+    }
+
+    #[tokio::test]
+    async fn http2_is_probed_as_http2() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Socket(listener.local_addr().unwrap());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let service =
+                hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
+                    assert_eq!(
+                        (request.version(), request.uri().path()),
+                        (http::Version::HTTP_2, "/health")
+                    );
+                    Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
+                });
+            let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            builder
+                .serve_connection(TokioIo::new(stream), service)
+                .await
+                .ok();
+        });
+        let probe = Probe::Http {
+            path: "/health".into(),
+            protocol: UpstreamProtocol::H2c,
+        };
+        check(&address, &probe, DEADLINE).await.unwrap();
+    }
+}

@@ -1,0 +1,189 @@
+//! Tracks which node agents report to this gateway.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_model::agent::NodeReport;
+use slimfaas_platform::clock::Tick;
+use slimfaas_platform::net;
+
+/// Time without a report after which an agent counts as missing. Agents report at least every 10
+/// seconds.
+pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a silent node is still expected to tag connections: its eBPF programs outlive its
+/// agent.
+pub(crate) const NODE_TTL: Duration = Duration::from_secs(600);
+
+/// The relation between this gateway and the node agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AgentPresence {
+    /// No agents are installed for this gateway.
+    Absent,
+    /// Reports arrive, but this node's kernel authenticates none of them.
+    Unauthenticated,
+    /// Agents report, or have left their eBPF programs on this node.
+    Present,
+}
+
+/// The node agents that report to this gateway.
+#[derive(Default)]
+pub struct NodeAgents {
+    nodes: Mutex<BTreeMap<String, LastReport>>,
+    have_reported: AtomicBool,
+    /// The [`Tick`] of the last unauthenticated report.
+    rejected_at: AtomicU64,
+}
+
+/// The parts of a node's last report that concern no single function.
+struct LastReport {
+    at: Tick,
+    closings: Vec<u64>,
+    agents: u32,
+}
+
+impl NodeAgents {
+    /// Records an authenticated report.
+    pub fn record_report(&self, report: &NodeReport, at: Tick) {
+        self.have_reported.store(true, Ordering::Relaxed);
+        let mut nodes = self.nodes.lock();
+        let last = LastReport {
+            at,
+            closings: report.closings.clone(),
+            agents: report.agents,
+        };
+        if report.is_leaving {
+            nodes.remove(&report.node);
+        } else if nodes.insert(report.node.clone(), last).is_none() {
+            nodes.retain(|_, last| last.at.until(at) < NODE_TTL);
+        }
+    }
+
+    /// Returns the number of agents that report, and of those that should.
+    pub fn coverage(&self, now: Tick) -> (usize, usize) {
+        let nodes = self.nodes.lock();
+        let recent = || {
+            nodes
+                .values()
+                .filter(|last| last.at.until(now) < AGENT_TIMEOUT)
+        };
+        (
+            recent().count(),
+            recent().map(|last| last.agents as usize).max().unwrap_or(0),
+        )
+    }
+
+    /// Checks that all reporting agents confirm a closing for this many slices, and returns the
+    /// time of the oldest report.
+    ///
+    /// # Errors
+    ///
+    /// Returns the name of a node whose agent does not.
+    pub fn confirmation(&self, closing: u64, slices: usize, now: Tick) -> Result<Tick, String> {
+        let nodes = self.nodes.lock();
+        nodes
+            .iter()
+            .filter(|(_, last)| last.at.until(now) < AGENT_TIMEOUT)
+            .try_fold(now, |oldest, (node, last)| {
+                let confirms = last.closings.iter().filter(|id| **id == closing).count() >= slices;
+                if confirms {
+                    Ok(oldest.min(last.at))
+                } else {
+                    Err(node.clone())
+                }
+            })
+    }
+
+    /// Records an unauthenticated report. Any client can send one, so it only raises the severity
+    /// of a missing guard.
+    pub fn record_rejection(&self, now: Tick) {
+        self.rejected_at.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Returns whether any agent has reported. Until then, the gateway ignores the kernel's
+    /// identities.
+    pub fn have_reported(&self) -> bool {
+        self.have_reported.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether this node's kernel identifies callers, or `None` if no agent has ever
+    /// reported.
+    pub fn kernel_identifies_callers(&self) -> Option<bool> {
+        self.have_reported().then(net::kernel_identifies_callers)
+    }
+
+    /// Returns whether connections from the pods of `node` are expected to have a tag.
+    pub fn is_tagging(&self, node: &str, now: Tick) -> bool {
+        self.nodes
+            .lock()
+            .get(node)
+            .is_some_and(|last| last.at.until(now) < NODE_TTL)
+    }
+
+    /// Returns whether agents serve this gateway.
+    pub fn presence(&self, now: Tick) -> AgentPresence {
+        let is_recent = |at: &Tick| at.until(now) < AGENT_TIMEOUT;
+        let has_report = self.nodes.lock().values().any(|last| is_recent(&last.at));
+        if !has_report && is_recent(&Tick(self.rejected_at.load(Ordering::Relaxed))) {
+            AgentPresence::Unauthenticated
+        } else if has_report || self.kernel_identifies_callers() == Some(true) {
+            AgentPresence::Present
+        } else {
+            AgentPresence::Absent
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(node: &str, closings: &[u64]) -> NodeReport {
+        NodeReport {
+            node: node.to_owned(),
+            closings: closings.to_vec(),
+            agents: 2,
+            ..NodeReport::default()
+        }
+    }
+
+    #[test]
+    fn a_closing_needs_every_slice_confirmed_by_every_agent() {
+        let (agents, now) = (NodeAgents::default(), Tick(1_000_000));
+        agents.record_report(&report("a", &[7, 7, 8]), now);
+        assert_eq!(agents.coverage(now), (1, 2));
+        agents.record_report(&report("b", &[7]), Tick(1_000_500));
+        assert_eq!(agents.confirmation(7, 1, Tick(1_001_000)), Ok(now));
+        assert_eq!(
+            (
+                agents.confirmation(7, 2, now),
+                agents.confirmation(8, 1, now)
+            ),
+            (Err("b".into()), Err("b".into()))
+        );
+    }
+
+    #[test]
+    fn only_authenticated_reports_make_a_node_tagging() {
+        let (agents, now) = (NodeAgents::default(), Tick(1_000_000));
+        assert_eq!(agents.presence(now), AgentPresence::Absent);
+        agents.record_rejection(now);
+        assert_eq!(
+            (agents.presence(now), agents.have_reported()),
+            (AgentPresence::Unauthenticated, false)
+        );
+        assert_eq!(agents.presence(now + AGENT_TIMEOUT), AgentPresence::Absent);
+        agents.record_report(&report("a", &[]), now);
+        assert_eq!(agents.presence(now), AgentPresence::Present);
+        assert!(agents.is_tagging("a", now + AGENT_TIMEOUT) && !agents.is_tagging("b", now));
+        agents.record_report(
+            &NodeReport {
+                is_leaving: true,
+                ..report("a", &[])
+            },
+            now,
+        );
+        assert!(!agents.is_tagging("a", now));
+    }
+}

@@ -1,0 +1,257 @@
+//! Tracks which pods of a function are frozen, from the reports of node agents.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use slimfaas_model::freeze::{FreezeState, FrozenPods, MayFreeze, REPORT_GRACE};
+use slimfaas_platform::clock::{self, Tick};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+use crate::pod::Pod;
+
+/// Lifetime of a report. Agents report every few seconds, and an agent upgrade takes less than
+/// this.
+const REPORT_TTL: Duration = Duration::from_secs(60);
+
+const KEEP: u8 = MayFreeze::Keep as u8;
+const NO: u8 = MayFreeze::No as u8;
+
+/// The freezing decision for one function, and the reported states of its pods.
+#[derive(Default)]
+pub struct Freezing {
+    /// The function has an extra replica, so that a pod without its requests can be replaced. Only
+    /// the scaler changes it.
+    pub has_surge: AtomicBool,
+    /// A [`MayFreeze`]. Only the scaler changes it.
+    may_freeze: AtomicU8,
+    /// The [`Tick`] at which `may_freeze` last changed.
+    decided_at: AtomicU64,
+    changed: Notify,
+    pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
+    /// Pods without a report, and since when.
+    silent: Mutex<BTreeMap<Arc<str>, Tick>>,
+}
+
+struct FreezeReport {
+    at: Tick,
+    state: FreezeState,
+    working_set: Option<u64>,
+    /// End of the last freeze, unless a response has shown it.
+    thawed_at: Tick,
+}
+
+impl FreezeReport {
+    fn set(&mut self, state: FreezeState, now: Tick) {
+        if std::mem::replace(&mut self.state, state).is_frozen() && !self.state.is_frozen() {
+            self.thawed_at = now;
+        }
+    }
+}
+
+impl Freezing {
+    /// Returns the scaler's current decision.
+    pub fn may_freeze(&self) -> MayFreeze {
+        match self.may_freeze.load(Ordering::Acquire) {
+            KEEP => MayFreeze::Keep,
+            NO => MayFreeze::No,
+            _ => MayFreeze::Yes,
+        }
+    }
+
+    /// Sets the scaler's decision, and notifies waiters if it changed.
+    pub fn allow(&self, may_freeze: MayFreeze) {
+        if self.may_freeze() == may_freeze {
+            return;
+        }
+        let now = Tick::of(clock::now());
+        self.decided_at.store(now.0, Ordering::Relaxed);
+        self.may_freeze.store(may_freeze as u8, Ordering::Release);
+        self.changed.notify_waiters();
+        if may_freeze == MayFreeze::No {
+            // The pods are being thawed; their agents confirm that shortly.
+            self.pods
+                .lock()
+                .values_mut()
+                .filter(|pod| pod.state.is_frozen())
+                .for_each(|pod| pod.set(FreezeState::Awake, now));
+        }
+    }
+
+    /// Resolves at the next change of [`Self::may_freeze`]; enable it before reading that.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Records an agent's report, and returns whether the pod's state changed.
+    pub fn report(&self, pod: &str, state: FreezeState, now: Tick) -> bool {
+        let mut pods = self.pods.lock();
+        pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
+        let is_new = pods.get(pod).is_none_or(|known| known.state != state);
+        let first = FreezeReport {
+            at: now,
+            state: FreezeState::Awake,
+            working_set: None,
+            thawed_at: Tick::NEVER,
+        };
+        let report = pods.entry(pod.into()).or_insert(first);
+        report.at = now;
+        report.set(state, now);
+        is_new
+    }
+
+    /// Records the working set that came with a pod's report, in bytes.
+    pub fn report_working_set(&self, pod: &str, bytes: Option<u64>) {
+        if let Some(reported) = self.pods.lock().get_mut(pod) {
+            reported.working_set = bytes;
+        }
+    }
+
+    /// Returns a pod's state, and its working set in bytes if it is paged out; `None` without a
+    /// current report.
+    pub fn of_pod(&self, pod: &str, now: Tick) -> Option<(FreezeState, Option<u64>)> {
+        let reports = self.pods.lock();
+        let reported = reports
+            .get(pod)
+            .filter(|reported| reported.at.until(now) < REPORT_TTL)?;
+        Some((
+            reported.state.clone(),
+            reported
+                .working_set
+                .filter(|_| reported.state == FreezeState::PagedOut),
+        ))
+    }
+
+    /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has
+    /// reacted to the call already. Takes no lock while the function is in use.
+    pub fn is_frozen(&self, pod: &str, at: Tick) -> bool {
+        let holds = |reported: &FreezeReport| {
+            reported.state.is_frozen() && reported.at.until(at) < REPORT_TTL
+                || reported.thawed_at >= at
+        };
+        let was_allowed =
+            self.may_freeze() != MayFreeze::No || self.decided_at.load(Ordering::Relaxed) >= at.0;
+        was_allowed && self.pods.lock().get(pod).is_some_and(holds)
+    }
+
+    /// Marks a pod that has responded as thawed, ahead of its agent's report.
+    pub fn thawed(&self, pod: &str) {
+        if let Some(reported) = self.pods.lock().get_mut(pod) {
+            reported.thawed_at = Tick::NEVER;
+            if reported.state.is_frozen() {
+                reported.state = FreezeState::Awake;
+            }
+        }
+    }
+
+    /// Summarizes the reports on the ready pods among `pods`.
+    pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
+        let (reports, mut silent) = (self.pods.lock(), self.silent.lock());
+        let mut read = FrozenPods::default();
+        silent.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
+        for pod in pods.iter().filter(|pod| pod.is_ready()) {
+            match reports
+                .get(&pod.name)
+                .filter(|reported| reported.at.until(now) < REPORT_TTL)
+            {
+                Some(FreezeReport {
+                    state: FreezeState::Unfit(reason),
+                    ..
+                }) => read.obstacle = Some(reason.clone()),
+                Some(FreezeReport { state, .. }) => read.frozen += u32::from(state.is_frozen()),
+                None => {
+                    let since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
+                    let is_new = since.until(now) < REPORT_GRACE;
+                    read.awaited += u32::from(is_new);
+                    read.unreported += u32::from(!is_new);
+                    continue;
+                }
+            }
+            silent.remove(&pod.name);
+        }
+        read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pod::PodState;
+
+    fn pod(name: &str) -> Pod {
+        Pod {
+            name: name.into(),
+            url: None,
+            direct_url: None,
+            state: PodState::Ready,
+            message: None,
+        }
+    }
+
+    #[test]
+    fn a_call_finds_its_pod_frozen_although_the_scaler_reacts_first() {
+        let (freezing, arrived) = (Freezing::default(), Tick::of(clock::now()));
+        freezing.allow(MayFreeze::Yes);
+        freezing.report("a", FreezeState::Frozen, arrived);
+        freezing.allow(MayFreeze::No);
+        assert!(freezing.is_frozen("a", arrived));
+        assert!(
+            !freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)),
+            "a later call"
+        );
+        freezing.thawed("a");
+        assert!(!freezing.is_frozen("a", arrived));
+    }
+
+    #[test]
+    fn reports_of_all_ready_pods_count_for_a_minute() {
+        let (freezing, pods) = (Freezing::default(), [pod("a"), pod("b")]);
+        let report = |pod, state, at| freezing.report(pod, state, Tick(at));
+        assert!(report("a", FreezeState::Frozen, 1000));
+        assert_eq!(
+            freezing.read(&pods, Tick(1000)),
+            FrozenPods {
+                frozen: 1,
+                awaited: 1,
+                ..FrozenPods::default()
+            }
+        );
+        // Its agent had the time to report it.
+        assert_eq!(
+            freezing.read(&pods, Tick(11_000)),
+            FrozenPods {
+                frozen: 1,
+                unreported: 1,
+                ..FrozenPods::default()
+            }
+        );
+        report("b", FreezeState::Awake, 1000);
+        assert_eq!(
+            freezing.read(&pods, Tick(1000)),
+            FrozenPods {
+                frozen: 1,
+                ..FrozenPods::default()
+            }
+        );
+        assert!(report("b", FreezeState::PagedOut, 2000));
+        assert!(!report("b", FreezeState::PagedOut, 3000));
+        assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 2);
+        freezing.allow(MayFreeze::Yes);
+        assert!(freezing.is_frozen("a", Tick(3000)) && !freezing.is_frozen("a", Tick(70_000)));
+        freezing.thawed("b");
+        assert!(!freezing.is_frozen("b", Tick(3000)));
+        assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 1);
+        report("b", FreezeState::Unfit("x".to_owned()), 5000);
+        let unfit = FrozenPods {
+            frozen: 1,
+            obstacle: Some("x".to_owned()),
+            ..FrozenPods::default()
+        };
+        assert_eq!(freezing.read(&pods, Tick(5000)), unfit);
+        assert_eq!(freezing.read(&pods, Tick(70_000)).awaited, 2);
+        assert_eq!(freezing.read(&pods, Tick(80_000)).unreported, 2);
+    }
+}

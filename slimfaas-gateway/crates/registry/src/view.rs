@@ -1,0 +1,331 @@
+//! An immutable view of all functions and their endpoints.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use http::HeaderValue;
+use parking_lot::Mutex;
+use slimfaas_ebpf::siphash::SipHasher;
+pub use slimfaas_model::address::{Address, BaseUrl};
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::freeze::FrozenPods;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::host::HostRules;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::{FunctionResources, Resources};
+use slimfaas_model::service::{DirectConnections, FunctionServices};
+use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
+use slimfaas_platform::clock::{self, Tick};
+
+use crate::activity::Live;
+use crate::deliveries::DeliveryLimiter;
+use crate::permits::Permits;
+use crate::pod::Pod;
+use crate::reachability::Reachability;
+
+/// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly
+/// depends on the number of functions.
+const SHARDS: usize = 256;
+
+/// All functions at one moment. A request reads it once, so every stage sees the same cluster.
+pub struct View {
+    own_namespace: Arc<str>,
+    host_rules: Arc<HostRules>,
+    /// The functions that have got a name from `SlimFaas/Hosts`.
+    pub(crate) host_owners: Arc<BTreeMap<String, FunctionId>>,
+    /// Functions, sharded by the hash of their id.
+    shards: Vec<Arc<Shard>>,
+    /// Functions sorted by id, computed on first use.
+    sorted: OnceLock<Vec<Arc<Function>>>,
+}
+
+/// Functions with the hashes of their ids.
+type Shard = Vec<(u64, Arc<Function>)>;
+
+impl View {
+    pub(crate) fn new(own_namespace: &str, host_rules: HostRules) -> Self {
+        Self {
+            own_namespace: own_namespace.into(),
+            host_rules: Arc::new(host_rules),
+            host_owners: Arc::default(),
+            shards: vec![Arc::default(); SHARDS],
+            sorted: OnceLock::new(),
+        }
+    }
+
+    /// Returns a copy of this view with `functions` inserted or replaced, and then `removed`
+    /// deleted.
+    pub(crate) fn with(&self, functions: Vec<Arc<Function>>, removed: &[FunctionId]) -> Self {
+        let mut shards = self.shards.clone();
+        for function in functions {
+            let hash = hash(&function.id.namespace, &function.id.name);
+            let shard = Arc::make_mut(&mut shards[shard_of(hash)]);
+            match shard.iter_mut().find(|(_, known)| known.id == function.id) {
+                Some((_, known)) => *known = function,
+                None => shard.push((hash, function)),
+            }
+        }
+        for id in removed {
+            let shard = &mut shards[shard_of(hash(&id.namespace, &id.name))];
+            Arc::make_mut(shard).retain(|(_, function)| function.id != *id);
+        }
+        Self {
+            own_namespace: Arc::clone(&self.own_namespace),
+            host_rules: Arc::clone(&self.host_rules),
+            host_owners: Arc::clone(&self.host_owners),
+            shards,
+            sorted: OnceLock::new(),
+        }
+    }
+
+    /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace,
+    /// `name.namespace` in any. A function `a.b` in the own namespace shadows `a` in namespace `b`.
+    pub fn route(&self, name: &str) -> Option<&Arc<Function>> {
+        self.find(&self.own_namespace, name).or_else(|| {
+            // Names may contain dots, namespaces may not.
+            let (name, namespace) = name.rsplit_once('.')?;
+            self.find(namespace, name)
+        })
+    }
+
+    /// Resolves a normalized host name: an automatic one, or else one that `SlimFaas/Hosts` lists.
+    pub fn route_host(&self, host: &str) -> Option<&Arc<Function>> {
+        let labels = self
+            .host_rules
+            .function_labels(host)
+            .filter(|_| !self.host_rules.resembles_service(host))?;
+        self.find_by_labels(labels)
+            .or_else(|| self.function(self.host_owners.get(host)?))
+    }
+
+    /// Resolves the labels in front of a function domain. `name.namespace` comes first, so that a
+    /// function with a dot in its name cannot take the host of a function in another namespace.
+    pub(crate) fn find_by_labels(&self, labels: &str) -> Option<&Arc<Function>> {
+        let qualified = labels
+            .rsplit_once('.')
+            .and_then(|(name, namespace)| self.find(namespace, name));
+        qualified.or_else(|| self.find(&self.own_namespace, labels))
+    }
+
+    /// Returns which host names belong to functions.
+    pub fn host_rules(&self) -> &HostRules {
+        &self.host_rules
+    }
+
+    /// Returns the name by which [`Self::route`] finds the function.
+    pub fn name_of(&self, id: &FunctionId) -> String {
+        if id.namespace == self.own_namespace {
+            id.name.to_string()
+        } else {
+            format!("{}.{}", id.name, id.namespace)
+        }
+    }
+
+    /// Looks up a function by id.
+    pub fn function(&self, id: &FunctionId) -> Option<&Arc<Function>> {
+        self.find(&id.namespace, &id.name)
+    }
+
+    fn find(&self, namespace: &str, name: &str) -> Option<&Arc<Function>> {
+        let wanted = hash(namespace, name);
+        let is_wanted = |(hash, function): &&(u64, Arc<Function>)| {
+            *hash == wanted && *function.id.name == *name && *function.id.namespace == *namespace
+        };
+        self.shards[shard_of(wanted)]
+            .iter()
+            .find(is_wanted)
+            .map(|(_, function)| function)
+    }
+
+    /// Iterates over all functions in unspecified order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Function>> {
+        self.shards
+            .iter()
+            .flat_map(|shard| shard.iter())
+            .map(|(_, function)| function)
+    }
+
+    /// Returns all functions sorted by id. The first call on a view sorts them; use [`Self::iter`]
+    /// where changes are frequent.
+    pub fn functions(&self) -> &[Arc<Function>] {
+        self.sorted.get_or_init(|| {
+            let mut functions: Vec<_> = self.iter().cloned().collect();
+            functions.sort_unstable_by(|one, other| one.id.cmp(&other.id));
+            functions
+        })
+    }
+}
+
+fn hash(namespace: &str, name: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (namespace, name).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Hashes `parts` to a value that is the same on all gateways and in all releases. It is not
+/// secret.
+pub fn stable_hash(parts: &[&[u8]]) -> u64 {
+    let mut hasher = SipHasher::new(Default::default());
+    for part in parts {
+        hasher.write(part);
+        hasher.write(&[0xff]);
+    }
+    hasher.finish()
+}
+
+fn shard_of(hash: u64) -> usize {
+    usize::try_from(hash % SHARDS as u64).expect("less than the number of shards")
+}
+
+/// A function at one moment.
+pub struct Function {
+    /// Namespace and name of the function.
+    pub id: FunctionId,
+    /// Kind of the function's workload.
+    pub kind: WorkloadKind,
+    /// Configuration parsed from the annotations.
+    pub spec: Arc<FunctionSpec>,
+    /// Configuration errors to show in the status.
+    pub problems: Arc<[Problem]>,
+    /// Image of the serving container; in local mode, the command.
+    pub image: Option<Arc<str>>,
+    /// Desired replica count of the workload.
+    pub replicas_requested: u32,
+    /// External autoscaler that also sets the replicas.
+    pub autoscaler: Option<Arc<Autoscaler>>,
+    /// All pods, ready or not.
+    pub pods: Vec<Pod>,
+    /// Endpoints of the ready pods.
+    pub endpoints: Arc<[Arc<Endpoint>]>,
+    /// The Services that can wake the function.
+    pub services: Arc<FunctionServices>,
+    /// The CPU and memory requests of the pods.
+    pub resources: FunctionResources,
+    /// Requests may be sent: there is an endpoint, and neither a dependency nor a closing to wait
+    /// for.
+    pub is_serving: bool,
+    /// Counters that live as long as the function, across views.
+    pub live: Arc<Live>,
+}
+
+impl Function {
+    /// Returns the number of replicas that can serve requests.
+    pub fn replicas_ready(&self) -> u32 {
+        u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Summarizes the connections to the pods that bypass the gateways.
+    pub fn direct_connections(&self) -> DirectConnections {
+        self.live.direct.read(&self.pods, Tick::of(clock::now()))
+    }
+
+    /// Returns the requests that are saved now, compared with `ReplicasAtStart` pods that never
+    /// sleep.
+    pub fn saved_requests(&self) -> Resources {
+        let pods = u64::from(self.replicas_requested).max(self.pods.len() as u64);
+        let stopped = u64::from(self.spec.replicas_at_start).saturating_sub(pods);
+        self.resources.per_replica.times(stopped) + self.resources.released
+    }
+
+    /// Summarizes the current freezer states of the pods.
+    pub fn frozen_pods(&self) -> FrozenPods {
+        self.live.freezing.read(&self.pods, Tick::of(clock::now()))
+    }
+}
+
+/// The address of a ready pod, with the number of requests in flight to it from this process.
+#[derive(Debug)]
+pub struct Endpoint {
+    /// Key of the endpoint in connection pools. It is never reused within this process.
+    pub id: u64,
+    /// Name of the pod.
+    pub pod: Arc<str>,
+    /// The [`stable_hash`] of that name, by which sessions refer to the pod.
+    pub tag: u64,
+    /// Base URL of requests.
+    pub url: BaseUrl,
+    /// The endpoint for the pod's direct URL; see [`Self::direct`].
+    pub(crate) direct: Option<Arc<Endpoint>>,
+    /// Outcome of the latest connection attempts.
+    pub reachability: Mutex<Reachability>,
+    /// HTTP version that the pod speaks.
+    pub protocol: UpstreamProtocol,
+    /// HTTP/1.1 connections are not reused after a request with a body.
+    pub closes_after_body: bool,
+    /// The `Host` header of requests to it.
+    pub authority: HeaderValue,
+    /// Requests that hold a slot; only the proxy changes it.
+    pub in_flight: AtomicU32,
+    /// This gateway's permits under the per-pod concurrency limit.
+    pub permits: Permits,
+    /// Limiter for event deliveries to this endpoint.
+    pub deliveries: DeliveryLimiter,
+    /// The endpoint has left the view. Set before a cluster reads `in_flight` to stop the pod, and
+    /// read after a request has incremented `in_flight`: both are sequentially consistent, so one
+    /// of the two always sees the other.
+    retired: AtomicBool,
+    /// Tick until which other endpoints are preferred, after a failed connect.
+    avoided_until: AtomicU64,
+}
+
+impl Endpoint {
+    /// Creates an endpoint with a new id and no permits.
+    pub fn new(pod: &Arc<str>, url: BaseUrl, protocol: UpstreamProtocol) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let authority = HeaderValue::from_str(&url.authority())
+            .unwrap_or_else(|_not_a_header| HeaderValue::from_static("function"));
+        Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            pod: Arc::clone(pod),
+            tag: stable_hash(&[pod.as_bytes()]),
+            url,
+            direct: None,
+            reachability: Mutex::default(),
+            protocol,
+            closes_after_body: false,
+            authority,
+            in_flight: AtomicU32::new(0),
+            permits: Permits::default(),
+            deliveries: DeliveryLimiter::default(),
+            retired: AtomicBool::new(false),
+            avoided_until: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the endpoint to connect to for requests that must reach this pod, and not any pod of
+    /// its Service. Such requests are still counted at `self`.
+    pub fn direct(self: &Arc<Self>) -> &Arc<Self> {
+        self.direct.as_ref().unwrap_or(self)
+    }
+
+    /// Returns whether connections fail, but its Service may merely not route to the pod yet.
+    pub fn is_lagging(&self) -> bool {
+        matches!(*self.reachability.lock(), Reachability::Lagging { .. })
+    }
+
+    /// Returns the number of requests in flight from this gateway.
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the endpoint has left the view and must not receive new requests.
+    pub fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn retire(&self) {
+        self.retired.store(true, Ordering::SeqCst);
+    }
+
+    /// Prefers other endpoints until `tick`.
+    pub fn avoid_until(&self, tick: Tick) {
+        self.avoided_until.store(tick.0, Ordering::Relaxed);
+    }
+
+    /// Returns the tick until which other endpoints are preferred.
+    pub fn avoided_until(&self) -> Tick {
+        Tick(self.avoided_until.load(Ordering::Relaxed))
+    }
+}

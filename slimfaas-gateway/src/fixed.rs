@@ -1,0 +1,275 @@
+//! Static lists of functions (`MOCK_KUBERNETES_FUNCTIONS`) and of peers. Nothing is started, probed
+//! or scaled.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_config::PeerNode;
+use slimfaas_config::fixed_functions::FixedFunction;
+use slimfaas_model::address::Address;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::peer::{NOWHERE, Peer};
+use slimfaas_model::spec::Dependency;
+use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
+use slimfaas_platform::net;
+use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::{FunctionReport, Registry};
+use tokio::sync::watch;
+
+/// A cluster in which each function is one external address that always counts as ready.
+pub struct FixedOrchestrator {
+    functions: BTreeSet<FunctionId>,
+}
+
+impl FixedOrchestrator {
+    /// Writes `functions` to `registry`, as functions of `namespace`.
+    pub fn new(functions: Vec<FixedFunction>, namespace: &str, registry: &Registry) -> Self {
+        let mut ids = BTreeSet::new();
+        for function in functions {
+            let id = FunctionId::new(namespace, &function.name);
+            registry.put(report(id.clone(), function));
+            ids.insert(id);
+        }
+        Self { functions: ids }
+    }
+}
+
+fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
+    let pod = Pod {
+        name: Arc::clone(&id.name),
+        url: Some(function.target),
+        direct_url: function.direct_url,
+        state: PodState::Ready,
+        message: None,
+    };
+    FunctionReport {
+        id,
+        kind: WorkloadKind::Deployment,
+        created: 0,
+        spec: Arc::new(function.spec),
+        problems: function.problems.into(),
+        image: None,
+        replicas_requested: 1,
+        autoscaler: None,
+        pods: vec![pod],
+    }
+}
+
+impl Orchestrator for FixedOrchestrator {
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+        let result = match (self.functions.contains(&scaling.function), scaling.to) {
+            (false, _) => Err(ScaleError::Unknown(scaling.function.clone())),
+            // The only possible count.
+            (true, 1) => Ok(()),
+            (true, _) => Err(ScaleError::Unsupported),
+        };
+        Box::pin(std::future::ready(result))
+    }
+
+    /// Listed functions are always ready; other dependencies are unknown.
+    fn dependency_ready(&self, function: &FunctionId, name: &Dependency) -> Option<bool> {
+        match name {
+            Dependency::Workload(name) => self
+                .functions
+                .contains(&FunctionId::new(&function.namespace, name))
+                .then_some(true),
+            Dependency::Process(_) => None,
+        }
+    }
+}
+
+/// Interval between DNS lookups of peers: a restarted container may have a new address.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Peer discovery from a static list of names and addresses.
+pub struct FixedPeers {
+    listed: Vec<PeerNode>,
+    peers: watch::Sender<Arc<[Peer]>>,
+}
+
+impl FixedPeers {
+    /// Creates the peer list without `me`, the name of this gateway.
+    pub fn new(listed: &[PeerNode], me: &str) -> Self {
+        let listed: Vec<PeerNode> = listed
+            .iter()
+            .filter(|node| node.name != me)
+            .cloned()
+            .collect();
+        // Readiness is unknown here. Peers count as ready, so decisions that need the data of all
+        // peers wait for them.
+        let peer = |node: &PeerNode| Peer {
+            name: node.name.as_str().into(),
+            address: if let Address::Socket(address) = node.address {
+                address
+            } else {
+                NOWHERE
+            },
+            ready: true,
+        };
+        let peers = watch::Sender::new(listed.iter().map(peer).collect());
+        Self { listed, peers }
+    }
+
+    /// Subscribes to the peers. A host name has the address [`NOWHERE`] until it is resolved.
+    pub fn peers(&self) -> watch::Receiver<Arc<[Peer]>> {
+        self.peers.subscribe()
+    }
+
+    /// Resolves names periodically; never returns.
+    pub async fn run(self) {
+        loop {
+            let mut peers = self.peers.borrow().to_vec();
+            for (node, peer) in self.listed.iter().zip(&mut peers) {
+                match net::resolve(&node.address.to_string()).await {
+                    Ok(found) => peer.address = found.first().copied().unwrap_or(peer.address),
+                    // The last address may still be right.
+                    Err(error) => {
+                        tracing::debug!(node = node.name, %error, "failed to resolve a peer's name")
+                    }
+                }
+            }
+            let peers: Arc<[Peer]> = peers.into();
+            self.peers
+                .send_if_modified(|known| std::mem::replace(known, Arc::clone(&peers)) != peers);
+            tokio::time::sleep(RESOLVE_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use slimfaas_config::fixed_functions;
+    use slimfaas_config::url_template::UrlTemplates;
+
+    use super::*;
+
+    fn cluster() -> (FixedOrchestrator, Arc<Registry>) {
+        let base =
+            UrlTemplates::parse("http://{function_name}:5000/base", None).expect("a template");
+        let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":2},{"Name":"other","Wat":1}]}"#;
+        let list = fixed_functions::parse(text, &base, "demo").expect("valid");
+        let registry = Registry::new("demo");
+        (
+            FixedOrchestrator::new(list.functions, "demo", &registry),
+            registry,
+        )
+    }
+
+    #[test]
+    fn functions_have_one_ready_endpoint() {
+        let (_cluster, registry) = cluster();
+        let view = registry.view();
+        let seen: Vec<_> = view
+            .functions()
+            .iter()
+            .map(|f| {
+                let [endpoint] = &f.endpoints[..] else {
+                    panic!("one endpoint")
+                };
+                let base = endpoint.url.path.as_deref().unwrap_or_default();
+                (
+                    f.id.to_string(),
+                    endpoint.url.address.to_string(),
+                    base.to_owned(),
+                    f.replicas_requested,
+                    f.problems.len(),
+                )
+            })
+            .collect();
+        let expected = [
+            ("demo/fibonacci", "fibonacci:5000", 0),
+            ("demo/other", "other:5000", 1),
+        ]
+        .map(|(id, address, problems)| {
+            (
+                id.to_owned(),
+                address.to_owned(),
+                "/base".to_owned(),
+                1,
+                problems,
+            )
+        });
+        assert_eq!(seen, expected);
+        let function = view.route("fibonacci").expect("routed by name");
+        assert_eq!(function.spec.concurrency.per_function, Some(2));
+        assert!(function.pods[0].is_ready());
+    }
+
+    #[tokio::test]
+    async fn scaling_is_unsupported() {
+        let (cluster, _table) = cluster();
+        let to = |name, to| Scaling {
+            function: FunctionId::new("demo", name),
+            from: 1,
+            to,
+            reason: "a test".to_owned(),
+        };
+        assert!(matches!(
+            cluster.scale(&to("fibonacci", 0)).await,
+            Err(ScaleError::Unsupported)
+        ));
+        assert!(matches!(
+            cluster.scale(&to("fibonacci", 2)).await,
+            Err(ScaleError::Unsupported)
+        ));
+        assert!(cluster.scale(&to("fibonacci", 1)).await.is_ok());
+        let unknown = FunctionId::new("demo", "nothing");
+        assert!(
+            matches!(cluster.scale(&to("nothing", 1)).await, Err(ScaleError::Unknown(id)) if id == unknown)
+        );
+    }
+
+    #[test]
+    fn only_listed_functions_are_dependencies() {
+        let (cluster, _table) = cluster();
+        let id = FunctionId::new("demo", "fibonacci");
+        for (dependency, expected) in [
+            (Dependency::Workload("other".into()), Some(true)),
+            (Dependency::Workload("mysql".into()), None),
+            (Dependency::Process("other".into()), None),
+        ] {
+            assert_eq!(
+                cluster.dependency_ready(&id, &dependency),
+                expected,
+                "{dependency:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn lists_all_gateways_but_this_one() {
+        let node = |name: &str, address| PeerNode {
+            name: name.to_owned(),
+            address,
+        };
+        let here = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let listed = [
+            node("a", Address::Socket(here(1))),
+            node("b", Address::Socket(here(2))),
+            node("c", Address::Host("127.0.0.1".into(), 3)),
+            node("d", Address::Host("no such name".into(), 4)),
+        ];
+        let nodes = FixedPeers::new(&listed, "a");
+        let named = |c| {
+            [("b", here(2)), ("c", c), ("d", NOWHERE)]
+                .map(|(name, address)| (name.to_owned(), address))
+        };
+        let mut peers = nodes.peers();
+        let known = |peers: &watch::Receiver<Arc<[Peer]>>| -> Vec<_> {
+            peers
+                .borrow()
+                .iter()
+                .map(|peer| (peer.name.to_string(), peer.address))
+                .collect()
+        };
+        assert_eq!(known(&peers), named(NOWHERE));
+        tokio::select! {
+            () = nodes.run() => {}
+            changed = peers.changed() => changed.expect("it runs"),
+        }
+        assert_eq!(known(&peers), named(here(3)));
+    }
+}

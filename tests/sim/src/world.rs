@@ -232,7 +232,7 @@ impl World {
                 if let (Some(node), Some((replicas, per_pod))) =
                     (self.node(&name), self.replicas.get(function))
                 {
-                    node.table
+                    node.registry
                         .put(workload::report(function, *replicas, *per_pod));
                 }
             }
@@ -311,7 +311,7 @@ impl World {
         };
         let node = Node::start(parts);
         for (function, (replicas, per_pod)) in &self.replicas {
-            node.table
+            node.registry
                 .put(workload::report(function, *replicas, *per_pod));
         }
         pod.node = Some(node);

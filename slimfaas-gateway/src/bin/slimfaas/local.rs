@@ -371,7 +371,7 @@ fn functions(manifest: &Manifest) -> String {
             ],
         }
     });
-    registry(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
+    table(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
 }
 
 /// Returns the closest directory with a manifest, from the working directory upwards.

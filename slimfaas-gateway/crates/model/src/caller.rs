@@ -43,7 +43,9 @@ impl Caller {
 }
 
 /// The administrative role that a request's token grants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub enum Access {
     /// Grants access to public information only.
     None,

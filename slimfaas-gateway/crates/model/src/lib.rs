@@ -10,7 +10,7 @@
 //! - functions behind their own Services: [`service`], [`switch`];
 //! - networking: [`address`], [`host`], [`network`], [`peer`];
 //! - durable calls: [`call`], [`callback`], [`credentials`];
-//! - status and metrics: [`failure`], [`problem`], [`stats`].
+//! - status and metrics: [`failure`], [`problem`], [`stats`], [`status`].
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod address;
@@ -43,6 +43,7 @@ pub mod schedule;
 pub mod service;
 pub mod spec;
 pub mod stats;
+pub mod status;
 pub mod switch;
 pub mod trigger;
 pub mod visibility;

@@ -6,7 +6,7 @@ use std::ops::Add;
 use serde::Serialize;
 
 /// An amount of CPU and memory requests. Arithmetic saturates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Resources {
     /// Thousandths of a CPU.

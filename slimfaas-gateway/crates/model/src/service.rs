@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 /// The path of new connections to a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub enum ServiceState {
     /// Connections go to the pods. The gateways are the fallback.
     Direct,
@@ -22,7 +22,7 @@ pub enum ServiceState {
 }
 
 /// One Service of a function.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
     /// Name of the Service.

@@ -16,7 +16,7 @@ pub struct TriggerResult {
 }
 
 /// The latest evaluation of one trigger.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TriggerStatus {
     /// The trigger's `MetricName`, or its number if it has none.

@@ -6,7 +6,7 @@ use crate::path::PathPrefix;
 pub const ALL_WORKLOADS: &str = "*";
 
 /// The set of callers that may use a function, path, event or job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Visibility {
     /// Every caller is allowed.
     #[default]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::Serialize;
+pub use slimfaas_model::status::{DeniedCaller, ProtectionState, ProtectionStatus};
 use slimfaas_platform::clock::Tick;
 
 use crate::agents::{AGENT_TIMEOUT, AgentPresence};
@@ -21,43 +21,6 @@ const NO_REPORT: &str = "its node does not report a guard. Check that the node's
     pod has the function's annotations";
 const UNAUTHENTICATED: &str = "This gateway cannot authenticate the node agents, so guards are unconfirmed and may \
     drop its calls. Check that the gateway's node runs an agent with the current keys and version.";
-
-/// The enforcement of a function's guard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum ProtectionState {
-    /// Agents confirm the guard of every ready pod.
-    Guarded,
-    /// No pod is ready, or a pod is too new for a report.
-    Pending,
-    /// Agents are installed, but a pod's guard is missing or unconfirmed.
-    Unprotected,
-    /// No agents are installed, which is a supported configuration.
-    GatewayOnly,
-}
-
-/// A [`ProtectionState`] with its explanation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ProtectionStatus {
-    /// The state of the least protected pod.
-    pub state: ProtectionState,
-    /// The cause and the next step, in sentences.
-    pub message: String,
-}
-
-/// Denied attempts of one caller.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct DeniedCaller {
-    /// The caller as `namespace/workload`, or its address if it is not identified.
-    pub caller: String,
-    /// The way in which the caller was denied, and the rule.
-    pub reason: String,
-    /// Number of requests or SYNs.
-    pub count: u64,
-    /// Time of the last attempt, in Unix milliseconds.
-    pub at: u64,
-}
 
 /// The reported guards and the denied callers of one function.
 #[derive(Default)]

@@ -12,6 +12,7 @@ use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
 use slimfaas_model::service::DirectConnections;
 use slimfaas_model::spec::FunctionSpec;
+pub use slimfaas_model::status::FunctionState;
 
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
@@ -26,31 +27,6 @@ const SLOW_ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// Annotations of a function start with this; other problems are hints that need no action.
 const ANNOTATION: &str = "SlimFaas/";
-
-/// The state of a function, as the dashboard and the CLI show it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FunctionState {
-    /// An operator has to act.
-    Attention,
-    /// Replicas are starting, or wait to be started.
-    Starting,
-    /// At least one replica is ready and not frozen.
-    Awake,
-    /// The function has no replicas, or only frozen ones.
-    Asleep,
-}
-
-impl FunctionState {
-    /// Returns the name of the state in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Attention => "Attention",
-            Self::Starting => "Starting",
-            Self::Awake => "Awake",
-            Self::Asleep => "Asleep",
-        }
-    }
-}
 
 /// The kind of problem for which a function needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

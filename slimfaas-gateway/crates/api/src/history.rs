@@ -1,0 +1,109 @@
+//! The state of a function, the reason for it, and past events. Times are Unix milliseconds.
+
+use serde::{Deserialize, Serialize};
+use slimfaas_model::status::{DeniedCaller, FunctionState, ProtectionStatus};
+use slimfaas_model::trigger::TriggerStatus;
+
+/// The response of `GET /status-function/{name}/history`, which `slimfaas why` prints.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FunctionHistory {
+    /// Name of the function.
+    pub name: String,
+    /// Namespace of the function.
+    pub namespace: String,
+    /// The current state.
+    pub state: FunctionState,
+    /// The reason for the state, in sentences.
+    pub reason: String,
+    /// Start of the state, if it is known.
+    pub since: Option<u64>,
+    /// Expected end of the state.
+    pub until: Option<u64>,
+    /// The measurements of the demand rule, if the function scales by demand.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub demand: Option<String>,
+    /// Triggers of `SlimFaas/Scale`, on the gateway that evaluates them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub triggers: Vec<TriggerStatus>,
+    /// The state of the pods' guards, if the function wants them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protection: Option<ProtectionStatus>,
+    /// Callers that were denied recently.
+    pub denied: Vec<DeniedCaller>,
+    /// Replica counts of the last hour, oldest first.
+    pub steps: Vec<StepRow>,
+    /// The last cold start that a request on this gateway waited for.
+    pub cold_start: Option<ColdStartTimings>,
+    /// Past events, newest first.
+    pub entries: Vec<HistoryEntry>,
+}
+
+/// A change of the replica counts, as an array: its age in seconds, requested replicas, ready
+/// replicas, and 1 if a replica is failing to start.
+pub type StepRow = (u64, u16, u16, u8);
+
+/// The duration of a cold start, broken down by phase.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ColdStartTimings {
+    /// Time of the cold start.
+    pub at: u64,
+    /// Total duration.
+    pub milliseconds: f64,
+    /// Time spent in the gateway itself.
+    #[serde(rename = "OwnMilliseconds")]
+    pub gateway_milliseconds: f64,
+    /// The phases, in order.
+    pub parts: Vec<PhaseTiming>,
+}
+
+/// One phase of a cold start.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PhaseTiming {
+    /// Name of the phase, such as `listening`.
+    pub name: String,
+    /// Duration of the phase.
+    pub milliseconds: f64,
+}
+
+/// An event, with the number of its consecutive occurrences. The gateway's history file stores
+/// entries in this format too.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct HistoryEntry {
+    /// Time of the last occurrence.
+    pub at: u64,
+    /// Time of the first occurrence.
+    pub first: u64,
+    /// Number of occurrences.
+    pub count: u32,
+    /// The topic of the event.
+    pub kind: HistoryKind,
+    /// Summary of the event.
+    pub text: String,
+    /// Its cause, or further details.
+    pub details: Option<String>,
+}
+
+/// The topic of a [`HistoryEntry`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryKind {
+    /// The requested replicas changed.
+    Scaled,
+    /// A replica became ready, failed or ended.
+    Replica,
+    /// The image or the annotations changed.
+    Template,
+    /// The queue was paused or resumed, or a request became a dead letter.
+    Queue,
+    /// An event of a job.
+    Job,
+    /// A request waited for a cold start.
+    Start,
+    /// Calls were answered with 5xx.
+    Errors,
+    /// An operator changed the queue.
+    Operator,
+}

@@ -1,0 +1,73 @@
+//! The state of a function and of its guards, as operators see it.
+
+use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
+
+/// The state of a function, as the dashboard and the CLI show it.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Display,
+    IntoStaticStr,
+    Serialize,
+    Deserialize,
+)]
+pub enum FunctionState {
+    /// An operator has to act.
+    Attention,
+    /// Replicas are starting, or wait to be started.
+    Starting,
+    /// At least one replica is ready and not frozen.
+    Awake,
+    /// The function has no replicas, or only frozen ones.
+    Asleep,
+}
+
+impl FunctionState {
+    /// Returns the name of the state in the API.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The enforcement of a function's guard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProtectionState {
+    /// Agents confirm the guard of every ready pod.
+    Guarded,
+    /// No pod is ready, or a pod is too new for a report.
+    Pending,
+    /// Agents are installed, but a pod's guard is missing or unconfirmed.
+    Unprotected,
+    /// No agents are installed, which is a supported configuration.
+    GatewayOnly,
+}
+
+/// A [`ProtectionState`] with its explanation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ProtectionStatus {
+    /// The state of the least protected pod.
+    pub state: ProtectionState,
+    /// The cause and the next step, in sentences.
+    pub message: String,
+}
+
+/// Denied attempts of one caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DeniedCaller {
+    /// The caller as `namespace/workload`, or its address if it is not identified.
+    pub caller: String,
+    /// The way in which the caller was denied, and the rule.
+    pub reason: String,
+    /// Number of requests or SYNs.
+    pub count: u64,
+    /// Time of the last attempt, in Unix milliseconds.
+    pub at: u64,
+}

@@ -21,7 +21,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_platform::net;
 use slimfaas_registry::view::stable_hash;
 
-use crate::output::{print, registry};
+use crate::output::{print, table};
 use crate::{CliFailure, EXIT_MANIFEST, control_runtime, invalid, listed, serve, start_log, warn};
 
 /// The port of `local run` if it is free, and the step to the next candidate.
@@ -354,7 +354,7 @@ fn up(
     })
 }
 
-/// Returns a registry of the manifest's functions.
+/// Returns a table of the manifest's functions.
 fn functions(manifest: &Manifest) -> String {
     let port = manifest.node_http_port;
     let rows = manifest.functions.iter().map(|(name, entry)| {

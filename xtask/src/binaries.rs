@@ -55,13 +55,14 @@ pub fn connector_binary(build: Build) -> Result<PathBuf> {
 }
 
 fn binary_beside(name: &str, build: Build) -> Result<PathBuf> {
-    let named = path_variable(BINARY)
-        .map(|gateway| gateway.with_file_name(name))
-        .filter(|path| path.is_file());
-    named.map_or_else(
-        || build_binary(name, build),
-        |path| Ok(std::path::absolute(path)?),
-    )
+    if let Some(gateway) = path_variable(BINARY) {
+        let beside = gateway.with_file_name(name);
+        if beside.is_file() {
+            return Ok(std::path::absolute(beside)?);
+        }
+    }
+
+    build_binary(name, build)
 }
 
 fn build_binary(name: &str, build: Build) -> Result<PathBuf> {

@@ -19,6 +19,7 @@ pub fn repository() -> PathBuf {
         .to_owned()
 }
 
+/// Returns Cargo's target directory.
 pub fn target_dir() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| repository().join("target"), |dir| repository().join(dir))
@@ -31,20 +32,26 @@ pub fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
+/// Returns a command that runs a package's binary. Arguments that are added go to the binary.
+pub fn run_package(name: &str) -> Command {
+    // The profile of the tests has optimized dependencies, which a load generator needs.
+    cargo(&["run", "--quiet", "--profile=test", "--package", name, "--"])
+}
+
 /// Returns a command for Cargo or one of its plugins, to run in the repository's root.
 pub fn in_repository(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     command.current_dir(repository()).stdin(Stdio::null());
+
     // `cargo run` describes its package to this tool. ring's build script would take that for a
     // change, and most of the gateway's dependencies would be built again.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
-            .iter()
-            .any(|prefix| name.to_string_lossy().starts_with(prefix))
-        {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
             command.env_remove(name);
         }
     }
+
     if coloured() {
         command.env("CARGO_TERM_COLOR", "always");
     }
@@ -56,17 +63,16 @@ pub fn in_repository(binary: &Path) -> Command {
 pub(crate) fn build_optimized(profile: &str, binaries: &[&str], flags: &str) -> Result<PathBuf> {
     let mut build = cargo(&["build", "--profile", profile]);
     for binary in binaries {
-        build.args([
-            "--package",
-            if *binary == "slimfaas" {
-                "slimfaas-gateway"
-            } else {
-                binary
-            },
-        ]);
+        let package = match *binary {
+            "slimfaas" => "slimfaas-gateway",
+            other => other,
+        };
+        build.args(["--package", package]);
     }
+
     // The variable replaces the flags of `.cargo/config.toml`, which only tests need.
     let inherited = std::env::var_os("RUSTFLAGS").unwrap_or_default();
     run(build.env("RUSTFLAGS", format!("{} {flags}", inherited.display())))?;
+
     Ok(target_dir().join(profile).join(binaries[0]))
 }

@@ -6,18 +6,33 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use xtask::terminal::line;
-use xtask::tools;
+use xtask::{ebpf, tools};
 
 use crate::test;
+
+/// Installs everything that `cargo xtask test --all` needs.
+pub(crate) fn install_tools() -> Result<()> {
+    // Go's compiler uses the CPUs while the package managers wait for the network and the disk.
+    std::thread::scope(|scope| {
+        let downloads = scope.spawn(|| {
+            tools::install_packages()?;
+            ebpf::install_toolchain()
+        });
+
+        tools::install_go_tools()?;
+        downloads.join().expect("the installation does not panic")
+    })
+}
 
 /// Returns whether everything passed.
 pub(crate) fn run() -> Result<bool> {
     let start = Instant::now();
-    tools::install_all()?;
+    install_tools()?;
     line(&format!(
         "installed the tools in {} s",
         start.elapsed().as_secs()
     ));
+
     // A child process, because the suites read these settings from the environment.
     let mut command = Command::new(std::env::current_exe()?);
     for (name, value) in [(test::REQUIRE, "all"), ("SLIMFAAS_STORM_SECONDS", "20")] {
@@ -25,9 +40,8 @@ pub(crate) fn run() -> Result<bool> {
             command.env(name, value);
         }
     }
-    Ok(command
-        .args(["test", "--all"])
-        .status()
-        .context("cannot run the tests")?
-        .success())
+
+    command.args(["test", "--all"]);
+    let status = command.status().context("cannot run the tests")?;
+    Ok(status.success())
 }

@@ -8,7 +8,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::cargo::{BINARY, build_optimized, cargo, target_dir};
+use crate::cargo::{BINARY, build_optimized, run_package, target_dir};
+use crate::ebpf::llvm_version;
 use crate::packages::{find, output, run};
 use crate::terminal::{line, progress};
 
@@ -50,23 +51,20 @@ pub fn build(binary: &str) -> Result<PathBuf> {
     if binary != GATEWAY {
         return build_optimized(DIST, &[binary], "");
     }
+
     let profile = profile_file();
     if !profile.is_file() {
         train(&profile)?;
     }
-    let gateway = build_optimized(
-        DIST,
-        &[GATEWAY],
-        &format!("-Cprofile-use={}", profile.display()),
-    )?;
-    let hottest = output(
-        Command::new(profdata()?)
-            .args(["show", "--topn=1000"])
-            .arg(&profile),
-    )?;
+    let flags = format!("-Cprofile-use={}", profile.display());
+    let gateway = build_optimized(DIST, &[GATEWAY], &flags)?;
+
     // The compiler silently ignores a profile of other symbols, such as those of another version.
+    let mut show = Command::new(profdata()?);
+    let hottest = output(show.args(["show", "--topn=1000"]).arg(&profile))?;
+    let symbols = output(Command::new("nm").arg(&gateway))?;
     ensure!(
-        share_a_function(&hottest, &output(Command::new("nm").arg(&gateway))?),
+        share_a_function(&hottest, &symbols),
         "the profile does not match this build: run cargo xtask dist --train"
     );
     Ok(gateway)
@@ -90,6 +88,7 @@ fn profile_file() -> PathBuf {
     target_dir().join("training/gateway.profdata")
 }
 
+/// Records `profile` by running [`TRAINING`] against an instrumented gateway.
 fn train(profile: &Path) -> Result<()> {
     let merge = profdata()?;
     let dir = profile.parent().context("the profile is in a directory")?;
@@ -99,6 +98,7 @@ fn train(profile: &Path) -> Result<()> {
     }
     std::fs::create_dir_all(&counts)
         .with_context(|| format!("cannot create {}", counts.display()))?;
+
     progress(
         "building an instrumented gateway to record a profile: takes as long as the final build",
     );
@@ -107,12 +107,14 @@ fn train(profile: &Path) -> Result<()> {
     let gateway = dir.join(GATEWAY);
     // If a later step fails, no instrumented binary must remain in the place of the final one.
     std::fs::rename(build_optimized(DIST, &[GATEWAY], &elsewhere)?, &gateway)?;
+
     for load in TRAINING {
         progress(&format!("profiling: bench {load}"));
-        let mut bench = cargo(&["run", "--quiet", "--package", "slimfaas-bench", "--"]);
+        let mut bench = run_package("slimfaas-bench");
         bench.args(load.split(' ')).env(BINARY, &gateway);
         run(bench.env("LLVM_PROFILE_FILE", counts.join("%p-%m.profraw")))?;
     }
+
     run(Command::new(merge)
         .arg("merge")
         .arg("--output")
@@ -122,30 +124,21 @@ fn train(profile: &Path) -> Result<()> {
 
 /// Finds `llvm-profdata`, which must not be older than the compiler's LLVM.
 fn profdata() -> Result<PathBuf> {
-    let text = |arguments: &[&str]| output(Command::new("rustc").args(arguments));
-    let version = text(&["-vV"])?;
-    let field = |name| {
-        version
-            .lines()
-            .find_map(|line| line.strip_prefix(name))
-            .map(str::trim)
-    };
-    let llvm = field("LLVM version:")
-        .and_then(|version| version.split('.').next())
-        .context("rustc has no LLVM")?;
-    let bundled = format!(
-        "lib/rustlib/{}/bin/llvm-profdata",
-        field("host:").context("rustc has no host")?
-    );
-    let bundled = Some(Path::new(text(&["--print", "sysroot"])?.trim()).join(bundled))
-        .filter(|path| path.is_file());
-    bundled
-        .or_else(|| find(&format!("llvm-profdata-{llvm}")))
-        .with_context(|| {
-            format!(
-                "llvm-profdata is missing: rustup component add llvm-tools, or install llvm-{llvm}"
-            )
-        })
+    let sysroot = output(Command::new("rustc").args(["--print", "sysroot"]))?;
+    let host = output(Command::new("rustc").args(["--print", "host-tuple"]))?;
+    let host_tools = Path::new(sysroot.trim())
+        .join("lib/rustlib")
+        .join(host.trim());
+    let bundled = host_tools.join("bin/llvm-profdata");
+    if bundled.is_file() {
+        return Ok(bundled);
+    }
+
+    let version = output(Command::new("rustc").arg("-vV"))?;
+    let llvm = llvm_version(&version).context("rustc has no LLVM")?;
+    find(&format!("llvm-profdata-{llvm}")).with_context(|| {
+        format!("llvm-profdata is missing: rustup component add llvm-tools, or install llvm-{llvm}")
+    })
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use toolchain::Toolchain;
 
-use crate::cargo::{cargo, repository, target_dir};
+use self::toolchain::Toolchain;
+pub(crate) use self::toolchain::llvm_version;
+use crate::cargo::{cargo, repository, run_package, target_dir};
 use crate::packages::{self, run};
 use crate::terminal::{line, progress};
 use crate::tools;
@@ -29,13 +30,12 @@ pub struct EbpfOptions {
     no_verify: bool,
 }
 
+/// Builds the object, and loads it into this machine's kernel if the options and privileges allow.
 pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
     let object = build()?;
-    line(&format!(
-        "{} {:.1} KiB",
-        object.display(),
-        fs::metadata(&object)?.len() as f64 / 1024.0
-    ));
+    let size_kib = fs::metadata(&object)?.len() as f64 / 1024.0;
+    line(&format!("{} {size_kib:.1} KiB", object.display()));
+
     if options.no_verify {
         return Ok(());
     }
@@ -43,31 +43,25 @@ pub fn build_and_verify(options: &EbpfOptions) -> Result<()> {
         line("not root: skipped the verification by this machine's kernel");
         return Ok(());
     }
-    let verify = [
-        "run",
-        "--quiet",
-        "--bin",
-        "slimfaas-agent",
-        "--",
-        "verify",
-        "--freezing",
-    ];
-    run(cargo(&verify).arg(&object)).context("this machine's kernel rejects the programs")
+
+    let mut agent = run_package("slimfaas-agent");
+    agent.args(["verify", "--freezing"]).arg(&object);
+    run(&mut agent).context("this machine's kernel rejects the programs")
 }
 
 /// Installs the compiler for eBPF programs and older kernels to verify them, as root on Debian.
 /// Elsewhere the tests that need them report what is missing.
-pub(crate) fn install_toolchain() -> Result<()> {
+pub fn install_toolchain() -> Result<()> {
     if !rustix::process::geteuid().is_root() || packages::find("apt-get").is_none() {
         return Ok(());
     }
+
     packages::install("eBPF programs", || {
-        let compiler = if Toolchain::find().is_err() {
-            toolchain::DEBIAN_PACKAGES
-        } else {
-            &[]
-        };
-        [compiler, &packages::missing(kernels::BINARIES)].concat()
+        let mut missing = packages::missing(kernels::BINARIES);
+        if Toolchain::find().is_err() {
+            missing.extend(toolchain::DEBIAN_PACKAGES);
+        }
+        missing
     })?;
     kernels::install()
 }
@@ -77,40 +71,28 @@ pub fn build() -> Result<PathBuf> {
     let toolchain = Toolchain::find()?;
     line(&format!("building eBPF programs with {toolchain}"));
     let linker = install_linker(toolchain.llvm)?;
+
     let dir = target_dir().join("kernel-programs");
-    let mut command = toolchain.cargo();
-    command.args([
-        "build",
-        "--profile",
-        "kernel",
-        "--target",
-        TARGET,
-        "--package",
-        "slimfaas-ebpf",
-    ]);
-    command
-        .args([
-            "--features",
-            "programs",
-            "--bin",
-            "slimfaas-programs",
-            "--target-dir",
-        ])
-        .arg(&dir);
     let flags = [
         "--cfg=bpf_target_arch=\"x86_64\"",
         "-Cdebuginfo=2",
         "-Clink-arg=--btf",
     ];
-    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-    command.env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker);
-    run(command.current_dir(repository()))?;
+    let mut command = toolchain.cargo();
+    command
+        .args(["build", "--profile", "kernel", "--target", TARGET])
+        .args(["--package", "slimfaas-ebpf", "--features", "programs"])
+        .args(["--bin", "slimfaas-programs"])
+        .arg("--target-dir")
+        .arg(&dir)
+        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
+        .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker)
+        .current_dir(repository());
+    run(&mut command)?;
+
+    let built = dir.join(TARGET).join("kernel/slimfaas-programs");
     let object = dir.join(OBJECT);
-    strip(
-        &toolchain,
-        &dir.join(TARGET).join("kernel/slimfaas-programs"),
-        &object,
-    )?;
+    strip(&toolchain, &built, &object)?;
     Ok(object)
 }
 
@@ -139,31 +121,27 @@ fn install_linker(llvm: u32) -> Result<PathBuf> {
     if linker.is_file() {
         return Ok(linker);
     }
+
     progress(&format!(
         "installing bpf-linker {VERSION} for LLVM {llvm}; takes about a minute"
     ));
     let build = root.join("build");
-    let mut command = cargo(&[
-        "install",
-        "bpf-linker",
-        "--locked",
-        "--version",
-        VERSION,
-        "--no-default-features",
-    ]);
-    // The linker spends its time in LLVM, which is prebuilt.
+    let mut command = cargo(&["install", "bpf-linker", "--locked", "--version", VERSION]);
+    // A debug build is enough: the linker spends its time in LLVM, which is prebuilt.
     command
-        .args(["--debug", "--features", &format!("llvm-{llvm}"), "--root"])
-        .arg(&root);
-    command
+        .args(["--debug", "--no-default-features"])
+        .arg(format!("--features=llvm-{llvm}"))
+        .arg("--root")
+        .arg(&root)
         .env("LLVM_PREFIX", toolchain::llvm_prefix(llvm))
         .env("CARGO_TARGET_DIR", &build);
     run(&mut command).with_context(|| {
         format!(
-            "cannot build bpf-linker: it needs LLVM {llvm} with its headers (Debian: llvm-{llvm}-dev \
-             libpolly-{llvm}-dev libzstd-dev zlib1g-dev)"
+            "cannot build bpf-linker: it needs LLVM {llvm} with its headers (Debian: \
+             llvm-{llvm}-dev libpolly-{llvm}-dev libzstd-dev zlib1g-dev)"
         )
     })?;
+
     fs::remove_dir_all(build).context("cannot remove the linker's build directory")?;
     Ok(linker)
 }

@@ -11,11 +11,11 @@ mod tidy;
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use xtask::cargo::cargo;
+use xtask::cargo::run_package;
 use xtask::{dist, ebpf, terminal};
 
 #[derive(Parser)]
@@ -34,7 +34,7 @@ struct XtaskArguments {
 enum XtaskCommand {
     /// Run the checks, the unit tests, a short simulation and the tests of a gateway on loopback
     Test(test::TestOptions),
-    /// Check pure modules, file layout and the map in ARCHITECTURE.md
+    /// Check pure modules, import cycles, shared fields, file layout and the map in ARCHITECTURE.md
     Tidy,
     /// Install missing tools, then run `test --all` with skipping disabled
     Ci,
@@ -71,7 +71,7 @@ struct ForwardedArguments {
 impl ForwardedArguments {
     /// Replaces this process, so that signals and exit codes need no forwarding. Returns only on
     /// failure.
-    fn run(&self, mut command: std::process::Command) -> Result<bool> {
+    fn run(&self, command: &mut Command) -> Result<bool> {
         Err(command.args(&self.arguments).exec()).context("cannot run cargo")
     }
 }
@@ -82,28 +82,19 @@ fn main() -> ExitCode {
 
 /// Runs a command. Returns `Ok(false)` if it ran and reported a failure.
 fn run(command: XtaskCommand) -> Result<bool> {
-    let package = |name| cargo(&["run", "--quiet", "--package", name, "--"]);
-    let cluster = |action| {
-        cargo(&[
-            "run",
-            "--quiet",
-            "--package",
-            "slimfaas-test-cluster",
-            "--",
-            action,
-        ])
-    };
+    const CLUSTER_TOOL: &str = "slimfaas-test-cluster";
+
     match command {
         XtaskCommand::Test(options) => test::run(&options),
         XtaskCommand::Tidy => tidy::run().map(|()| true),
         XtaskCommand::Ci => ci::run(),
-        XtaskCommand::Tools => xtask::tools::install_all().map(|()| true),
+        XtaskCommand::Tools => ci::install_tools().map(|()| true),
         XtaskCommand::Dist(options) => dist::run_command(&options).map(|()| true),
         XtaskCommand::BuildEbpf(options) => ebpf::build_and_verify(&options).map(|()| true),
-        XtaskCommand::Sim(arguments) => arguments.run(test::simulation()),
-        XtaskCommand::Bench(arguments) => arguments.run(package("slimfaas-bench")),
-        XtaskCommand::Cluster(arguments) => arguments.run(package("slimfaas-test-cluster")),
-        XtaskCommand::Image(arguments) => arguments.run(cluster("image")),
-        XtaskCommand::Release(arguments) => arguments.run(cluster("release")),
+        XtaskCommand::Sim(arguments) => arguments.run(&mut test::simulation()),
+        XtaskCommand::Bench(arguments) => arguments.run(&mut run_package("slimfaas-bench")),
+        XtaskCommand::Cluster(arguments) => arguments.run(&mut run_package(CLUSTER_TOOL)),
+        XtaskCommand::Image(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("image")),
+        XtaskCommand::Release(arguments) => arguments.run(run_package(CLUSTER_TOOL).arg("release")),
     }
 }

@@ -31,22 +31,21 @@ pub fn install(purpose: &str, missing: impl Fn() -> Vec<&'static str>) -> Result
     if wanted.is_empty() {
         return Ok(());
     }
+
     let names = wanted.join(" ");
     let Some(apt) = find("apt-get") else {
         bail!("{purpose}: install the equivalents of these Debian packages: {names}")
     };
+
     progress(&format!("installing {names}"));
-    let install = || {
-        run_apt(
-            &apt,
-            &[&["install", "--yes", "--no-install-recommends"], &*wanted].concat(),
-        )
-    };
-    // The package lists may be absent or outdated.
-    if install().is_err() {
+    let mut arguments = vec!["install", "--yes", "--no-install-recommends"];
+    arguments.extend(wanted);
+    if run_apt(&apt, &arguments).is_err() {
+        // The package lists may be absent or outdated.
         run_apt(&apt, &["update"])?;
-        install()?;
+        run_apt(&apt, &arguments)?;
     }
+
     let missing = missing();
     ensure!(
         missing.is_empty(),
@@ -79,23 +78,22 @@ pub fn build_go(
         find("go").is_some(),
         "go is not installed: get version 1.26 or newer from go.dev/dl"
     );
+
+    // An interrupted build must not leave a file with the binary's name.
     let partial = binary.with_extension("partial");
     let mut go = Command::new("go");
-    go.args([
-        "build",
-        "-mod=readonly",
-        "-trimpath",
-        "-buildvcs=false",
-        "-ldflags",
-        linker_flags,
-    ]);
-    go.arg("-o")
+    go.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false"])
+        .args(["-ldflags", linker_flags])
+        .arg("-o")
         .arg(&partial)
         .arg(package)
         .current_dir(module)
         .env("CGO_ENABLED", "0");
-    go.envs(toolchain.map(|version| ("GOTOOLCHAIN", version)));
+    if let Some(version) = toolchain {
+        go.env("GOTOOLCHAIN", version);
+    }
     run(&mut go)?;
+
     std::fs::rename(&partial, binary).with_context(|| format!("cannot write {}", binary.display()))
 }
 
@@ -137,12 +135,17 @@ pub fn path_variable(name: &str) -> Option<PathBuf> {
 /// Creates and returns a cache directory outside `target/`: the value of `variable`, or `name` in
 /// the user's cache.
 pub fn cache_dir(variable: &str, name: &str) -> Result<PathBuf> {
-    let cache =
-        || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
-    let dir = path_variable(variable).or_else(|| Some(cache()?.join(name)));
-    let dir = std::path::absolute(
-        dir.with_context(|| format!("no cache directory: set {variable} or HOME"))?,
-    )?;
+    let dir = if let Some(dir) = path_variable(variable) {
+        dir
+    } else if let Some(cache) = path_variable("XDG_CACHE_HOME") {
+        cache.join(name)
+    } else if let Some(home) = path_variable("HOME") {
+        home.join(".cache").join(name)
+    } else {
+        bail!("no cache directory: set {variable} or HOME")
+    };
+
+    let dir = std::path::absolute(dir)?;
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(dir)
 }

@@ -23,28 +23,34 @@ pub fn paint(colour: Colour, text: &str) -> String {
     }
 }
 
+/// Returns whether output is coloured.
 pub fn coloured() -> bool {
     static COLOURED: LazyLock<bool> = LazyLock::new(|| {
-        let set =
-            |name| std::env::var_os(name).is_some_and(|value| !value.is_empty() && value != "0");
-        !set("NO_COLOR") && (set("CLICOLOR_FORCE") || std::io::stdout().is_terminal())
+        if is_enabled("NO_COLOR") {
+            return false;
+        }
+        is_enabled("CLICOLOR_FORCE") || std::io::stdout().is_terminal()
     });
     *COLOURED
 }
 
+fn is_enabled(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
+}
+
 /// Prints a result to standard output.
 pub fn line(text: &str) {
-    let _closed = writeln!(std::io::stdout().lock(), "{text}");
+    let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
 /// Prints the progress of long work to standard error.
 pub fn progress(text: &str) {
-    let _closed = writeln!(std::io::stderr().lock(), "{}", paint(Colour::Dim, text));
+    let _ = writeln!(std::io::stderr().lock(), "{}", paint(Colour::Dim, text));
 }
 
 /// Prints an error to standard error.
 pub fn failure(text: &str) {
-    let _closed = writeln!(
+    let _ = writeln!(
         std::io::stderr().lock(),
         "{} {text}",
         paint(Colour::Red, "error:")

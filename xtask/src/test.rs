@@ -26,7 +26,7 @@ use xtask::{interrupts, tools};
 pub(crate) use self::steps::REQUIRE;
 use self::steps::{Step, Steps};
 use self::suites::SuiteRunner;
-use self::targets::{LOOPBACK, SIMULATION, SUITES, Targets};
+use self::targets::{LOOPBACK, Members, SIMULATION, SUITES, Targets};
 use crate::tidy;
 
 /// Simulated clusters by default, with `--all` and with `--soak`. Each takes about 2.5 s of CPU
@@ -80,54 +80,61 @@ enum SoakPart {
 
 /// Returns whether everything passed.
 pub(crate) fn run(options: &TestOptions) -> Result<bool> {
-    let targets = Targets::read(options.all)?;
+    let members = if options.all {
+        Members::All
+    } else {
+        Members::Default
+    };
+    let targets = Targets::read(members)?;
+
     // Ctrl-C reaches the children too. Wait until they have cleaned up.
     interrupts::catch()?;
+
     let steps = Steps::new();
     if options.all {
         all(&steps, &targets)?;
     } else if let Some(parts) = &options.soak {
-        soak(
-            &steps,
-            &targets,
-            if parts.is_empty() {
-                SoakPart::value_variants()
-            } else {
-                parts
-            },
-        )?;
+        soak(&steps, &targets, parts)?;
     } else if options.suites.is_empty() {
         quick(&steps, &targets);
     } else {
-        let runner = SuiteRunner::new()?;
-        let suites: Vec<&str> = options.suites.iter().map(String::as_str).collect();
-        if let Some(gateway) = steps.run("release build", |_| all_binaries()) {
-            steps.run(&suites.join(", "), |step| {
-                runner.run(step, &gateway, &suites, &options.nextest)
-            });
-        }
+        selected_suites(&steps, options)?;
     }
+
     interrupts::check()?;
     Ok(steps.summarize())
+}
+
+fn selected_suites(steps: &Steps, options: &TestOptions) -> Result<()> {
+    let runner = SuiteRunner::new()?;
+    let suites: Vec<&str> = options.suites.iter().map(String::as_str).collect();
+
+    if let Some(gateway) = steps.run("release build", |_| all_binaries()) {
+        steps.run(&suites.join(", "), |step| {
+            runner.run(step, &gateway, &suites, &options.nextest)
+        });
+    }
+    Ok(())
 }
 
 /// Needs only Rust and a C compiler.
 fn quick(steps: &Steps, targets: &Targets) {
     source_checks(steps);
+
     let loopback = ["--test", LOOPBACK];
     let built = steps.run("build and lints", |step| {
         step.check(unit_tests(targets).args(loopback).arg("--no-run"))?;
-        step.check(linted(&["build", "--bin=slimfaas", "--bin=slimfaas-sim"]).args(loopback))
+        step.check(linted_build(&["--bin=slimfaas", "--bin=slimfaas-sim"]).args(loopback))
     });
     if built.is_none() {
         return;
     }
+
     std::thread::scope(|scope| {
-        let simulate =
-            |step: &Step| step.check(debug_binary("slimfaas-sim").args(["--seeds", QUICK_SEEDS]));
-        scope.spawn(move || steps.run("simulation", simulate));
+        scope.spawn(|| steps.run("simulation", |step| simulate(step, QUICK_SEEDS)));
         steps.run("unit tests", |step| step.tests(&mut unit_tests(targets)));
     });
+
     steps.run(LOOPBACK, |step| step.tests(&mut loopback_tests()));
 }
 
@@ -149,6 +156,7 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
         deny(step, &["bans", "licenses", "sources"])
     });
     steps.run("book, links and workflows", book_and_workflows);
+
     let completed = std::thread::scope(|scope| {
         scope.spawn(|| {
             steps.run_in_background("documentation", documentation);
@@ -157,43 +165,60 @@ fn all(steps: &Steps, targets: &Targets) -> Result<()> {
             })
         });
         let release = scope.spawn(|| steps.run("release build", |_| all_binaries()));
-        steps.run("build and lints", |step| {
-            step.check(linted(&["build", "--all-targets"]).arg(WORKSPACE))
-        })?;
-        steps.run("unit tests", |step| {
-            step.tests(unit_tests(targets).arg(WORKSPACE))?;
-            step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
-        });
-        steps.run("loopback on the debug build", |step| {
-            step.tests(loopback_tests().arg(WORKSPACE))
-        });
+        test_debug_build(steps, targets)?;
+
         let gateway = release.join().ok()??;
         steps.run("instructions per call", |step| {
-            if packages::find("valgrind").is_none() {
-                return step.skip("Valgrind is not installed");
-            }
-            let mut bench = debug_binary("slimfaas-bench");
-            step.check(
-                bench
-                    .args(["instructions", "--at-most", INSTRUCTIONS_MAX])
-                    .env(BINARY, &gateway),
-            )
+            count_instructions(step, &gateway)
         });
+
         scope.spawn(|| steps.run_in_background("simulation", long_simulation));
         steps.run("suites", |step| runner.run(step, &gateway, SUITES, &[]));
         steps.run("suites without the fast path", |step| {
             runner.run_without_fast_path(step, &gateway)
         })
     });
+
     if completed.is_some() {
         steps.run("every test ran", |_| audit::check(steps.executed()));
     }
     Ok(())
 }
 
+/// Builds the workspace and runs the tests that need no release build. Returns `None` if the build
+/// fails.
+fn test_debug_build(steps: &Steps, targets: &Targets) -> Option<()> {
+    steps.run("build and lints", |step| {
+        step.check(&mut linted_build(&["--all-targets", WORKSPACE]))
+    })?;
+
+    steps.run("unit tests", |step| {
+        step.tests(unit_tests(targets).arg(WORKSPACE))?;
+        step.tests(cargo_test().arg(WORKSPACE).arg("--doc"))
+    });
+    steps.run("loopback on the debug build", |step| {
+        step.tests(loopback_tests().arg(WORKSPACE))
+    });
+    Some(())
+}
+
+fn count_instructions(step: &Step, gateway: &Path) -> Result<()> {
+    if packages::find("valgrind").is_none() {
+        return step.skip("Valgrind is not installed");
+    }
+
+    let mut bench = debug_binary("slimfaas-bench");
+    bench.args(["instructions", "--at-most", INSTRUCTIONS_MAX]);
+    step.check(bench.env(BINARY, gateway))
+}
+
+fn simulate(step: &Step, seeds: &str) -> Result<()> {
+    step.check(debug_binary("slimfaas-sim").args(["--seeds", seeds]))
+}
+
 fn long_simulation(step: &Step) -> Result<()> {
     step.tests(cargo_test().arg(WORKSPACE).args(["--test", SIMULATION]))?;
-    step.check(debug_binary("slimfaas-sim").args(["--seeds", ALL_SEEDS]))
+    simulate(step, ALL_SEEDS)
 }
 
 fn documentation(step: &Step) -> Result<()> {
@@ -220,6 +245,7 @@ fn without_linking(arguments: &[&str]) -> Result<Command> {
         .arg(WORKSPACE)
         .arg("--target-dir")
         .arg(target_dir().join("rustdoc"));
+
     // Overrides the build script that compiles librdkafka for minutes.
     let host = packages::output(Command::new("rustc").args(["--print", "host-tuple"]))?;
     command.arg(format!(
@@ -230,32 +256,35 @@ fn without_linking(arguments: &[&str]) -> Result<Command> {
 }
 
 fn book_and_workflows(step: &Step) -> Result<()> {
-    let tool = |name| tools::prebuilt(name).map(|binary| in_repository(&binary));
     let files = tidy::tracked_files(&repository())?;
-    step.check(
-        tool("mdbook")?
-            .args(["build", "docs", "--dest-dir"])
-            .arg(target_dir().join("book")),
-    )?;
+
+    let mut mdbook = in_repository(&tools::prebuilt("mdbook")?);
+    mdbook.args(["build", "docs", "--dest-dir"]);
+    step.check(mdbook.arg(target_dir().join("book")))?;
+
     // Files in `src` are parts of generated pages.
     let pages = files
         .iter()
         .filter(|file| file.ends_with(".md") && !file.contains("/src/"));
-    step.check(
-        tool("lychee")?
-            .args(["--offline", "--include-fragments", "--no-progress"])
-            .args(pages),
-    )?;
-    step.check(
-        tool("actionlint")?.args(
-            files
-                .iter()
-                .filter(|file| file.starts_with(".github/workflows/")),
-        ),
-    )
+    let mut lychee = in_repository(&tools::prebuilt("lychee")?);
+    lychee.args(["--offline", "--include-fragments", "--no-progress"]);
+    step.check(lychee.args(pages))?;
+
+    let workflows = files
+        .iter()
+        .filter(|file| file.starts_with(".github/workflows/"));
+    let mut actionlint = in_repository(&tools::prebuilt("actionlint")?);
+    step.check(actionlint.args(workflows))
 }
 
+/// Runs `parts`, or all parts if there are none.
 fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
+    let parts = if parts.is_empty() {
+        SoakPart::value_variants()
+    } else {
+        parts
+    };
+
     let runner = SuiteRunner::new()?;
     let gateway = LazyCell::new(|| {
         steps.run("dist build", |_| {
@@ -264,10 +293,7 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             gateway_binary(Build::Dist)
         })
     });
-    let suites = |name, run: fn(&SuiteRunner, &Step, &Path) -> Result<()>| {
-        let gateway = gateway.as_ref()?;
-        steps.run(name, |step| run(&runner, step, gateway))
-    };
+
     for part in parts {
         match part {
             SoakPart::Advisories => steps.run("advisories", |step| deny(step, &["advisories"])),
@@ -276,8 +302,14 @@ fn soak(steps: &Steps, targets: &Targets, parts: &[SoakPart]) -> Result<()> {
             SoakPart::Simulation => steps.run("simulation", |step| {
                 step.check(simulation().args(["--seeds", SOAK_SEEDS]))
             }),
-            SoakPart::Suites => suites("long suites", SuiteRunner::run_long),
-            SoakPart::Ignored => suites("ignored tests", SuiteRunner::run_ignored),
+            SoakPart::Suites => {
+                let Some(gateway) = &*gateway else { continue };
+                steps.run("long suites", |step| runner.run_long(step, gateway))
+            }
+            SoakPart::Ignored => {
+                let Some(gateway) = &*gateway else { continue };
+                steps.run("ignored tests", |step| runner.run_ignored(step, gateway))
+            }
         };
     }
     Ok(())
@@ -295,6 +327,13 @@ fn source_checks(steps: &Steps) {
 fn linted(arguments: &[&str]) -> Command {
     let mut command = cargo(arguments);
     command.args(CLIPPY);
+    command
+}
+
+/// Returns a [`linted`] build that shares its artifacts with `cargo test`.
+fn linted_build(arguments: &[&str]) -> Command {
+    let mut command = linted(&["build", "--profile=test"]);
+    command.args(arguments);
     command
 }
 
@@ -316,12 +355,10 @@ fn cargo_test() -> Command {
 
 fn unit_tests(targets: &Targets) -> Command {
     let mut command = cargo_test();
-    command.args(["--lib", "--bins"]).args(
-        targets
-            .integration_tests
-            .iter()
-            .flat_map(|name| ["--test", name]),
-    );
+    command.args(["--lib", "--bins"]);
+    for name in &targets.integration_tests {
+        command.args(["--test", name]);
+    }
     command
 }
 
@@ -351,48 +388,43 @@ fn docker_images(step: &Step) -> Result<()> {
     if packages::output(Command::new("docker").arg("info")).is_err() {
         return step.skip("no Docker engine is running");
     }
-    [
+
+    for image in [
         "slimfaas",
         "slimfaas-agent",
         "slimfaas-kafka",
         "slimfaas-example",
-    ]
-    .iter()
-    .try_for_each(|image| {
-        let arguments = [
-            "build",
-            "--file",
-            "deploy/docker/Dockerfile",
-            "--target",
-            image,
-            ".",
-        ];
-        step.check(
-            Command::new("docker")
-                .args(arguments)
-                .current_dir(repository()),
-        )
-    })
+    ] {
+        let mut docker = Command::new("docker");
+        docker
+            .args(["build", "--file", "deploy/docker/Dockerfile"])
+            .args(["--target", image, "."])
+            .current_dir(repository());
+        step.check(&mut docker)?;
+    }
+    Ok(())
 }
 
 /// Fuzzes each target for five minutes. New inputs accumulate in the target directory.
 fn fuzz(step: &Step, targets: &[String]) -> Result<()> {
     let cargo_fuzz = tools::cargo_fuzz()?;
     let dir = target_dir().join("fuzzing");
-    targets.iter().try_for_each(|target| {
+
+    for target in targets {
         let found = dir.join(target);
         std::fs::create_dir_all(&found)
             .with_context(|| format!("cannot create {}", found.display()))?;
+
         let mut fuzz = in_repository(&cargo_fuzz);
         // Optimized, with debug assertions. Sanitizers need a nightly compiler.
         fuzz.args(["run", "--sanitizer=none", "--features=libfuzzer"]);
         fuzz.args(["--fuzz-dir=tests/fuzz", "--target-dir"])
             .arg(dir.join("build"))
-            .arg(target);
-        step.check(
-            fuzz.arg(found)
-                .arg(format!("tests/fuzz/corpus/{target}"))
-                .args(["--", "-max_total_time=300"]),
-        )
-    })
+            .arg(target)
+            .arg(found)
+            .arg(format!("tests/fuzz/corpus/{target}"))
+            .args(["--", "-max_total_time=300"]);
+        step.check(&mut fuzz)?;
+    }
+    Ok(())
 }

@@ -1,7 +1,10 @@
 //! `cargo xtask tidy`: rules that the compiler and clippy cannot enforce. It reads only text, so it
 //! needs no build.
 
+mod cycles;
+mod fields;
 mod layout;
+mod modules;
 mod purity;
 mod source;
 mod style;
@@ -57,21 +60,21 @@ pub(crate) fn run() -> Result<()> {
     let names = tracked_files(&root)?;
     let mut files = BTreeMap::new();
     for name in &names {
-        let bytes =
-            std::fs::read(root.join(name)).with_context(|| format!("cannot read {name}"))?;
-        // Images, archives and fuzz inputs are not checked.
-        let text = String::from_utf8(bytes)
-            .ok()
-            .filter(|_| !name.starts_with("tests/fuzz/corpus/"));
-        files.insert(name.as_str(), text.unwrap_or_default());
+        files.insert(name.as_str(), read_text(&root, name)?);
     }
+
     let mut findings = Vec::new();
-    files
-        .iter()
-        .for_each(|(file, text)| style::check(file, text, &mut findings));
+    for (file, text) in &files {
+        style::check(file, text, &mut findings);
+    }
     style::check_unsafe_list(&names, &mut findings);
     layout::check(&files, &mut findings);
-    purity::check(&files, &mut findings);
+
+    let modules = modules::read(&files);
+    cycles::check(&modules, &mut findings);
+    fields::check(&modules, &mut findings);
+    purity::check(&modules, &mut findings);
+
     findings.sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));
     let report: Vec<String> = findings.iter().map(Finding::to_string).collect();
     ensure!(
@@ -81,6 +84,16 @@ pub(crate) fn run() -> Result<()> {
         report.join("\n")
     );
     Ok(())
+}
+
+/// Reads a file. Images, archives and fuzz inputs are not checked, so their text is empty.
+fn read_text(root: &Path, name: &str) -> Result<String> {
+    if name.starts_with("tests/fuzz/corpus/") {
+        return Ok(String::new());
+    }
+
+    let bytes = std::fs::read(root.join(name)).with_context(|| format!("cannot read {name}"))?;
+    Ok(String::from_utf8(bytes).unwrap_or_default())
 }
 
 /// Returns the existing files that git tracks or would add, relative to `root`.
@@ -101,6 +114,7 @@ pub(crate) fn tracked_files(root: &Path) -> Result<Vec<String>> {
         "git ls-files failed: {}",
         String::from_utf8_lossy(&output.stderr).trim()
     );
+
     let listed = String::from_utf8(output.stdout).context("a file name is not UTF-8")?;
     let files = listed
         .split_terminator('\0')

@@ -4,6 +4,7 @@
 mod prebuilt;
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -84,40 +85,30 @@ pub fn cargo_fuzz() -> Result<PathBuf> {
     Ok(dir.join("bin/cargo-fuzz"))
 }
 
-/// Installs all tools that are missing or outdated.
-pub fn install_all() -> Result<()> {
-    // Go's compiler uses the CPUs while the package managers wait for the network and the disk.
-    std::thread::scope(|scope| {
-        let downloads = scope.spawn(install_packages);
-        for (name, module, package) in GO_TOOLS {
-            install_go(
-                name,
-                &repository().join("xtask/tools").join(module),
-                package,
-            )?;
-        }
-        downloads.join().expect("the installation does not panic")
-    })
+/// Builds the tools that are written in Go, if they are missing or outdated.
+pub fn install_go_tools() -> Result<()> {
+    let sources = repository().join("xtask/tools");
+    for (name, module, package) in GO_TOOLS {
+        install_go(name, &sources.join(module), package)?;
+    }
+    Ok(())
 }
 
-fn install_packages() -> Result<()> {
+/// Installs the tools that package managers provide, if they are missing or outdated.
+pub fn install_packages() -> Result<()> {
     // Only root can install packages. Without them, the tests that need them report what is
     // missing.
     if rustix::process::geteuid().is_root() {
-        packages::install("the crash, hostile, dashboard and kafka suites", || {
-            let mut missing = packages::missing(BINARIES);
-            if !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
-                missing.push("libfaketime");
-            }
-            if !Path::new(OPENSSL_HEADER).is_file() {
-                missing.push("libssl-dev");
-            }
-            missing
-        })?;
+        packages::install(
+            "the crash, hostile, dashboard and kafka suites",
+            missing_debian_packages,
+        )?;
     }
+
     for (name, ..) in prebuilt::TOOLS {
         line(&format!("{name}: {}", prebuilt(name)?.display()));
     }
+
     let sources = repository().join("xtask/tools");
     install("axe.js", &sources.join("axe"), install_axe)?;
     install("kafka", &sources.join("kafka"), install_kafka)?;
@@ -127,7 +118,24 @@ fn install_packages() -> Result<()> {
         install_applications,
     )?;
     install("wstest", &sources.join("autobahn"), build_autobahn)?;
-    crate::ebpf::install_toolchain()
+    Ok(())
+}
+
+fn missing_debian_packages() -> Vec<&'static str> {
+    let mut missing = packages::missing(BINARIES);
+    if !FAKETIME_DIRS.iter().any(|dir| Path::new(dir).is_dir()) {
+        missing.push("libfaketime");
+    }
+    if !Path::new(OPENSSL_HEADER).is_file() {
+        missing.push("libssl-dev");
+    }
+    missing
+}
+
+fn write_executable(path: &Path, script: &str) -> Result<()> {
+    fs::write(path, script)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
+    Ok(())
 }
 
 /// Installs the accessibility checker axe-core as the single file `script`.
@@ -138,6 +146,7 @@ fn install_axe(script: &Path) -> Result<()> {
     for name in ["package.json", "package-lock.json"] {
         fs::copy(sources.join(name), dir.join(name))?;
     }
+
     run(Command::new("npm")
         .args([
             "ci",
@@ -159,6 +168,7 @@ fn install_kafka(binary: &Path) -> Result<()> {
     if jars.is_dir() {
         fs::remove_dir_all(&jars)?;
     }
+
     let mut maven = Command::new("mvn");
     maven
         .args(["--quiet", "--batch-mode", COPY])
@@ -166,14 +176,13 @@ fn install_kafka(binary: &Path) -> Result<()> {
     run(maven
         .arg("--file")
         .arg(repository().join("xtask/tools/kafka/pom.xml")))?;
+
     let logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=${KAFKA_LOG_LEVEL:-off}";
     let script = format!(
         "#!/bin/sh\nexec java {logging} $KAFKA_OPTS -cp '{}/*' \"$@\"\n",
         jars.display()
     );
-    fs::write(binary, script)?;
-    fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    Ok(())
+    write_executable(binary, &script)
 }
 
 /// Installs `package` of the Go module in `module` as `name`, if it is missing or outdated.
@@ -188,23 +197,34 @@ fn install(name: &str, sources: &Path, build: impl FnOnce(&Path) -> Result<()>) 
     let dir = dir()?;
     let binary = dir.join("bin").join(name);
     let stamp = dir.join(format!("{name}.recipe"));
-    let mut files: Vec<PathBuf> = fs::read_dir(sources)?
-        .map(|entry| Ok(entry?.path()))
-        .collect::<Result<_>>()?;
-    files.sort();
-    let recipe: String = files
-        .iter()
-        .map(fs::read_to_string)
-        .collect::<Result<_, _>>()?;
-    if !fs::read_to_string(&stamp).is_ok_and(|done| done == recipe) || !binary.is_file() {
+
+    let recipe = concatenate_files(sources)?;
+    let is_current = fs::read_to_string(&stamp).is_ok_and(|installed| installed == recipe);
+    if !is_current || !binary.is_file() {
         progress(&format!("installing {name}"));
         fs::create_dir_all(dir.join("bin"))?;
         build(&binary).with_context(|| format!("cannot install {name}"))?;
         // Written last, so that an interrupted installation is repeated.
         fs::write(&stamp, recipe)?;
     }
+
     line(&format!("{name}: {}", binary.display()));
     Ok(binary)
+}
+
+/// Returns the contents of the files in `dir`, in the order of their names.
+fn concatenate_files(dir: &Path) -> Result<String> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        files.push(entry?.path());
+    }
+    files.sort();
+
+    let mut contents = String::new();
+    for file in files {
+        contents.push_str(&fs::read_to_string(file)?);
+    }
+    Ok(contents)
 }
 
 /// Installs the `requirements.txt` of `sources` into an empty directory for the tool `name`, and
@@ -214,6 +234,7 @@ fn pip_install(python: &Path, sources: &Path, name: &str) -> Result<PathBuf> {
     if packages.is_dir() {
         fs::remove_dir_all(&packages)?;
     }
+
     let mut pip = Command::new(python);
     pip.args([
         "-m",
@@ -248,13 +269,12 @@ fn install_applications(binary: &Path) -> Result<()> {
         "applications",
     )
     .context("the web applications need Python 3.11 or later with pip")?;
+
     let script = format!(
         "#!/bin/sh\nexport PYTHONPATH='{}'${{PYTHONPATH:+:$PYTHONPATH}}\nexec '{python}' -B \"$@\"\n",
         packages.display()
     );
-    fs::write(binary, script)?;
-    fs::set_permissions(binary, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    Ok(())
+    write_executable(binary, &script)
 }
 
 /// Installs Autobahn's test suite, which needs Python 2, as `binary`, and its echo server `wsecho`
@@ -265,22 +285,20 @@ fn build_autobahn(binary: &Path) -> Result<()> {
     let packages = pip_install(&python, &sources, "wstest")?;
     let echo = binary.with_file_name("wsecho.py");
     fs::copy(sources.join("wsecho.py"), &echo)?;
+
     let client = "from autobahntestsuite.wstest import run; run()";
     let server = format!("execfile(\"{}\")", echo.display());
     for (name, code) in [("wstest", client), ("wsecho", &*server)] {
         // `site` makes namespace packages importable, which PYTHONPATH does not.
         let script = format!(
-            "#!/bin/sh\nexec '{}' -B -c 'import site, sys; site.addsitedir(\"{}\"); sys.argv[0] = \"{name}\"; {code}' \"$@\"\n",
+            "#!/bin/sh\nexec '{}' -B -c 'import site, sys; site.addsitedir(\"{}\"); \
+             sys.argv[0] = \"{name}\"; {code}' \"$@\"\n",
             python.display(),
             packages.display(),
         );
-        let executable = binary.with_file_name(name);
-        fs::write(&executable, script)?;
-        fs::set_permissions(
-            &executable,
-            std::os::unix::fs::PermissionsExt::from_mode(0o755),
-        )?;
+        write_executable(&binary.with_file_name(name), &script)?;
     }
+
     run(Command::new(binary).arg("--help").stdout(Stdio::null()))
 }
 
@@ -295,13 +313,11 @@ fn python2() -> Result<PathBuf> {
             .filter(|entry| entry.file_name().to_string_lossy().starts_with("2.7."));
         candidates.extend(pythons.map(|entry| entry.path().join("bin/python2.7")));
     }
-    let has_pip = |python: &PathBuf| {
-        packages::output(Command::new(python).args(["-m", "pip", "--version"])).is_ok()
-    };
-    let Some(python) = candidates.into_iter().find(has_pip) else {
-        bail!(
-            "Autobahn's test suite needs Python 2.7 with pip; install it with `pyenv install 2.7.18`"
-        )
-    };
-    Ok(python)
+
+    for python in candidates {
+        if packages::output(Command::new(&python).args(["-m", "pip", "--version"])).is_ok() {
+            return Ok(python);
+        }
+    }
+    bail!("Autobahn's test suite needs Python 2.7 with pip; install it with `pyenv install 2.7.18`")
 }

@@ -2,7 +2,7 @@
 //! verifiers.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -38,14 +38,11 @@ const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 pub(super) fn install() -> Result<()> {
     let dir = tools::dir()?.join("kernels");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+
     for (release, version) in RELEASES {
-        let has = |name: &str| -> Result<bool> {
-            let prefix = format!("{name}-{version}.");
-            Ok(fs::read_dir(&dir)?
-                .flatten()
-                .any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)))
-        };
-        if !(has("vmlinuz")? && has("zram")?) {
+        let has_kernel = has_file_with_prefix(&dir, &format!("vmlinuz-{version}."))?;
+        let has_modules = has_file_with_prefix(&dir, &format!("zram-{version}."))?;
+        if !has_kernel || !has_modules {
             download(&dir, release, version)
                 .with_context(|| format!("cannot download Linux {version} of {release}"))?;
         }
@@ -53,13 +50,45 @@ pub(super) fn install() -> Result<()> {
     Ok(())
 }
 
-/// Downloads one kernel, using private package lists so that the system's are left unchanged.
+fn has_file_with_prefix(dir: &Path, prefix: &str) -> Result<bool> {
+    let mut entries = fs::read_dir(dir)?.flatten();
+    Ok(entries.any(|entry| entry.file_name().to_string_lossy().starts_with(prefix)))
+}
+
+/// Downloads one kernel and its [`MODULES`] into `dir`.
 fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
     progress(&format!("downloading Linux {version} of {release}"));
     let work = dir.join(format!("{release}.partial"));
+    configure_apt(&work, release)?;
+    let package = download_package(&work, version)?;
+
+    let tree = work.join("tree");
+    output(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
+    for entry in fs::read_dir(tree.join("boot"))?.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
+            fs::rename(entry.path(), dir.join(entry.file_name()))?;
+        }
+    }
+
+    // Newer releases keep the modules below `/usr`.
+    for parent in ["lib/modules", "usr/lib/modules"] {
+        let Ok(versions) = fs::read_dir(tree.join(parent)) else {
+            continue;
+        };
+        for modules in versions.flatten() {
+            extract_modules(&modules, dir)?;
+        }
+    }
+
+    fs::remove_dir_all(&work).context("cannot remove temporary files")
+}
+
+/// Sets up private package lists in `work`, so that the system's are left unchanged.
+fn configure_apt(work: &Path, release: &str) -> Result<()> {
     for part in ["lists/partial", "cache/archives/partial", "tree"] {
         fs::create_dir_all(work.join(part))?;
     }
+
     let sites = output(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)"]))?;
     let site = sites
         .lines()
@@ -69,63 +98,54 @@ fn download(dir: &Path, release: &str, version: &str) -> Result<()> {
         work.join("list"),
         format!("deb [signed-by={KEYS}] {site} {release} main\n"),
     )?;
+
     let settings = format!(
-        "Dir::Etc::sourcelist \"{work}/list\"; Dir::Etc::sourceparts \"/dev/null\"; Dir::State::lists \"{work}/lists\"; \
-         Dir::Cache \"{work}/cache\";\n",
+        "Dir::Etc::sourcelist \"{work}/list\"; Dir::Etc::sourceparts \"/dev/null\"; \
+         Dir::State::lists \"{work}/lists\"; Dir::Cache \"{work}/cache\";\n",
         work = work.display()
     );
     fs::write(work.join("apt.conf"), settings)?;
-    let apt = |binary: &str, arguments: &[&str]| {
-        output(
-            Command::new(binary)
-                .arg("-c")
-                .arg(work.join("apt.conf"))
-                .args(arguments)
-                .current_dir(&work),
-        )
-    };
-    apt("apt-get", &["-q", "update"])?;
+    Ok(())
+}
+
+/// Runs one of apt's binaries with the configuration in `work`, and returns its output.
+fn apt(work: &Path, binary: &str, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(binary);
+    command.arg("-c").arg(work.join("apt.conf"));
+    output(command.args(arguments).current_dir(work))
+}
+
+/// Downloads the package of a kernel version into `work`, and returns its path.
+fn download_package(work: &Path, version: &str) -> Result<PathBuf> {
+    apt(work, "apt-get", &["-q", "update"])?;
+
     let pattern = format!("^linux-image-{}.*cloud-amd64$", version.replace('.', "\\."));
-    let listed = apt("apt-cache", &["search", "--names-only", &pattern])?;
-    let name = listed
-        .lines()
-        .filter_map(|line| line.split(' ').next())
-        .next_back()
-        .context("no kernel package found")?;
-    apt("apt-get", &["-q", "download", name])?;
-    let mut files = fs::read_dir(&work)?.flatten().map(|entry| entry.path());
-    let package = files
+    let listed = apt(work, "apt-cache", &["search", "--names-only", &pattern])?;
+    let mut names = listed.lines().filter_map(|line| line.split(' ').next());
+    let name = names.next_back().context("no kernel package found")?;
+    apt(work, "apt-get", &["-q", "download", name])?;
+
+    let mut files = fs::read_dir(work)?.flatten().map(|entry| entry.path());
+    files
         .find(|path| path.extension().is_some_and(|end| end == "deb"))
-        .context("no package downloaded")?;
-    output(
-        Command::new("dpkg-deb")
-            .arg("-x")
-            .arg(package)
-            .arg(work.join("tree")),
-    )?;
-    for entry in fs::read_dir(work.join("tree/boot"))?.flatten() {
-        if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
-            fs::rename(entry.path(), dir.join(entry.file_name()))?;
+        .context("no package downloaded")
+}
+
+/// Moves the [`MODULES`] of one kernel version into `dir`, as `{name}-{version}.ko`.
+fn extract_modules(modules: &fs::DirEntry, dir: &Path) -> Result<()> {
+    let version = modules.file_name();
+
+    for module in MODULES {
+        let file = modules.path().join("kernel").join(format!("{module}.ko"));
+        let compressed = file.with_extension("ko.xz");
+        if compressed.is_file() {
+            output(Command::new("xz").arg("--decompress").arg(&compressed))?;
+        }
+
+        if file.is_file() {
+            let name = module.rsplit('/').next().unwrap_or(module);
+            fs::rename(file, dir.join(format!("{name}-{}.ko", version.display())))?;
         }
     }
-    let versions =
-        ["tree/lib/modules", "tree/usr/lib/modules"].map(|dir| fs::read_dir(work.join(dir)));
-    for modules in versions.into_iter().flatten().flatten().flatten() {
-        for module in MODULES {
-            let file = modules.path().join("kernel").join(format!("{module}.ko"));
-            let packed = file.with_extension("ko.xz");
-            if packed.is_file() {
-                output(Command::new("xz").arg("--decompress").arg(&packed))?;
-            }
-            if file.is_file() {
-                let name = module.rsplit('/').next().unwrap_or(module);
-                let version = modules.file_name();
-                fs::rename(
-                    file,
-                    dir.join(format!("{name}-{}.ko", version.to_string_lossy())),
-                )?;
-            }
-        }
-    }
-    fs::remove_dir_all(&work).context("cannot remove temporary files")
+    Ok(())
 }

@@ -58,6 +58,7 @@ impl Toolchain {
             return prebuilt(&rustc)
                 .with_context(|| format!("{COMPILER} has no core library for {TARGET}"));
         }
+
         // The distribution's compiler: `rustc` on the path is usually rustup's, which has no such
         // library.
         match prebuilt(Path::new("/usr/bin/rustc")).or_else(nightly) {
@@ -110,33 +111,40 @@ fn prebuilt(rustc: &Path) -> Option<Toolchain> {
         output(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET])).ok()?;
     let mut files = std::fs::read_dir(dir.trim()).ok()?.flatten();
     let has_core = files.any(|entry| entry.file_name().to_string_lossy().starts_with("libcore-"));
-    let llvm = llvm_version(&output(Command::new(rustc).arg("-vV")).ok()?)?;
-    has_core.then(|| Toolchain {
+    if !has_core {
+        return None;
+    }
+
+    let version = output(Command::new(rustc).arg("-vV")).ok()?;
+    let llvm = llvm_version(&version)?;
+    Some(Toolchain {
         kind: CompilerKind::Prebuilt(rustc.to_owned()),
         llvm,
     })
 }
 
 fn nightly() -> Option<Toolchain> {
-    let rustc = |arguments: &[&str]| {
-        output(
-            Command::new("rustup")
-                .args(["run", "nightly", "rustc"])
-                .args(arguments),
-        )
-        .ok()
-    };
-    let sources = Path::new(rustc(&["--print", "sysroot"])?.trim())
-        .join("lib/rustlib/src/rust/library/core/src/lib.rs");
-    let llvm = llvm_version(&rustc(&["-vV"])?)?;
-    sources.is_file().then_some(Toolchain {
+    let sysroot = nightly_rustc(&["--print", "sysroot"])?;
+    let core = Path::new(sysroot.trim()).join("lib/rustlib/src/rust/library/core/src/lib.rs");
+    if !core.is_file() {
+        return None;
+    }
+
+    let llvm = llvm_version(&nightly_rustc(&["-vV"])?)?;
+    Some(Toolchain {
         kind: CompilerKind::Nightly,
         llvm,
     })
 }
 
+/// Returns the output of rustup's nightly compiler, if it is installed.
+fn nightly_rustc(arguments: &[&str]) -> Option<String> {
+    let mut rustup = Command::new("rustup");
+    output(rustup.args(["run", "nightly", "rustc"]).args(arguments)).ok()
+}
+
 /// Parses the major version from a line such as `LLVM version: 22.1.8`.
-fn llvm_version(verbose: &str) -> Option<u32> {
+pub(crate) fn llvm_version(verbose: &str) -> Option<u32> {
     let version = verbose
         .lines()
         .find_map(|line| line.strip_prefix("LLVM version: "))?;

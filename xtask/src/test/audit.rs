@@ -6,23 +6,32 @@ use anyhow::{Context, Result, ensure};
 use xtask::cargo::repository;
 use xtask::terminal::line;
 
+/// The kind of run that must execute a test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Depth {
+    All,
+    /// The test's `#[ignore]` refers to `--soak`.
+    Soak,
+}
+
 /// Fails unless every test function is among the paths in `executed`, or is reserved for `--soak`.
 pub(super) fn check(mut executed: Vec<String>) -> Result<()> {
     let root = repository();
+    let files = crate::tidy::tracked_files(&root)?;
+
     let mut missing = Vec::new();
-    for file in crate::tidy::tracked_files(&root)?
-        .iter()
-        .filter(|file| file.ends_with(".rs"))
-    {
+    for file in files.iter().filter(|file| file.ends_with(".rs")) {
         let text = std::fs::read_to_string(root.join(file))
             .with_context(|| format!("cannot read {file}"))?;
-        for (name, is_soak) in test_functions(&text) {
-            if is_soak {
-                line(&format!("left to --soak: {name} in {file}"));
-            } else if let Some(at) = executed
+
+        for (name, depth) in test_functions(&text) {
+            let execution = executed
                 .iter()
-                .position(|path| path.rsplit("::").next() == Some(name))
-            {
+                .position(|path| path.rsplit("::").next() == Some(name));
+
+            if depth == Depth::Soak {
+                line(&format!("left to --soak: {name} in {file}"));
+            } else if let Some(at) = execution {
                 // One execution accounts for one function, even if several have this name.
                 executed.swap_remove(at);
             } else {
@@ -30,6 +39,7 @@ pub(super) fn check(mut executed: Vec<String>) -> Result<()> {
             }
         }
     }
+
     ensure!(
         missing.is_empty(),
         "these tests did not run:\n  {}",
@@ -38,28 +48,42 @@ pub(super) fn check(mut executed: Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name of each test function in a Rust file, and whether its `#[ignore]` refers to
-/// `--soak`.
-fn test_functions(text: &str) -> Vec<(&str, bool)> {
+/// Returns the name and depth of each test function in a Rust file.
+fn test_functions(text: &str) -> Vec<(&str, Depth)> {
     let mut tests = Vec::new();
-    let (mut is_test, mut is_soak) = (false, false);
-    for line in text
-        .lines()
-        .map(str::trim_start)
-        .filter(|line| !line.starts_with("//"))
-    {
-        is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-        is_soak |= line.starts_with("#[ignore") && line.contains("--soak");
-        if let Some((name, _)) = line
-            .split_once("fn ")
-            .and_then(|(_, rest)| rest.split_once('('))
-        {
-            // The names that a macro generates are unknown.
-            tests.extend((is_test && !name.starts_with('$')).then_some((name, is_soak)));
-            (is_test, is_soak) = (false, false);
+    let mut is_test = false;
+    let mut depth = Depth::All;
+
+    for line in text.lines().map(str::trim_start) {
+        if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
+            is_test = true;
         }
+        if line.starts_with("#[ignore") && line.contains("--soak") {
+            depth = Depth::Soak;
+        }
+
+        let Some(name) = function_name(line) else {
+            continue;
+        };
+        // The names that a macro generates are unknown.
+        if is_test && !name.starts_with('$') {
+            tests.push((name, depth));
+        }
+        is_test = false;
+        depth = Depth::All;
     }
+
     tests
+}
+
+fn function_name(line: &str) -> Option<&str> {
+    if line.starts_with("//") {
+        return None;
+    }
+
+    let (_, signature) = line.split_once("fn ")?;
+    let (name, _) = signature.split_once('(')?;
+    Some(name)
 }
 
 #[cfg(test)]
@@ -75,7 +99,11 @@ mod tests {
         ];
         assert_eq!(
             test_functions(&source.join("\n")),
-            [("plain", false), ("forgotten", false), ("long", true)]
+            [
+                ("plain", Depth::All),
+                ("forgotten", Depth::All),
+                ("long", Depth::Soak)
+            ]
         );
     }
 

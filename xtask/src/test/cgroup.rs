@@ -18,10 +18,11 @@ impl CpuCgroup {
     /// Returns `None` if the process is not in the root cgroup, or may not leave it.
     pub(super) fn enter() -> Option<Self> {
         let pid = std::process::id().to_string();
-        fs::read_to_string(Path::new(ROOT).join("cgroup.procs"))
-            .ok()?
-            .lines()
-            .find(|member| *member == pid)?;
+        let members = fs::read_to_string(Path::new(ROOT).join("cgroup.procs")).ok()?;
+        if !members.lines().any(|member| member == pid) {
+            return None;
+        }
+
         let group = Self(Path::new(ROOT).join("slimfaas-test-run"));
         fs::create_dir_all(&group.0).ok()?;
         fs::write(group.0.join("cgroup.procs"), pid).ok()?;
@@ -32,7 +33,7 @@ impl CpuCgroup {
 impl Drop for CpuCgroup {
     fn drop(&mut self) {
         // Fails while another run uses the cgroup, which then removes it.
-        let _in_use = fs::write(Path::new(ROOT).join("cgroup.procs"), "0")
+        let _ = fs::write(Path::new(ROOT).join("cgroup.procs"), "0")
             .and_then(|()| fs::remove_dir(&self.0));
     }
 }

@@ -40,56 +40,85 @@ impl Tally {
             .split([' ', ',', ';'])
             .filter(|word| !word.is_empty())
             .collect();
-        let failure = match words[..] {
-            ["test", name, "...", "FAILED"] if line.starts_with("test") => Some(name),
-            ["FAIL" | "TIMEOUT", .., name] => Some(name),
-            _ => None,
-        };
-        if let Some(name) = failure.filter(|name| !self.failures.iter().any(|known| known == name))
+
+        if let Some(name) = failed_test(&line, &words)
+            && !self.failures.iter().any(|failure| failure == name)
         {
             self.failures.push(name.to_owned());
         }
-        match (&words[..], line.split_once(" ... ")) {
-            (["PASS" | "LEAK" | "SLOW" | "FAIL" | "TIMEOUT", .., name], _) => {
-                self.executed.push((*name).to_owned())
-            }
-            // Output of other tests may precede and follow the name.
-            (_, Some((start, end))) if !end.starts_with("ignored") => {
-                let name = start
-                    .trim_end_matches(" - should panic")
-                    .rsplit_once("test ");
-                self.executed.extend(name.map(|(_, name)| name.to_owned()));
-            }
-            _ => {}
+        if let Some(name) = executed_test(&line, &words) {
+            self.executed.push(name.to_owned());
         }
         if line.starts_with("test result: ") || line.trim_start().starts_with("Summary [") {
-            for pair in words.windows(2) {
-                match (pair[0].parse::<usize>(), pair[1]) {
-                    (Ok(count), "passed") => self.passed += count,
-                    (Ok(count), "failed" | "timed") => self.failed += count,
-                    _ => {}
-                }
+            self.read_summary(&words);
+        }
+    }
+
+    /// Adds the counts of a line such as "7 passed, 1 failed, 1 timed out".
+    fn read_summary(&mut self, words: &[&str]) {
+        for pair in words.windows(2) {
+            match (pair[0].parse::<usize>(), pair[1]) {
+                (Ok(count), "passed") => self.passed += count,
+                (Ok(count), "failed" | "timed") => self.failed += count,
+                _ => {}
             }
         }
     }
 
+    fn add(&mut self, other: Self) {
+        self.passed += other.passed;
+        self.failed += other.failed;
+        self.executed.extend(other.executed);
+        self.failures.extend(other.failures);
+        self.skipped.extend(other.skipped);
+    }
+
     fn verdict(&self) -> String {
-        match self {
-            Self { failed: 1.., .. } => paint(Colour::Red, "FAILED"),
-            Self {
-                passed: 0, skipped, ..
-            } if !skipped.is_empty() => paint(Colour::Yellow, "SKIP  "),
-            _ => paint(Colour::Green, "ok    "),
+        if self.failed > 0 {
+            paint(Colour::Red, "FAILED")
+        } else if self.passed == 0 && !self.skipped.is_empty() {
+            paint(Colour::Yellow, "SKIP  ")
+        } else {
+            paint(Colour::Green, "ok    ")
         }
     }
 }
 
+/// Returns the test that a line of `cargo test` or nextest reports as failed.
+fn failed_test<'a>(line: &str, words: &[&'a str]) -> Option<&'a str> {
+    match words {
+        ["test", name, "...", "FAILED"] if line.starts_with("test") => Some(name),
+        ["FAIL" | "TIMEOUT", .., name] => Some(name),
+        _ => None,
+    }
+}
+
+/// Returns the test that a line of `cargo test` or nextest reports as executed.
+fn executed_test<'a>(line: &'a str, words: &[&'a str]) -> Option<&'a str> {
+    if let ["PASS" | "LEAK" | "SLOW" | "FAIL" | "TIMEOUT", .., name] = words {
+        return Some(name);
+    }
+
+    let (start, outcome) = line.split_once(" ... ")?;
+    if outcome.starts_with("ignored") {
+        return None;
+    }
+
+    // Output of other tests may precede the name.
+    let (_, name) = start
+        .trim_end_matches(" - should panic")
+        .rsplit_once("test ")?;
+    Some(name)
+}
+
+/// Removes the ANSI escape sequences that select colours.
 fn without_colour(line: &str) -> String {
     let mut parts = line.split('\x1b');
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |plain, part| {
-        plain + part.split_once('m').map_or(part, |(_, rest)| rest)
-    })
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        plain.push_str(part.split_once('m').map_or(part, |(_, rest)| rest));
+    }
+    plain
 }
 
 /// A running step.
@@ -104,13 +133,14 @@ impl Step {
     /// Runs a command; fails if it does.
     pub(super) fn check(&self, command: &mut Command) -> Result<()> {
         let binary = command.get_program().display().to_string();
-        let mut nice = Command::new("nice");
-        nice.args(["-n", "10"]);
         let command = if self.deferred.is_some() {
+            let mut nice = Command::new("nice");
+            nice.args(["-n", "10"]);
             &mut wrap(nice, command)
         } else {
             command
         };
+
         let (output, writer) = std::io::pipe()?;
         let child = command
             .stdin(Stdio::null())
@@ -120,11 +150,13 @@ impl Step {
         let mut child = child.with_context(|| format!("cannot run {binary}"))?;
         // Drops this process's write ends, without which the pipe would never close.
         command.stdout(Stdio::null()).stderr(Stdio::null());
+
         for text in BufReader::new(output).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&text);
             self.tally.borrow_mut().read(&text);
             self.print(&text);
         }
+
         let status = child
             .wait()
             .with_context(|| format!("cannot wait for {binary}"))?;
@@ -137,6 +169,7 @@ impl Step {
         let log = target_dir().join(format!("skipped-{}-{}", std::process::id(), self.name));
         std::fs::write(&log, "").with_context(|| format!("cannot create {}", log.display()))?;
         let result = self.check(command.env(SKIP_LOG, &log));
+
         let mut tally = self.tally.borrow_mut();
         for skipped in std::fs::read_to_string(&log)?.lines() {
             tally.passed = tally.passed.saturating_sub(1);
@@ -149,12 +182,12 @@ impl Step {
     /// Reports that the step cannot run; fails if [`REQUIRE`] names it.
     pub(super) fn skip(&self, reason: &str) -> Result<()> {
         let required = std::env::var(REQUIRE).unwrap_or_default();
-        ensure!(
-            !required
-                .split(',')
-                .any(|name| ["all", &self.name].contains(&name.trim())),
-            "{reason}"
-        );
+        let is_required = required
+            .split(',')
+            .map(str::trim)
+            .any(|name| name == "all" || name == self.name);
+        ensure!(!is_required, "{reason}");
+
         self.tally
             .borrow_mut()
             .skipped
@@ -186,10 +219,30 @@ pub(super) fn wrap(mut outer: Command, inner: &Command) -> Command {
     outer
 }
 
+struct FinishedStep {
+    name: String,
+    tally: Tally,
+    duration: Duration,
+}
+
+impl FinishedStep {
+    /// Returns the step's line in the summary.
+    fn summary(&self) -> String {
+        let verdict = self.tally.verdict();
+        let seconds = self.duration.as_secs();
+
+        let mut text = format!("  {verdict} {:<30} {seconds:>5} s", self.name);
+        if self.tally.passed > 0 {
+            text.push_str(&format!(" {:>5} passed", self.tally.passed));
+        }
+        text
+    }
+}
+
 /// The results of a run. Several threads may run steps at once.
 pub(super) struct Steps {
     start: Instant,
-    done: Mutex<Vec<(String, Tally, Duration)>>,
+    done: Mutex<Vec<FinishedStep>>,
 }
 
 impl Steps {
@@ -232,9 +285,12 @@ impl Steps {
             paint(Colour::Cyan, "==>"),
             paint(Colour::Bold, &step.name)
         ));
+
         let start = Instant::now();
         let result = work(&step);
-        let (took, mut tally) = (start.elapsed(), step.tally.into_inner());
+        let duration = start.elapsed();
+        let mut tally = step.tally.into_inner();
+
         if let Some(lines) = step.deferred {
             line(&lines.into_inner().join("\n"));
         }
@@ -247,12 +303,15 @@ impl Steps {
             "{} {} in {} s",
             tally.verdict(),
             step.name,
-            took.as_secs()
+            duration.as_secs()
         ));
-        self.done
-            .lock()
-            .expect("no step panicked")
-            .push((step.name, tally, took));
+
+        let finished = FinishedStep {
+            name: step.name,
+            tally,
+            duration,
+        };
+        self.done.lock().expect("no step panicked").push(finished);
         result.ok()
     }
 
@@ -262,7 +321,7 @@ impl Steps {
             .lock()
             .expect("no step panicked")
             .iter()
-            .flat_map(|(_, tally, _)| tally.executed.clone())
+            .flat_map(|step| step.tally.executed.clone())
             .collect()
     }
 
@@ -274,31 +333,20 @@ impl Steps {
             paint(Colour::Bold, "Summary"),
             self.start.elapsed().as_secs()
         ));
+
         let mut total = Tally::default();
-        for (name, tally, took) in done {
-            let tests = if tally.passed > 0 {
-                format!(" {:>5} passed", tally.passed)
-            } else {
-                String::new()
-            };
-            line(&format!(
-                "  {} {name:<30} {:>5} s{tests}",
-                tally.verdict(),
-                took.as_secs()
-            ));
-            total.passed += tally.passed;
-            total.failed += tally.failed;
-            total.skipped.extend(tally.skipped);
-            total.failures.extend(tally.failures);
+        for step in done {
+            line(&step.summary());
+            total.add(step.tally);
         }
-        total
-            .skipped
-            .iter()
-            .for_each(|reason| line(&format!("  {} {reason}", paint(Colour::Yellow, "skipped"))));
-        total
-            .failures
-            .iter()
-            .for_each(|name| line(&format!("  {} {name}", paint(Colour::Red, "failed"))));
+
+        for reason in &total.skipped {
+            line(&format!("  {} {reason}", paint(Colour::Yellow, "skipped")));
+        }
+        for name in &total.failures {
+            line(&format!("  {} {name}", paint(Colour::Red, "failed")));
+        }
+
         line(&format!(
             "\n{} passed, {} failed, {} skipped",
             total.passed,

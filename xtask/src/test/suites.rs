@@ -12,7 +12,7 @@ use xtask::tools;
 use super::cgroup::CpuCgroup;
 use super::steps::{Step, wrap};
 use super::targets::{E2E, KERNEL};
-use super::{CLIPPY, WORKSPACE, debug_binary, linted};
+use super::{CLIPPY, WORKSPACE, debug_binary, linted_build};
 
 /// Tests of hostile, malformed and slow traffic, as a nextest filterset. Both HTTP paths must pass
 /// them.
@@ -62,6 +62,7 @@ impl SuiteRunner {
         tests
             .args(suites.iter().flat_map(|suite| ["--test", suite]))
             .args(arguments);
+
         if suites.contains(&KERNEL) {
             provide_ebpf_programs(&mut tests);
         }
@@ -82,30 +83,24 @@ impl SuiteRunner {
 
     /// Runs all suites at the lengths of [`SOAK`].
     pub(super) fn run_long(&self, step: &Step, gateway: &Path) -> Result<()> {
-        step.tests(&mut on_a_cluster(
-            step,
-            &self.soak(gateway, "--filterset=package(slimfaas-tests)"),
-            &[],
-        )?)
+        let tests = self.soak(gateway, "--filterset=package(slimfaas-tests)");
+        step.tests(&mut on_a_cluster(step, &tests, &[])?)
     }
 
     /// Runs the `#[ignore]` tests of the whole workspace at the lengths of [`SOAK`].
     pub(super) fn run_ignored(&self, step: &Step, gateway: &Path) -> Result<()> {
-        step.tests(&mut on_a_cluster(
-            step,
-            &self.soak(gateway, "--run-ignored=only"),
-            &["--autoscalers"],
-        )?)
+        let tests = self.soak(gateway, "--run-ignored=only");
+        step.tests(&mut on_a_cluster(step, &tests, &["--autoscalers"])?)
     }
 
     fn soak(&self, gateway: &Path, selection: &str) -> Command {
         let mut tests = self.nextest(gateway);
         tests.args(["--profile=soak", selection]);
-        tests.envs(
-            SOAK.iter()
-                .copied()
-                .filter(|(name, _)| std::env::var_os(name).is_none()),
-        );
+        for (name, value) in SOAK {
+            if std::env::var_os(name).is_none() {
+                tests.env(name, value);
+            }
+        }
         provide_ebpf_programs(&mut tests);
         tests
     }
@@ -139,7 +134,10 @@ fn provide_ebpf_programs(tests: &mut Command) {
 /// running.
 fn on_a_cluster(step: &Step, tests: &Command, options: &[&str]) -> Result<Command> {
     const TOOL: &str = "slimfaas-test-cluster";
-    step.check(linted(&["build", "--bin", TOOL, "--test", E2E]).arg(WORKSPACE))?;
+    step.check(&mut linted_build(&[
+        "--bin", TOOL, "--test", E2E, WORKSPACE,
+    ]))?;
+
     let mut tool = debug_binary(TOOL);
     tool.arg("run-tests").args(options);
     Ok(wrap(tool, tests))

@@ -39,6 +39,34 @@ struct Metadata {
     workspace_default_members: Vec<String>,
 }
 
+impl Metadata {
+    fn read() -> Result<Self> {
+        let json = output(&mut cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
+        serde_json::from_str(&json).context("unexpected output of cargo metadata")
+    }
+
+    /// Describes each package of the repository that is outside the workspace.
+    fn missing_members(&self) -> Result<Vec<String>> {
+        let files = crate::tidy::tracked_files(&repository())?;
+
+        let mut missing = Vec::new();
+        for file in files.iter().filter(|file| file.ends_with("/Cargo.toml")) {
+            let mut manifests = self.packages.iter().map(|package| &package.manifest_path);
+            if !manifests.any(|manifest| manifest.ends_with(file)) {
+                missing.push(format!("{file}, which is not a member of the workspace"));
+            }
+        }
+        Ok(missing)
+    }
+}
+
+/// A selection of the workspace's members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Members {
+    Default,
+    All,
+}
+
 #[derive(Deserialize)]
 struct Package {
     id: String,
@@ -80,8 +108,9 @@ fn owner(package: &str, target: &CargoTarget, has_tests: bool) -> Option<Owner> 
         _ if needs_features => None,
         ("bench" | "custom-build", _) if !has_tests => Some(Owner::Build),
         ("lib" | "bin", _) => Some(Owner::UnitTests),
-        ("test", "slimfaas-tests") => SUITES.contains(&&*target.name).then_some(Owner::Suites),
-        ("test", "slimfaas-sim") => (target.name == SIMULATION).then_some(Owner::Simulation),
+        ("test", "slimfaas-tests") if SUITES.contains(&&*target.name) => Some(Owner::Suites),
+        ("test", "slimfaas-sim") if target.name == SIMULATION => Some(Owner::Simulation),
+        ("test", "slimfaas-tests" | "slimfaas-sim") => None,
         ("test", _) => Some(Owner::IntegrationTests),
         _ => None,
     }
@@ -95,19 +124,19 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    /// Reads the targets of the default members, or with `whole_workspace` those of all members.
+    /// Reads the targets of `members`.
     ///
     /// Fails if any target belongs to no step, or if the repository has a package outside the
     /// workspace.
-    pub(super) fn read(whole_workspace: bool) -> Result<Self> {
-        let json = output(&mut cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
-        let metadata: Metadata =
-            serde_json::from_str(&json).context("unexpected output of cargo metadata")?;
+    pub(super) fn read(members: Members) -> Result<Self> {
+        let metadata = Metadata::read()?;
         let mut targets = Self::default();
-        let mut orphans = Vec::new();
+        let mut orphans = metadata.missing_members()?;
+
         for package in &metadata.packages {
             let is_selected =
-                whole_workspace || metadata.workspace_default_members.contains(&package.id);
+                members == Members::All || metadata.workspace_default_members.contains(&package.id);
+
             for target in &package.targets {
                 match owner(&package.name, target, has_tests(&target.src_path)?) {
                     Some(Owner::IntegrationTests) if is_selected => {
@@ -124,12 +153,7 @@ impl Targets {
                 }
             }
         }
-        for file in crate::tidy::tracked_files(&repository())? {
-            let is_member = |package: &Package| package.manifest_path.ends_with(&file);
-            if file.ends_with("/Cargo.toml") && !metadata.packages.iter().any(is_member) {
-                orphans.push(format!("{file}, which is not a member of the workspace"));
-            }
-        }
+
         ensure!(
             orphans.is_empty(),
             "no step runs these targets; assign them in {}:\n  {}",

@@ -11,89 +11,107 @@ const DOCUMENTS: &[&str] = &["README.md", MAP, "CHANGELOG.md"];
 
 /// Checks `files`, which maps paths to contents.
 pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
-    let missing = DOCUMENTS
-        .iter()
-        .filter(|document| !files.contains_key(*document));
-    findings.extend(missing.map(|document| Finding::of(document, "is missing")));
-    // Documents may omit leading directories, and a crate's `src`.
-    let paths: Vec<String> = files
-        .keys()
-        .flat_map(|file| {
-            [
-                format!("/{file}"),
-                format!("/{}", file.replace("/src/", "/")),
-            ]
-        })
-        .collect();
-    let exists = |path: &str| {
-        paths
-            .iter()
-            .any(|file| file.ends_with(path) || path.ends_with('/') && file.contains(path))
-    };
-    for (file, text) in files {
-        if *file == MAP || file.starts_with("docs/internals/") {
-            let stale = text
-                .split('`')
-                .skip(1)
-                .step_by(2)
-                .filter(|span| is_path(span) && !exists(&format!("/{span}")));
-            findings
-                .extend(stale.map(|path| {
-                    Finding::of(file, format!("names `{path}`, which does not exist"))
-                }));
+    for document in DOCUMENTS {
+        if !files.contains_key(document) {
+            findings.push(Finding::of(document, "is missing"));
         }
-        if let Some(page) = file
-            .strip_prefix("docs/")
-            .filter(|page| page.ends_with(".md") && *file != BOOK)
-            && files
-                .get(BOOK)
-                .is_some_and(|book| !book.contains(&format!("({page})")))
-        {
+    }
+
+    check_named_paths(files, findings);
+    check_book(files, findings);
+    check_map(files, findings);
+
+    for file in files.keys().filter(|file| is_undeclared(file, files)) {
+        let message = "is never compiled: declare it with `mod` in its parent";
+        findings.push(Finding::of(file, message));
+    }
+}
+
+/// Reports the paths in the map and in the internal documents that do not exist.
+fn check_named_paths(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
+    // Documents may omit a crate's `src`.
+    let mut spellings = Vec::new();
+    for file in files.keys() {
+        spellings.push(format!("/{file}"));
+        spellings.push(format!("/{}", file.replace("/src/", "/")));
+    }
+
+    for (file, text) in files {
+        if *file != MAP && !file.starts_with("docs/internals/") {
+            continue;
+        }
+
+        let code_spans = text.split('`').skip(1).step_by(2);
+        for path in code_spans.filter(|span| is_path(span) && !exists(span, &spellings)) {
+            let message = format!("names `{path}`, which does not exist");
+            findings.push(Finding::of(file, message));
+        }
+    }
+}
+
+/// Returns whether `path`, which may omit leading directories, is one of `files` or a directory of
+/// one.
+fn exists(path: &str, files: &[String]) -> bool {
+    let path = format!("/{path}");
+    if path.ends_with('/') {
+        files.iter().any(|file| file.contains(&path))
+    } else {
+        files.iter().any(|file| file.ends_with(&path))
+    }
+}
+
+/// Reports the pages that the book's table of contents omits.
+fn check_book(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
+    let Some(book) = files.get(BOOK) else { return };
+
+    let pages = files
+        .keys()
+        .filter(|file| file.ends_with(".md") && **file != BOOK)
+        .filter_map(|file| file.strip_prefix("docs/"));
+    for page in pages {
+        if !book.contains(&format!("({page})")) {
             findings.push(Finding::of(BOOK, format!("does not list {page}")));
         }
-        if let Some(part) = part_of_map(file)
-            && files
-                .get(MAP)
-                .is_some_and(|map| !map.contains(&format!("`{part}`")))
-        {
+    }
+}
+
+/// Reports the crates and the gateway's modules that the map omits.
+fn check_map(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
+    let Some(map) = files.get(MAP) else { return };
+
+    for part in files.keys().filter_map(|file| part_of_map(file)) {
+        if !map.contains(&format!("`{part}`")) {
             findings.push(Finding::of(MAP, format!("does not name `{part}`")));
-        }
-        if is_undeclared(file, files) {
-            findings.push(Finding::of(
-                file,
-                "is never compiled: declare it with `mod` in its parent",
-            ));
         }
     }
 }
 
 /// Returns the name of the crate, or of the gateway's top-level module, that `file` defines.
 fn part_of_map(file: &str) -> Option<&str> {
-    let module = || {
-        file.strip_prefix("slimfaas-gateway/src/")?
-            .strip_suffix(".rs")
-    };
-    let name = file
-        .strip_prefix("slimfaas-gateway/crates/")
-        .and_then(|rest| rest.strip_suffix("/Cargo.toml"));
-    name.or_else(module)
-        .filter(|name| !name.contains('/') && *name != "lib")
+    let components: Vec<&str> = file.split('/').collect();
+    match components[..] {
+        ["slimfaas-gateway", "crates", name, "Cargo.toml"] => Some(name),
+        ["slimfaas-gateway", "src", name] if name != "lib.rs" => name.strip_suffix(".rs"),
+        _ => None,
+    }
 }
 
 /// Returns whether `file` has a parent module that does not declare it. Its tests would silently
 /// not run.
 fn is_undeclared(file: &str, files: &BTreeMap<&str, String>) -> bool {
-    let Some((dir, name)) = file
-        .strip_suffix(".rs")
-        .and_then(|path| path.rsplit_once('/'))
-    else {
+    let Some((dir, file_name)) = file.rsplit_once('/') else {
         return false;
     };
-    let parents = [".rs", "/lib.rs", "/main.rs"].map(|end| files.get(&*format!("{dir}{end}")));
-    let declares = |text: &&String| text.contains(&format!("mod {name};"));
-    !["lib", "main"].contains(&name)
-        && parents.iter().any(Option::is_some)
-        && !parents.iter().flatten().any(declares)
+    let declaration = match file_name.strip_suffix(".rs") {
+        None | Some("lib" | "main") => return false,
+        Some(name) => format!("mod {name};"),
+    };
+
+    let parents: Vec<&String> = [".rs", "/lib.rs", "/main.rs"]
+        .iter()
+        .filter_map(|ending| files.get(&*format!("{dir}{ending}")))
+        .collect();
+    !parents.is_empty() && !parents.iter().any(|text| text.contains(&declaration))
 }
 
 /// Returns whether a code span is a file or directory, and not a route, a glob or a command.

@@ -2,10 +2,8 @@
 //! the same result on every gateway and in every simulation. Cargo cannot enforce this, because
 //! they share crates with their I/O.
 
-use std::collections::BTreeMap;
-
 use super::Finding;
-use super::source::{paths, production_tokens};
+use super::modules::SourceModule;
 
 /// Words that no pure module contains, each with advice.
 const IMPURE_WORDS: &[(&str, &str)] = &[
@@ -45,101 +43,69 @@ const VALUES: &[&str] = &[
     "slimfaas_registry::view::Function",
 ];
 
-/// Checks all pure modules in `files`, which maps paths to contents.
-pub(super) fn check(files: &BTreeMap<&str, String>, findings: &mut Vec<Finding>) {
-    let modules = || {
-        files
-            .iter()
-            .filter_map(|(file, text)| Some((*file, module_of(file)?, text)))
-    };
-    let is_marked = |text: &str| {
-        text.lines()
-            .take_while(|line| line.starts_with("//!"))
-            .any(|line| line.contains(" Pure."))
-    };
-    let pure: Vec<String> = modules()
-        .filter(|(.., text)| is_marked(text))
-        .map(|(_, module, _)| module)
+/// Checks the pure modules among `modules`.
+pub(super) fn check(modules: &[SourceModule<'_>], findings: &mut Vec<Finding>) {
+    let pure: Vec<&str> = modules
+        .iter()
+        .filter(|module| is_marked_pure(module.text))
+        .map(|module| module.path.as_str())
         .collect();
-    for (file, module, text) in modules().filter(|(_, module, _)| is_within(module, &pure)) {
-        let tokens = production_tokens(text);
-        for token in &tokens {
-            if let Some((word, advice)) = IMPURE_WORDS.iter().find(|(word, _)| *word == token.text)
-            {
-                findings.push(Finding::at(
-                    file,
-                    token.line,
-                    format!("pure module contains `{word}`: {advice}"),
-                ));
-            }
-        }
-        for path in paths(&tokens) {
-            let named = absolute(&module, &path.segments);
-            let is_impure_import = named.starts_with("slimfaas_")
-                && !is_within(&named, &pure)
-                && !is_within(&named, VALUES);
-            if is_impure_import || is_within(&named, IMPURE_PATHS) || named.ends_with("::now") {
-                findings.push(Finding::at(
-                    file,
-                    path.line,
-                    format!("pure module uses `{named}`, which is not pure"),
-                ));
-            }
+
+    for module in modules {
+        if is_within(&module.path, &pure) {
+            check_words(module, findings);
+            check_imports(module, &pure, findings);
         }
     }
 }
 
-/// Returns the module path of a gateway source file, such as `slimfaas_proxy::slot`; `None` for
-/// tests and other files.
-fn module_of(file: &str) -> Option<String> {
-    let (package, path) = file
-        .strip_prefix("slimfaas-gateway")?
-        .strip_suffix(".rs")?
-        .split_once("/src/")?;
-    let root = format!(
-        "slimfaas_{}",
-        package.strip_prefix("/crates/").unwrap_or("gateway")
-    );
-    let is_test = path.split('/').any(|part| part.ends_with("tests"));
-    (!is_test).then(|| {
-        if path == "lib" {
-            root
-        } else {
-            format!("{root}::{}", path.replace('/', "::"))
-        }
-    })
+fn is_marked_pure(text: &str) -> bool {
+    let mut header = text.lines().take_while(|line| line.starts_with("//!"));
+    header.any(|line| line.contains(" Pure."))
 }
 
-/// Resolves `crate`, `self` and `super` in a path that `module` names.
-fn absolute(module: &str, segments: &[String]) -> String {
-    let is_relative = matches!(&*segments[0], "crate" | "self" | "super");
-    let mut path: Vec<&str> = if is_relative {
-        module.split("::").collect()
+fn check_words(module: &SourceModule<'_>, findings: &mut Vec<Finding>) {
+    for token in &module.tokens {
+        if let Some((word, advice)) = IMPURE_WORDS.iter().find(|(word, _)| *word == token.text) {
+            let message = format!("pure module contains `{word}`: {advice}");
+            findings.push(Finding::at(module.file, token.line, message));
+        }
+    }
+}
+
+fn check_imports(module: &SourceModule<'_>, pure: &[&str], findings: &mut Vec<Finding>) {
+    for import in &module.imports {
+        if is_impure(&import.path, pure) {
+            let message = format!("pure module uses `{}`, which is not pure", import.path);
+            findings.push(Finding::at(module.file, import.line, message));
+        }
+    }
+}
+
+fn is_impure(path: &str, pure: &[&str]) -> bool {
+    if path.ends_with("::now") {
+        true
+    } else if path.starts_with("slimfaas_") {
+        !is_within(path, pure) && !is_within(path, VALUES)
     } else {
-        Vec::new()
-    };
-    for segment in segments {
-        match &**segment {
-            "crate" => path.truncate(1),
-            "super" => _ = path.pop(),
-            "self" => {}
-            name => path.push(name),
-        }
+        is_within(path, IMPURE_PATHS)
     }
-    path.join("::")
 }
 
 /// Returns whether `path` is one of `modules` or below one.
-fn is_within(path: &str, modules: &[impl AsRef<str>]) -> bool {
+fn is_within(path: &str, modules: &[&str]) -> bool {
     modules
         .iter()
-        .filter_map(|module| path.strip_prefix(module.as_ref()))
+        .filter_map(|module| path.strip_prefix(module))
         .any(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+    use crate::tidy::modules;
 
     /// Returns the findings about `code` in a module of the scaler, whose `decide` is pure.
     fn findings(module: &str, code: &str) -> Vec<String> {
@@ -156,7 +122,7 @@ mod tests {
             (&*file, code.to_owned()),
         ]);
         let mut findings = Vec::new();
-        check(&files, &mut findings);
+        check(&modules::read(&files), &mut findings);
         findings
             .into_iter()
             .map(|finding| finding.message)

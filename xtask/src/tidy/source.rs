@@ -13,65 +13,76 @@ pub(crate) struct Token {
     pub(crate) line: usize,
 }
 
+impl Token {
+    fn new(text: impl ToString, line: usize) -> Self {
+        Self {
+            text: text.to_string(),
+            line,
+        }
+    }
+}
+
+/// The treatment of items that are marked `#[cfg(test)]`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TestItems {
+    Keep,
+    Skip,
+}
+
 /// Returns all tokens of a file, or none if it is not valid Rust: the compiler reports that.
 pub(crate) fn tokens(text: &str) -> Vec<Token> {
-    read(text, false)
+    read(text, TestItems::Keep)
 }
 
 /// Returns the tokens outside `#[cfg(test)]` items: tests may import what the module itself may
 /// not.
 pub(crate) fn production_tokens(text: &str) -> Vec<Token> {
-    read(text, true)
+    read(text, TestItems::Skip)
 }
 
-fn read(text: &str, skips_tests: bool) -> Vec<Token> {
+fn read(text: &str, tests: TestItems) -> Vec<Token> {
     let mut tokens = Vec::new();
-    flatten(text.parse().unwrap_or_default(), skips_tests, &mut tokens);
+    flatten(text.parse().unwrap_or_default(), tests, &mut tokens);
     tokens
 }
 
-fn flatten(stream: TokenStream, skips_tests: bool, tokens: &mut Vec<Token>) {
+fn flatten(stream: TokenStream, tests: TestItems, tokens: &mut Vec<Token>) {
     let mut trees = stream.into_iter().peekable();
+
     while let Some(tree) = trees.next() {
+        if tests == TestItems::Skip && is_sign(Some(&tree), '#') && marks_test(trees.peek()) {
+            skip_item(&mut trees);
+            continue;
+        }
+
         let line = tree.span().start().line;
-        let mut push = |text: &str| {
-            tokens.push(Token {
-                text: text.to_owned(),
-                line,
-            })
-        };
         match tree {
             TokenTree::Literal(_) => {}
-            TokenTree::Ident(word) => push(&word.to_string()),
-            TokenTree::Punct(sign)
-                if sign.as_char() == '#' && skips_tests && marks_test(trees.peek()) =>
-            {
-                skip_item(&mut trees);
-            }
-            TokenTree::Punct(sign) if sign.as_char() == ':' && is_colon(trees.peek()) => {
+            TokenTree::Ident(word) => tokens.push(Token::new(word, line)),
+            TokenTree::Punct(sign) if sign.as_char() == ':' && is_sign(trees.peek(), ':') => {
                 trees.next();
-                push("::");
+                tokens.push(Token::new("::", line));
             }
-            TokenTree::Punct(sign) => push(&sign.to_string()),
+            TokenTree::Punct(sign) => tokens.push(Token::new(sign, line)),
             TokenTree::Group(group) => {
                 let (open, close) = delimiters(&group);
-                push(open);
-                flatten(group.stream(), skips_tests, tokens);
-                tokens.push(Token {
-                    text: close.to_owned(),
-                    line: group.span_close().start().line,
-                });
+                tokens.push(Token::new(open, line));
+                flatten(group.stream(), tests, tokens);
+                tokens.push(Token::new(close, group.span_close().start().line));
             }
         }
     }
 }
 
-fn is_colon(next: Option<&TokenTree>) -> bool {
-    matches!(next, Some(TokenTree::Punct(sign)) if sign.as_char() == ':')
+fn is_sign(tree: Option<&TokenTree>, expected: char) -> bool {
+    matches!(tree, Some(TokenTree::Punct(sign)) if sign.as_char() == expected)
 }
 
-fn marks_test(next: Option<&TokenTree>) -> bool {
-    matches!(next, Some(TokenTree::Group(attribute)) if attribute.stream().to_string().replace(' ', "") == "cfg(test)")
+fn marks_test(tree: Option<&TokenTree>) -> bool {
+    let Some(TokenTree::Group(attribute)) = tree else {
+        return false;
+    };
+    attribute.stream().to_string().replace(' ', "") == "cfg(test)"
 }
 
 /// Skips an item up to its braces or its semicolon; the braces of `use a::{b};` are not the end.
@@ -80,9 +91,7 @@ fn skip_item(trees: &mut Peekable<IntoIter>) {
         match tree {
             TokenTree::Punct(sign) if sign.as_char() == ';' => return,
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
-                trees.next_if(
-                    |next| matches!(next, TokenTree::Punct(sign) if sign.as_char() == ';'),
-                );
+                trees.next_if(|next| is_sign(Some(next), ';'));
                 return;
             }
             _ => {}
@@ -110,17 +119,23 @@ pub(crate) fn paths(tokens: &[Token]) -> Vec<NamedPath> {
     let mut found = Vec::new();
     let mut at = 0;
     while at < tokens.len() {
-        let imports = tokens[at].text == "use";
-        let starts =
-            is_name(&tokens[at]) && (at == 0 || !matches!(&*tokens[at - 1].text, "::" | "."));
-        if imports || (starts && tokens.get(at + 1).is_some_and(|next| next.text == "::")) {
-            let first = if imports { at + 1 } else { at };
-            at = read_tree(tokens, first, &[], &mut found).max(at + 1);
+        at = if tokens[at].text == "use" {
+            read_tree(tokens, at + 1, &[], &mut found)
+        } else if starts_path(tokens, at) {
+            read_tree(tokens, at, &[], &mut found)
         } else {
-            at += 1;
-        }
+            at + 1
+        };
     }
     found
+}
+
+/// Returns whether the token at `at` is the first of several segments.
+fn starts_path(tokens: &[Token], at: usize) -> bool {
+    let is_continuation = at > 0 && matches!(&*tokens[at - 1].text, "::" | ".");
+    let has_next_segment = tokens.get(at + 1).is_some_and(|next| next.text == "::");
+
+    is_name(&tokens[at]) && has_next_segment && !is_continuation
 }
 
 /// Reads one path, or a tree of them in braces, and returns the index behind it.
@@ -133,20 +148,23 @@ fn read_tree(
     let mut segments = prefix.to_vec();
     let mut at = from;
     let line = tokens.get(from).map_or(0, |token| token.line);
+
     while let Some(token) = tokens.get(at) {
+        let expects_segment = at == from || tokens[at - 1].text == "::";
         match &*token.text {
             // Behind a name without `::`, a brace opens a struct literal or a block.
-            "{" if at == from || tokens[at - 1].text == "::" => {
+            "{" if expects_segment => {
                 return read_group(tokens, at, &segments, found);
             }
             "::" | "*" => at += 1,
-            _ if is_name(token) && (at == from || tokens[at - 1].text == "::") => {
+            _ if expects_segment && is_name(token) => {
                 segments.push(token.text.clone());
                 at += 1;
             }
             _ => break,
         }
     }
+
     if !segments.is_empty() {
         found.push(NamedPath { segments, line });
     }

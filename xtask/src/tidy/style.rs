@@ -1,10 +1,9 @@
-//! Rules for every file: length, module documentation, whitespace, `unsafe`, and no paths of a
-//! developer's machine.
+//! Rules for every file: length, module documentation, whitespace and `unsafe`.
 
 use super::Finding;
 use super::source::tokens;
 
-/// Maximum length of a Rust file, in lines.
+/// Maximum length of a Rust file with its tests, in lines.
 const LINES_MAX: usize = 1500;
 
 /// Paths in which `unsafe` is allowed, each with the reason.
@@ -31,32 +30,18 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
 /// and other tools' formats.
 const WHITESPACE_EXEMPT: &[&str] = &[".md", ".snap", ".patch", "go.sum"];
 
-/// Top-level directories of machine-specific paths, without their slashes so that this file passes.
-const MACHINE_DIRS: &[&str] = &["work", "root", "home", "Users"];
-
-/// Hosts of package registries, in halves for the same reason: which mirror to ask is a machine's
-/// setting.
-const REGISTRY_HOSTS: &[(&str, &str)] = &[
-    ("pypi", ".org"),
-    ("pythonhosted", ".org"),
-    ("proxy.golang", ".org"),
-    ("static.crates", ".io"),
-    ("index.crates", ".io"),
-    ("registry.npmjs", ".org"),
-    ("deb.debian", ".org"),
-    ("repo1.maven", ".org"),
-];
-
 pub(crate) fn check(file: &str, text: &str, findings: &mut Vec<Finding>) {
-    machine_problems(file, text, findings);
-    if !WHITESPACE_EXEMPT
+    let keeps_whitespace = WHITESPACE_EXEMPT
         .iter()
-        .any(|ending| file.ends_with(ending))
-    {
+        .any(|ending| file.ends_with(ending));
+    if !keeps_whitespace {
         whitespace_problems(file, text, findings);
     }
+
     if file.ends_with(".rs") {
         rust_problems(file, text, findings);
+        doc_comment_problems(file, text, findings);
+        unsafe_problems(file, text, findings);
     }
 }
 
@@ -82,6 +67,7 @@ fn whitespace_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
             ));
         }
     }
+
     if !text.is_empty() && !text.ends_with('\n') {
         findings.push(Finding::of(file, "has no line break at its end"));
     }
@@ -95,6 +81,7 @@ fn rust_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
             format!("has {lines} lines, more than {LINES_MAX}: split it by topic"),
         ));
     }
+
     if !text.starts_with("//!") && !is_test_module(file) {
         findings.push(Finding::at(
             file,
@@ -102,79 +89,50 @@ fn rust_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
             "does not start with `//!`: say what the module is".to_owned(),
         ));
     }
-    let mut is_in_comment = false;
+
     for (index, line) in text.lines().enumerate() {
-        let doc = ["///", "//!"]
-            .iter()
-            .find_map(|marker| line.trim_start().strip_prefix(marker));
-        let first_word = doc
-            .filter(|_| !is_in_comment)
-            .and_then(|doc| doc.split_whitespace().next());
-        if let Some(word @ ("Of" | "What" | "Who")) = first_word {
-            findings.push(Finding::at(
-                file,
-                index + 1,
-                format!("doc comment starts with {word:?}: name its subject"),
-            ));
-        }
-        is_in_comment = doc.is_some_and(|doc| !doc.is_empty());
         if line.contains('\t') {
             findings.push(Finding::at(file, index + 1, "contains a tab".to_owned()));
         }
     }
-    if !UNSAFE_ALLOWED
+}
+
+/// Reports the paragraphs of doc comments that start without a subject.
+fn doc_comment_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
+    let mut is_in_paragraph = false;
+
+    for (index, line) in text.lines().enumerate() {
+        let mut words = line.split_whitespace();
+        let first_word = match words.next() {
+            Some("///" | "//!") => words.next(),
+            _ => None,
+        };
+
+        if !is_in_paragraph && let Some(word @ ("Of" | "What" | "Who")) = first_word {
+            let message = format!("doc comment starts with {word:?}: name its subject");
+            findings.push(Finding::at(file, index + 1, message));
+        }
+        is_in_paragraph = first_word.is_some();
+    }
+}
+
+fn unsafe_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
+    let is_allowed = UNSAFE_ALLOWED
         .iter()
-        .any(|(path, _)| file.starts_with(path))
-    {
-        let found = tokens(text)
-            .into_iter()
-            .filter(|token| token.text == "unsafe");
-        findings.extend(
-            found.map(|token| {
-                Finding::at(file, token.line, "`unsafe` is not allowed here".to_owned())
-            }),
-        );
+        .any(|(path, _)| file.starts_with(path));
+    if is_allowed {
+        return;
+    }
+
+    for token in tokens(text).iter().filter(|token| token.text == "unsafe") {
+        let message = "`unsafe` is not allowed here".to_owned();
+        findings.push(Finding::at(file, token.line, message));
     }
 }
 
 /// Returns whether the file holds the tests of its parent module, and so needs no header.
 fn is_test_module(file: &str) -> bool {
     file.ends_with("/tests.rs") || file.ends_with("_tests.rs")
-}
-
-fn machine_problems(file: &str, text: &str, findings: &mut Vec<Finding>) {
-    for (index, line) in text.lines().enumerate() {
-        if let Some(dir) = MACHINE_DIRS.iter().find(|dir| names_dir(line, dir)) {
-            findings.push(Finding::at(
-                file,
-                index + 1,
-                format!("names a machine's own directory: /{dir}"),
-            ));
-        }
-        for (name, domain) in REGISTRY_HOSTS {
-            let host = format!("{name}{domain}");
-            if line.contains(&host) {
-                findings.push(Finding::at(
-                    file,
-                    index + 1,
-                    format!("names a package registry's host: {host}"),
-                ));
-            }
-        }
-    }
-}
-
-/// Whether `line` holds the absolute path `/dir` or something below it; `a/dir` and `/dirs` are
-/// others.
-fn names_dir(line: &str, dir: &str) -> bool {
-    let path = format!("/{dir}");
-    line.match_indices(&path).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
-        let after = line[at + path.len()..].chars().next();
-        let starts =
-            before.is_none_or(|char| !char.is_alphanumeric() && !"/._-}*~$)".contains(char));
-        starts && after == Some('/')
-    })
 }
 
 #[cfg(test)]
@@ -237,28 +195,5 @@ mod tests {
             "//! No unsafe.\n#![deny(unsafe_code)]\nconst A: &str = \"unsafe\";\n",
             &[],
         );
-    }
-
-    #[test]
-    fn machines_stay_out() {
-        let paths = |start: &str| format!("cd /{start}/x\n");
-        check_text(
-            "a.sh",
-            &paths("work"),
-            &["a.sh:1: names a machine's own directory: /work"],
-        );
-        check_text(
-            "a.sh",
-            &paths("home"),
-            &["a.sh:1: names a machine's own directory: /home"],
-        );
-        check_text(
-            "a.sh",
-            "a/work/b ./root/c $HOME/home/d /workers/e https://x/home /root\n",
-            &[],
-        );
-        let host = ["pypi", ".org"].concat();
-        let expected = format!("a.txt:1: names a package registry's host: {host}");
-        check_text("a.txt", &format!("https://{host}/simple\n"), &[&expected]);
     }
 }

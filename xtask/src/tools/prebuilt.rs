@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::packages::{self, run};
 use crate::terminal::progress;
@@ -49,41 +49,46 @@ pub(super) fn install(dir: &Path, name: &str) -> Result<PathBuf> {
         .iter()
         .find(|(tool, ..)| *tool == name)
         .with_context(|| format!("unknown tool {name}"))?;
+
     let prefix = dir.join("conda").join(package.replace('=', "-"));
-    let mut installed = prefix.join("bin").join(binary);
+    let packaged = prefix.join("bin").join(binary);
+    let installed = if packaged.is_file() {
+        packaged
+    } else if let Some(micromamba) = packages::find("micromamba") {
+        create_environment(&micromamba, package, &prefix)?;
+        ensure!(
+            packaged.is_file(),
+            "the package {package} has no binary {binary}"
+        );
+        packaged
+    } else if let Some(on_path) = packages::find(name) {
+        on_path.canonicalize()?
+    } else {
+        bail!(
+            "{name} not found: put it on PATH, or install micromamba to get {package} from \
+             conda-forge"
+        )
+    };
+
     let link = dir.join("bin").join(name);
-    if !installed.is_file() {
-        if let Some(micromamba) = packages::find("micromamba") {
-            progress(&format!("installing {package}"));
-            let arguments = [
-                "create",
-                "--yes",
-                "--quiet",
-                "--channel",
-                "conda-forge",
-                package,
-                "--prefix",
-            ];
-            run(Command::new(micromamba)
-                .args(arguments)
-                .arg(&prefix)
-                .stdout(Stdio::null()))?;
-            ensure!(
-                installed.is_file(),
-                "the package {package} has no binary {binary}"
-            );
-        } else {
-            let found = packages::find(name).with_context(|| {
-                format!("{name} not found: put it on PATH, or install micromamba to get {package} from conda-forge")
-            })?;
-            installed = found.canonicalize()?;
-        }
-    }
     if !fs::read_link(&link).is_ok_and(|target| target == installed) {
         fs::create_dir_all(dir.join("bin"))?;
-        let _absent = fs::remove_file(&link);
+        let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(installed, &link)
             .with_context(|| format!("cannot create {}", link.display()))?;
     }
     Ok(link)
+}
+
+fn create_environment(micromamba: &Path, package: &str, prefix: &Path) -> Result<()> {
+    progress(&format!("installing {package}"));
+
+    let mut command = Command::new(micromamba);
+    command
+        .args(["create", "--yes", "--quiet", "--channel", "conda-forge"])
+        .arg(package)
+        .arg("--prefix")
+        .arg(prefix)
+        .stdout(Stdio::null());
+    run(&mut command)
 }

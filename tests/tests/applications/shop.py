@@ -35,8 +35,6 @@ settings.configure(
     CACHES={"default": {
         "BACKEND": "django.core.cache.backends.redis.RedisCache",
         "LOCATION": os.environ["REDIS_URL"],
-        # On a busy machine, even a running Redis can miss the default of 5 s.
-        "OPTIONS": {"socket_timeout": 120, "socket_connect_timeout": 120},
     }},
     SESSION_ENGINE="django.contrib.sessions.backends.cache",
     CSRF_USE_SESSIONS=True,

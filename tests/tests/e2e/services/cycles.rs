@@ -2,8 +2,9 @@
 //! random.
 //!
 //! Callers in pods use new connections, kept ones and gRPC, and must lose no call. No agent sees
-//! the callers of a NodePort, and Traefik chooses pods by itself, so these calls are only reported,
-//! with and without a `preStop` hook.
+//! the callers of a NodePort, and Traefik chooses pods by itself. Their calls must not be lost if
+//! the function has a `preStop` hook, as the guide recommends, and are only reported if it has
+//! none.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -132,8 +133,8 @@ fn no_call_is_lost_while_functions_sleep_and_wake() -> Result<()> {
     }
     let lost: Vec<_> = calls
         .iter()
-        .filter(|(kind, _)| !kind.ends_with("preStop"))
-        .flat_map(|(_, it)| &it.1)
+        .filter(|(kind, _)| !kind.ends_with("without preStop"))
+        .flat_map(|(_, (_, errors))| errors)
         .collect();
     ensure!(lost.is_empty(), "{lost:#?}\n{}", fixture.logs());
     outcome.with_context(|| fixture.logs())

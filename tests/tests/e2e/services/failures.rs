@@ -1,4 +1,4 @@
-//! Measures the calls that failures lose: those against which a switch cannot protect. Each Service
+//! Bounds the calls that failures lose: those against which a switch cannot protect. Each Service
 //! must recover. `docs/services.md` has the results.
 
 use std::net::SocketAddr;
@@ -23,6 +23,9 @@ const CALLS: usize = 20;
 const CALL_INTERVAL: Duration = Duration::from_millis(500);
 /// Duration of a continuous load after its failure.
 const LOAD_DURATION: Duration = Duration::from_secs(20);
+/// Time after a failure from which every new call must succeed. A restart and kube-proxy's update
+/// take less than a second; calls continue for at least twice this limit.
+const OUTAGE_MAX: Duration = Duration::from_secs(5);
 
 struct FailureRun<'a> {
     fixture: &'a Fixture,
@@ -33,7 +36,7 @@ struct FailureRun<'a> {
 type Call = (Instant, bool);
 
 #[test]
-#[ignore = "reports figures, and takes three minutes; run by --soak"]
+#[ignore = "takes three minutes; run by --soak"]
 fn services_recover_from_failures() -> Result<()> {
     let Some(fixture) = install("service_failures", ClusterAccess::Exclusive, 2)? else {
         return Ok(());
@@ -194,23 +197,22 @@ impl FailureRun<'_> {
 
     fn kill_a_gateway_that_holds_calls(&self) -> Result<()> {
         let (address, (_, follower)) = (self.deploy("slow", 15_000)?, self.leader_and_follower()?);
+        let mut held_by_follower = 0.0;
         let (failed, calls) = self.call_each(&[address; CALLS], Duration::ZERO, || {
             wait("the gateways hold all calls", TIMEOUT, || {
-                let held = |gateway: PodInfo| {
-                    metric(gateway.at(5000), "slimfaas_service_calls_total", "slow")
-                };
-                let held: f64 = self
-                    .gateways()?
-                    .iter()
-                    .filter_map(PodInfo::of)
-                    .map(held)
-                    .sum::<Result<_>>()?;
+                let held = held_calls(&self.gateways()?)?;
                 ensure!(held >= CALLS as f64, "they hold {held}");
                 Ok(Some(()))
             })?;
+            held_by_follower = held_calls(&follower)?;
             self.kill(&follower).map(|()| Instant::now())
         })?;
-        summarize("one of two gateways is killed; held calls", failed, &calls);
+
+        let lost = check_outage("one of two gateways is killed; held calls", failed, &calls)?;
+        ensure!(
+            lost as f64 <= held_by_follower,
+            "{lost} calls were lost, but the killed gateway held only {held_by_follower}"
+        );
         self.recovers(address)
     }
 
@@ -222,11 +224,11 @@ impl FailureRun<'_> {
         let (failed, calls) = self.call_each(&addresses, CALL_INTERVAL, || {
             self.kill(&leader).map(|()| Instant::now())
         })?;
-        summarize(
+        check_outage(
             "the leader of two gateways is killed; first calls of sleeping functions",
             failed,
             &calls,
-        );
+        )?;
         addresses
             .into_iter()
             .try_for_each(|address| self.recovers(address))?;
@@ -276,13 +278,22 @@ impl FailureRun<'_> {
                     .collect::<Result<Vec<_>>>(),
             )
         });
-        let lost = summarize(name, failed?, &calls?.concat());
+        let lost = check_outage(name, failed?, &calls?.concat())?;
         self.recovers(to).map(|()| lost)
     }
 }
 
-/// Reports the lost calls, and returns their number.
-fn summarize(name: &str, failed: Instant, calls: &[Call]) -> usize {
+/// Returns the number of calls to the function `slow` that `gateways` hold.
+fn held_calls(gateways: &[Value]) -> Result<f64> {
+    gateways
+        .iter()
+        .filter_map(PodInfo::of)
+        .map(|gateway| metric(gateway.at(5000), "slimfaas_service_calls_total", "slow"))
+        .sum()
+}
+
+/// Reports the lost calls, and returns their number. Fails if one began after [`OUTAGE_MAX`].
+fn check_outage(name: &str, failed: Instant, calls: &[Call]) -> Result<usize> {
     let lost: Vec<_> = calls
         .iter()
         .filter(|(_, is_answered)| !is_answered)
@@ -297,5 +308,7 @@ fn summarize(name: &str, failed: Instant, calls: &[Call]) -> usize {
     report::line(format_args!(
         "e2e/service failures: {name}: {count} of {all} lost, for {last:.1?}"
     ));
-    count
+
+    ensure!(last <= OUTAGE_MAX, "{name}: calls failed for {last:.1?}");
+    Ok(count)
 }

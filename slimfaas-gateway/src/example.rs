@@ -15,10 +15,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
-use slimfaas_platform::clock;
 use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+
+use self::routes::ExampleFunction;
 
 /// Maximum wait for in-flight requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,6 +48,7 @@ pub async fn run(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     sleep(start.delay).await;
+
     let stop = &stop.shared();
     let servers = ports.iter().map(|&port| async move {
         let name = if ports.len() > 1 {
@@ -54,13 +56,8 @@ pub async fn run(
         } else {
             name.to_owned()
         };
-        serve(
-            net::listen_everywhere(port)?,
-            &name,
-            start.loading,
-            stop.clone(),
-        )
-        .await
+        let listener = net::listen_everywhere(port)?;
+        serve(listener, &name, start.loading, stop.clone()).await
     });
     try_join_all(servers).await.map(drop)
 }
@@ -84,40 +81,41 @@ async fn serve(
     loading: Duration,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let name: Arc<str> = name.into();
-    let began = clock::now();
+    let function = Arc::new(ExampleFunction::new(name, loading));
+
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).pipeline_flush(true);
     server.http2().timer(TokioTimer::new());
+
     let graceful = GracefulShutdown::new();
     let mut connections = JoinSet::new();
     let mut stop = std::pin::pin!(stop);
     loop {
-        tokio::select! {
+        let accepted = tokio::select! {
             // Shutdown is polled first, so that nothing is accepted after it.
             biased;
             () = &mut stop => break,
-            accepted = listener.accept() => {
-                let Ok((stream, _peer)) = accepted else {
-                    sleep(ACCEPT_BACKOFF).await;
-                    continue;
-                };
-                stream.set_nodelay(true).ok();
-                let name = Arc::clone(&name);
-                let service = service_fn(move |request| {
-                    let name = Arc::clone(&name);
-                    let is_loading = !loading.is_zero() && began.elapsed() < loading;
-                    async move { Ok::<_, Infallible>(routes::serve(request, &name, is_loading).await) }
-                });
-                let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
-                let connection = graceful.watch(connection.into_owned());
-                connections.spawn(async move { connection.await.ok(); });
-            }
-            Some(_) = connections.join_next() => {}
-        }
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.join_next() => continue,
+        };
+        let Ok((stream, _peer)) = accepted else {
+            sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let _ = stream.set_nodelay(true);
+
+        let function = Arc::clone(&function);
+        let service = service_fn(move |request| {
+            let function = Arc::clone(&function);
+            async move { Ok::<_, Infallible>(function.serve(request).await) }
+        });
+        let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        connections.spawn(graceful.watch(connection.into_owned()));
     }
+
     drop(listener);
-    timeout(DRAIN_TIMEOUT, graceful.shutdown()).await.ok();
+    // Requests that outlast the timeout are aborted with their tasks.
+    let _ = timeout(DRAIN_TIMEOUT, graceful.shutdown()).await;
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::{FunctionReport, Registry};
 use tokio::sync::watch;
 
-/// A cluster in which each function is one external address that always counts as ready.
+/// An orchestrator for which each function is one external address that always counts as ready.
 pub struct FixedOrchestrator {
     functions: BTreeSet<FunctionId>,
 }
@@ -58,11 +58,12 @@ fn report(id: FunctionId, function: FixedFunction) -> FunctionReport {
 
 impl Orchestrator for FixedOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
-        let result = match (self.functions.contains(&scaling.function), scaling.to) {
-            (false, _) => Err(ScaleError::Unknown(scaling.function.clone())),
-            // The only possible count.
-            (true, 1) => Ok(()),
-            (true, _) => Err(ScaleError::Unsupported),
+        let result = if !self.functions.contains(&scaling.function) {
+            Err(ScaleError::Unknown(scaling.function.clone()))
+        } else if scaling.to == 1 {
+            Ok(())
+        } else {
+            Err(ScaleError::Unsupported)
         };
         Box::pin(std::future::ready(result))
     }
@@ -96,18 +97,7 @@ impl FixedPeers {
             .filter(|node| node.name != me)
             .cloned()
             .collect();
-        // Readiness is unknown here. Peers count as ready, so decisions that need the data of all
-        // peers wait for them.
-        let peer = |node: &PeerNode| Peer {
-            name: node.name.as_str().into(),
-            address: if let Address::Socket(address) = node.address {
-                address
-            } else {
-                NOWHERE
-            },
-            ready: true,
-        };
-        let peers = watch::Sender::new(listed.iter().map(peer).collect());
+        let peers = watch::Sender::new(listed.iter().map(unresolved_peer).collect());
         Self { listed, peers }
     }
 
@@ -129,11 +119,28 @@ impl FixedPeers {
                     }
                 }
             }
-            let peers: Arc<[Peer]> = peers.into();
-            self.peers
-                .send_if_modified(|known| std::mem::replace(known, Arc::clone(&peers)) != peers);
+
+            let has_changed = **self.peers.borrow() != *peers;
+            if has_changed {
+                self.peers.send_replace(peers.into());
+            }
             tokio::time::sleep(RESOLVE_INTERVAL).await;
         }
+    }
+}
+
+fn unresolved_peer(node: &PeerNode) -> Peer {
+    let address = match node.address {
+        Address::Socket(address) => address,
+        Address::Host(..) => NOWHERE,
+    };
+
+    Peer {
+        name: node.name.as_str().into(),
+        address,
+        // Readiness is unknown here. Peers count as ready, so decisions that need the data of all
+        // peers wait for them.
+        ready: true,
     }
 }
 
@@ -146,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    fn cluster() -> (FixedOrchestrator, Arc<Registry>) {
+    fn orchestrator() -> (FixedOrchestrator, Arc<Registry>) {
         let base =
             UrlTemplates::parse("http://{function_name}:5000/base", None).expect("a template");
         let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":2},{"Name":"other","Wat":1}]}"#;
@@ -160,7 +167,7 @@ mod tests {
 
     #[test]
     fn functions_have_one_ready_endpoint() {
-        let (_cluster, registry) = cluster();
+        let (_orchestrator, registry) = orchestrator();
         let view = registry.view();
         let seen: Vec<_> = view
             .functions()
@@ -200,7 +207,7 @@ mod tests {
 
     #[tokio::test]
     async fn scaling_is_unsupported() {
-        let (cluster, _table) = cluster();
+        let (orchestrator, _registry) = orchestrator();
         let to = |name, to| Scaling {
             function: FunctionId::new("demo", name),
             from: 1,
@@ -208,23 +215,23 @@ mod tests {
             reason: "a test".to_owned(),
         };
         assert!(matches!(
-            cluster.scale(&to("fibonacci", 0)).await,
+            orchestrator.scale(&to("fibonacci", 0)).await,
             Err(ScaleError::Unsupported)
         ));
         assert!(matches!(
-            cluster.scale(&to("fibonacci", 2)).await,
+            orchestrator.scale(&to("fibonacci", 2)).await,
             Err(ScaleError::Unsupported)
         ));
-        assert!(cluster.scale(&to("fibonacci", 1)).await.is_ok());
+        assert!(orchestrator.scale(&to("fibonacci", 1)).await.is_ok());
         let unknown = FunctionId::new("demo", "nothing");
         assert!(
-            matches!(cluster.scale(&to("nothing", 1)).await, Err(ScaleError::Unknown(id)) if id == unknown)
+            matches!(orchestrator.scale(&to("nothing", 1)).await, Err(ScaleError::Unknown(id)) if id == unknown)
         );
     }
 
     #[test]
     fn only_listed_functions_are_dependencies() {
-        let (cluster, _table) = cluster();
+        let (orchestrator, _registry) = orchestrator();
         let id = FunctionId::new("demo", "fibonacci");
         for (dependency, expected) in [
             (Dependency::Workload("other".into()), Some(true)),
@@ -232,7 +239,7 @@ mod tests {
             (Dependency::Process("other".into()), None),
         ] {
             assert_eq!(
-                cluster.dependency_ready(&id, &dependency),
+                orchestrator.dependency_ready(&id, &dependency),
                 expected,
                 "{dependency:?}"
             );

@@ -38,6 +38,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::collect::ASLEEP;
 use self::document::ApiDocument;
+use self::merge::MergeInput;
 
 /// Maximum number of cached merged documents; callers with different permissions get different
 /// ones.
@@ -58,7 +59,7 @@ pub(crate) struct ApiDocuments {
     /// Reason for each function that has no document.
     failures: Mutex<BTreeMap<FunctionId, Arc<str>>>,
     /// Merged documents, most recently used first.
-    cache: Mutex<VecDeque<(Selection, MergedDocument)>>,
+    cache: Mutex<VecDeque<CacheEntry>>,
     /// A permit for each KiB of merged documents, including those that clients are still
     /// downloading.
     memory: Arc<Semaphore>,
@@ -83,6 +84,11 @@ pub(crate) enum DocumentsError {
     Store(#[from] StoreError),
 }
 
+struct CacheEntry {
+    selection: Selection,
+    document: MergedDocument,
+}
+
 /// The cache key: all inputs of a merged document.
 #[derive(PartialEq)]
 struct Selection {
@@ -102,6 +108,13 @@ struct Selected {
     is_internal: bool,
     /// Reason to report if there is no document.
     problem: Arc<str>,
+}
+
+impl Selected {
+    fn may_call(&self, path: &str) -> bool {
+        self.is_internal
+            || visibility::of_path(&self.spec, &RequestPath::new(path)) == Visibility::Public
+    }
 }
 
 impl PartialEq for Selected {
@@ -144,129 +157,158 @@ impl ApiDocuments {
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<MergedDocument, DocumentsError> {
         self.store.check_responsive()?;
-        let (node, generation) = (
-            self.store.me().node,
-            self.store.document_totals()?.generation,
-        );
         let selection = Selection {
-            node,
-            generation,
+            node: self.store.me().node,
+            generation: self.store.document_totals()?.generation,
             functions: self.select(names, is_internal)?,
         };
-        let mut cache = self.cache.lock();
-        if let Some(at) = cache.iter().position(|(known, _)| *known == selection)
-            && let Some(found) = cache.remove(at)
-        {
-            let merged = found.1.clone();
-            cache.push_front(found);
-            return Ok(merged);
+        if let Some(document) = self.cached(&selection) {
+            return Ok(document);
         }
-        drop(cache);
+
         let text = self.merge(&selection.functions)?;
-        let mut digest = DefaultHasher::new();
-        digest.write(text.as_bytes());
-        let etag = format!("\"{:016x}\"", digest.finish());
+        self.add_to_cache(selection, text)
+    }
+
+    /// Returns a cached document, and marks it as the most recently used.
+    fn cached(&self, selection: &Selection) -> Option<MergedDocument> {
+        let mut cache = self.cache.lock();
+        let at = cache
+            .iter()
+            .position(|entry| entry.selection == *selection)?;
+
+        let entry = cache.remove(at)?;
+        let document = entry.document.clone();
+        cache.push_front(entry);
+        Some(document)
+    }
+
+    /// Caches a merged document, and evicts the least recently used ones until its memory is
+    /// available.
+    fn add_to_cache(
+        &self,
+        selection: Selection,
+        text: String,
+    ) -> Result<MergedDocument, DocumentsError> {
+        let etag = format!("\"{:016x}\"", digest(text.as_bytes()));
+        let size_kib = u32::try_from(text.len().div_ceil(1024)).unwrap_or(u32::MAX);
+
         let mut cache = self.cache.lock();
         cache.truncate(CACHE_ENTRIES - 1);
         let permit = loop {
-            let kib = u32::try_from(text.len().div_ceil(1024)).unwrap_or(u32::MAX);
-            match Arc::clone(&self.memory).try_acquire_many_owned(kib) {
-                Ok(permit) => break permit,
-                Err(_exhausted) => cache.pop_back().ok_or(DocumentsError::NoMemory)?,
-            };
+            if let Ok(permit) = Arc::clone(&self.memory).try_acquire_many_owned(size_kib) {
+                break permit;
+            }
+            if cache.pop_back().is_none() {
+                return Err(DocumentsError::NoMemory);
+            }
         };
-        let merged = MergedDocument {
-            text: Bytes::from_owner(Accounted {
-                text,
-                _permit: permit,
-            }),
-            etag,
-        };
-        cache.push_front((selection, merged.clone()));
-        Ok(merged)
+
+        let text = Bytes::from_owner(Accounted {
+            text,
+            _permit: permit,
+        });
+        let document = MergedDocument { text, etag };
+        cache.push_front(CacheEntry {
+            selection,
+            document: document.clone(),
+        });
+        Ok(document)
     }
 
+    /// Selects the functions with documents that are visible to the caller. Fails if one of `names`
+    /// is not visible.
     fn select(
         &self,
         names: Option<&BTreeSet<&str>>,
         is_internal: impl Fn(&Function) -> bool,
     ) -> Result<Vec<Selected>, DocumentsError> {
         let view = self.registry.view();
-        let failures = self.failures.lock();
-        let select = |name: &str, function: &Arc<Function>| {
-            let spec = &function.spec;
-            let is_internal = is_internal(function);
-            let is_public = |visibility| visibility == Visibility::Public;
-            let is_known = is_internal
-                || is_public(spec.default_visibility)
-                || spec
-                    .path_rules
-                    .iter()
-                    .any(|rule| is_public(rule.visibility));
-            is_known.then(|| Selected {
-                name: name.to_owned(),
-                id: function.id.clone(),
-                spec: Arc::clone(spec),
-                is_internal,
-                problem: failures
-                    .get(&function.id)
-                    .cloned()
-                    .unwrap_or_else(|| ASLEEP.into()),
-            })
-        };
-        let mut selected: Vec<Selected> = match names {
-            None => {
-                let named = view
-                    .functions()
-                    .iter()
-                    .map(|function| (view.name_of(&function.id), function));
+        let mut selected = Vec::new();
+
+        if let Some(names) = names {
+            for name in names {
+                let function = view.route(name).ok_or(DocumentsError::NoFunction)?;
+                let visible = self.select_if_visible(name, function, &is_internal);
+                selected.push(visible.ok_or(DocumentsError::NoFunction)?);
+            }
+        } else {
+            for function in view.functions() {
+                let name = view.name_of(&function.id);
                 // Another function may have that name.
-                let found = named.filter(|(name, function)| {
-                    view.route(name)
-                        .is_some_and(|found| found.id == function.id)
-                });
-                found
-                    .filter_map(|(name, function)| select(&name, function))
-                    .collect()
+                let owns_name = view
+                    .route(&name)
+                    .is_some_and(|routed| routed.id == function.id);
+                if owns_name
+                    && let Some(visible) = self.select_if_visible(&name, function, &is_internal)
+                {
+                    selected.push(visible);
+                }
             }
-            Some(names) => {
-                let found = names
-                    .iter()
-                    .map(|name| view.route(name).and_then(|function| select(name, function)));
-                found
-                    .collect::<Option<_>>()
-                    .ok_or(DocumentsError::NoFunction)?
-            }
-        };
+        }
+
         selected.retain(|function| function.spec.has_api_document());
         Ok(selected)
+    }
+
+    fn select_if_visible(
+        &self,
+        name: &str,
+        function: &Function,
+        is_internal: impl Fn(&Function) -> bool,
+    ) -> Option<Selected> {
+        let is_internal = is_internal(function);
+        if !is_internal && !has_public_path(&function.spec) {
+            return None;
+        }
+
+        let failure = self.failures.lock().get(&function.id).cloned();
+        Some(Selected {
+            name: name.to_owned(),
+            id: function.id.clone(),
+            spec: Arc::clone(&function.spec),
+            is_internal,
+            problem: failure.unwrap_or_else(|| ASLEEP.into()),
+        })
     }
 
     fn merge(&self, functions: &[Selected]) -> Result<String, StoreError> {
         let names: Vec<&str> = functions.iter().map(|function| &*function.name).collect();
         // A quarter remains for the lists of functions, and for downloads of other documents.
         let bytes_max = MERGED_BYTES_MAX.min(self.limits.merged_documents / 4 * 3);
+
         let _parsing = fetch::PARSING.lock();
-        merge::merge(&names, bytes_max, |index| {
-            let function = &functions[index];
-            let Some(text) = self.store.document(&function.id)? else {
-                return Ok(Err(function.problem.to_string()));
-            };
-            let mut document = match ApiDocument::read(&text, self.limits.parsed_document) {
-                Ok(document) => document,
-                // A gateway with more memory has stored it.
-                Err(invalid) => return Ok(Err(invalid.to_string())),
-            };
-            let is_public = |path: &str| {
-                visibility::of_path(&function.spec, &RequestPath::new(path)) == Visibility::Public
-            };
-            filter::retain(&mut document, |path| {
-                function.is_internal || is_public(path)
-            });
-            document.has_results = !function.spec.durable.result_ttl.is_zero();
-            Ok(Ok(document))
-        })
+        merge::merge(&names, bytes_max, |index| self.read(&functions[index]))
     }
+
+    /// Reads a function's stored document, restricted to the paths that the caller may use.
+    fn read(&self, function: &Selected) -> Result<MergeInput, StoreError> {
+        let Some(text) = self.store.document(&function.id)? else {
+            return Ok(MergeInput::Missing(function.problem.to_string()));
+        };
+        let mut document = match ApiDocument::read(&text, self.limits.parsed_document) {
+            Ok(document) => document,
+            // A gateway with more memory has stored it.
+            Err(invalid) => return Ok(MergeInput::Missing(invalid.to_string())),
+        };
+
+        filter::retain(&mut document, |path| function.may_call(path));
+        document.has_results = !function.spec.durable.result_ttl.is_zero();
+        Ok(MergeInput::Document(document))
+    }
+}
+
+fn has_public_path(spec: &FunctionSpec) -> bool {
+    let mut rules = spec.path_rules.iter();
+    spec.default_visibility == Visibility::Public
+        || rules.any(|rule| rule.visibility == Visibility::Public)
+}
+
+/// Returns a hash that identifies a version of a document.
+fn digest(text: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(text);
+    hasher.finish()
 }
 
 /// Text that holds its memory permits until the last client has read it.

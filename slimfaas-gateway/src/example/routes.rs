@@ -14,6 +14,7 @@ use serde_json::json;
 use slimfaas_model::address::Address;
 use slimfaas_model::percent;
 use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::net::{self, client};
 use tokio::time::{sleep, timeout};
 
@@ -50,39 +51,47 @@ GET  /crash                          exits the process
 GET  /health                         200; gRPC health checks are supported too
 ";
 
-pub(super) async fn serve(
-    request: Request<Incoming>,
-    name: &str,
-    is_loading: bool,
-) -> ExampleResponse {
-    let path = request.uri().path();
-    if is_loading && !matches!(path, "/health" | "/redirect") {
-        return text(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            format!("{name} is loading\n"),
-        );
+pub(super) struct ExampleFunction {
+    name: String,
+    started: Instant,
+    /// Time after the start during which most routes answer with 500.
+    loading: Duration,
+}
+
+impl ExampleFunction {
+    pub(super) fn new(name: &str, loading: Duration) -> Self {
+        Self {
+            name: name.to_owned(),
+            started: clock::now(),
+            loading,
+        }
     }
+
+    pub(super) async fn serve(&self, request: Request<Incoming>) -> ExampleResponse {
+        if self.is_loading() && !matches!(request.uri().path(), "/health" | "/redirect") {
+            let message = format!("{} is loading\n", self.name);
+            return text(StatusCode::INTERNAL_SERVER_ERROR, message);
+        }
+
+        route(request, &self.name).await
+    }
+
+    fn is_loading(&self) -> bool {
+        // The first condition spares benchmarks a clock read for each request.
+        !self.loading.is_zero() && self.started.elapsed() < self.loading
+    }
+}
+
+async fn route(request: Request<Incoming>, name: &str) -> ExampleResponse {
+    let path = request.uri().path();
     if let Some(guest) = path.strip_prefix("/hello/") {
-        return text(
-            StatusCode::OK,
-            format!(
-                "Hello {} from {name}\n",
-                percent_encoding::percent_decode_str(guest).decode_utf8_lossy()
-            ),
-        );
+        let guest = percent_encoding::percent_decode_str(guest).decode_utf8_lossy();
+        return text(StatusCode::OK, format!("Hello {guest} from {name}\n"));
     }
     if let Some(code) = path.strip_prefix("/status/") {
-        return match code
-            .parse()
-            .ok()
-            .and_then(|code| StatusCode::from_u16(code).ok())
-        {
-            Some(status) if status.as_u16() >= 200 => {
-                text(status, format!("{}\n", status.as_u16()))
-            }
-            _ => bad_request("the status must be a number from 200 to 999"),
-        };
+        return status(code);
     }
+
     match (request.method(), path) {
         (&Method::GET, "/health") => text(StatusCode::OK, "OK\n"),
         (&Method::POST, "/grpc.health.v1.Health/Check") => grpc_health(),
@@ -134,6 +143,15 @@ fn json(content: &serde_json::Value) -> ExampleResponse {
     with_type("application/json", content.to_string())
 }
 
+fn status(code: &str) -> ExampleResponse {
+    match code.parse().map(StatusCode::from_u16) {
+        Ok(Ok(status)) if !status.is_informational() => {
+            text(status, format!("{}\n", status.as_u16()))
+        }
+        _ => bad_request("the status must be a number from 200 to 999"),
+    }
+}
+
 fn redirect() -> ExampleResponse {
     let mut response = text(StatusCode::FOUND, "");
     response
@@ -161,6 +179,7 @@ async fn fibonacci(input: Incoming) -> ExampleResponse {
     let Ok(input) = Limited::new(input, INPUT_BYTES_MAX).collect().await else {
         return bad_request("the body is too long or ended early");
     };
+
     let input: Option<serde_json::Value> = serde_json::from_slice(&input.to_bytes()).ok();
     match input.and_then(|input| input.get("input")?.as_u64()) {
         Some(n @ 0..=FIBONACCI_MAX) => json(&json!({ "result": fibonacci_of(n) })),
@@ -169,16 +188,20 @@ async fn fibonacci(input: Incoming) -> ExampleResponse {
 }
 
 fn fibonacci_of(n: u64) -> u64 {
-    let mut pair = (0_u64, 1_u64);
+    let mut current = 0_u64;
+    let mut next = 1_u64;
     for _ in 0..n {
-        pair = (pair.1, pair.0.wrapping_add(pair.1));
+        let sum = current.wrapping_add(next);
+        current = next;
+        next = sum;
     }
-    pair.0
+    current
 }
 
 fn stream(request: &Request<Incoming>) -> ExampleResponse {
     let delay = Duration::from_millis(number(request, "delay_ms", 100)).min(DELAY_MAX);
     let end = number(request, "chunks", 10).min(CHUNKS_MAX);
+
     let lines = stream::unfold(0, move |next| async move {
         if next >= end {
             return None;
@@ -186,10 +209,8 @@ fn stream(request: &Request<Incoming>) -> ExampleResponse {
         if next > 0 {
             sleep(delay).await;
         }
-        Some((
-            Ok(Frame::data(Bytes::from(format!("chunk {next}\n")))),
-            next + 1,
-        ))
+        let frame = Frame::data(Bytes::from(format!("chunk {next}\n")));
+        Some((Ok(frame), next + 1))
     });
     streamed("text/plain; charset=utf-8", lines)
 }
@@ -250,9 +271,8 @@ fn compute(time: Duration) {
     let Ok(time) = Timespec::try_from(time) else {
         return;
     };
-    let used = || clock_gettime(ClockId::ThreadCPUTime);
-    let end = used() + time;
-    while used() < end {}
+    let end = clock_gettime(ClockId::ThreadCPUTime) + time;
+    while clock_gettime(ClockId::ThreadCPUTime) < end {}
 }
 
 fn echo(request: Request<Incoming>) -> ExampleResponse {
@@ -279,43 +299,40 @@ async fn upload(mut input: Incoming) -> ExampleResponse {
 
 /// Receives an event: a CloudEvent in either mode, or a plain request.
 async fn event(request: Request<Incoming>) -> ExampleResponse {
-    let in_head = request
+    let type_header = request
         .headers()
         .get("ce-type")
         .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+
     let Ok(content) = Limited::new(request.into_body(), EVENT_BYTES_MAX)
         .collect()
         .await
     else {
         return bad_request("the event is too long or ended early");
     };
+
     let content: serde_json::Value =
         serde_json::from_slice(&content.to_bytes()).unwrap_or_default();
-    let in_body = content["type"].as_str().map(str::to_owned);
-    text(
-        StatusCode::OK,
-        format!(
-            "{}\n",
-            in_head
-                .or(in_body)
-                .as_deref()
-                .unwrap_or("an event without a type")
-        ),
-    )
+    let event_type = type_header
+        .as_deref()
+        .or(content["type"].as_str())
+        .unwrap_or("an event without a type");
+    text(StatusCode::OK, format!("{event_type}\n"))
 }
 
 fn download(request: &Request<Incoming>) -> ExampleResponse {
     static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
     let bytes = number(request, "bytes", 1_000_000);
+
     let zeros = stream::unfold(bytes, |left| async move {
+        if left == 0 {
+            return None;
+        }
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
-        (length > 0).then(|| {
-            (
-                Ok(Frame::data(Bytes::from_static(&ZEROS[..length]))),
-                left - length as u64,
-            )
-        })
+        let frame = Frame::data(Bytes::from_static(&ZEROS[..length]));
+        Some((Ok(frame), left - length as u64))
     });
+
     let mut response = streamed("application/octet-stream", zeros);
     response
         .headers_mut()
@@ -353,6 +370,7 @@ async fn call(request: &Request<Incoming>) -> ExampleResponse {
     let Ok(method) = method.parse::<Method>() else {
         return bad_request("the method is invalid");
     };
+
     match timeout(CALL_TIMEOUT, send(method, &address, &uri)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => text(StatusCode::BAD_GATEWAY, format!("{url}: {error}\n")),
@@ -364,10 +382,11 @@ async fn call(request: &Request<Incoming>) -> ExampleResponse {
 }
 
 fn target(url: &str) -> Option<(Address, http::Uri)> {
-    let uri: http::Uri = url
-        .parse()
-        .ok()
-        .filter(|uri: &http::Uri| uri.scheme_str() == Some("http"))?;
+    let uri: http::Uri = url.parse().ok()?;
+    if uri.scheme_str() != Some("http") {
+        return None;
+    }
+
     let host = uri.host()?.trim_start_matches('[').trim_end_matches(']');
     Some((
         Address::Host(host.into(), uri.port_u16().unwrap_or(80)),
@@ -381,6 +400,7 @@ async fn send(
     uri: &http::Uri,
 ) -> Result<ExampleResponse, Box<dyn std::error::Error + Send + Sync>> {
     let stream = net::connect(address, CALL_TIMEOUT).await?;
+
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let request = Request::builder()
@@ -388,6 +408,7 @@ async fn send(
         .uri(path)
         .header(header::HOST, host)
         .body(Full::default())?;
+
     let mut called = client::open(
         stream,
         UpstreamProtocol::Http1,
@@ -395,6 +416,7 @@ async fn send(
         request,
     )
     .await?;
+
     let mut response = text(called.status, called.bytes(CALL_BYTES_MAX).await?);
     if let Some(kind) = called.headers.remove(header::CONTENT_TYPE) {
         response.headers_mut().insert(header::CONTENT_TYPE, kind);

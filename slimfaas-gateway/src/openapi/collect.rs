@@ -6,7 +6,6 @@
 //! each scale to zero.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +24,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::ApiDocuments;
 use super::fetch::{self, FetchError};
+use super::{ApiDocuments, digest};
 
 /// Maximum number of concurrent fetches.
 const FETCH_CONCURRENCY: usize = 4;
@@ -49,12 +48,167 @@ struct LastFetch {
     failed: Option<Instant>,
 }
 
+impl LastFetch {
+    fn is_outdated(&self, function: &Function) -> bool {
+        let replica_remains = function
+            .endpoints
+            .iter()
+            .any(|endpoint| self.endpoints.contains(&endpoint.id));
+        let retry_is_due = self.failed.is_some_and(|at| at.elapsed() >= RETRY_AFTER);
+
+        !replica_remains || retry_is_due
+    }
+}
+
+/// A fetch that waits for its start. Retries are ordered last, so that functions which never answer
+/// cannot starve the others.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DueFetch {
+    last_failure: Option<Instant>,
+    function: FunctionId,
+}
+
+struct FinishedFetch {
+    function: FunctionId,
+    text: Result<Vec<u8>, FetchError>,
+}
+
+/// The state of [`ApiDocuments::collect`].
+#[derive(Default)]
+struct Collector {
+    last_fetches: BTreeMap<FunctionId, LastFetch>,
+    due: BTreeSet<DueFetch>,
+    running: JoinSet<FinishedFetch>,
+    /// Generation of the registry whose changes have been examined.
+    generation: u64,
+    /// Number of refreshes that had been requested at the last examination.
+    refreshes: u64,
+    /// Id of the store's node, once the store is open.
+    store_node: Option<u64>,
+    /// The store had documents when it was opened.
+    had_documents: bool,
+}
+
+impl Collector {
+    /// Starts over if the node's id is new: a restore or a reset has replaced the stored documents.
+    async fn follow_store(&mut self, store: &Store) {
+        let node = Some(store.me().node);
+        if node == self.store_node {
+            return;
+        }
+
+        if let Ok(totals) = store.read_async(Store::document_totals).await {
+            self.store_node = node;
+            self.had_documents = totals.generation > 0;
+            self.last_fetches.clear();
+        }
+    }
+
+    /// Queues the fetches that are due: among all functions for a new refresh, and otherwise among
+    /// the changed ones.
+    fn queue_fetches(&mut self, documents: &ApiDocuments, refreshes: u64) {
+        let changed = documents.registry.changed_since(&mut self.generation);
+        let is_new_refresh = refreshes != self.refreshes;
+        self.refreshes = refreshes;
+
+        let maintains_documents = self.had_documents && documents.store.role().borrow().leads;
+        if refreshes == 0 && !maintains_documents {
+            return;
+        }
+
+        let view = documents.registry.view();
+        if !is_new_refresh && let Some(changed) = changed {
+            for function in changed.iter().filter_map(|id| view.function(id)) {
+                self.queue_if_due(function);
+            }
+            return;
+        }
+
+        for function in view.iter() {
+            self.queue_if_due(function);
+        }
+
+        // Forget deleted functions.
+        self.last_fetches
+            .retain(|id, _| view.function(id).is_some());
+        documents
+            .failures
+            .lock()
+            .retain(|id, _| view.function(id).is_some());
+    }
+
+    fn queue_if_due(&mut self, function: &Function) {
+        let last = self.last_fetches.get(&function.id);
+        if last.is_none_or(|last| last.is_outdated(function)) && can_fetch(function) {
+            self.due.insert(DueFetch {
+                last_failure: last.and_then(|last| last.failed),
+                function: function.id.clone(),
+            });
+        }
+    }
+
+    fn start_fetches(&mut self, documents: &ApiDocuments) {
+        while self.running.len() < FETCH_CONCURRENCY
+            && let Some(due) = self.due.pop_first()
+        {
+            let Some(function) = documents.registry.view().function(&due.function).cloned() else {
+                continue;
+            };
+
+            let endpoints = function.endpoints.iter().map(|endpoint| endpoint.id);
+            let fetch = LastFetch {
+                endpoints: endpoints.collect(),
+                failed: None,
+            };
+            self.last_fetches.insert(due.function, fetch);
+
+            let connector = Arc::clone(&documents.connector);
+            let memory = documents.limits.parsed_document;
+            self.running
+                .spawn(fetch_document(connector, function, memory));
+        }
+    }
+
+    /// Stores a fetched document, or records the failure.
+    async fn finish(&mut self, documents: &ApiDocuments, fetch: FinishedFetch) {
+        let FinishedFetch { function, text } = fetch;
+        let stored = match text {
+            Ok(text) => documents.store_document(&function, text).await,
+            Err(error) => Err(error.into()),
+        };
+        let Err(error) = stored else {
+            documents.failures.lock().remove(&function);
+            return;
+        };
+
+        tracing::debug!(
+            %function,
+            error = &error as &dyn std::error::Error,
+            "failed to get an API document"
+        );
+        if let Some(last) = self.last_fetches.get_mut(&function) {
+            last.failed = Some(clock::now());
+        }
+        documents.record_failure(function, &error);
+    }
+}
+
+/// Returns whether a function has a document, and can send it without being woken or thawed.
+fn can_fetch(function: &Function) -> bool {
+    if function.endpoints.is_empty() || !function.spec.has_api_document() {
+        return false;
+    }
+
+    function.spec.freeze_for.is_none() || function.frozen_pods().frozen == 0
+}
+
 #[derive(Debug, thiserror::Error)]
 enum CollectError {
     #[error(transparent)]
     Fetch(#[from] FetchError),
     #[error(
-        "the stored documents would exceed their budget: give the gateways more memory or larger volumes"
+        "the stored documents would exceed their budget: give the gateways more memory or larger \
+         volumes"
     )]
     Full,
     #[error("the document could not be stored")]
@@ -65,20 +219,18 @@ impl ApiDocuments {
     /// Triggers the fetches that are due, and waits briefly for them.
     pub(crate) async fn refresh(&self) {
         // Reading the documents reports a failure.
-        timeout(REFRESH_TIMEOUT, self.store.opened()).await.ok();
+        let _ = timeout(REFRESH_TIMEOUT, self.store.opened()).await;
+
         let mut request = 0;
         self.wanted.send_modify(|count| {
             *count += 1;
             request = *count;
         });
-        let mut handled = self.handled.subscribe();
+
         // Slow functions appear in a later response.
-        timeout(
-            REFRESH_TIMEOUT,
-            handled.wait_for(|handled| *handled >= request),
-        )
-        .await
-        .ok();
+        let mut handled = self.handled.subscribe();
+        let fetched = handled.wait_for(|handled| *handled >= request);
+        let _ = timeout(REFRESH_TIMEOUT, fetched).await;
     }
 
     /// Returns the size and limit of the stored documents in bytes, for metrics.
@@ -96,72 +248,26 @@ impl ApiDocuments {
 
     /// Collects documents for as long as it is polled.
     pub(crate) async fn collect(self: Arc<Self>) {
-        let (mut wanted, mut changes) = (self.wanted.subscribe(), self.registry.changes());
-        let (mut fetches, mut due) = (BTreeMap::<FunctionId, LastFetch>::new(), BTreeSet::new());
-        let mut running = JoinSet::new();
-        let (mut generation, mut previous) = (0, 0);
-        let (mut problems, mut known_node, mut had_documents) =
-            (self.store.problems(), None, false);
+        let mut wanted = self.wanted.subscribe();
+        let mut changes = self.registry.changes();
+        let mut problems = self.store.problems();
+        let mut collector = Collector::default();
+
         loop {
-            // The node's id is new after a restore or a reset, which replace the stored documents.
-            let node = Some(self.store.me().node);
-            if node != known_node
-                && let Ok(totals) = self.store.read_async(Store::document_totals).await
-            {
-                (known_node, had_documents) = (node, totals.generation > 0);
-                fetches.clear();
+            collector.follow_store(&self.store).await;
+
+            let refreshes = *wanted.borrow_and_update();
+            collector.queue_fetches(&self, refreshes);
+            collector.start_fetches(&self);
+            if collector.running.is_empty() {
+                self.handled.send_replace(refreshes);
             }
-            let request = *wanted.borrow_and_update();
-            let changed = self
-                .registry
-                .changed_since(&mut generation)
-                .filter(|_| request == previous);
-            previous = request;
-            if request > 0 || had_documents && self.store.role().borrow().leads {
-                let found = self.find_due(changed, &mut fetches);
-                // Retries come last, so that functions which never answer cannot starve the others.
-                due.extend(
-                    found
-                        .into_iter()
-                        .map(|id| (fetches.get(&id).and_then(|last| last.failed), id)),
-                );
-            }
-            while running.len() < FETCH_CONCURRENCY
-                && let Some((_failed, id)) = due.pop_first()
-            {
-                let Some(function) = self.registry.view().function(&id).cloned() else {
-                    continue;
-                };
-                let endpoints = function
-                    .endpoints
-                    .iter()
-                    .map(|endpoint| endpoint.id)
-                    .collect();
-                fetches.insert(
-                    id,
-                    LastFetch {
-                        endpoints,
-                        failed: None,
-                    },
-                );
-                running.spawn(fetch_document(
-                    Arc::clone(&self.connector),
-                    function,
-                    self.limits.parsed_document,
-                ));
-            }
-            if running.is_empty() {
-                self.handled.send_replace(request);
-            }
+
             tokio::select! {
-                Some(ended) = running.join_next() => {
-                    // Documents are stored sequentially, so that their total stays within the
-                    // limit.
-                    if let Some((id, fetched)) = workers::unless_panicked(ended)
-                        && !self.finish(&id, fetched).await
-                        && let Some(last) = fetches.get_mut(&id)
-                    {
-                        last.failed = Some(clock::now());
+                Some(ended) = collector.running.join_next() => {
+                    // Documents are stored one by one, so that their total stays within the limit.
+                    if let Some(fetch) = workers::unless_panicked(ended) {
+                        collector.finish(&self, fetch).await;
                     }
                 }
                 // The senders live as long as `self`.
@@ -172,68 +278,17 @@ impl ApiDocuments {
         }
     }
 
-    /// Finds the functions that are due for a fetch among the changed ones, or among all for
-    /// `None`.
-    fn find_due(
-        &self,
-        changed: Option<BTreeSet<FunctionId>>,
-        fetches: &mut BTreeMap<FunctionId, LastFetch>,
-    ) -> Vec<FunctionId> {
-        let view = self.registry.view();
-        let is_due = |function: &&Arc<Function>| {
-            let is_new = fetches.get(&function.id).is_none_or(|last| {
-                let remains = function
-                    .endpoints
-                    .iter()
-                    .any(|endpoint| last.endpoints.contains(&endpoint.id));
-                !remains || last.failed.is_some_and(|at| at.elapsed() >= RETRY_AFTER)
-            });
-            let is_frozen =
-                || function.spec.freeze_for.is_some() && function.frozen_pods().frozen > 0;
-            is_new
-                && !is_frozen()
-                && !function.endpoints.is_empty()
-                && function.spec.has_api_document()
-        };
-        let due = match &changed {
-            Some(changed) => changed
-                .iter()
-                .filter_map(|id| view.function(id))
-                .filter(is_due)
-                .collect::<Vec<_>>(),
-            None => view.iter().filter(is_due).collect(),
-        };
-        let due = due
-            .into_iter()
-            .map(|function| function.id.clone())
-            .collect();
-        if changed.is_none() {
-            fetches.retain(|id, _| view.function(id).is_some());
-            self.failures
-                .lock()
-                .retain(|id, _| view.function(id).is_some());
-        }
-        due
-    }
-
-    /// Stores a fetched document, or records the failure. Returns true on success.
-    async fn finish(&self, id: &FunctionId, fetched: Result<Vec<u8>, FetchError>) -> bool {
-        let kept = match fetched {
-            Ok(text) => self.keep(id, text).await,
-            Err(error) => Err(error.into()),
-        };
-        let Err(error) = kept else {
-            self.failures.lock().remove(id);
-            return true;
-        };
-        tracing::debug!(function = %id, error = &error as &dyn std::error::Error, "failed to get an API document");
+    fn record_failure(&self, function: FunctionId, error: &CollectError) {
         self.failures
             .lock()
-            .insert(id.clone(), error.to_string().into());
-        false
+            .insert(function, error.to_string().into());
     }
 
-    async fn keep(&self, function: &FunctionId, text: Vec<u8>) -> Result<(), CollectError> {
+    async fn store_document(
+        &self,
+        function: &FunctionId,
+        text: Vec<u8>,
+    ) -> Result<(), CollectError> {
         let id = function.clone();
         let previous = self
             .store
@@ -242,26 +297,32 @@ impl ApiDocuments {
         if previous.as_ref() == Some(&text) {
             return Ok(());
         }
-        let previous_bytes = previous.map_or(0, |previous| previous.len() as u64);
-        let (bytes, limit) = (text.len() as u64, self.limits.stored_documents);
-        let has_room = move |store: &Store| {
-            store
-                .document_totals()
-                .map(|totals| totals.bytes.saturating_sub(previous_bytes) + bytes <= limit)
-        };
-        if !self.store.read_async(has_room).await? {
+
+        let replaced_bytes = previous.map_or(0, |previous| previous.len());
+        if !self.has_room(text.len(), replaced_bytes).await? {
             self.remove_orphans().await?;
-            if !self.store.read_async(has_room).await? {
+            if !self.has_room(text.len(), replaced_bytes).await? {
                 self.evict_larger(function, text.len()).await?;
             }
         }
-        let mut digest = DefaultHasher::new();
-        digest.write(&text);
-        let (version, text) = (digest.finish(), Bytes::from(text));
+
+        Ok(self.propose_parts(function, text.into()).await?)
+    }
+
+    async fn has_room(&self, bytes: usize, replaced_bytes: usize) -> Result<bool, StoreError> {
+        let totals = self.store.read_async(Store::document_totals).await?;
+        let other_bytes = totals.bytes.saturating_sub(replaced_bytes as u64);
+        Ok(other_bytes + bytes as u64 <= self.limits.stored_documents)
+    }
+
+    /// Writes a document to the log in parts, and waits until this gateway has applied them.
+    async fn propose_parts(&self, function: &FunctionId, text: Bytes) -> Result<(), StoreError> {
+        let version = digest(&text);
         let count =
             u32::try_from(text.len().div_ceil(PART_BYTES)).expect("a document has at most 2 MiB");
-        for (number, start) in (0..count).zip((0..).step_by(PART_BYTES)) {
-            let content = text.slice(start..text.len().min(start + PART_BYTES));
+
+        for (number, chunk) in (0..count).zip(text.chunks(PART_BYTES)) {
+            let content = text.slice_ref(chunk);
             let part = DocumentPart {
                 function: function.clone(),
                 version,
@@ -274,32 +335,24 @@ impl ApiDocuments {
                 break;
             }
         }
-        Ok(self.store.catch_up(STORE_TIMEOUT).await?)
+
+        self.store.catch_up(STORE_TIMEOUT).await
     }
 
     /// Makes room for `bytes` of `function` by removing the largest other document. Fails unless
     /// that one is larger.
     async fn evict_larger(&self, function: &FunctionId, bytes: usize) -> Result<(), CollectError> {
         let function = function.clone();
-        let find_largest = move |store: &Store| -> Result<_, StoreError> {
-            let mut largest: Option<(usize, FunctionId)> = None;
-            for owner in store
-                .document_owners()?
-                .into_iter()
-                .filter(|owner| *owner != function)
-            {
-                largest = largest.max(store.document(&owner)?.map(|text| (text.len(), owner)));
-            }
-            Ok(largest.filter(|(size, _)| *size > bytes))
-        };
-        let (_, evicted) = self
+        let largest = self
             .store
-            .read_async(find_largest)
-            .await?
-            .ok_or(CollectError::Full)?;
-        self.failures
-            .lock()
-            .insert(evicted.clone(), CollectError::Full.to_string().into());
+            .read_async(move |store| largest_other_document(store, &function))
+            .await?;
+        let evicted = match largest {
+            Some((size, owner)) if size > bytes => owner,
+            _ => return Err(CollectError::Full),
+        };
+
+        self.record_failure(evicted.clone(), &CollectError::Full);
         propose(&self.store, DocumentCommand::Remove { function: evicted }).await?;
         Ok(())
     }
@@ -316,38 +369,66 @@ impl ApiDocuments {
     }
 }
 
+/// Returns the size in bytes and the owner of the largest document that is not `function`'s.
+fn largest_other_document(
+    store: &Store,
+    function: &FunctionId,
+) -> Result<Option<(usize, FunctionId)>, StoreError> {
+    let mut sizes = Vec::new();
+    for owner in store.document_owners()? {
+        if owner != *function
+            && let Some(text) = store.document(&owner)?
+        {
+            sizes.push((text.len(), owner));
+        }
+    }
+    Ok(sizes.into_iter().max())
+}
+
 /// Fetches a document on another thread with its own runtime: this thread runs the scaler, and a
 /// function controls the work that its response takes.
 async fn fetch_document(
     connector: Arc<UpstreamConnector>,
     function: Arc<Function>,
     memory: usize,
-) -> (FunctionId, Result<Vec<u8>, FetchError>) {
+) -> FinishedFetch {
     let id = function.id.clone();
+
     // Dropped with this future, so that a slow function does not delay the shutdown.
-    let (_wanted, cancelled) = oneshot::channel::<()>();
+    let (_cancel, cancelled) = oneshot::channel();
     let thread = tokio::task::spawn_blocking(move || {
-        let endpoint = function.endpoints.first().ok_or(FetchError::NotFound)?;
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(FetchError::Internal)?;
-        let fetched = runtime.block_on(async {
-            tokio::select! {
-                fetched = fetch::fetch(&connector, endpoint.direct(), &function.spec.api_document, memory) => fetched,
-                _ = cancelled => Err(FetchError::Timeout),
-            }
-        });
-        // A DNS lookup may still be running.
-        runtime.shutdown_background();
-        fetched
+        fetch_blocking(&connector, &function, memory, cancelled)
     });
-    (
-        id,
-        thread
-            .await
-            .unwrap_or_else(|panic| Err(FetchError::Internal(panic.into()))),
-    )
+
+    let text = thread
+        .await
+        .unwrap_or_else(|panic| Err(FetchError::Internal(panic.into())));
+    FinishedFetch { function: id, text }
+}
+
+fn fetch_blocking(
+    connector: &UpstreamConnector,
+    function: &Function,
+    memory: usize,
+    cancelled: oneshot::Receiver<()>,
+) -> Result<Vec<u8>, FetchError> {
+    let endpoint = function.endpoints.first().ok_or(FetchError::NotFound)?;
+    let path = &function.spec.api_document;
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(FetchError::Internal)?;
+
+    let fetched = runtime.block_on(async {
+        tokio::select! {
+            fetched = fetch::fetch(connector, endpoint.direct(), path, memory) => fetched,
+            _ = cancelled => Err(FetchError::Timeout),
+        }
+    });
+
+    // A DNS lookup may still be running.
+    runtime.shutdown_background();
+    fetched
 }
 
 async fn propose(store: &Store, command: DocumentCommand) -> Result<Reply, StoreError> {

@@ -36,121 +36,153 @@ const REFERENCE_PREFIXES: [(&str, &str); 2] = [
     ("#/responses/", "#/components/responses/"),
 ];
 
+/// Memory of the objects that the conversion adds for a security scheme, in bytes.
+const SECURITY_SCHEME_BYTES: usize = 3 * OBJECT_BYTES;
+/// Memory of the objects around the fields of a form, in bytes.
+const FORM_BYTES: usize = 5 * OBJECT_BYTES;
+/// Memory of the objects around the schema of a media type, in bytes.
+const MEDIA_TYPE_BYTES: usize = 2 * OBJECT_BYTES;
+
 /// Converts a Swagger 2 document to OpenAPI 3.0.
 pub(super) fn from_swagger(mut old: Value, budget: &GrowthBudget) -> Value {
-    let shared = Shared {
+    let defaults = SwaggerDefaults {
         parameters: old["parameters"].take(),
         consumes: old["consumes"].take(),
         produces: old["produces"].take(),
         budget,
     };
+
     let mut paths = old["paths"].take();
-    for item in paths
-        .as_object_mut()
-        .into_iter()
-        .flat_map(Object::values_mut)
-        .filter_map(Value::as_object_mut)
-    {
-        let common = shared.parameters(item.remove("parameters"));
-        for method in METHODS {
-            if let Some(Value::Object(operation)) = item.get_mut(method) {
-                shared.convert_operation(operation, &common);
-            }
-        }
+    for item in members_mut(&mut paths).filter_map(Value::as_object_mut) {
+        defaults.convert_path_item(item);
     }
-    let mut responses = old["responses"].take();
-    for response in responses
-        .as_object_mut()
-        .into_iter()
-        .flat_map(Object::values_mut)
-    {
-        shared.convert_response(response, &shared.produces);
-    }
-    let mut schemes = old["securityDefinitions"].take();
-    let all_schemes = schemes
-        .as_object_mut()
-        .into_iter()
-        .flat_map(Object::values_mut);
-    all_schemes
-        .take_while(|_| budget.spend(3 * OBJECT_BYTES))
-        .for_each(convert_security);
-    let mut schemas = old["definitions"].take();
-    schemas
-        .as_object_mut()
-        .into_iter()
-        .flat_map(Object::values_mut)
-        .for_each(convert_schema);
+
+    let components = defaults.convert_components(&mut old);
+    let base_path = old["basePath"].as_str().unwrap_or("/");
+    let servers = json!([{"url": base_path}]);
+
     // `json!` would copy these values.
     Value::from_iter([
         ("openapi", Value::from("3.0.3")),
         ("info", old["info"].take()),
-        (
-            "servers",
-            json!([{"url": old["basePath"].as_str().unwrap_or("/")}]),
-        ),
+        ("servers", servers),
         ("security", old["security"].take()),
         ("paths", paths),
-        (
-            "components",
-            Value::from_iter([
-                ("schemas", schemas),
-                ("responses", responses),
-                ("securitySchemes", schemes),
-            ]),
-        ),
+        ("components", components),
     ])
 }
 
+/// Returns the members of `value`, or none if it is not an object.
+fn members_mut(value: &mut Value) -> impl Iterator<Item = &mut Value> {
+    value
+        .as_object_mut()
+        .into_iter()
+        .flat_map(Object::values_mut)
+}
+
 /// Document-level defaults of Swagger 2, which OpenAPI 3 repeats in each operation.
-struct Shared<'a> {
+struct SwaggerDefaults<'a> {
     parameters: Value,
     consumes: Value,
     produces: Value,
     budget: &'a GrowthBudget,
 }
 
-impl Shared<'_> {
+impl SwaggerDefaults<'_> {
+    /// Takes the reusable definitions out of a document, and returns them as its `components`.
+    fn convert_components(&self, old: &mut Value) -> Value {
+        let mut responses = old["responses"].take();
+        for response in members_mut(&mut responses) {
+            self.convert_response(response, &self.produces);
+        }
+
+        let mut schemes = old["securityDefinitions"].take();
+        for scheme in members_mut(&mut schemes) {
+            if !self.budget.spend(SECURITY_SCHEME_BYTES) {
+                break;
+            }
+            convert_security(scheme);
+        }
+
+        let mut schemas = old["definitions"].take();
+        for schema in members_mut(&mut schemas) {
+            convert_schema(schema);
+        }
+
+        Value::from_iter([
+            ("schemas", schemas),
+            ("responses", responses),
+            ("securitySchemes", schemes),
+        ])
+    }
+
+    fn convert_path_item(&self, item: &mut Object) {
+        let common = self.parameters(item.remove("parameters"));
+        for method in METHODS {
+            if let Some(Value::Object(operation)) = item.get_mut(method) {
+                self.convert_operation(operation, &common);
+            }
+        }
+    }
+
     /// Returns a parameter list with its references inlined.
     fn parameters(&self, list: Option<Value>) -> Vec<Value> {
         let Some(Value::Array(list)) = list else {
             return Vec::new();
         };
-        let full = list.into_iter().map(|parameter| {
-            let name = parameter["$ref"]
-                .as_str()
-                .and_then(|name| name.strip_prefix("#/parameters/"));
-            name.map(|name| self.budget.copy(&self.parameters[name]))
-                .unwrap_or(parameter)
-        });
-        full.filter(Value::is_object).collect()
+        list.into_iter()
+            .map(|parameter| self.inline(parameter))
+            .filter(Value::is_object)
+            .collect()
     }
 
+    fn inline(&self, parameter: Value) -> Value {
+        let reference = parameter["$ref"].as_str().unwrap_or_default();
+        match reference.strip_prefix("#/parameters/") {
+            Some(name) => self.budget.copy(&self.parameters[name]),
+            None => parameter,
+        }
+    }
+
+    /// Converts an operation, which inherits the `common` parameters of its path unless it
+    /// overrides them.
     fn convert_operation(&self, operation: &mut Object, common: &[Value]) {
-        let mut parameters = self.parameters(operation.remove("parameters"));
-        let id = |parameter: &Value| [&parameter["in"], &parameter["name"]].map(Value::to_string);
-        let own: BTreeSet<_> = parameters.iter().map(id).collect();
-        let common = common
+        let declared = self.parameters(operation.remove("parameters"));
+        let overridden: BTreeSet<_> = declared.iter().map(parameter_id).collect();
+        let inherited = common
             .iter()
-            .filter(|parameter| !own.contains(&id(parameter)));
-        parameters.splice(0..0, common.map(|parameter| self.budget.copy(parameter)));
+            .filter(|parameter| !overridden.contains(&parameter_id(parameter)))
+            .map(|parameter| self.budget.copy(parameter));
+        self.convert_parameters(operation, inherited.chain(declared).collect());
+
+        let produces = operation
+            .remove("produces")
+            .unwrap_or_else(|| self.budget.copy(&self.produces));
+        if let Some(responses) = operation.get_mut("responses") {
+            for response in members_mut(responses) {
+                self.convert_response(response, &produces);
+            }
+        }
+
+        operation.remove("schemes");
+    }
+
+    /// Adds `parameters` to an operation. Body and form parameters become its `requestBody`.
+    fn convert_parameters(&self, operation: &mut Object, parameters: Vec<Value>) {
         let consumes = operation
             .remove("consumes")
             .unwrap_or_else(|| self.budget.copy(&self.consumes));
-        let (mut kept, mut form) = (Vec::new(), Vec::new());
-        for mut parameter in parameters
-            .into_iter()
-            .take_while(|_| self.budget.spend(OBJECT_BYTES))
-        {
+
+        let mut kept = Vec::new();
+        let mut form = Vec::new();
+        for mut parameter in parameters {
+            if !self.budget.spend(OBJECT_BYTES) {
+                break;
+            }
+
             match parameter["in"].as_str() {
                 Some("body") => {
-                    let mut schema = parameter["schema"].take();
-                    convert_schema(&mut schema);
-                    let content = self.content(&consumes, &schema);
-                    let mut body = json!({"required": parameter["required"] == true});
-                    body["content"] = content;
-                    if parameter["description"].is_string() {
-                        body["description"] = parameter["description"].take();
-                    }
+                    let body = self.request_body(parameter, &consumes);
                     operation.insert("requestBody".to_owned(), body);
                 }
                 Some("formData") => form.push(parameter),
@@ -160,22 +192,25 @@ impl Shared<'_> {
                 }
             }
         }
-        if !form.is_empty() && self.budget.spend(5 * OBJECT_BYTES) {
+
+        if !form.is_empty() && self.budget.spend(FORM_BYTES) {
             operation.insert("requestBody".to_owned(), form_body(form, &consumes));
         }
         if !kept.is_empty() {
             operation.insert("parameters".to_owned(), kept.into());
         }
-        let produces = operation
-            .remove("produces")
-            .unwrap_or_else(|| self.budget.copy(&self.produces));
-        operation.remove("schemes");
-        let responses = operation
-            .get_mut("responses")
-            .and_then(Value::as_object_mut);
-        for response in responses.into_iter().flat_map(Object::values_mut) {
-            self.convert_response(response, &produces);
+    }
+
+    fn request_body(&self, mut parameter: Value, consumes: &Value) -> Value {
+        let mut schema = parameter["schema"].take();
+        convert_schema(&mut schema);
+
+        let mut body = json!({"required": parameter["required"] == true});
+        body["content"] = self.content(consumes, &schema);
+        if parameter["description"].is_string() {
+            body["description"] = parameter["description"].take();
         }
+        body
     }
 
     fn convert_response(&self, response: &mut Value, produces: &Value) {
@@ -186,16 +221,21 @@ impl Shared<'_> {
             *reference = convert_reference(reference);
             return;
         }
+
         response.remove("examples");
         if let Some(mut schema) = response.remove("schema") {
             convert_schema(&mut schema);
             response.insert("content".to_owned(), self.content(produces, &schema));
         }
-        let headers = response.get_mut("headers").and_then(Value::as_object_mut);
-        let headers = headers.into_iter().flat_map(Object::values_mut);
-        headers
-            .take_while(|_| self.budget.spend(OBJECT_BYTES))
-            .for_each(move_schema);
+
+        if let Some(headers) = response.get_mut("headers") {
+            for header in members_mut(headers) {
+                if !self.budget.spend(OBJECT_BYTES) {
+                    break;
+                }
+                move_schema(header);
+            }
+        }
     }
 
     /// Builds a `content` object with a copy of `schema` for each media type.
@@ -210,53 +250,66 @@ impl Shared<'_> {
         if types.is_empty() {
             types.push("application/json");
         }
-        let types = types
-            .into_iter()
-            .take_while(|_| self.budget.spend(2 * OBJECT_BYTES));
-        types
-            .map(|name| {
-                (
-                    name,
-                    Value::from_iter([("schema", self.budget.copy(schema))]),
-                )
-            })
-            .collect()
+
+        let mut content = json!({});
+        for name in types {
+            if !self.budget.spend(MEDIA_TYPE_BYTES) {
+                break;
+            }
+            content[name]["schema"] = self.budget.copy(schema);
+        }
+        content
     }
 }
 
+/// Returns the location and the name, which identify a parameter.
+fn parameter_id(parameter: &Value) -> [String; 2] {
+    [parameter["in"].to_string(), parameter["name"].to_string()]
+}
+
 fn form_body(fields: Vec<Value>, consumes: &Value) -> Value {
+    const MULTIPART: &str = "multipart/form-data";
+
     let has_file = fields.iter().any(|field| field["type"] == "file");
+    let consumes_multipart = consumes
+        .as_array()
+        .is_some_and(|types| types.contains(&MULTIPART.into()));
+    let media_type = if has_file || consumes_multipart {
+        MULTIPART
+    } else {
+        "application/x-www-form-urlencoded"
+    };
+
+    let mut body = json!({});
+    body["content"][media_type]["schema"] = form_schema(fields);
+    body
+}
+
+fn form_schema(fields: Vec<Value>) -> Value {
     let required: Vec<Value> = fields
         .iter()
         .filter(|field| field["required"] == true)
         .map(|field| field["name"].clone())
         .collect();
-    let properties = fields.into_iter().filter_map(|mut field| {
-        let name = field["name"].as_str()?.to_owned();
-        move_schema(&mut field);
-        let mut schema = field["schema"].take();
-        if field["description"].is_string() {
-            schema["description"] = field["description"].take();
-        }
-        Some((name, schema))
-    });
+
     let mut schema = json!({"type": "object"});
-    schema["properties"] = properties.collect();
+    schema["properties"] = fields.into_iter().filter_map(form_property).collect();
     if !required.is_empty() {
         schema["required"] = required.into();
     }
-    let is_multipart = has_file
-        || consumes
-            .as_array()
-            .is_some_and(|types| types.contains(&"multipart/form-data".into()));
-    let media_type = if is_multipart {
-        "multipart/form-data"
-    } else {
-        "application/x-www-form-urlencoded"
-    };
-    let mut body = json!({});
-    body["content"][media_type]["schema"] = schema;
-    body
+    schema
+}
+
+/// Returns the name and the schema of a form field.
+fn form_property(mut field: Value) -> Option<(String, Value)> {
+    let name = field["name"].as_str()?.to_owned();
+
+    move_schema(&mut field);
+    let mut schema = field["schema"].take();
+    if field["description"].is_string() {
+        schema["description"] = field["description"].take();
+    }
+    Some((name, schema))
 }
 
 /// Moves the type and constraints of a parameter, header or form field into its schema.
@@ -264,6 +317,7 @@ fn move_schema(parameter: &mut Value) {
     let Value::Object(parameter) = parameter else {
         return;
     };
+
     let mut schema: Value = SCHEMA_FIELDS
         .iter()
         .filter_map(|field| parameter.remove_entry(*field))
@@ -271,21 +325,23 @@ fn move_schema(parameter: &mut Value) {
         .into();
     convert_schema(&mut schema);
     parameter.insert("schema".to_owned(), schema);
-    let (style, explode) = match parameter
-        .remove("collectionFormat")
-        .as_ref()
-        .and_then(Value::as_str)
-    {
+
+    convert_collection_format(parameter);
+}
+
+/// Replaces the `collectionFormat` of a list by `style` and `explode`.
+fn convert_collection_format(parameter: &mut Object) {
+    let format = parameter.remove("collectionFormat").unwrap_or_default();
+    let is_in_query = parameter
+        .get("in")
+        .is_some_and(|location| location == "query");
+
+    let (style, explode) = match format.as_str() {
         Some("multi") => ("form", true),
         Some("ssv") => ("spaceDelimited", false),
         Some("pipes") => ("pipeDelimited", false),
         // Lists in queries are separated by commas, unlike in OpenAPI 3.
-        _ if parameter
-            .get("in")
-            .is_some_and(|location| location == "query") =>
-        {
-            ("form", false)
-        }
+        _ if is_in_query => ("form", false),
         _ => return,
     };
     if parameter["schema"]["type"] == "array" {
@@ -295,13 +351,12 @@ fn move_schema(parameter: &mut Value) {
 }
 
 fn convert_reference(reference: &str) -> String {
-    let matched = REFERENCE_PREFIXES
-        .iter()
-        .find_map(|(old, new)| Some((reference.strip_prefix(old)?, new)));
-    matched.map_or_else(
-        || reference.to_owned(),
-        |(name, new)| format!("{new}{name}"),
-    )
+    for (old, new) in REFERENCE_PREFIXES {
+        if let Some(name) = reference.strip_prefix(old) {
+            return format!("{new}{name}");
+        }
+    }
+    reference.to_owned()
 }
 
 fn convert_schema(schema: &mut Value) {
@@ -330,42 +385,42 @@ fn convert_security(scheme: &mut Value) {
     if scheme["type"] != "oauth2" {
         return;
     }
+
     let flow = match scheme["flow"].as_str() {
         Some("application") => "clientCredentials",
         Some("accessCode") => "authorizationCode",
         Some("password") => "password",
         _ => "implicit",
     };
-    let mut details = Value::from_iter([(
-        "scopes",
-        scheme
-            .get_mut("scopes")
-            .map_or_else(|| json!({}), Value::take),
-    )]);
-    for field in ["authorizationUrl", "tokenUrl"] {
-        if let Some(url) = scheme.get_mut(field) {
-            details[field] = url.take();
+
+    let mut details = json!({"scopes": {}});
+    for field in ["scopes", "authorizationUrl", "tokenUrl"] {
+        if let Some(value) = scheme.get_mut(field) {
+            details[field] = value.take();
         }
     }
+
     *scheme = json!({"type": "oauth2"});
     scheme["flows"][flow] = details;
 }
 
 /// Converts one schema from OpenAPI 3.0 to 3.1.
 pub(super) fn upgrade_schema(schema: &mut Object) {
-    if schema.remove("nullable") == Some(true.into())
-        && let Some(kind @ Value::String(_)) = schema.get_mut("type")
-    {
+    let is_nullable = schema.remove("nullable") == Some(true.into());
+    if is_nullable && let Some(kind @ Value::String(_)) = schema.get_mut("type") {
         *kind = json!([kind.take(), "null"]);
     }
+
     for (limit, exclusive) in [
         ("minimum", "exclusiveMinimum"),
         ("maximum", "exclusiveMaximum"),
     ] {
-        if schema.get(exclusive).is_some_and(Value::is_boolean)
-            && schema.remove(exclusive) == Some(true.into())
-            && let Some(value) = schema.remove(limit)
-        {
+        // In 3.0 the field is a flag for the limit; in 3.1 it is the limit itself.
+        let Some(is_exclusive) = schema.get(exclusive).and_then(Value::as_bool) else {
+            continue;
+        };
+        schema.remove(exclusive);
+        if is_exclusive && let Some(value) = schema.remove(limit) {
             schema.insert(exclusive.to_owned(), value);
         }
     }

@@ -19,7 +19,8 @@ pub(super) enum InvalidDocument {
     #[error("the document is neither OpenAPI 3 nor Swagger 2")]
     UnknownVersion,
     #[error(
-        "the document is too complex or too deeply nested: simplify it, or give the gateways more memory"
+        "the document is too complex or too deeply nested: simplify it, or give the gateways more \
+         memory"
     )]
     TooComplex,
 }
@@ -34,6 +35,9 @@ const DEPTH_MAX: usize = 56;
 
 /// Maximum length of a server's base path in bytes, since it is prepended to every path.
 const BASE_PATH_BYTES_MAX: usize = 256;
+
+/// Maximum length of a title in characters. Longer titles are truncated.
+const TITLE_CHARS_MAX: usize = 100;
 
 /// OpenAPI version, which determines the schema syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +79,7 @@ impl ApiDocument {
         if depth(&document) > DEPTH_MAX {
             return Err(InvalidDocument::TooComplex);
         }
+
         // Copied strings take their size again once they are serialized.
         Self::normalize(document, &GrowthBudget::new(spare.min(memory / 2)))
     }
@@ -97,37 +102,12 @@ impl ApiDocument {
             Some(version) if version.starts_with("3.") => Dialect::V3_1,
             _ => return Err(InvalidDocument::UnknownVersion),
         };
-        let title = document["info"]["title"]
-            .as_str()
-            .unwrap_or_default()
-            .chars()
-            .take(100)
-            .collect();
-        let mut components = object(document["components"].take());
-        components.retain(|name, section| {
-            SECTIONS.iter().any(|(known, _)| known == name) && section.is_object()
-        });
-        for (name, section) in &mut components {
-            // Placeholders for scalars would take a multiple of their memory.
-            if let Value::Object(section) = section {
-                section.retain(|_, component| component.is_object() || name == "schemas");
-            }
-        }
-        let base = base_path(&document["servers"]);
-        let mut paths = Object::new();
-        for (path, item) in object(document["paths"].take()) {
-            let full = format!("{base}{path}");
-            // A document must not describe paths of other functions.
-            let is_valid = path.starts_with('/')
-                && full.len() <= PATH_BYTES_MAX
-                && !path::climbs_above(0, &full);
-            if is_valid && budget.spend(base.len()) {
-                paths.insert(
-                    full,
-                    path_item(item, &components, &document["security"], budget),
-                );
-            }
-        }
+
+        let title = document["info"]["title"].as_str().unwrap_or_default();
+        let title = title.chars().take(TITLE_CHARS_MAX).collect();
+        let components = take_components(&mut document);
+        let paths = take_paths(&mut document, &components, budget);
+
         let mut document = Self {
             dialect,
             title,
@@ -140,6 +120,7 @@ impl ApiDocument {
         if budget.is_exhausted() {
             return Err(InvalidDocument::TooComplex);
         }
+
         document
             .paths
             .retain(|_, item| METHODS.iter().any(|method| item.get(method).is_some()));
@@ -165,24 +146,11 @@ impl ApiDocument {
         let Some(Value::Object(schemas)) = self.components.get_mut("schemas") else {
             return;
         };
-        let mut subtypes: BTreeMap<String, Object> = BTreeMap::new();
-        for (name, schema) in schemas.iter() {
-            for base in schema["allOf"].as_array().into_iter().flatten() {
-                if let Some(base) = base["$ref"].as_str().and_then(|base| ComponentId::parse(base, Part::Schema))
-                    // The name is copied, and escaping can triple it in the reference.
-                    && budget.spend(OBJECT_BYTES + 4 * name.len())
-                {
-                    subtypes
-                        .entry(base.name)
-                        .or_default()
-                        .insert(name.clone(), schema_reference(name));
-                }
-            }
-        }
-        for (name, mapping) in subtypes {
-            let schema = schemas.get_mut(&name).filter(|schema| !is_composed(schema));
-            if let Some(Value::Object(discriminator)) =
-                schema.and_then(|schema| schema.get_mut("discriminator"))
+
+        for (name, mapping) in subtype_mappings(schemas, budget) {
+            if let Some(schema) = schemas.get_mut(&name)
+                && !is_composed(schema)
+                && let Some(Value::Object(discriminator)) = schema.get_mut("discriminator")
             {
                 discriminator
                     .entry("mapping")
@@ -193,20 +161,8 @@ impl ApiDocument {
 
     /// Replaces dangling and external references; other files and hosts are never read.
     fn resolve(&mut self, budget: &GrowthBudget) {
-        let names = |section: &Value| {
-            section
-                .as_object()
-                .into_iter()
-                .flat_map(Object::keys)
-                .cloned()
-                .collect()
-        };
-        let known = self
-            .components
-            .iter()
-            .map(|(section, content)| (section.clone(), names(content)));
-        let known: BTreeMap<String, BTreeSet<String>> = known.collect();
-        self.walk(&mut |object, part| repair(object, part, &known, budget));
+        let names = ComponentNames::of(&self.components);
+        self.walk(&mut |object, part| repair(object, part, &names, budget));
     }
 
     /// Calls `visit` for each part, and removes those for which it returns false.
@@ -223,6 +179,109 @@ impl ApiDocument {
                 }
             }
         }
+    }
+}
+
+/// The names of a document's components, by section.
+struct ComponentNames(BTreeMap<String, BTreeSet<String>>);
+
+impl ComponentNames {
+    fn of(components: &Object) -> Self {
+        let mut names = BTreeMap::new();
+        for (section, content) in components {
+            if let Value::Object(content) = content {
+                names.insert(section.clone(), content.keys().cloned().collect());
+            }
+        }
+        Self(names)
+    }
+
+    fn contains(&self, section: &str, name: &str) -> bool {
+        self.0
+            .get(section)
+            .is_some_and(|names| names.contains(name))
+    }
+
+    /// Returns whether `reference` names an existing component of the kind `part`.
+    fn resolves(&self, reference: &Value, part: Part) -> bool {
+        referenced(reference, part).is_some_and(|id| self.contains(id.section, &id.name))
+    }
+}
+
+fn referenced(reference: &Value, part: Part) -> Option<ComponentId> {
+    ComponentId::parse(reference.as_str()?, part)
+}
+
+/// Takes the standard sections of `components` out of a document.
+fn take_components(document: &mut Value) -> Object {
+    let mut components = object(document["components"].take());
+    components.retain(|name, section| {
+        SECTIONS.iter().any(|(standard, _)| standard == name) && section.is_object()
+    });
+
+    for (name, section) in &mut components {
+        // Placeholders for scalars would take a multiple of their memory.
+        if let Value::Object(section) = section {
+            section.retain(|_, component| component.is_object() || name == "schemas");
+        }
+    }
+
+    components
+}
+
+/// Takes the path items out of a document, and prefixes their paths with that of its server.
+fn take_paths(document: &mut Value, components: &Object, budget: &GrowthBudget) -> Object {
+    let base = base_path(&document["servers"]);
+    let mut paths = Object::new();
+
+    for (path, item) in object(document["paths"].take()) {
+        let full = format!("{base}{path}");
+        // A document must not describe paths of other functions.
+        let is_valid =
+            path.starts_with('/') && full.len() <= PATH_BYTES_MAX && !path::climbs_above(0, &full);
+        if is_valid && budget.spend(base.len()) {
+            let item = path_item(item, components, &document["security"], budget);
+            paths.insert(full, item);
+        }
+    }
+
+    paths
+}
+
+/// Returns a discriminator mapping for each schema that others extend with `allOf`.
+fn subtype_mappings(schemas: &Object, budget: &GrowthBudget) -> BTreeMap<String, Object> {
+    let mut mappings: BTreeMap<String, Object> = BTreeMap::new();
+
+    for (name, schema) in schemas {
+        let bases = schema["allOf"].as_array().into_iter().flatten();
+        for base in bases.filter_map(|base| referenced(&base["$ref"], Part::Schema)) {
+            // The name is copied, and escaping can triple it in the reference.
+            if budget.spend(OBJECT_BYTES + 4 * name.len()) {
+                let mapping = mappings.entry(base.name).or_default();
+                mapping.insert(name.clone(), schema_reference(name));
+            }
+        }
+    }
+
+    mappings
+}
+
+/// Returns a server's URL with the defaults of its variables, or an empty string if it is too long.
+fn server_url(server: &Value) -> String {
+    let mut url = short_text(&server["url"]).to_owned();
+    for (name, variable) in server["variables"].as_object().into_iter().flatten() {
+        url = url.replace(&format!("{{{name}}}"), short_text(&variable["default"]));
+        if url.len() > BASE_PATH_BYTES_MAX {
+            return String::new();
+        }
+    }
+    url
+}
+
+fn short_text(value: &Value) -> &str {
+    match value.as_str() {
+        Some(text) if text.len() <= BASE_PATH_BYTES_MAX => text,
+        _ => "",
     }
 }
 
@@ -270,25 +329,7 @@ fn is_composed(schema: &Value) -> bool {
 
 /// Returns the first server's path without a trailing slash, or an empty string if it is too long.
 fn base_path(servers: &Value) -> String {
-    let server = &servers[0];
-    let is_short = |text: &&str| text.len() <= BASE_PATH_BYTES_MAX;
-    let mut url = server["url"]
-        .as_str()
-        .filter(is_short)
-        .unwrap_or_default()
-        .to_owned();
-    for (name, variable) in server["variables"].as_object().into_iter().flatten() {
-        url = url.replace(
-            &format!("{{{name}}}"),
-            variable["default"]
-                .as_str()
-                .filter(is_short)
-                .unwrap_or_default(),
-        );
-        if !is_short(&&*url) {
-            return String::new();
-        }
-    }
+    let url = server_url(&servers[0]);
     let path = match url.split_once("://") {
         Some((_scheme, rest)) => rest.find('/').map_or("", |start| &rest[start..]),
         None => &url,
@@ -298,6 +339,7 @@ fn base_path(servers: &Value) -> String {
         .next()
         .unwrap_or_default()
         .trim_matches('/');
+
     if path.is_empty() || path == "." {
         String::new()
     } else {
@@ -313,19 +355,18 @@ fn path_item(
     security: &Value,
     budget: &GrowthBudget,
 ) -> Value {
-    if let Some(component) = item["$ref"]
-        .as_str()
-        .and_then(|target| ComponentId::parse(target, Part::PathItem))
-    {
+    if let Some(component) = referenced(&item["$ref"], Part::PathItem) {
         let target = components
             .get("pathItems")
             .and_then(|items| items.get(&component.name));
         item = target.map(|item| budget.copy(item)).unwrap_or_default();
     }
+
     let mut item = object(item);
     item.retain(|field, _| {
         METHODS.contains(&&**field) || matches!(&**field, "parameters" | "summary" | "description")
     });
+
     for method in METHODS {
         if let Some(Value::Object(operation)) = item.get_mut(method) {
             operation.remove("servers");
@@ -352,72 +393,24 @@ fn has_reference(value: &Value) -> bool {
 
 /// Removes references to unknown components from one object. Returns false if the object must be
 /// dropped.
-fn repair(
-    object: &mut Object,
-    part: Part,
-    known: &BTreeMap<String, BTreeSet<String>>,
-    budget: &GrowthBudget,
-) -> bool {
-    let has =
-        |section: &str, name: &str| known.get(section).is_some_and(|names| names.contains(name));
-    let resolves = |reference: &str| {
-        ComponentId::parse(reference, part)
-            .is_some_and(|component| has(component.section, &component.name))
-    };
+fn repair(object: &mut Object, part: Part, names: &ComponentNames, budget: &GrowthBudget) -> bool {
     if let Some(reference) = object.get("$ref") {
-        if reference.as_str().is_some_and(resolves) {
+        if names.resolves(reference, part) {
             return true;
         }
+
+        // An empty schema allows any value. Other parts have no such neutral form.
         object.clear();
         return part == Part::Schema;
     }
+
     object.retain(|field, value| part.is_known(field) || !has_reference(value));
+
     match part {
-        Part::Schema => {
-            let variants = ["oneOf", "anyOf"]
-                .iter()
-                .filter_map(|field| object.get(*field)?.as_array())
-                .flatten();
-            let variants = variants
-                .filter_map(|variant| ComponentId::parse(variant["$ref"].as_str()?, Part::Schema));
-            let implied: Object = variants
-                .map(|id| (id.name.clone(), id.reference().into()))
-                .collect();
-            if let Some(Value::Object(discriminator)) = object.get_mut("discriminator") {
-                let mapping = discriminator
-                    .entry("mapping")
-                    .or_insert(Value::Object(implied));
-                if let Value::Object(mapping) = mapping {
-                    mapping.retain(|_, target| {
-                        // A mapping may also contain plain names.
-                        if let Some(name) = target.as_str().filter(|name| has("schemas", name)) {
-                            *target = schema_reference(name);
-                        }
-                        target.as_str().is_some_and(resolves)
-                    });
-                }
-                if mapping.as_object().is_none_or(Object::is_empty) {
-                    discriminator.remove("mapping");
-                }
-            }
-        }
+        Part::Schema => repair_discriminator(object, names),
         Part::Operation => {
-            let responses = object.entry("responses").or_insert_with(|| json!({}));
-            if responses.as_object().is_none_or(Object::is_empty)
-                && budget.spend(2 * (OBJECT_BYTES + VALUE_BYTES))
-            {
-                *responses = json!({"default": {"description": ""}});
-            }
-            if let Some(security) = object.get_mut("security") {
-                let Value::Array(requirements) = security else {
-                    return object.remove("security").is_some();
-                };
-                requirements.retain(|requirement| {
-                    requirement
-                        .as_object()
-                        .is_some_and(|names| names.keys().all(|name| has("securitySchemes", name)))
-                });
-            }
+            repair_responses(object, budget);
+            repair_security(object, names);
         }
         Part::Response => {
             object.entry("description").or_insert_with(|| "".into());
@@ -427,4 +420,62 @@ fn repair(
         _ => {}
     }
     true
+}
+
+/// Gives a schema's discriminator an explicit mapping whose references all resolve.
+fn repair_discriminator(schema: &mut Object, names: &ComponentNames) {
+    let implied = implied_mapping(schema);
+    let Some(Value::Object(discriminator)) = schema.get_mut("discriminator") else {
+        return;
+    };
+
+    let mut mapping = discriminator.remove("mapping").map_or(implied, object);
+    for target in mapping.values_mut() {
+        // A mapping may also contain plain names.
+        if let Some(name) = target.as_str()
+            && names.contains("schemas", name)
+        {
+            *target = schema_reference(name);
+        }
+    }
+
+    mapping.retain(|_, target| names.resolves(target, Part::Schema));
+    if !mapping.is_empty() {
+        discriminator.insert("mapping".to_owned(), mapping.into());
+    }
+}
+
+/// Returns the mapping that follows from the names of a schema's variants.
+fn implied_mapping(schema: &Object) -> Object {
+    ["oneOf", "anyOf"]
+        .iter()
+        .filter_map(|field| schema.get(*field)?.as_array())
+        .flatten()
+        .filter_map(|variant| referenced(&variant["$ref"], Part::Schema))
+        .map(|id| (id.name.clone(), id.reference().into()))
+        .collect()
+}
+
+/// Adds a response to an operation without any, since OpenAPI requires one.
+fn repair_responses(operation: &mut Object, budget: &GrowthBudget) {
+    let responses = operation.entry("responses").or_insert_with(|| json!({}));
+    let is_empty = responses.as_object().is_none_or(Object::is_empty);
+    if is_empty && budget.spend(2 * (OBJECT_BYTES + VALUE_BYTES)) {
+        *responses = json!({"default": {"description": ""}});
+    }
+}
+
+/// Removes the security requirements of an operation that name unknown schemes.
+fn repair_security(operation: &mut Object, names: &ComponentNames) {
+    let Some(Value::Array(requirements)) = operation.get_mut("security") else {
+        operation.remove("security");
+        return;
+    };
+
+    requirements.retain(|requirement| match requirement {
+        Value::Object(schemes) => schemes
+            .keys()
+            .all(|name| names.contains("securitySchemes", name)),
+        _ => false,
+    });
 }

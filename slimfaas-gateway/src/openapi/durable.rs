@@ -2,6 +2,7 @@
 //!
 //! Pure.
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::parts::{METHODS, Object};
@@ -25,35 +26,47 @@ const OPTIONS: [&str; 6] = [
 /// Returns the path item that queues the operations of `item`.
 pub(super) fn queued(item: &Value) -> Value {
     let mut item = item.clone();
-    let members = item.as_object_mut().into_iter().flatten();
-    for (_, operation) in members
-        .filter(|(name, operation)| METHODS.contains(&name.as_str()) && operation.is_object())
-    {
-        if let Some(Value::String(id)) = operation.get_mut("operationId") {
-            id.insert_str(0, "async_");
+    for method in METHODS {
+        if let Some(operation @ Value::Object(_)) = item.get_mut(method) {
+            make_queued(operation);
         }
-        let mut parameters = operation["parameters"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        let is_key = |name: &str| name.eq_ignore_ascii_case("idempotency-key");
-        parameters.retain(|own| own["in"] != "header" || !own["name"].as_str().is_some_and(is_key));
-        parameters.extend(
-            OPTIONS.map(|name| json!({"$ref": format!("#/components/parameters/SlimFaas{name}")})),
-        );
-        operation["parameters"] = parameters.into();
-        operation["responses"] = json!({
-            "202": {"$ref": "#/components/responses/SlimFaasStored"},
-            "default": {"$ref": "#/components/responses/SlimFaasProblem"},
-        });
     }
     item
 }
 
-/// Returns the paths of the status routes, and the sections of their components.
-pub(super) fn shared() -> (Object, Object) {
-    serde_json::from_str::<std::collections::BTreeMap<String, Object>>(SHARED)
-        .ok()
-        .and_then(|mut parts| parts.remove("paths").zip(parts.remove("components")))
-        .expect("durable.json has both objects")
+fn make_queued(operation: &mut Value) {
+    if let Some(Value::String(id)) = operation.get_mut("operationId") {
+        id.insert_str(0, "async_");
+    }
+
+    let mut parameters = operation["parameters"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    parameters.retain(|parameter| !is_idempotency_key(parameter));
+    for name in OPTIONS {
+        parameters.push(json!({"$ref": format!("#/components/parameters/SlimFaas{name}")}));
+    }
+    operation["parameters"] = parameters.into();
+
+    operation["responses"] = json!({
+        "202": {"$ref": "#/components/responses/SlimFaasStored"},
+        "default": {"$ref": "#/components/responses/SlimFaasProblem"},
+    });
+}
+
+fn is_idempotency_key(parameter: &Value) -> bool {
+    let name = parameter["name"].as_str().unwrap_or_default();
+    parameter["in"] == "header" && name.eq_ignore_ascii_case("idempotency-key")
+}
+
+/// The description of the routes that report on a call.
+#[derive(Deserialize)]
+pub(super) struct StatusRoutes {
+    pub(super) paths: Object,
+    pub(super) components: Object,
+}
+
+pub(super) fn status_routes() -> StatusRoutes {
+    serde_json::from_str(SHARED).expect("durable.json has both objects")
 }

@@ -38,7 +38,8 @@ const USUAL_PATHS: [&str; 6] = [
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     #[error(
-        "the function has no document at the usual paths: set SlimFaas/OpenApi to its path, or to none"
+        "the function has no document at the usual paths: set SlimFaas/OpenApi to its path, or to \
+         none"
     )]
     NotFound,
     #[error("the path in SlimFaas/OpenApi returned status {}", .0.as_u16())]
@@ -81,6 +82,7 @@ async fn fetch_any(
         ApiDocumentPath::Usual => &USUAL_PATHS,
         ApiDocumentPath::Nowhere => &[],
     };
+
     let mut problem = FetchError::NotFound;
     let bytes_max = DOCUMENT_BYTES_MAX.min(memory / 8);
     for candidate in paths {
@@ -91,6 +93,7 @@ async fn fetch_any(
             }
             continue;
         }
+
         match normalize(&body, bytes_max, memory) {
             Ok(document) => return Ok(document),
             Err(invalid @ InvalidDocument::TooComplex) => return Err(invalid.into()),
@@ -98,6 +101,7 @@ async fn fetch_any(
             Err(invalid) => problem = invalid.into(),
         }
     }
+
     Err(problem)
 }
 
@@ -109,7 +113,10 @@ fn normalize(text: &[u8], bytes_max: usize, memory: usize) -> Result<Vec<u8>, In
     if normal.len() > bytes_max {
         return Err(InvalidDocument::TooComplex);
     }
-    ApiDocument::read(&normal, memory).map(|_readable| normal)
+
+    // A merge must be able to read the normal form within the same memory.
+    ApiDocument::read(&normal, memory)?;
+    Ok(normal)
 }
 
 /// Sends a GET request on a dedicated connection. The returned body is empty unless the status
@@ -124,6 +131,28 @@ async fn get(
         .connect(&endpoint.url, endpoint.protocol, TIMEOUT)
         .await
         .map_err(FetchError::Connection)?;
+    let request = document_request(endpoint, path).map_err(|_not_a_uri| FetchError::NotFound)?;
+
+    let protocol = endpoint.protocol;
+    let mut response = match protocol {
+        UpstreamProtocol::Http1 => client::open(stream, protocol, BUFFER_BYTES, request).await?,
+        UpstreamProtocol::H2c => {
+            let stream = LimitedHttp2::to_function(stream);
+            client::open(stream, protocol, BUFFER_BYTES, request).await?
+        }
+    };
+    if response.status != StatusCode::OK {
+        return Ok((response.status, Bytes::new()));
+    }
+
+    let body = response
+        .bytes(bytes_max)
+        .await
+        .map_err(|_error| FetchError::Body(bytes_max))?;
+    Ok((response.status, body))
+}
+
+fn document_request(endpoint: &Endpoint, path: &str) -> http::Result<Request<Full<Bytes>>> {
     let path = format!("{}{path}", endpoint.url.path.as_deref().unwrap_or_default());
     let request = match endpoint.protocol {
         UpstreamProtocol::Http1 => {
@@ -131,34 +160,9 @@ async fn get(
         }
         UpstreamProtocol::H2c => Request::get(format!("{}{path}", endpoint.url.origin())),
     };
-    let request = request
+
+    request
         .header(header::ACCEPT, "application/json")
-        .header(header::USER_AGENT, "slimfaas-openapi");
-    let request = request
+        .header(header::USER_AGENT, "slimfaas-openapi")
         .body(Full::default())
-        .map_err(|_not_a_uri| FetchError::NotFound)?;
-    let mut response = match endpoint.protocol {
-        protocol @ UpstreamProtocol::Http1 => {
-            client::open(stream, protocol, BUFFER_BYTES, request).await?
-        }
-        protocol => {
-            client::open(
-                LimitedHttp2::to_function(stream),
-                protocol,
-                BUFFER_BYTES,
-                request,
-            )
-            .await?
-        }
-    };
-    if response.status != StatusCode::OK {
-        return Ok((response.status, Bytes::new()));
-    }
-    Ok((
-        response.status,
-        response
-            .bytes(bytes_max)
-            .await
-            .map_err(|_error| FetchError::Body(bytes_max))?,
-    ))
 }

@@ -13,6 +13,7 @@ use super::parts::{ComponentId, METHODS, Part, SECTIONS, reachable};
 pub(super) fn retain(document: &mut ApiDocument, allows: impl Fn(&str) -> bool) {
     document.paths.retain(|path, _| allows(path));
     remove_links(document);
+
     let needed = reachable(&mut document.paths, &mut document.components);
     for (section, _) in SECTIONS {
         if let Some(Value::Object(components)) = document.components.get_mut(section) {
@@ -24,6 +25,7 @@ pub(super) fn retain(document: &mut ApiDocument, allows: impl Fn(&str) -> bool) 
             });
         }
     }
+
     document.components.retain(|_, section| {
         section
             .as_object()
@@ -41,11 +43,12 @@ fn remove_links(document: &mut ApiDocument) {
         .filter_map(|operation| operation["operationId"].as_str())
         .map(str::to_owned)
         .collect();
+
     document.walk(&mut |object, part| {
-        let target = object
-            .get("operationId")
-            .and_then(Value::as_str)
-            .filter(|_| part == Part::Link);
+        if part != Part::Link {
+            return true;
+        }
+        let target = object.get("operationId").and_then(Value::as_str);
         target.is_none_or(|target| ids.contains(target))
     });
 }

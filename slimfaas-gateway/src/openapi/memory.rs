@@ -14,13 +14,14 @@ pub(super) const VALUE_BYTES: usize = 96;
 /// Estimates the memory of a text once it is parsed, in bytes. Every key and value follows a
 /// punctuation mark.
 pub(super) fn tree_bytes(text: &[u8]) -> usize {
-    let cost = |byte: &u8| match byte {
-        b'{' => OBJECT_BYTES,
-        b'[' => 2 * VALUE_BYTES,
-        b',' | b':' => VALUE_BYTES,
-        _ => 1,
-    };
-    text.iter().map(cost).sum()
+    text.iter()
+        .map(|byte| match byte {
+            b'{' => OBJECT_BYTES,
+            b'[' => 2 * VALUE_BYTES,
+            b',' | b':' => VALUE_BYTES,
+            _ => 1,
+        })
+        .sum()
 }
 
 /// Budget in bytes for what normalization adds to a document. Nothing is refunded, so it limits the
@@ -40,9 +41,17 @@ impl GrowthBudget {
 
     /// Copies `value`. Returns `Null` if the budget is exhausted.
     pub(super) fn copy(&self, value: &Value) -> Value {
-        let fits = !self.is_exhausted()
-            && self.spend(VALUE_BYTES + tree_bytes(value.to_string().as_bytes()));
-        if fits { value.clone() } else { Value::Null }
+        // Measuring a value is work too.
+        if self.is_exhausted() {
+            return Value::Null;
+        }
+
+        let bytes = VALUE_BYTES + tree_bytes(value.to_string().as_bytes());
+        if self.spend(bytes) {
+            value.clone()
+        } else {
+            Value::Null
+        }
     }
 
     pub(super) fn is_exhausted(&self) -> bool {

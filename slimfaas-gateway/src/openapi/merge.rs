@@ -12,28 +12,39 @@ use super::parts::{Object, Part, references};
 
 const FULL: &str = "the merged document is too large: request this function with ?function=";
 
+/// One function's input to a merge.
+pub(super) enum MergeInput {
+    Document(ApiDocument),
+    /// The function has no document. The merged document lists it with this explanation.
+    Missing(String),
+}
+
 /// Returns the merged document as JSON. `read` returns a function's document, or the reason why it
 /// has none. Documents are read one at a time, so that only one parsed tree is in memory. While
 /// operations and components exceed `bytes_max`, the function with the most is listed as missing.
 pub(super) fn merge<E>(
     functions: &[&str],
     bytes_max: usize,
-    read: impl Fn(usize) -> Result<Result<ApiDocument, String>, E>,
+    read: impl Fn(usize) -> Result<MergeInput, E>,
 ) -> Result<String, E> {
-    let (mut merged, mut next) = (Merged::new(Dialect::V3_0), 0);
+    let mut merged = Merged::new(Dialect::V3_0);
+    let mut next = 0;
+
     while let Some(name) = functions.get(next) {
         match read(next)? {
-            Ok(document) if document.paths.is_empty() => {}
+            MergeInput::Document(document) if document.paths.is_empty() => {}
             // A single document with a newer version upgrades all of them, so start over.
-            Ok(document) if document.dialect > merged.dialect => {
-                (merged, next) = (Merged::new(document.dialect), 0);
+            MergeInput::Document(document) if document.dialect > merged.dialect => {
+                merged = Merged::new(document.dialect);
+                next = 0;
                 continue;
             }
-            Ok(document) => merged.add(name, document, bytes_max),
-            Err(reason) => merged.miss(name, &reason),
+            MergeInput::Document(document) => merged.add(name, document, bytes_max),
+            MergeInput::Missing(reason) => merged.list_as_missing(name, &reason),
         }
         next += 1;
     }
+
     Ok(merged.into_text())
 }
 
@@ -53,7 +64,63 @@ struct Contribution {
     paths: String,
     /// Serialized members of each section of `components`.
     components: BTreeMap<String, String>,
-    bytes: usize,
+}
+
+impl Contribution {
+    fn of_function(name: &str, document: ApiDocument) -> Self {
+        // One path at a time, since the parsed document may take all the memory that it is allowed.
+        let mut paths = Vec::new();
+        for (path, item) in document.paths {
+            let mut routes = Object::new();
+            if document.has_results {
+                routes.insert(
+                    format!("/async-function/{name}{path}"),
+                    durable::queued(&item),
+                );
+            }
+            routes.insert(format!("/function/{name}{path}"), item);
+            paths.push(members(routes));
+        }
+
+        let mut components = BTreeMap::new();
+        for (section, content) in document.components {
+            let Value::Object(content) = content else {
+                continue;
+            };
+            let renamed: Object = content
+                .into_iter()
+                .map(|(component, value)| (component_name(name, &component), value))
+                .collect();
+            components.insert(section, members(renamed));
+        }
+
+        Self {
+            name: name.to_owned(),
+            title: document.title,
+            paths: paths.join(","),
+            components,
+        }
+    }
+
+    fn of_status_routes() -> Self {
+        let routes = durable::status_routes();
+        let components = routes
+            .components
+            .into_iter()
+            .map(|(section, content)| (section, members(content)))
+            .collect();
+
+        Self {
+            name: durable::TAG.to_owned(),
+            title: "Status and results of asynchronous calls".to_owned(),
+            paths: members(routes.paths),
+            components,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.paths.len() + self.components.values().map(String::len).sum::<usize>()
+    }
 }
 
 impl Merged {
@@ -73,78 +140,36 @@ impl Merged {
             document.upgrade();
         }
         rename(name, &mut document);
-        self.has_results |= document.has_results;
-        // One at a time, since the parsed document may take all the memory that it is allowed.
-        let paths = document.paths.into_iter().map(|(path, item)| {
-            let queued = document.has_results.then(|| {
-                (
-                    format!("/async-function/{name}{path}"),
-                    durable::queued(&item),
-                )
-            });
-            members(
-                queued
-                    .into_iter()
-                    .chain([(format!("/function/{name}{path}"), item)])
-                    .collect::<Object>(),
-            )
-        });
-        let paths = paths.collect::<Vec<_>>().join(",");
-        let components = document
-            .components
-            .into_iter()
-            .filter_map(|(section, content)| {
-                let Value::Object(content) = content else {
-                    return None;
-                };
-                let named = content
-                    .into_iter()
-                    .map(|(component, value)| (component_name(name, &component), value));
-                Some((section, members(named.collect::<Object>())))
-            });
-        let components: BTreeMap<String, String> = components.collect();
-        let bytes = paths.len() + components.values().map(String::len).sum::<usize>();
-        self.bytes += bytes;
-        self.functions.push(Contribution {
-            name: name.to_owned(),
-            title: document.title,
-            paths,
-            components,
-            bytes,
-        });
-        if self.bytes > bytes_max
-            && let Some(largest) =
-                (0..self.functions.len()).max_by_key(|at| self.functions[*at].bytes)
-        {
-            let largest = self.functions.remove(largest);
-            self.bytes -= largest.bytes;
-            self.miss(&largest.name, FULL);
+        if document.has_results {
+            self.has_results = true;
+        }
+
+        let contribution = Contribution::of_function(name, document);
+        self.bytes += contribution.bytes();
+        self.functions.push(contribution);
+
+        if self.bytes > bytes_max {
+            self.evict_largest();
         }
     }
 
-    fn miss(&mut self, name: &str, reason: &str) {
+    fn evict_largest(&mut self) {
+        let Some(at) = (0..self.functions.len()).max_by_key(|at| self.functions[*at].bytes())
+        else {
+            return;
+        };
+
+        let largest = self.functions.remove(at);
+        self.bytes -= largest.bytes();
+        self.list_as_missing(&largest.name, FULL);
+    }
+
+    fn list_as_missing(&mut self, name: &str, reason: &str) {
         self.missing.insert(name.to_owned(), reason.into());
     }
 
-    fn into_text(mut self) -> String {
-        if self.has_results {
-            let (paths, sections) = durable::shared();
-            let components = sections
-                .into_iter()
-                .map(|(section, content)| (section, members(content)))
-                .collect();
-            let (name, title) = (
-                durable::TAG.to_owned(),
-                "Status and results of asynchronous calls".to_owned(),
-            );
-            self.functions.push(Contribution {
-                name,
-                title,
-                paths: members(paths),
-                components,
-                bytes: 0,
-            });
-        }
+    /// Returns the text of the document before its paths.
+    fn head(&self) -> String {
         let tags = self
             .functions
             .iter()
@@ -155,20 +180,24 @@ impl Merged {
             "tags": tags.collect::<Value>(),
         });
         if !self.missing.is_empty() {
-            rest["x-slimfaas-missing"] = self.missing.into();
+            rest["x-slimfaas-missing"] = self.missing.clone().into();
         }
-        let head = format!(
-            "{{\"openapi\":\"{}\",{},",
-            self.dialect.version(),
-            members(rest)
-        );
+
+        let version = self.dialect.version();
+        format!("{{\"openapi\":\"{version}\",{},", members(rest))
+    }
+
+    fn into_text(mut self) -> String {
+        if self.has_results {
+            self.functions.push(Contribution::of_status_routes());
+        }
+
         // The pieces are borrowed, so that the text is allocated once.
+        let head = self.head();
         let mut pieces = vec![head.as_str()];
-        push_object(
-            &mut pieces,
-            "paths",
-            self.functions.iter().map(|function| &function.paths),
-        );
+        let paths = self.functions.iter().map(|function| &function.paths);
+        push_object(&mut pieces, "paths", paths);
+
         pieces.push(",\"components\":{");
         let sections: BTreeSet<_> = self
             .functions
@@ -176,16 +205,17 @@ impl Merged {
             .flat_map(|function| function.components.keys())
             .collect();
         for (at, section) in sections.into_iter().enumerate() {
-            pieces.extend((at > 0).then_some(","));
-            push_object(
-                &mut pieces,
-                section,
-                self.functions
-                    .iter()
-                    .filter_map(|one| one.components.get(section)),
-            );
+            if at > 0 {
+                pieces.push(",");
+            }
+            let components = self
+                .functions
+                .iter()
+                .filter_map(|function| function.components.get(section));
+            push_object(&mut pieces, section, components);
         }
         pieces.push("}}");
+
         pieces.concat()
     }
 }
@@ -213,18 +243,18 @@ fn members(object: impl Into<Value>) -> String {
 /// Makes all names in a function's document unique among functions.
 fn rename(function: &str, document: &mut ApiDocument) {
     let mut operations = BTreeSet::new();
+
     document.walk(&mut |object, part| {
         references(object, part, &mut |component| {
             component.name = component_name(function, &component.name)
         });
+
         if part == Part::Operation {
             object.insert("tags".to_owned(), json!([function]));
         }
+
         if matches!(part, Part::Operation | Part::Link)
-            && let Some(id) = object
-                .remove("operationId")
-                .as_ref()
-                .and_then(Value::as_str)
+            && let Some(Value::String(id)) = object.remove("operationId")
         {
             let id = format!("{function}_{id}");
             // A duplicate operation ID would make the whole document invalid.
@@ -239,11 +269,12 @@ fn rename(function: &str, document: &mut ApiDocument) {
 /// Prefixes a component name with its function. Kubernetes names contain no underscore, so prefixes
 /// are unambiguous.
 fn component_name(function: &str, component: &str) -> String {
-    let is_allowed =
-        |character: char| character.is_ascii_alphanumeric() || matches!(character, '.' | '-' | '_');
     let component: String = component
         .chars()
-        .map(|one| if is_allowed(one) { one } else { '_' })
+        .map(|character| match character {
+            'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | '-' => character,
+            _ => '_',
+        })
         .collect();
     format!("{function}_{component}")
 }

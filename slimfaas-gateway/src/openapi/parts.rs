@@ -155,31 +155,45 @@ pub(super) fn walk(
     if !visit(object, part) {
         return false;
     }
+
     if part == Callback && !object.contains_key("$ref") {
+        // Every field of a callback is a path item, except for extensions.
         object.retain(|name, value| !name.starts_with("x-") && walk(value, PathItem, visit));
     }
-    for (field, shape, child) in part.fields() {
-        let Some(value) = object.get_mut(*field) else {
+
+    for &(field, shape, child) in part.fields() {
+        let Some(value) = object.get_mut(field) else {
             continue;
         };
-        let is_kept = match (shape, &mut *value) {
-            (One, value) => walk(value, *child, visit),
-            (List, Value::Array(list)) => {
-                list.retain_mut(|value| walk(value, *child, visit));
-                // An empty list is not a valid `allOf`.
-                *child != Schema || !list.is_empty()
-            }
-            (Named, Value::Object(named)) => {
-                named.retain(|_, value| walk(value, *child, visit));
-                true
-            }
-            _ => false,
-        };
+        let is_kept = walk_field(value, shape, child, visit);
         if !is_kept {
-            object.remove(*field);
+            object.remove(field);
         }
     }
+
     true
+}
+
+/// Walks the parts in the value of a field. Returns whether to keep the field.
+fn walk_field(
+    value: &mut Value,
+    shape: Shape,
+    part: Part,
+    visit: &mut dyn FnMut(&mut Object, Part) -> bool,
+) -> bool {
+    match (shape, value) {
+        (One, value) => walk(value, part, visit),
+        (List, Value::Array(list)) => {
+            list.retain_mut(|value| walk(value, part, visit));
+            // An empty list is not a valid `allOf`.
+            part != Schema || !list.is_empty()
+        }
+        (Named, Value::Object(named)) => {
+            named.retain(|_, value| walk(value, part, visit));
+            true
+        }
+        _ => false,
+    }
 }
 
 /// Identifies the component at `#/components/{section}/{name}`.
@@ -197,21 +211,23 @@ impl ComponentId {
             .strip_prefix("#/components/")?
             .strip_prefix(section)?
             .strip_prefix('/')?;
-        (!name.contains('/')).then(|| Self {
+        if name.contains('/') {
+            return None;
+        }
+
+        Some(Self {
             section,
             name: unescape(name),
         })
     }
 
     pub(super) fn reference(&self) -> String {
-        format!(
-            "#/components/{}/{}",
-            self.section,
-            self.name
-                .replace('%', "%25")
-                .replace('~', "~0")
-                .replace('/', "~1")
-        )
+        let escaped = self
+            .name
+            .replace('%', "%25")
+            .replace('~', "~0")
+            .replace('/', "~1");
+        format!("#/components/{}/{escaped}", self.section)
     }
 }
 
@@ -229,67 +245,71 @@ pub(super) fn references(
     part: Part,
     change: &mut dyn FnMut(&mut ComponentId),
 ) {
-    let mut replace = |text: &mut String| {
-        if let Some(mut component) = ComponentId::parse(text, part) {
-            change(&mut component);
-            *text = component.reference();
-        }
-    };
-    if let Some(Value::String(reference)) = object.get_mut("$ref") {
-        replace(reference);
+    if let Some(reference) = object.get_mut("$ref") {
+        change_reference(reference, part, change);
     }
+
     if part == Schema
-        && let Some(Value::Object(mapping)) = object
-            .get_mut("discriminator")
-            .and_then(|found| found.get_mut("mapping"))
+        && let Some(discriminator) = object.get_mut("discriminator")
+        && let Some(Value::Object(mapping)) = discriminator.get_mut("mapping")
     {
-        mapping.values_mut().for_each(|target| {
-            if let Value::String(target) = target {
-                replace(target);
-            }
-        });
+        for target in mapping.values_mut() {
+            change_reference(target, part, change);
+        }
     }
+
     if part == Operation
         && let Some(Value::Array(requirements)) = object.get_mut("security")
     {
         for requirement in requirements.iter_mut().filter_map(Value::as_object_mut) {
-            let renamed = std::mem::take(requirement)
-                .into_iter()
-                .map(|(name, scopes)| {
-                    let mut scheme = ComponentId {
-                        section: "securitySchemes",
-                        name,
-                    };
-                    change(&mut scheme);
-                    (scheme.name, scopes)
-                });
-            *requirement = renamed.collect();
+            change_security_schemes(requirement, change);
         }
+    }
+}
+
+fn change_reference(reference: &mut Value, part: Part, change: &mut dyn FnMut(&mut ComponentId)) {
+    if let Value::String(text) = reference
+        && let Some(mut component) = ComponentId::parse(text, part)
+    {
+        change(&mut component);
+        *text = component.reference();
+    }
+}
+
+/// Changes the keys of a security requirement, which refer to schemes by their plain names.
+fn change_security_schemes(requirement: &mut Object, change: &mut dyn FnMut(&mut ComponentId)) {
+    for (name, scopes) in std::mem::take(requirement) {
+        let mut scheme = ComponentId {
+            section: "securitySchemes",
+            name,
+        };
+        change(&mut scheme);
+        requirement.insert(scheme.name, scopes);
     }
 }
 
 /// Returns the components that `paths` reference, directly or transitively.
 pub(super) fn reachable(paths: &mut Object, components: &mut Object) -> BTreeSet<ComponentId> {
-    let mut found = BTreeSet::new();
     let mut pending = Vec::new();
-    paths
-        .values_mut()
-        .for_each(|item| collect(item, PathItem, &mut pending));
-    while let Some(id) = pending.pop() {
-        if !found.contains(&id) {
-            let part = SECTIONS
-                .iter()
-                .find(|(section, _)| *section == id.section)
-                .map(|(_, part)| *part);
-            let component = components
-                .get_mut(id.section)
-                .and_then(|section| section.get_mut(&id.name));
-            if let (Some(component), Some(part)) = (component, part) {
-                collect(component, part, &mut pending);
-            }
-            found.insert(id);
-        }
+    for item in paths.values_mut() {
+        collect(item, PathItem, &mut pending);
     }
+
+    let mut found = BTreeSet::new();
+    while let Some(id) = pending.pop() {
+        if found.contains(&id) {
+            continue;
+        }
+
+        if let Some((_, part)) = SECTIONS.iter().find(|(name, _)| *name == id.section)
+            && let Some(section) = components.get_mut(id.section)
+            && let Some(component) = section.get_mut(&id.name)
+        {
+            collect(component, *part, &mut pending);
+        }
+        found.insert(id);
+    }
+
     found
 }
 

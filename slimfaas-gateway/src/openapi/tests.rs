@@ -37,7 +37,7 @@ fn normalize(document: &Value) -> Result<ApiDocument, InvalidDocument> {
 fn merge(documents: &[(&str, ApiDocument)]) -> Value {
     let names: Vec<&str> = documents.iter().map(|(name, _)| *name).collect();
     let Ok(text) = merge::merge(&names, MERGED_BYTES_MAX, |index| {
-        Ok::<_, Infallible>(Ok(documents[index].1.clone()))
+        Ok::<_, Infallible>(merge::MergeInput::Document(documents[index].1.clone()))
     });
     serde_json::from_str(&text).unwrap()
 }

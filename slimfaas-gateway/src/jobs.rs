@@ -1,4 +1,4 @@
-//! Jobs: work that callers request over HTTP or that a schedule starts, and that the cluster
+//! Jobs: work that callers request over HTTP or that a schedule starts, and that the orchestrator
 //! executes.
 //!
 //! The log decides which run starts ([`slimfaas_store::state::jobs`]), so that no run starts twice

@@ -1,23 +1,21 @@
-//! Decides the leader's actions on runs and schedules from the state of the log and of the cluster.
-//! Pure.
+//! Decides the leader's actions on runs and schedules from the state of the log and of the
+//! orchestrator. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use slimfaas_model::cron::Cron;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::{RunId, ScheduleId};
 use slimfaas_model::job::{JobSpec, RunState, ScheduleRequest};
-use slimfaas_orchestrator::seen_runs::SeenRuns;
-use slimfaas_platform::clock::Instant;
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
-use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
+use slimfaas_store::state::jobs::plan::{JobRun, JobSchedule, JobsView, RunPhase};
 
-/// A request to the cluster about one run.
+/// A request to the orchestrator about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterAction {
+pub(crate) enum RunAction {
     Create,
     /// Start a run that was created suspended.
     Unsuspend,
@@ -30,7 +28,7 @@ pub(crate) enum ClusterAction {
 pub(crate) struct RunActions {
     /// Commands to propose to the log.
     pub commands: Vec<JobCommand>,
-    pub requests: Vec<(RunId, ClusterAction)>,
+    pub requests: Vec<(RunId, RunAction)>,
     /// Expiry of the next run, in milliseconds of log time.
     pub next_expiry_ms: Option<u64>,
 }
@@ -46,149 +44,158 @@ pub(crate) struct RunsInput<'a> {
     pub blocked: &'a BTreeSet<RunId>,
     /// Runs with a request in progress, or in backoff.
     pub busy: &'a BTreeSet<RunId>,
-    /// Created runs that have been absent from the cluster for a while.
+    /// Created runs that have been absent from the orchestrator for a while.
     pub missing: &'a BTreeSet<RunId>,
     /// Queued runs whose job or dependency has not existed for very long.
     pub unsatisfiable: &'a BTreeSet<RunId>,
 }
 
-/// Returns the `runs` that were passed in every call for at least the given duration.
-pub(crate) fn lasting(
-    since: &mut BTreeMap<RunId, Instant>,
-    runs: &BTreeSet<RunId>,
-    now: Instant,
-    at_least: Duration,
-) -> BTreeSet<RunId> {
-    since.retain(|id, _| runs.contains(id));
-    let is_lasting =
-        |id: &&RunId| now.saturating_duration_since(*since.entry(**id).or_insert(now)) >= at_least;
-    runs.iter().filter(is_lasting).copied().collect()
-}
-
 pub(crate) fn for_runs(input: &RunsInput<'_>) -> RunActions {
-    let RunsInput {
-        view,
-        seen,
-        now_ms,
-        busy,
-        ..
-    } = input;
     let mut actions = RunActions {
         commands: starts(input),
         ..RunActions::default()
     };
-    for (id, run) in view.runs.iter().filter(|(id, _)| !busy.contains(id)) {
-        match &run.phase {
-            RunPhase::Queued if input.unsatisfiable.contains(id) => {
-                actions.commands.push(JobCommand::Delete { id: *id })
-            }
-            RunPhase::Queued => {}
-            RunPhase::Started { is_created, .. } => {
-                for_started(*id, *is_created, input, &mut actions)
-            }
-            RunPhase::Finished { at_ms, .. } if at_ms.saturating_add(run.ttl_ms) > *now_ms => {
-                let expiry = at_ms.saturating_add(run.ttl_ms);
-                actions.next_expiry_ms = Some(
-                    actions
-                        .next_expiry_ms
-                        .map_or(expiry, |next| next.min(expiry)),
-                );
-            }
-            RunPhase::Finished { .. } | RunPhase::Deleting { .. } => match seen.get(id) {
-                Some(seen) if seen.is_leaving => {}
-                Some(_) => actions.requests.push((*id, ClusterAction::Remove)),
-                None => actions.requests.push((*id, ClusterAction::Check)),
-            },
+
+    for (id, run) in &input.view.runs {
+        if !input.busy.contains(id) {
+            actions.add_for_logged(*id, run, input);
         }
     }
-    let unknown = seen.iter().filter(|(id, seen)| {
-        !view.runs.contains_key(id)
-            && !seen.is_leaving
-            && !seen.state.is_over()
-            && !busy.contains(id)
-    });
-    for (id, seen) in unknown {
-        if seen.held.is_some() {
-            // A late request created it: the log has already forgotten the run.
-            actions.requests.push((*id, ClusterAction::Remove));
-        } else {
-            let (job, queued_ms, started_ms) = (seen.job.clone(), seen.queued_ms, seen.started_ms);
-            actions.commands.push(JobCommand::Adopt {
-                id: *id,
-                job,
-                queued_ms,
-                started_ms,
-                ttl_ms: seen.ttl_ms,
-            });
+
+    for (id, seen) in input.seen {
+        let is_active = !seen.is_leaving && !seen.state.is_over();
+        if is_active && !input.view.runs.contains_key(id) && !input.busy.contains(id) {
+            actions.add_for_unlogged(*id, seen);
         }
     }
+
     actions
 }
 
-fn for_started(id: RunId, is_created: bool, input: &RunsInput<'_>, actions: &mut RunActions) {
-    let Some(seen) = input.seen.get(&id) else {
-        if !is_created {
-            actions.requests.push((id, ClusterAction::Create));
-        } else if input.missing.contains(&id) {
-            actions.requests.push((id, ClusterAction::Check));
+impl RunActions {
+    fn add_for_logged(&mut self, id: RunId, run: &JobRun, input: &RunsInput<'_>) {
+        let seen = input.seen.get(&id);
+
+        match run.phase {
+            RunPhase::Queued if input.unsatisfiable.contains(&id) => {
+                self.commands.push(JobCommand::Delete { id });
+            }
+            RunPhase::Queued => {}
+            RunPhase::Started { is_created, .. } => match seen {
+                Some(seen) => self.add_for_started(id, run, seen),
+                None if !is_created => self.requests.push((id, RunAction::Create)),
+                None if input.missing.contains(&id) => self.requests.push((id, RunAction::Check)),
+                None => {}
+            },
+            RunPhase::Finished { at_ms, .. } => {
+                let expiry_ms = at_ms.saturating_add(run.ttl_ms);
+                if expiry_ms <= input.now_ms {
+                    self.add_removal(id, seen);
+                } else if self.next_expiry_ms.is_none_or(|next| expiry_ms < next) {
+                    self.next_expiry_ms = Some(expiry_ms);
+                }
+            }
+            RunPhase::Deleting { .. } => self.add_removal(id, seen),
         }
-        return;
-    };
-    match &seen.state {
-        RunState::Succeeded => actions.commands.push(JobCommand::Finish {
-            id,
-            end: RunEnd::Succeeded,
-        }),
-        RunState::Failed(_) => {
-            let end = RunEnd::failed(&seen.reason().unwrap_or_default());
-            actions.commands.push(JobCommand::Finish { id, end });
-        }
-        // The log records the run before it is unsuspended, so a duplicate that is created later
-        // never starts.
-        _ if !is_created => actions.commands.push(JobCommand::Created { id }),
-        _ if seen.held.is_some() && !seen.is_leaving => {
-            actions.requests.push((id, ClusterAction::Unsuspend))
-        }
-        _ => {}
     }
+
+    fn add_for_started(&mut self, id: RunId, run: &JobRun, seen: &SeenRun) {
+        let end = match &seen.state {
+            RunState::Succeeded => Some(RunEnd::Succeeded),
+            RunState::Failed(_) => Some(RunEnd::failed(&seen.reason().unwrap_or_default())),
+            _ => None,
+        };
+
+        if let Some(end) = end {
+            self.commands.push(JobCommand::Finish { id, end });
+        } else if !is_created(run) {
+            // The log records the run before it is unsuspended, so a duplicate that is created
+            // later never starts.
+            self.commands.push(JobCommand::Created { id });
+        } else if seen.held.is_some() && !seen.is_leaving {
+            self.requests.push((id, RunAction::Unsuspend));
+        }
+    }
+
+    fn add_removal(&mut self, id: RunId, seen: Option<&SeenRun>) {
+        match seen {
+            Some(seen) if seen.is_leaving => {}
+            Some(_) => self.requests.push((id, RunAction::Remove)),
+            None => self.requests.push((id, RunAction::Check)),
+        }
+    }
+
+    /// Handles a run that the orchestrator has, but the log does not.
+    fn add_for_unlogged(&mut self, id: RunId, seen: &SeenRun) {
+        if seen.held.is_some() {
+            // A late request created it: the log has already forgotten the run.
+            self.requests.push((id, RunAction::Remove));
+            return;
+        }
+
+        self.commands.push(JobCommand::Adopt {
+            id,
+            job: seen.job.clone(),
+            queued_ms: seen.queued_ms,
+            started_ms: seen.started_ms,
+            ttl_ms: seen.ttl_ms,
+        });
+    }
+}
+
+/// Returns whether the log has recorded that the orchestrator created this started run.
+pub(super) fn is_created(run: &JobRun) -> bool {
+    matches!(run.phase, RunPhase::Started { is_created, .. } if is_created)
+}
+
+/// The runs of one job that hold a slot.
+#[derive(Default)]
+struct SlotUsage {
+    used: u32,
+    /// The part of `used` whose image cannot be pulled.
+    without_image: u32,
+}
+
+fn slot_usage<'a>(input: &RunsInput<'a>) -> BTreeMap<&'a FunctionId, SlotUsage> {
+    let mut by_job: BTreeMap<&FunctionId, SlotUsage> = BTreeMap::new();
+
+    for (id, run) in input.view.runs.iter().filter(|(_, run)| run.holds_slot()) {
+        let usage = by_job.entry(&run.job).or_default();
+        usage.used += 1;
+        if let Some(seen) = input.seen.get(id)
+            && seen.state == RunState::ImagePullBackOff
+        {
+            usage.without_image += 1;
+        }
+    }
+
+    by_job
 }
 
 /// Starts the oldest queued runs of each job. Blocked runs do not delay later ones. Neither do runs
 /// whose image cannot be pulled, but a job has at most as many of these as it has slots: a wrong
-/// image must not fill the cluster with Jobs.
+/// image must not fill Kubernetes with Jobs.
 fn starts(input: &RunsInput<'_>) -> Vec<JobCommand> {
-    let RunsInput {
-        view,
-        seen,
-        concurrency,
-        blocked,
-        busy,
-        ..
-    } = input;
-    let (mut holding, mut stuck): (BTreeMap<&FunctionId, u32>, BTreeMap<&FunctionId, u32>) =
-        Default::default();
-    for (id, run) in view.runs.iter().filter(|(_, run)| run.holds_slot()) {
-        *holding.entry(&run.job).or_default() += 1;
-        let is_stuck = seen
-            .get(id)
-            .is_some_and(|seen| seen.state == RunState::ImagePullBackOff);
-        *stuck.entry(&run.job).or_default() += u32::from(is_stuck);
-    }
+    let mut usage_by_job = slot_usage(input);
     let mut commands = Vec::new();
-    for (id, run) in in_order(view)
-        .into_iter()
-        .filter(|(_, run)| run.phase == RunPhase::Queued)
-    {
-        let Some(slots) = concurrency.get(&run.job) else {
+
+    for (id, run) in in_order(input.view) {
+        let must_wait = input.blocked.contains(&id) || input.busy.contains(&id);
+        if run.phase != RunPhase::Queued || must_wait {
+            continue;
+        }
+        let Some(&slots) = input.concurrency.get(&run.job) else {
             continue;
         };
-        let concurrency = slots + stuck.get(&run.job).map_or(0, |stuck| *stuck.min(slots));
-        let held = holding.entry(&run.job).or_default();
-        if *held < concurrency && !blocked.contains(&id) && !busy.contains(&id) {
-            *held += 1;
+
+        let usage = usage_by_job.entry(&run.job).or_default();
+        let concurrency = slots + usage.without_image.min(slots);
+        if usage.used < concurrency {
+            usage.used += 1;
             commands.push(JobCommand::Start { id, concurrency });
         }
     }
+
     commands
 }
 
@@ -217,96 +224,125 @@ pub(crate) struct DueSchedule {
     pub is_configured: bool,
 }
 
-/// Decides which schedules fire; only the last of several missed instants does. `is_complete` means
-/// that `jobs` has all definitions.
+/// Whether the orchestrator's job definitions have been listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Pending,
+    Complete,
+}
+
+/// Decides which schedules fire; only the last of several missed instants does.
 pub(crate) fn for_schedules(
     view: &JobsView,
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
-    is_complete: bool,
+    listing: Listing,
     now: DateTime<Utc>,
 ) -> ScheduleActions {
     let configured = configured(jobs);
     let mut actions = ScheduleActions::default();
-    let added = configured
-        .iter()
-        .filter(|(id, _)| !view.schedules.contains_key(id));
-    actions
-        .commands
-        .extend(added.map(|(id, (job, _))| JobCommand::See {
-            id: *id,
-            job: (*job).clone(),
-        }));
-    for (id, known) in view
-        .schedules
-        .iter()
-        .filter(|(_, known)| !known.job.is_part(StoredPart::Schedules))
-    {
-        let is_configured = known.spec.is_empty();
-        let request = match configured.get(id) {
-            Some((_, request)) => (*request).clone(),
-            None if !is_configured => serde_json::from_slice(&known.spec).unwrap_or_default(),
-            None => {
-                actions
-                    .commands
-                    .extend(is_complete.then_some(JobCommand::Unschedule { id: *id }));
-                continue;
-            }
-        };
-        let (due, coming) = instants(
-            &request.schedule,
-            request.time_zone.as_deref(),
-            known.last_ms,
-            now,
-        );
-        actions.next = [actions.next, coming].into_iter().flatten().min();
-        if let Some(planned_ms) = due {
-            let (schedule, job) = (*id, known.job.clone());
-            actions.due.push(DueSchedule {
-                schedule,
-                job,
-                planned_ms,
-                request,
-                is_configured,
-            });
+
+    for (&id, &(job, _)) in &configured {
+        if !view.schedules.contains_key(&id) {
+            let job = job.clone();
+            actions.commands.push(JobCommand::See { id, job });
         }
     }
+
+    for (&id, stored) in &view.schedules {
+        // The queue fires the schedules of functions.
+        if stored.job.is_part(StoredPart::Schedules) {
+            continue;
+        }
+
+        if let Some(&(_, request)) = configured.get(&id) {
+            actions.add_instants(id, stored, request.clone(), now);
+        } else if !is_configured(stored) {
+            let request = serde_json::from_slice(&stored.spec).unwrap_or_default();
+            actions.add_instants(id, stored, request, now);
+        } else if listing == Listing::Complete {
+            actions.commands.push(JobCommand::Unschedule { id });
+        }
+    }
+
     actions
 }
 
-/// Returns the last instant of a schedule after `last_ms` that has passed, in Unix milliseconds,
-/// and its next one.
+/// Returns whether a schedule comes from a job's definition. Only those created over HTTP store a
+/// spec.
+fn is_configured(stored: &JobSchedule) -> bool {
+    stored.spec.is_empty()
+}
+
+impl ScheduleActions {
+    fn add_instants(
+        &mut self,
+        id: ScheduleId,
+        stored: &JobSchedule,
+        request: ScheduleRequest,
+        now: DateTime<Utc>,
+    ) {
+        let zone = request.time_zone.as_deref();
+        let instants = instants(&request.schedule, zone, stored.last_ms, now);
+
+        if let Some(next) = instants.next
+            && self.next.is_none_or(|earliest| next < earliest)
+        {
+            self.next = Some(next);
+        }
+
+        if let Some(planned_ms) = instants.due_ms {
+            self.due.push(DueSchedule {
+                schedule: id,
+                job: stored.job.clone(),
+                planned_ms,
+                request,
+                is_configured: is_configured(stored),
+            });
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ScheduleInstants {
+    /// The latest instant that has passed without firing, in Unix milliseconds.
+    pub due_ms: Option<u64>,
+    pub next: Option<DateTime<Utc>>,
+}
+
+/// Returns the instants around `now` of a schedule that last fired at `last_ms`.
 pub(crate) fn instants(
     cron: &str,
     zone: Option<&str>,
     last_ms: u64,
     now: DateTime<Utc>,
-) -> (Option<u64>, Option<DateTime<Utc>>) {
+) -> ScheduleInstants {
     // Invalid expressions were rejected before they were stored.
     let Ok(cron) = Cron::parse(cron, zone) else {
-        return (None, None);
+        return ScheduleInstants::default();
     };
     let last = i64::try_from(last_ms)
         .ok()
         .and_then(DateTime::from_timestamp_millis)
         .unwrap_or(now);
-    (
-        cron.last(last, now)
-            .and_then(|due| u64::try_from(due.timestamp_millis()).ok()),
-        cron.next(now.max(last)),
-    )
+
+    let due = cron.last(last, now);
+    ScheduleInstants {
+        due_ms: due.and_then(|due| u64::try_from(due.timestamp_millis()).ok()),
+        next: cron.next(now.max(last)),
+    }
 }
 
 /// The schedules of definitions.
 pub(crate) fn configured(
     jobs: &BTreeMap<FunctionId, Arc<JobSpec>>,
 ) -> BTreeMap<ScheduleId, (&FunctionId, &ScheduleRequest)> {
-    jobs.iter()
-        .flat_map(|(job, spec)| {
-            spec.schedules
-                .iter()
-                .map(move |schedule| (ScheduleId(schedule.id), (job, &schedule.request)))
-        })
-        .collect()
+    let mut schedules = BTreeMap::new();
+    for (job, spec) in jobs {
+        for schedule in &spec.schedules {
+            schedules.insert(ScheduleId(schedule.id), (job, &schedule.request));
+        }
+    }
+    schedules
 }
 
 #[cfg(test)]
@@ -314,9 +350,6 @@ mod tests {
     use bytes::Bytes;
     use chrono::TimeDelta;
     use slimfaas_config::jobs::configured as configured_schedule;
-    use slimfaas_orchestrator::seen_runs::SeenRun;
-    use slimfaas_platform::clock;
-    use slimfaas_store::state::jobs::plan::JobSchedule;
 
     use super::*;
 
@@ -395,117 +428,100 @@ mod tests {
         }
     }
 
+    #[track_caller]
+    fn check(phase: RunPhase, seen: Option<SeenRun>, expected: RunActions) {
+        assert_eq!(for_run(phase, seen, false), expected);
+    }
+
+    fn in_state(state: RunState) -> Option<SeenRun> {
+        Some(seen(state, false))
+    }
+
+    fn nothing() -> RunActions {
+        RunActions::default()
+    }
+
+    fn propose(command: JobCommand) -> RunActions {
+        RunActions {
+            commands: vec![command],
+            ..nothing()
+        }
+    }
+
+    fn request(action: RunAction) -> RunActions {
+        RunActions {
+            requests: vec![(id(1), action)],
+            ..nothing()
+        }
+    }
+
     #[test]
-    fn follows_a_run_through_its_life() {
-        use ClusterAction::{Check, Create, Remove, Unsuspend};
-        let ended = |at_ms| RunPhase::Finished {
-            started_ms: 10,
-            at_ms,
-            end: RunEnd::Succeeded,
+    fn creates_and_unsuspends_a_run() {
+        use RunAction::{Check, Create, Unsuspend};
+
+        let start = JobCommand::Start {
+            id: id(1),
+            concurrency: 1,
         };
-        let deleting = || RunPhase::Deleting {
+        check(RunPhase::Queued, None, propose(start));
+
+        let created = JobCommand::Created { id: id(1) };
+        check(STARTED, None, request(Create));
+        check(
+            STARTED,
+            in_state(RunState::Pending),
+            propose(created.clone()),
+        );
+        check(STARTED, Some(held(false)), propose(created));
+
+        check(CREATED, Some(held(false)), request(Unsuspend));
+        check(CREATED, Some(held(true)), nothing());
+        check(CREATED, in_state(RunState::ImagePullBackOff), nothing());
+        check(CREATED, None, nothing());
+        assert_eq!(for_run(CREATED, None, true), request(Check));
+    }
+
+    #[test]
+    fn records_the_end_of_a_run() {
+        let failed = RunState::Failed("exit code 3".to_owned());
+
+        for (phase, state, end) in [
+            (STARTED, failed.clone(), RunEnd::failed("exit code 3")),
+            (CREATED, failed, RunEnd::failed("exit code 3")),
+            (CREATED, RunState::Succeeded, RunEnd::Succeeded),
+        ] {
+            let finish = JobCommand::Finish { id: id(1), end };
+            check(phase, in_state(state), propose(finish));
+        }
+    }
+
+    #[test]
+    fn removes_expired_and_deleted_runs() {
+        use RunAction::{Check, Remove};
+
+        const DELETING: RunPhase = RunPhase::Deleting {
             started_ms: 10,
             holds_slot: true,
         };
-        let failed = || RunState::Failed("exit code 3".to_owned());
-        let nothing = RunActions::default;
-        let propose = |command| RunActions {
-            commands: vec![command],
-            ..nothing()
-        };
-        let request = |action| RunActions {
-            requests: vec![(id(1), action)],
-            ..nothing()
-        };
-        let created = || propose(JobCommand::Created { id: id(1) });
-        let finish = |end| propose(JobCommand::Finish { id: id(1), end });
-        for (phase, shown, missing, expected) in [
-            (
-                RunPhase::Queued,
-                None,
-                false,
-                propose(JobCommand::Start {
-                    id: id(1),
-                    concurrency: 1,
-                }),
-            ),
-            (STARTED, None, false, request(Create)),
-            (
-                STARTED,
-                Some(seen(RunState::Pending, false)),
-                false,
-                created(),
-            ),
-            (
-                STARTED,
-                Some(seen(failed(), false)),
-                false,
-                finish(RunEnd::failed("exit code 3")),
-            ),
-            (STARTED, Some(held(false)), false, created()),
-            (CREATED, Some(held(false)), false, request(Unsuspend)),
-            (CREATED, Some(held(true)), false, nothing()),
-            (CREATED, None, false, nothing()),
-            (CREATED, None, true, request(Check)),
-            (
-                CREATED,
-                Some(seen(RunState::ImagePullBackOff, false)),
-                false,
-                nothing(),
-            ),
-            (
-                CREATED,
-                Some(seen(RunState::Succeeded, false)),
-                false,
-                finish(RunEnd::Succeeded),
-            ),
-            (
-                CREATED,
-                Some(seen(failed(), false)),
-                false,
-                finish(RunEnd::failed("exit code 3")),
-            ),
-            (
-                ended(901),
-                Some(seen(RunState::Succeeded, false)),
-                false,
-                nothing(),
-            ),
-            (
-                ended(900),
-                Some(seen(RunState::Succeeded, false)),
-                false,
-                request(Remove),
-            ),
-            (
-                ended(900),
-                Some(seen(RunState::Succeeded, true)),
-                false,
-                nothing(),
-            ),
-            (ended(901), Some(held(false)), false, nothing()),
-            (ended(900), Some(held(false)), false, request(Remove)),
-            (ended(900), None, false, request(Check)),
-            (
-                deleting(),
-                Some(seen(RunState::Running, false)),
-                false,
-                request(Remove),
-            ),
-            (
-                deleting(),
-                Some(seen(RunState::Running, true)),
-                false,
-                nothing(),
-            ),
-            (deleting(), None, false, request(Check)),
-        ] {
-            assert_eq!(
-                for_run(phase.clone(), shown.clone(), missing),
-                expected,
-                "{phase:?} {shown:?}"
-            );
+        fn ended(at_ms: u64) -> RunPhase {
+            RunPhase::Finished {
+                started_ms: 10,
+                at_ms,
+                end: RunEnd::Succeeded,
+            }
         }
+
+        check(ended(901), in_state(RunState::Succeeded), nothing());
+        check(ended(901), Some(held(false)), nothing());
+
+        check(ended(900), in_state(RunState::Succeeded), request(Remove));
+        check(ended(900), Some(seen(RunState::Succeeded, true)), nothing());
+        check(ended(900), Some(held(false)), request(Remove));
+        check(ended(900), None, request(Check));
+
+        check(DELETING, in_state(RunState::Running), request(Remove));
+        check(DELETING, Some(seen(RunState::Running, true)), nothing());
+        check(DELETING, None, request(Check));
     }
 
     #[test]
@@ -542,6 +558,7 @@ mod tests {
             missing: &BTreeSet::new(),
             unsatisfiable: &BTreeSet::new(),
         };
+
         // The log does not know 7, 8 and 9.
         let adopt = JobCommand::Adopt {
             id: id(9),
@@ -552,7 +569,7 @@ mod tests {
         };
         let check = |input: &RunsInput<'_>, mut commands: Vec<JobCommand>| {
             commands.push(adopt.clone());
-            let requests = vec![(id(8), ClusterAction::Remove)];
+            let requests = vec![(id(8), RunAction::Remove)];
             assert_eq!(
                 for_runs(input),
                 RunActions {
@@ -566,46 +583,20 @@ mod tests {
             id: id(number),
             concurrency: 3,
         };
+
         check(&input, vec![start(3), start(2)]);
+
         let undefined = RunsInput {
             concurrency: &BTreeMap::new(),
             ..input
         };
         check(&undefined, Vec::new());
+
         let unsatisfiable = RunsInput {
             unsatisfiable: &BTreeSet::from([id(4)]),
             ..undefined
         };
         check(&unsatisfiable, vec![JobCommand::Delete { id: id(4) }]);
-    }
-
-    #[test]
-    fn lasting_resets_after_a_gap() {
-        let (mut since, begin, day) = (
-            BTreeMap::new(),
-            clock::now(),
-            Duration::from_secs(24 * 3600),
-        );
-        let mut check = |hours: u64, runs: &[u8], expected: &[u8]| {
-            let set = |numbers: &[u8]| {
-                numbers
-                    .iter()
-                    .map(|number| id(*number))
-                    .collect::<BTreeSet<_>>()
-            };
-            let now = begin + Duration::from_secs(hours * 3600);
-            assert_eq!(
-                lasting(&mut since, &set(runs), now, day),
-                set(expected),
-                "after {hours} h"
-            );
-        };
-        check(0, &[1, 2], &[]);
-        check(23, &[1, 2], &[]);
-        check(24, &[1, 2, 3], &[1, 2]);
-        check(25, &[2, 3], &[2]);
-        check(26, &[1, 2, 3], &[2]);
-        check(50, &[1, 3], &[1, 3]);
     }
 
     #[test]
@@ -640,7 +631,9 @@ mod tests {
             };
             for_runs(&input).commands.len()
         };
-        let (stuck, runs) = (RunState::ImagePullBackOff, RunState::Running);
+
+        let stuck = RunState::ImagePullBackOff;
+        let runs = RunState::Running;
         for (slots, states, expected) in [
             (1, vec![stuck.clone()], 1),
             (1, vec![stuck.clone(), runs.clone()], 0),
@@ -667,7 +660,9 @@ mod tests {
             ..JobSpec::default()
         };
         let jobs = BTreeMap::from([(job(), Arc::new(spec))]);
-        let (own, asked, gone) = (ScheduleId(own.id), ScheduleId([2; 16]), ScheduleId([3; 16]));
+        let own = ScheduleId(own.id);
+        let asked = ScheduleId([2; 16]);
+        let gone = ScheduleId([3; 16]);
         let text = Bytes::from(serde_json::to_string(&request).unwrap());
         let known = |last: &str, spec: &Bytes| JobSchedule {
             job: job(),
@@ -675,8 +670,9 @@ mod tests {
             spec: spec.clone(),
             last_work: None,
         };
+
         let now = at("2026-03-03T01:00:00Z");
-        let actions = for_schedules(&JobsView::default(), &jobs, true, now);
+        let actions = for_schedules(&JobsView::default(), &jobs, Listing::Complete, now);
         let see = JobCommand::See {
             id: own,
             job: job(),
@@ -688,6 +684,7 @@ mod tests {
                 ..ScheduleActions::default()
             }
         );
+
         let schedules = BTreeMap::from([
             (own, known("2026-02-27T02:00:00Z", &Bytes::new())),
             (asked, known("2026-03-02T02:00:00Z", &text)),
@@ -697,37 +694,26 @@ mod tests {
             schedules,
             ..JobsView::default()
         };
-        let due = |schedule, is_configured, planned: &str| {
-            let (job, planned_ms, request) = (job(), ms(planned), request.clone());
-            DueSchedule {
-                schedule,
-                job,
-                planned_ms,
-                request,
-                is_configured,
-            }
+        let due = |schedule, is_configured, planned: &str| DueSchedule {
+            schedule,
+            job: job(),
+            planned_ms: ms(planned),
+            request: request.clone(),
+            is_configured,
         };
-        let actions = for_schedules(&view, &jobs, true, now);
-        let next = Some(now + TimeDelta::hours(1));
-        let (commands, first) = (
-            vec![JobCommand::Unschedule { id: gone }],
-            vec![due(own, true, "2026-03-02T02:00:00Z")],
-        );
-        assert_eq!(
-            actions,
-            ScheduleActions {
-                commands,
-                due: first,
-                next
-            }
-        );
+        let actions = for_schedules(&view, &jobs, Listing::Complete, now);
+        assert_eq!(actions.commands, [JobCommand::Unschedule { id: gone }]);
+        assert_eq!(actions.due, [due(own, true, "2026-03-02T02:00:00Z")]);
+        assert_eq!(actions.next, Some(now + TimeDelta::hours(1)));
+
         // Until all definitions are known, no schedule is removed.
-        let actions = for_schedules(&view, &jobs, false, now + TimeDelta::hours(1));
+        let actions = for_schedules(&view, &jobs, Listing::Pending, now + TimeDelta::hours(1));
         let mut expected = vec![
             due(own, true, "2026-03-03T02:00:00Z"),
             due(asked, false, "2026-03-03T02:00:00Z"),
         ];
         expected.sort_by_key(|due| due.schedule);
-        assert_eq!((actions.commands, actions.due), (Vec::new(), expected));
+        assert_eq!(actions.commands, []);
+        assert_eq!(actions.due, expected);
     }
 }

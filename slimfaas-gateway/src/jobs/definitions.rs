@@ -1,5 +1,5 @@
-//! The defined jobs: those of the cluster, and those of the configuration. A job of the cluster
-//! takes precedence.
+//! The defined jobs: those of the orchestrator, and those of the configuration. A job of the
+//! cluster takes precedence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,9 @@ pub use slimfaas_orchestrator::jobs::ClusterJob as Definition;
 use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs};
 use tokio::sync::watch;
 
-/// Looks up job definitions in the cluster and in the configuration.
+use super::actions::Listing;
+
+/// Looks up job definitions in the orchestrator and in the configuration.
 #[derive(Clone)]
 pub struct Definitions {
     configured: Arc<JobsConfiguration>,
@@ -62,6 +64,7 @@ impl Definitions {
         if id.namespace != self.namespace || &*id.name == DEFAULT_JOB {
             return None;
         }
+
         let spec = self
             .configured
             .jobs
@@ -75,38 +78,26 @@ impl Definitions {
 
     /// All jobs except dynamic ones.
     pub fn all(&self) -> BTreeMap<FunctionId, ClusterJob> {
-        let id = |name: &String| FunctionId {
-            namespace: Arc::clone(&self.namespace),
-            name: name.as_str().into(),
-        };
-        let configured = self.configured.jobs.iter();
-        let mut all: BTreeMap<FunctionId, ClusterJob> = configured
-            .map(|(name, spec)| {
-                (
-                    id(name),
-                    ClusterJob {
-                        spec: Arc::clone(spec),
-                        problems: Vec::new(),
-                    },
-                )
-            })
-            .collect();
-        all.extend(
-            self.cluster
-                .borrow()
-                .jobs
-                .iter()
-                .map(|(id, job)| (id.clone(), job.clone())),
-        );
+        let mut all = self.cluster.borrow().jobs.clone();
+        for (name, spec) in &self.configured.jobs {
+            let id = FunctionId::new(&self.namespace, name);
+            all.entry(id).or_insert_with(|| ClusterJob {
+                spec: Arc::clone(spec),
+                problems: Vec::new(),
+            });
+        }
         all
     }
 
-    /// Returns whether the jobs of the cluster are known.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.cluster.borrow().listed
+    pub(crate) fn listing(&self) -> Listing {
+        if self.cluster.borrow().listed {
+            Listing::Complete
+        } else {
+            Listing::Pending
+        }
     }
 
-    /// Watches the jobs of the cluster.
+    /// Watches the jobs of the orchestrator.
     pub fn changes(&self) -> watch::Receiver<Arc<ClusterJobs>> {
         self.cluster.clone()
     }
@@ -150,6 +141,7 @@ mod tests {
             ["both", "FILE", "far", "far.other", "none", "default"]
                 .map(|name| shown(definitions, name))
         };
+
         assert_eq!(
             all(&definitions),
             [Some(2), Some(4), None, Some(3), None, None]
@@ -160,6 +152,7 @@ mod tests {
             .map(|id| definitions.shown(id))
             .collect();
         assert_eq!(names, ["far.other", "both", "file"]);
+
         let dynamic = JobsConfiguration {
             dynamic: Some(spec(9)),
             ..fixed

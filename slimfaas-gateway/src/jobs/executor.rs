@@ -1,4 +1,4 @@
-//! The leader's proposals to the log and requests to the cluster.
+//! The leader's proposals to the log and requests to the orchestrator.
 //!
 //! A former leader may have sent the same ones, and each may take effect late. Then the log rejects
 //! the command as stale, a late Job stays suspended until the log has recorded its run, and a
@@ -9,15 +9,16 @@ use std::time::Duration;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::RunSpec;
 use slimfaas_orchestrator::jobs::{JobError, RunName, RunToStart};
+use slimfaas_orchestrator::seen_runs::SeenRun;
 use slimfaas_platform::clock;
-use slimfaas_store::state::jobs::command::{JobCommand, RunEnd};
+use slimfaas_store::state::jobs::command::{JobCommand, NewRun, RunEnd};
 use slimfaas_store::state::jobs::plan::{JobRun, JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, Reply, ScheduledWork};
 use slimfaas_store::{Store, StoreError};
 use slimfaas_telemetry::trace::{SpanId, TraceContext};
 use slimfaas_telemetry::tracer::Message;
 
-use super::actions::ClusterAction;
+use super::actions::RunAction;
 use super::handle::Jobs;
 use super::stats::outcome;
 use super::trace;
@@ -36,8 +37,10 @@ impl From<StoreError> for RetryLater {
     }
 }
 
+/// Proposes a command, and logs and counts its outcome.
 pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLater> {
     let ending = EndingRun::of(jobs, &command).await;
+
     match jobs.store.propose(command.clone(), PROPOSE_TIMEOUT).await? {
         Reply::Done => {
             record(jobs, &command);
@@ -48,11 +51,7 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
         }
         Reply::Skipped => {
             jobs.stats.skipped.add(1, &[]);
-            if let Command::Tick {
-                work: ScheduledWork::Run(run),
-                ..
-            } = &command
-            {
+            if let Some(run) = scheduled_run(&command) {
                 tracing::info!(job = %run.job, "skipped a scheduled run: the last one is unfinished");
             }
             Ok(())
@@ -69,44 +68,51 @@ pub(super) async fn propose(jobs: &Jobs, command: Command) -> Result<(), RetryLa
     }
 }
 
-/// Logs and counts a change that was applied.
-fn record(jobs: &Jobs, command: &Command) {
-    let stats = &jobs.stats;
-    let command = match command {
-        Command::Job(JobCommand::Fire { run: Some(run), .. })
-        | Command::Tick {
+/// Returns the run that `command` queues for a schedule.
+fn scheduled_run(command: &Command) -> Option<&NewRun> {
+    match command {
+        Command::Job(JobCommand::Fire { run, .. }) => run.as_ref(),
+        Command::Tick {
             work: ScheduledWork::Run(run),
             ..
-        } => {
-            stats.fired.add(1, &[]);
-            return tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
-        }
-        Command::Job(command) => command,
-        _ => return,
-    };
+        } => Some(run),
+        _ => None,
+    }
+}
+
+/// Logs and counts a change that was applied.
+fn record(jobs: &Jobs, command: &Command) {
+    if let Some(run) = scheduled_run(command) {
+        jobs.stats.fired.add(1, &[]);
+        tracing::info!(job = %run.job, run = %run.id, "schedule fired; queued a run");
+    }
+
     match command {
-        JobCommand::Start { id, .. } => tracing::info!(run = %id, "started a run"),
-        JobCommand::Finish {
-            id,
-            end: RunEnd::Succeeded,
-        } => {
-            stats.ended.add(1, &[outcome("succeeded")]);
+        Command::Job(JobCommand::Start { id, .. }) => tracing::info!(run = %id, "started a run"),
+        Command::Job(JobCommand::Finish { id, end }) => record_end(jobs, *id, end),
+        Command::Job(JobCommand::Adopt { id, job, .. }) => tracing::info!(
+            %job,
+            run = %id,
+            "adopted a run that exists in the cluster but not in the store"
+        ),
+        Command::Job(JobCommand::Delete { id }) => tracing::warn!(
+            run = %id,
+            "deleted a queued run: its job or a dependency has not existed for a day"
+        ),
+        _ => {}
+    }
+}
+
+fn record_end(jobs: &Jobs, id: RunId, end: &RunEnd) {
+    match end {
+        RunEnd::Succeeded => {
+            jobs.stats.ended.add(1, &[outcome("succeeded")]);
             tracing::info!(run = %id, "run succeeded");
         }
-        JobCommand::Finish {
-            id,
-            end: RunEnd::Failed(reason),
-        } => {
-            stats.ended.add(1, &[outcome("failed")]);
+        RunEnd::Failed(reason) => {
+            jobs.stats.ended.add(1, &[outcome("failed")]);
             tracing::info!(run = %id, reason, "run failed");
         }
-        JobCommand::Adopt { id, job, .. } => {
-            tracing::info!(%job, run = %id, "adopted a run that exists in the cluster but not in the store");
-        }
-        JobCommand::Delete { id } => {
-            tracing::warn!(run = %id, "deleted a queued run: its job or a dependency has not existed for a day");
-        }
-        _ => {}
     }
 }
 
@@ -124,44 +130,61 @@ pub(super) async fn spec_of(jobs: &Jobs, id: RunId) -> Result<Option<RunSpec>, S
     Ok(text.map(|text| serde_json::from_slice(&text).unwrap_or_default()))
 }
 
-/// Executes one action. `held` identifies the suspended instance of the run; `has_ended` means that
-/// the log has recorded the run's end, or no longer has the run.
-pub(super) async fn execute(
-    jobs: &Jobs,
-    action: ClusterAction,
-    name: RunName,
-    held: &str,
-    has_ended: bool,
-) -> Result<(), RetryLater> {
-    let done = match action {
-        ClusterAction::Create => return create(jobs, name).await,
-        ClusterAction::Check => return check(jobs, &name, has_ended).await,
-        ClusterAction::Unsuspend => jobs.runner.unsuspend(&name, held).await,
-        ClusterAction::Remove => {
+/// An action on a run, with the state on which it was decided.
+pub(super) struct DecidedAction {
+    pub(super) action: RunAction,
+    pub(super) name: RunName,
+    /// The run's phase in the log, if the log has the run.
+    pub(super) phase: Option<RunPhase>,
+    /// The run as the orchestrator reported it.
+    pub(super) seen: Option<SeenRun>,
+}
+
+pub(super) async fn execute(jobs: &Jobs, decided: DecidedAction) -> Result<(), RetryLater> {
+    let DecidedAction {
+        action,
+        name,
+        phase,
+        seen,
+    } = decided;
+
+    let result = match action {
+        RunAction::Create => return create(jobs, name).await,
+        RunAction::Check => return check(jobs, &name, phase).await,
+        RunAction::Unsuspend => {
+            let instance = seen.and_then(|seen| seen.held).unwrap_or_default();
+            jobs.runner.unsuspend(&name, &instance).await
+        }
+        RunAction::Remove => {
+            // The orchestrator may have reported the run before this node's state had it.
             let view = current_view(&jobs.store).await?;
-            // The run may have been seen in the cluster before this node's state had it.
-            if matches!(
-                view.runs.get(&name.id),
-                Some(JobRun {
-                    phase: RunPhase::Queued | RunPhase::Started { .. },
-                    ..
-                })
-            ) {
+            if view.runs.get(&name.id).is_some_and(is_unfinished) {
                 return Ok(());
             }
             jobs.runner.delete(&name).await
         }
     };
-    match done {
+
+    match result {
         Ok(()) | Err(JobError::Unknown) => Ok(()),
         Err(error) => {
-            tracing::warn!(job = %name.job, run = %name.id, ?action, %error, "request for a run failed; will retry");
+            tracing::warn!(
+                job = %name.job,
+                run = %name.id,
+                ?action,
+                %error,
+                "request for a run failed; will retry"
+            );
             Err(RetryLater)
         }
     }
 }
 
-/// Creates a run in the cluster if the majority still wants it.
+pub(super) fn is_unfinished(run: &JobRun) -> bool {
+    matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. })
+}
+
+/// Creates a run in the orchestrator if the majority still wants it.
 async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     let view = current_view(&jobs.store).await?;
     let Some(run) = view.runs.get(&name.id) else {
@@ -174,13 +197,16 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     else {
         return Ok(());
     };
+
     let Some(mut spec) = spec_of(jobs, name.id).await? else {
         return Ok(());
     };
     if jobs.tracer.is_some() {
         trace::hand_over(name.id, &mut spec);
     }
-    let (id, job) = (name.id, name.job.clone());
+
+    let id = name.id;
+    let job = name.job.clone();
     let start = RunToStart {
         name,
         spec,
@@ -191,14 +217,8 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
         Ok(()) => propose(jobs, Command::Job(JobCommand::Created { id })).await,
         Err(JobError::Refused(reason)) => {
             tracing::warn!(%job, run = %id, reason, "the cluster rejected a run; it has failed");
-            propose(
-                jobs,
-                Command::Job(JobCommand::Finish {
-                    id,
-                    end: RunEnd::failed(&reason),
-                }),
-            )
-            .await
+            let end = RunEnd::failed(&reason);
+            propose(jobs, Command::Job(JobCommand::Finish { id, end })).await
         }
         Err(error) => {
             tracing::warn!(%job, run = %id, %error, "failed to create a run; will retry");
@@ -207,22 +227,24 @@ async fn create(jobs: &Jobs, name: RunName) -> Result<(), RetryLater> {
     }
 }
 
-/// A run that is gone from the cluster has failed, or can be forgotten.
-async fn check(jobs: &Jobs, name: &RunName, has_ended: bool) -> Result<(), RetryLater> {
-    match jobs.runner.exists(name).await {
-        Ok(false) if has_ended => {
-            propose(jobs, Command::Job(JobCommand::Forget { id: name.id })).await
-        }
-        Ok(false) => {
-            tracing::warn!(job = %name.job, run = %name.id, "run vanished from the cluster; it has failed");
-            let end = RunEnd::failed(
-                "the run vanished from the cluster: it was deleted, or its process was lost",
-            );
-            propose(jobs, Command::Job(JobCommand::Finish { id: name.id, end })).await
-        }
-        // If it exists, the watch will show it.
-        Ok(true) | Err(_) => Err(RetryLater),
+/// A run that is gone from the orchestrator has failed, or can be forgotten.
+async fn check(jobs: &Jobs, name: &RunName, phase: Option<RunPhase>) -> Result<(), RetryLater> {
+    let is_gone = matches!(jobs.runner.exists(name).await, Ok(false));
+    if !is_gone {
+        // If the run exists, the watch will show it.
+        return Err(RetryLater);
     }
+
+    let id = name.id;
+    if !matches!(phase, Some(RunPhase::Started { .. })) {
+        return propose(jobs, Command::Job(JobCommand::Forget { id })).await;
+    }
+
+    tracing::warn!(job = %name.job, run = %id, "run vanished from the cluster; it has failed");
+    let end = RunEnd::failed(
+        "the run vanished from the cluster: it was deleted, or its process was lost",
+    );
+    propose(jobs, Command::Job(JobCommand::Finish { id, end })).await
 }
 
 /// A run whose end is about to be stored, which removes its spec.
@@ -241,16 +263,14 @@ impl EndingRun {
         let Command::Job(JobCommand::Finish { id, end }) = command else {
             return None;
         };
+        // Without a tracer, the reads below would be wasted.
         jobs.tracer.as_ref()?;
+
         let spec = spec_of(jobs, *id).await.ok()??;
-        let run = jobs
-            .store
-            .read_async(Store::jobs)
-            .await
-            .ok()?
-            .runs
-            .remove(id)?;
+        let mut view = jobs.store.read_async(Store::jobs).await.ok()?;
+        let run = view.runs.remove(id)?;
         let started_ms = run.started_ms()?;
+
         let message = Message {
             destination: run.job.name,
             id: Some(id.to_string()),
@@ -276,7 +296,13 @@ impl EndingRun {
             started_ms,
             has_failed,
         } = self;
-        let sender = Some(context.span).filter(|sender| *sender != span);
+
+        // A scheduled run has stored its own span, and has no sender.
+        let sender = if context.span == span {
+            None
+        } else {
+            Some(context.span)
+        };
         let context = TraceContext { span, ..context };
         tracer.end_run(
             context,

@@ -24,7 +24,7 @@ use super::definitions::Definitions;
 use super::resolve::Requester;
 use super::stats::JobStats;
 use super::trace;
-use crate::queue::options::random;
+use crate::random::random;
 
 /// Maximum wait for a majority to store a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ pub struct Jobs {
     pub store: Store,
     /// The defined jobs.
     pub definitions: Definitions,
-    /// Executes runs in the cluster.
+    /// Executes runs in the orchestrator.
     pub runner: Arc<dyn JobRunner>,
     /// The functions that runs may depend on.
     pub registry: Arc<Registry>,
@@ -108,12 +108,14 @@ impl Jobs {
         let run = self.new_run(job, spec, requester, |_id| sender)?;
         let id = run.id;
         let stored = self.store_once(JobCommand::Run(run), key).await;
+
         let counter = if stored.is_ok() {
             &self.stats.asked
         } else {
             &self.stats.refused
         };
         counter.add(1, &[]);
+
         stored.map(|earlier| Stored::of(id, earlier.map(RunId)))
     }
 
@@ -123,10 +125,8 @@ impl Jobs {
     ///
     /// Fails if the proposal fails.
     pub async fn delete(&self, id: RunId) -> Result<bool, JobsError> {
-        Ok(self
-            .propose(Command::Job(JobCommand::Delete { id }))
-            .await?
-            == Reply::Done)
+        let command = Command::Job(JobCommand::Delete { id });
+        Ok(self.propose(command).await? == Reply::Done)
     }
 
     /// Stores a schedule, and returns its id once a majority has it on its disks.
@@ -141,35 +141,25 @@ impl Jobs {
         requester: Requester,
         key: Option<IdempotencyKey>,
     ) -> Result<Stored<ScheduleId>, JobsError> {
-        let (id, spec) = (
-            ScheduleId::new(clock::unix_millis(), random()),
-            self.encoded(request)?,
-        );
-        let job_max = requester.share(self.limits.schedules_per_job);
-        let total_max = requester.share(
-            self.limits
-                .schedules
-                .min(fitting(&spec, self.spec_bytes / 4)),
-        );
-        let earlier = self.store_once(
-            JobCommand::Schedule {
-                id,
-                job: job.clone(),
-                spec,
-                job_max,
-                total_max,
-            },
-            key,
-        );
-        Ok(Stored::of(id, earlier.await?.map(ScheduleId)))
+        let id = ScheduleId::new(clock::unix_millis(), random());
+        let spec = self.encoded(request)?;
+        let fitting_specs = fitting(&spec, self.spec_bytes / 4);
+
+        let command = JobCommand::Schedule {
+            id,
+            job: job.clone(),
+            spec,
+            job_max: requester.share(self.limits.schedules_per_job),
+            total_max: requester.share(self.limits.schedules.min(fitting_specs)),
+        };
+        let earlier = self.store_once(command, key).await?;
+        Ok(Stored::of(id, earlier.map(ScheduleId)))
     }
 
     /// Deletes a schedule, and returns whether it existed.
     pub(crate) async fn unschedule(&self, id: ScheduleId) -> Result<bool, JobsError> {
-        Ok(self
-            .propose(Command::Job(JobCommand::Unschedule { id }))
-            .await?
-            == Reply::Done)
+        let command = Command::Job(JobCommand::Unschedule { id });
+        Ok(self.propose(command).await? == Reply::Done)
     }
 
     pub(super) fn new_run(
@@ -183,6 +173,7 @@ impl Jobs {
         if let Some(sender) = sender(id) {
             trace::store(&mut spec, &sender);
         }
+
         let encoded = self.encoded(&spec)?;
         Ok(NewRun {
             id,
@@ -214,23 +205,20 @@ impl Jobs {
         key: Option<IdempotencyKey>,
     ) -> Result<Option<[u8; 16]>, JobsError> {
         let command = match key {
-            Some(key)
-                if self
-                    .store
-                    .reaches_version(VERSION_DURABLE_CALLS, TIMEOUT)
-                    .await? =>
-            {
-                Command::KeyedJob { key, command }
-            }
+            Some(key) if self.supports_keys().await? => Command::KeyedJob { key, command },
             _ => Command::Job(command),
         };
-        Ok(
-            if let Reply::Duplicate { id, .. } = self.propose(command).await? {
-                Some(id)
-            } else {
-                None
-            },
-        )
+
+        match self.propose(command).await? {
+            Reply::Duplicate { id, .. } => Ok(Some(id)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn supports_keys(&self) -> Result<bool, StoreError> {
+        self.store
+            .reaches_version(VERSION_DURABLE_CALLS, TIMEOUT)
+            .await
     }
 
     async fn propose(&self, command: Command) -> Result<Reply, JobsError> {
@@ -276,13 +264,8 @@ mod tests {
     #[test]
     fn reserves_a_quarter_for_callers_from_inside() {
         for (limit, outside) in [(1000, 750), (4, 3), (3, 3), (1, 1)] {
-            assert_eq!(
-                (
-                    Requester::Inside.share(limit),
-                    Requester::Outside.share(limit)
-                ),
-                (limit, outside)
-            );
+            assert_eq!(Requester::Inside.share(limit), limit);
+            assert_eq!(Requester::Outside.share(limit), outside);
         }
     }
 }

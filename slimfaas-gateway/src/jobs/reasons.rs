@@ -12,37 +12,57 @@ use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 
 use super::handle::Jobs;
 
+/// The state of a workload on which a run depends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunDependency {
+    Ready,
+    NotReady,
+    Absent,
+}
+
+impl RunDependency {
+    pub(super) fn of(jobs: &Jobs, job: &FunctionId, name: &str) -> Self {
+        let id = FunctionId::new(&job.namespace, name);
+        let is_ready = if let Some(function) = jobs.registry.view().function(&id) {
+            let has_replicas = function.replicas_ready() >= function.spec.replicas_to_be_ready();
+            Some(function.is_serving && has_replicas)
+        } else {
+            let workload = Dependency::Workload(name.to_owned());
+            jobs.cluster.dependency_ready(job, &workload)
+        };
+
+        match is_ready {
+            Some(true) => Self::Ready,
+            Some(false) => Self::NotReady,
+            None => Self::Absent,
+        }
+    }
+}
+
 /// Describes the first dependency among `names` that does not exist or cannot start.
 pub(crate) fn dependency_failure(
     jobs: &Jobs,
     job: &FunctionId,
     names: &[String],
 ) -> Option<String> {
-    let registry = jobs.registry.view();
-    names.iter().find_map(|name| {
-        let id = FunctionId::new(&job.namespace, name);
-        let is_ready = match registry.function(&id) {
-            Some(function) => {
-                Some(function.replicas_ready() >= function.spec.replicas_at_start.max(1))
+    names.iter().find_map(|name| failure_of(jobs, job, name))
+}
+
+fn failure_of(jobs: &Jobs, job: &FunctionId, name: &str) -> Option<String> {
+    match RunDependency::of(jobs, job, name) {
+        RunDependency::Ready => None,
+        RunDependency::NotReady => {
+            let id = FunctionId::new(&job.namespace, name);
+            let failure = jobs.cluster.start_failure(&id)?;
+            if failure.severity <= FailureSeverity::Slow {
+                return None;
             }
-            None => jobs
-                .cluster
-                .dependency_ready(job, &Dependency::Workload(name.clone())),
-        };
-        match is_ready {
-            Some(true) => None,
-            Some(false) => {
-                let failure = jobs
-                    .cluster
-                    .start_failure(&id)
-                    .filter(|found| found.severity > FailureSeverity::Slow)?;
-                Some(format!("a dependency cannot start: {name}: {failure}"))
-            }
-            None => Some(format!(
-                "a dependency does not exist: {name:?}; deploy it, or correct DependsOn"
-            )),
+            Some(format!("a dependency cannot start: {name}: {failure}"))
         }
-    })
+        RunDependency::Absent => Some(format!(
+            "a dependency does not exist: {name:?}; deploy it, or correct DependsOn"
+        )),
+    }
 }
 
 /// The causes that were reported for each job and still apply.
@@ -50,7 +70,7 @@ pub(crate) fn dependency_failure(
 pub(super) struct ReportedCauses(BTreeSet<(FunctionId, String)>);
 
 impl ReportedCauses {
-    /// Logs each new cause once per job, and reports it to the cluster. `depends` has the
+    /// Logs each new cause once per job, and reports it to the orchestrator. `depends` has the
     /// dependencies of the runs.
     pub(super) fn report(
         &mut self,
@@ -60,26 +80,31 @@ impl ReportedCauses {
         depends: &BTreeMap<RunId, Vec<String>>,
     ) {
         let former = std::mem::take(&mut self.0);
+        // The queued runs of a job mostly have the same dependencies, which are checked once.
         let mut checked = BTreeSet::new();
+
         for (id, run) in &view.runs {
             let reason = match (&run.phase, depends.get(id)) {
-                (RunPhase::Queued, Some(names)) if checked.insert((&run.job, names)) => {
+                (RunPhase::Queued, Some(names)) if !checked.contains(&(&run.job, names)) => {
+                    checked.insert((&run.job, names));
                     dependency_failure(jobs, &run.job, names)
                 }
                 (RunPhase::Started { .. }, _) => seen.get(id).and_then(SeenRun::reason),
                 _ => None,
             };
             let Some(reason) = reason else { continue };
+
             let cause = (run.job.clone(), cause_of(&reason));
-            if self.0.insert(cause.clone()) && !former.contains(&cause) {
+            let is_reported = former.contains(&cause) || self.0.contains(&cause);
+            self.0.insert(cause);
+
+            if !is_reported {
                 tracing::warn!(job = %run.job, run = %id, reason, "run cannot start or has failed");
-                jobs.runner.report_failure(
-                    &RunName {
-                        id: *id,
-                        job: run.job.clone(),
-                    },
-                    &reason,
-                );
+                let name = RunName {
+                    id: *id,
+                    job: run.job.clone(),
+                };
+                jobs.runner.report_failure(&name, &reason);
             }
         }
     }

@@ -16,6 +16,10 @@ use slimfaas_model::quantity;
 /// separate limit.
 pub(crate) const ENTRIES_MAX: usize = 1000;
 
+/// Maximum length of an image, and of other input, that a refusal repeats, in characters.
+const QUOTED_IMAGE_CHARS: usize = 256;
+const QUOTED_CHARS: usize = 64;
+
 /// Origin of a request for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requester {
@@ -33,7 +37,8 @@ pub(crate) enum RunRefusal {
     #[error("Resources: {name}: {quantity:?} is not a quantity such as 500m or 128Mi")]
     Quantity { name: String, quantity: String },
     #[error(
-        "Environments: {0:?} must have a name and exactly one of Value, SecretRef, ConfigMapRef, FieldRef and ResourceFieldRef"
+        "Environments: {0:?} must have a name and exactly one of Value, SecretRef, ConfigMapRef, \
+         FieldRef and ResourceFieldRef"
     )]
     Variable(String),
     #[error(
@@ -41,21 +46,22 @@ pub(crate) enum RunRefusal {
     )]
     Reference(String),
     #[error(
-        "Environments: {0:?} cannot be set by callers from outside, unless the job's owner lists it in the annotation \
-         {ENVIRONMENTS_WHITELIST}"
+        "Environments: {0:?} cannot be set by callers from outside, unless the job's owner lists \
+         it in the annotation {ENVIRONMENTS_WHITELIST}"
     )]
     UnlistedVariable(String),
     #[error("{0}: callers from outside cannot change it")]
     InsideOnly(&'static str),
     #[error(
-        "Args: this job's command ends with the option {0:?}, so that the first argument could be code: callers from \
-         outside cannot set any"
+        "Args: this job's command ends with the option {0:?}, so that the first argument could be \
+         code: callers from outside cannot set any"
     )]
     ValueOfOption(String),
     #[error("more than {ENTRIES_MAX} entries of Args, Environments or DependsOn")]
     TooMany,
 }
 
+/// Returns the spec of the requested run, unless `requester` may not ask for it.
 pub(crate) fn resolve(
     job: &JobSpec,
     request: &RunRequest,
@@ -65,23 +71,26 @@ pub(crate) fn resolve(
     let image = match image {
         "" => job.image.clone(),
         image if may_run(job, image) => image.to_owned(),
-        image => return Err(RunRefusal::Image(image.chars().take(256).collect())),
+        image => return Err(RunRefusal::Image(truncated(image, QUOTED_IMAGE_CHARS))),
     };
-    let asked = request.environments.as_deref().unwrap_or_default();
-    check_variables(job, asked, requester)?;
+
+    let requested = request.environments.as_deref().unwrap_or_default();
+    check_variables(job, requested, requester)?;
+
     let depends_on = request.depends_on.as_ref().unwrap_or(&job.depends_on);
     let counts = [
         request.args.as_ref().map_or(0, Vec::len),
-        asked.len(),
+        requested.len(),
         depends_on.len(),
     ];
     if counts.into_iter().any(|count| count > ENTRIES_MAX) {
         return Err(RunRefusal::TooMany);
     }
+
     let run = RunSpec {
         image,
         args: request.args.clone(),
-        environments: merged(&job.environments, asked),
+        environments: merged(&job.environments, requested),
         resources: capped(&job.resources, request.resources.as_ref())?,
         depends_on: depends_on.clone(),
         // These come from the definition, whatever the request contains, as in SlimFaas (.NET).
@@ -89,10 +98,15 @@ pub(crate) fn resolve(
         ttl_seconds: job.ttl_seconds,
         restart_policy: job.restart_policy,
     };
+
     match requester {
         Requester::Inside => Ok(run),
         Requester::Outside => check_unchanged(job, run),
     }
+}
+
+fn truncated(text: &str, chars_max: usize) -> String {
+    text.chars().take(chars_max).collect()
 }
 
 /// Callers from outside may only repeat these values of the job.
@@ -108,6 +122,7 @@ fn check_unchanged(job: &JobSpec, run: RunSpec) -> Result<RunSpec, RunRefusal> {
     if run.depends_on != job.depends_on {
         return Err(RunRefusal::InsideOnly("DependsOn"));
     }
+
     match &job.last_option {
         Some(option) if run.args.as_ref().is_some_and(|args| !args.is_empty()) => {
             Err(RunRefusal::ValueOfOption(option.clone()))
@@ -152,6 +167,7 @@ fn matches(pattern: &str, text: &str) -> bool {
     let Some(last) = parts.next_back() else {
         return rest.is_empty();
     };
+
     for part in parts {
         let Some(at) = rest.find(part) else {
             return false;
@@ -167,11 +183,12 @@ fn check_variables(
     requester: Requester,
 ) -> Result<(), RunRefusal> {
     for variable in variables {
-        let name: String = variable.name.chars().take(64).collect();
+        let name = truncated(&variable.name, QUOTED_CHARS);
         let is_name = !variable.name.is_empty() && !variable.name.contains(['=', '\0']);
         if !is_name || variable.sources() > 1 {
             return Err(RunRefusal::Variable(name));
         }
+
         if requester == Requester::Inside {
             continue;
         }
@@ -186,36 +203,41 @@ fn check_variables(
 }
 
 /// Merges variables by name; the request takes precedence.
-fn merged(own: &[EnvVar], asked: &[EnvVar]) -> Vec<EnvVar> {
-    let kept = own
-        .iter()
-        .filter(|own| !asked.iter().any(|asked| asked.name == own.name));
-    kept.chain(asked).cloned().collect()
+fn merged(defined: &[EnvVar], requested: &[EnvVar]) -> Vec<EnvVar> {
+    let kept = defined.iter().filter(|defined| {
+        !requested
+            .iter()
+            .any(|requested| requested.name == defined.name)
+    });
+    kept.chain(requested).cloned().collect()
 }
 
 /// The requested quantities, capped at those of the job.
-fn capped(own: &Resources, asked: Option<&Resources>) -> Result<Resources, RunRefusal> {
-    let Some(asked) = asked else {
-        return Ok(own.clone());
+fn capped(defined: &Resources, requested: Option<&Resources>) -> Result<Resources, RunRefusal> {
+    let Some(requested) = requested else {
+        return Ok(defined.clone());
     };
     Ok(Resources {
-        requests: cap(&own.requests, &asked.requests)?,
-        limits: cap(&own.limits, &asked.limits)?,
+        requests: cap(&defined.requests, &requested.requests)?,
+        limits: cap(&defined.limits, &requested.limits)?,
     })
 }
 
 fn cap(
-    own: &BTreeMap<String, String>,
-    asked: &BTreeMap<String, String>,
+    defined: &BTreeMap<String, String>,
+    requested: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, RunRefusal> {
-    let mut all = own.clone();
-    for (name, quantity) in asked {
+    let mut all = defined.clone();
+    for (name, quantity) in requested {
         let wanted = quantity::parse(quantity).ok_or_else(|| RunRefusal::Quantity {
-            name: name.chars().take(64).collect(),
-            quantity: quantity.chars().take(64).collect(),
+            name: truncated(name, QUOTED_CHARS),
+            quantity: truncated(quantity, QUOTED_CHARS),
         })?;
+
         // Resources that the job does not have are ignored.
-        let allowed = own.get(name).and_then(|own| quantity::parse(own));
+        let allowed = defined
+            .get(name)
+            .and_then(|defined| quantity::parse(defined));
         if allowed.is_some_and(|allowed| wanted <= allowed) {
             all.insert(name.clone(), quantity.clone());
         }

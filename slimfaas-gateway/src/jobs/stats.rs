@@ -22,7 +22,10 @@ impl JobStats {
     /// Declares the counters.
     pub fn new(instruments: &Instruments) -> Self {
         Self {
-            asked: instruments.counter("slimfaas_job_runs_asked_total", "Runs that this gateway enqueued for callers."),
+            asked: instruments.counter(
+                "slimfaas_job_runs_asked_total",
+                "Runs that this gateway enqueued for callers.",
+            ),
             refused: instruments.counter(
                 "slimfaas_job_runs_refused_total",
                 "Runs that this gateway rejected because of a limit or a lost quorum.",
@@ -38,11 +41,13 @@ impl JobStats {
             ),
             skipped: instruments.counter(
                 "slimfaas_job_schedules_skipped_total",
-                "Instants that schedules skipped because of their concurrency policy, while this gateway was the leader.",
+                "Instants that schedules skipped because of their concurrency policy, while this \
+                 gateway was the leader.",
             ),
             not_taken: instruments.counter(
                 "slimfaas_job_runs_not_taken_total",
-                "Requests of this gateway, as the leader, to start or remove a run that failed in the cluster.",
+                "Requests of this gateway, as the leader, to start or remove a run that failed in \
+                 the cluster.",
             ),
         }
     }
@@ -62,14 +67,11 @@ pub fn register_runs(instruments: &Instruments, store: &Store) {
 }
 
 fn runs(store: &Store, series: &Series<'_>) {
-    let mut of_jobs: BTreeMap<FunctionId, [u64; 3]> = BTreeMap::new();
     // Failures of the store are reported elsewhere.
-    for run in store
-        .try_read(Store::jobs)
-        .unwrap_or_default()
-        .runs
-        .into_values()
-    {
+    let view = store.try_read(Store::jobs).unwrap_or_default();
+
+    let mut of_jobs: BTreeMap<FunctionId, [u64; 3]> = BTreeMap::new();
+    for run in view.runs.into_values() {
         let [queued, started, finished] = of_jobs.entry(run.job).or_default();
         match run.phase {
             RunPhase::Queued => *queued += 1,
@@ -77,12 +79,12 @@ fn runs(store: &Store, series: &Series<'_>) {
             RunPhase::Finished { .. } => *finished += 1,
         }
     }
+
     for (job, counts) in of_jobs {
         for (state, count) in ["queued", "started", "finished"].into_iter().zip(counts) {
-            let (name, namespace) = (Arc::clone(&job.name), Arc::clone(&job.namespace));
             let labels = [
-                KeyValue::new("job", name),
-                KeyValue::new("namespace", namespace),
+                KeyValue::new("job", Arc::clone(&job.name)),
+                KeyValue::new("namespace", Arc::clone(&job.namespace)),
                 KeyValue::new("state", state),
             ];
             series.observe(&labels, count);

@@ -26,11 +26,8 @@ pub(super) fn read(spec: &RunSpec) -> Option<TraceContext> {
 
 /// Sets the context of a new run, unless its definition or its caller has set one.
 pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
-    if !spec
-        .environments
-        .iter()
-        .any(|variable| variable.name == VARIABLE)
-    {
+    let mut variables = spec.environments.iter();
+    if !variables.any(|variable| variable.name == VARIABLE) {
         let value = Some(context.header());
         spec.environments.push(EnvVar {
             name: VARIABLE.to_owned(),
@@ -42,19 +39,14 @@ pub(super) fn store(spec: &mut RunSpec, context: &TraceContext) {
 
 /// Spans of the run's process become children of the run's own span.
 pub(super) fn hand_over(run: RunId, spec: &mut RunSpec) {
-    let context = read(spec).filter(|context| context.is_sampled);
-    let variable = spec
-        .environments
-        .iter_mut()
-        .find(|variable| variable.name == VARIABLE);
-    if let (Some(context), Some(variable)) = (context, variable) {
-        variable.value = Some(
-            TraceContext {
-                span: span_of(run),
-                ..context
-            }
-            .header(),
-        );
+    let Some(mut context) = read(spec).filter(|context| context.is_sampled) else {
+        return;
+    };
+    context.span = span_of(run);
+
+    let mut variables = spec.environments.iter_mut();
+    if let Some(variable) = variables.find(|variable| variable.name == VARIABLE) {
+        variable.value = Some(context.header());
     }
 }
 

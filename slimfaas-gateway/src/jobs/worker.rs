@@ -1,5 +1,5 @@
-//! The loop of the node that leads the store: it reads the state of the log and of the cluster, and
-//! executes the actions that follow.
+//! The loop of the node that leads the store: it reads the state of the log and of the
+//! orchestrator, and executes the actions that follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use futures::future::join_all;
+use slimfaas_model::backoff::Backoff;
 use slimfaas_model::cron::ConcurrencyPolicy;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
-use slimfaas_model::spec::Dependency;
+use slimfaas_model::job::JobSpec;
 use slimfaas_orchestrator::jobs::{ClusterJobs, RunName};
 use slimfaas_orchestrator::seen_runs::SeenRuns;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
+use slimfaas_platform::workers::changed_or_pending;
 use slimfaas_registry::wake::Wake;
-use slimfaas_store::state::jobs::command::JobCommand;
+use slimfaas_store::state::jobs::command::{JobCommand, NewRun};
 use slimfaas_store::state::jobs::plan::{JobsView, RunPhase};
 use slimfaas_store::state::queue::command::{Command, ScheduledWork};
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
@@ -24,12 +26,15 @@ use slimfaas_store::{Role, Store, StoreError};
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 
-use super::actions::{self, ClusterAction, DueSchedule, RunActions, RunsInput};
-use super::executor::{self, RetryLater, current_view, propose, spec_of};
-use super::handle::Jobs;
-use super::reasons::ReportedCauses;
-use super::resolve::{Requester, resolve, resolve_configured};
+use super::actions::{self, DueSchedule, Listing, RunAction, RunActions, RunsInput};
+use super::executor::{
+    self, DecidedAction, RetryLater, current_view, is_unfinished, propose, spec_of,
+};
+use super::handle::{Jobs, JobsError};
+use super::reasons::{ReportedCauses, RunDependency};
+use super::resolve::{Requester, RunRefusal, resolve, resolve_configured};
 use super::trace::span_of;
+use crate::grace_period::GracePeriods;
 
 /// Pause after a failure of the store.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -50,37 +55,79 @@ const MISSING_AFTER: Duration = Duration::from_secs(5);
 /// night.
 const UNSATISFIABLE_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// First and longest pause before a failed request for a run is repeated; doubled each time.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// Pauses before a failed request for a run is repeated.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
-/// A successful request is repeated if the cluster's watch does not show its effect within this
-/// time.
+/// A successful request is repeated if the orchestrator's watch does not show its effect within
+/// this time.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest sleep, so that a change of the wall clock is noticed.
 pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of concurrent requests to the cluster.
+/// The shortest sleep, which is the resolution of the log time.
+pub(crate) const SLEEP_MIN: Duration = Duration::from_millis(1);
+
+/// Maximum number of concurrent requests to the orchestrator.
 const REQUESTS_MAX: usize = 16;
 
-/// Reconciles runs and schedules with the cluster while this node leads the store.
+/// Reconciles runs and schedules with the orchestrator while this node leads the store.
 pub struct JobsWorker {
     jobs: Jobs,
     wake: Arc<dyn Wake>,
     causes: ReportedCauses,
     /// Dependencies of queued and started runs.
     depends: BTreeMap<RunId, Vec<String>>,
-    /// Failed requests: how often, and when they are repeated.
-    failed: BTreeMap<RunId, (u32, Instant)>,
-    /// Successful requests, which are not repeated before the given time, since watches lag.
-    done: BTreeMap<RunId, (ClusterAction, Instant)>,
-    /// Created runs that the cluster does not show, and since when.
-    missing: BTreeMap<RunId, Instant>,
-    /// Queued runs whose job or dependency does not exist, and since when.
-    unsatisfiable: BTreeMap<RunId, Instant>,
-    /// Runs with a request in progress.
-    busy: BTreeMap<RunId, task::Id>,
-    requests: JoinSet<(RunId, ClusterAction, Result<(), RetryLater>)>,
+    failed: BTreeMap<RunId, FailedAction>,
+    done: BTreeMap<RunId, RecentAction>,
+    /// Created runs that the orchestrator does not show.
+    missing: GracePeriods<RunId>,
+    /// Queued runs whose job or dependency does not exist.
+    unsatisfiable: GracePeriods<RunId>,
+    /// Requests in progress, by their task in `requests`.
+    busy: BTreeMap<task::Id, (RunId, RunAction)>,
+    requests: JoinSet<Result<(), RetryLater>>,
+}
+
+struct FailedAction {
+    backoff: Backoff,
+    retry_at: Instant,
+}
+
+/// A successful request, which is not repeated for a while, since watches lag.
+struct RecentAction {
+    action: RunAction,
+    repeat_at: Instant,
+}
+
+/// The result of one pass over the runs and schedules.
+struct Pass {
+    commands: Vec<Command>,
+    /// Time until the next pass, unless something changes before.
+    sleep: Duration,
+}
+
+impl Pass {
+    fn repeat_within(&mut self, time: Duration) {
+        self.sleep = self.sleep.min(time);
+    }
+}
+
+/// The runs that cannot start.
+#[derive(Default)]
+struct WaitingRuns {
+    /// Runs with a dependency that is not ready.
+    blocked: BTreeSet<RunId>,
+    /// Queued runs whose job or dependency does not exist.
+    unsatisfiable: BTreeSet<RunId>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ScheduledRunError {
+    #[error(transparent)]
+    Refused(#[from] RunRefusal),
+    #[error(transparent)]
+    Jobs(#[from] JobsError),
 }
 
 impl JobsWorker {
@@ -93,8 +140,8 @@ impl JobsWorker {
             depends: BTreeMap::new(),
             failed: BTreeMap::new(),
             done: BTreeMap::new(),
-            missing: BTreeMap::new(),
-            unsatisfiable: BTreeMap::new(),
+            missing: GracePeriods::new(MISSING_AFTER),
+            unsatisfiable: GracePeriods::new(UNSATISFIABLE_AFTER),
             busy: BTreeMap::new(),
             requests: JoinSet::new(),
         }
@@ -113,19 +160,23 @@ impl JobsWorker {
     async fn work(&mut self) {
         let mut role = self.jobs.store.role();
         let mut changes = JobsChanges::of(self);
+
         loop {
             // An error means that the store has ended.
             if role.wait_for(|role| role.leads).await.is_err() {
                 return;
             }
+
             let sleep = self.reconcile().await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "failed to reconcile jobs; will retry");
                 RETRY_DELAY
             });
+
+            changes.follows_functions = !self.depends.is_empty();
             tokio::select! {
                 // One pass serves all changes within a moment.
-                () = changes.any(!self.depends.is_empty()) => tokio::time::sleep(PASS_SPACING).await,
-                Some(ended) = self.requests.join_next(), if !self.requests.is_empty() => self.ended(ended),
+                () = changes.any() => tokio::time::sleep(PASS_SPACING).await,
+                Some(joined) = self.requests.join_next_with_id() => self.request_ended(joined),
                 () = tokio::time::sleep(sleep) => {}
             }
         }
@@ -133,320 +184,328 @@ impl JobsWorker {
 
     /// Executes the actions that are due, and returns the time until the next pass.
     async fn reconcile(&mut self) -> Result<Duration, StoreError> {
-        let store = self.jobs.store.clone();
-        let view = current_view(&store).await?;
-        self.note_dependencies(&view).await?;
-        let mut commands = Vec::new();
-        let mut sleep = RETRY_DELAY;
-        if store.is_time_settled() {
-            let defined = self.jobs.definitions.all();
-            let specs = defined
-                .into_iter()
-                .map(|(id, definition)| (id, definition.spec))
-                .collect();
-            let now = schedule_time(&store);
-            let schedules =
-                actions::for_schedules(&view, &specs, self.jobs.definitions.is_complete(), now);
-            commands.extend(schedules.commands.into_iter().map(Command::Job));
-            commands.extend(schedules.due.into_iter().filter_map(|due| self.fire(due)));
-            sleep = schedules
-                .next
-                .map_or(SLEEP_MAX, |next| (next - now).to_std().unwrap_or_default())
-                .min(SLEEP_MAX);
-        }
-        let seen = self.jobs.runner.runs().borrow().clone();
-        if let Some(seen) = seen {
-            self.causes.report(&self.jobs, &view, &seen, &self.depends);
-            let actions = self.for_runs(&view, &seen);
-            let expiry = actions
-                .next_expiry_ms
-                .map(|at| Duration::from_millis(at.saturating_sub(store.time_ms())));
-            sleep = sleep
-                .min(expiry.unwrap_or(SLEEP_MAX))
-                .min(self.sleep_for_runs());
-            commands.extend(actions.commands.into_iter().map(Command::Job));
-            for (id, action) in actions.requests {
-                self.request(id, action, &view, &seen);
-            }
-        }
-        let proposals = commands
+        let view = current_view(&self.jobs.store).await?;
+        self.read_dependencies(&view).await?;
+
+        let mut pass = Pass {
+            commands: Vec::new(),
+            sleep: SLEEP_MAX,
+        };
+        self.reconcile_schedules(&view, &mut pass);
+        self.reconcile_runs(&view, &mut pass);
+
+        let proposals = pass
+            .commands
             .into_iter()
             .map(|command| propose(&self.jobs, command));
-        let has_failed = join_all(proposals)
-            .await
-            .into_iter()
-            .any(|done| done.is_err());
-        Ok(if has_failed {
-            RETRY_DELAY
-        } else {
-            sleep.max(Duration::from_millis(1))
-        })
+        let results = join_all(proposals).await;
+        if results.iter().any(Result::is_err) {
+            return Ok(RETRY_DELAY);
+        }
+
+        Ok(pass.sleep.max(SLEEP_MIN))
     }
 
-    fn for_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> RunActions {
+    fn reconcile_schedules(&self, view: &JobsView, pass: &mut Pass) {
+        if !self.jobs.store.is_time_settled() {
+            pass.repeat_within(RETRY_DELAY);
+            return;
+        }
+
+        let definitions = &self.jobs.definitions;
+        let specs = definitions
+            .all()
+            .into_iter()
+            .map(|(id, definition)| (id, definition.spec))
+            .collect();
+        let now = schedule_time(&self.jobs.store);
+        let actions = actions::for_schedules(view, &specs, definitions.listing(), now);
+
+        let changes = actions.commands.into_iter().map(Command::Job);
+        let firings = actions.due.iter().filter_map(|due| self.fire(due));
+        pass.commands.extend(changes.chain(firings));
+
+        if let Some(next) = actions.next {
+            pass.repeat_within((next - now).to_std().unwrap_or_default());
+        }
+    }
+
+    fn reconcile_runs(&mut self, view: &JobsView, pass: &mut Pass) {
+        // Nothing can be decided before the orchestrator has listed its runs.
+        let Some(seen) = self.jobs.runner.runs().borrow().clone() else {
+            return;
+        };
+        self.causes.report(&self.jobs, view, &seen, &self.depends);
+
+        let actions = self.decide_runs(view, &seen);
+        pass.commands
+            .extend(actions.commands.into_iter().map(Command::Job));
+        for (id, action) in actions.requests {
+            self.request(id, action, view, &seen);
+        }
+
+        if let Some(expiry_ms) = actions.next_expiry_ms {
+            let remaining_ms = expiry_ms.saturating_sub(self.jobs.store.time_ms());
+            pass.repeat_within(Duration::from_millis(remaining_ms));
+        }
+        if let Some(time) = self.time_to_next_deadline() {
+            pass.repeat_within(time);
+        }
+        if self.depends.values().any(|names| !names.is_empty()) {
+            pass.repeat_within(KEEP_AWAKE_EVERY);
+        }
+    }
+
+    fn decide_runs(&mut self, view: &JobsView, seen: &SeenRuns) -> RunActions {
         let now = clock::now();
         self.failed
             .retain(|id, _| view.runs.contains_key(id) || seen.contains_key(id));
-        self.done.retain(|_, (_, until)| *until > now);
-        let created = view.runs.iter().filter(|(_, run)| {
-            matches!(
-                run.phase,
-                RunPhase::Started {
-                    is_created: true,
-                    ..
-                }
-            )
-        });
-        let unseen = created
-            .map(|(id, _)| *id)
-            .filter(|id| !seen.contains_key(id))
-            .collect();
-        let missing = actions::lasting(&mut self.missing, &unseen, now, MISSING_AFTER);
-        let in_backoff = self
-            .failed
+        self.done.retain(|_, done| done.repeat_at > now);
+
+        let unseen = view
+            .runs
             .iter()
-            .filter(|(_, (_, at))| *at > now)
+            .filter(|(id, run)| actions::is_created(run) && !seen.contains_key(id))
             .map(|(id, _)| *id);
-        let busy = self.busy.keys().copied().chain(in_backoff).collect();
-        let mut concurrency = BTreeMap::new();
-        for run in view.runs.values() {
-            if let Some(definition) = self.jobs.definitions.find(&run.job) {
-                concurrency.insert(run.job.clone(), definition.spec.concurrency);
-            }
-        }
-        let (blocked, mut without) = self.blocked(view);
-        if self.jobs.definitions.is_complete() {
-            let queued = view
-                .runs
-                .iter()
-                .filter(|(_, run)| run.phase == RunPhase::Queued);
-            without.extend(
-                queued
-                    .filter(|(_, run)| !concurrency.contains_key(&run.job))
-                    .map(|(id, _)| *id),
-            );
-        }
-        let unsatisfiable =
-            actions::lasting(&mut self.unsatisfiable, &without, now, UNSATISFIABLE_AFTER);
+        let missing = self.missing.update(unseen.collect(), now);
+
+        let waiting = self.waiting_runs(view);
+        let unsatisfiable = self.unsatisfiable.update(waiting.unsatisfiable, now);
+
         actions::for_runs(&RunsInput {
             view,
             seen,
             now_ms: self.jobs.store.time_ms(),
-            concurrency: &concurrency,
-            blocked: &blocked,
-            busy: &busy,
+            concurrency: &self.concurrency_limits(view),
+            blocked: &waiting.blocked,
+            busy: &self.busy_runs(now),
             missing: &missing,
             unsatisfiable: &unsatisfiable,
         })
     }
 
-    /// Returns the time until a missing run is checked, a request is retried, or dependencies are
-    /// marked as called.
-    fn sleep_for_runs(&self) -> Duration {
-        let now = clock::now();
-        let missing = self.missing.values().map(|since| *since + MISSING_AFTER);
-        let failed = self.failed.values().map(|(_, at)| *at);
-        let done = self.done.values().map(|(_, until)| *until);
-        let until = missing
-            .chain(failed)
-            .chain(done)
-            .map(|at| at.saturating_duration_since(now))
-            .filter(|left| !left.is_zero());
-        let keep_awake = self
-            .depends
-            .values()
-            .any(|names| !names.is_empty())
-            .then_some(KEEP_AWAKE_EVERY);
-        until.chain(keep_awake).min().unwrap_or(SLEEP_MAX)
+    /// Returns the runs with a request in progress, or in backoff.
+    fn busy_runs(&self, now: Instant) -> BTreeSet<RunId> {
+        let in_progress = self.busy.values().map(|(id, _)| *id);
+        let in_backoff = self
+            .failed
+            .iter()
+            .filter(|(_, failed)| failed.retry_at > now)
+            .map(|(id, _)| *id);
+        in_progress.chain(in_backoff).collect()
     }
 
-    async fn note_dependencies(&mut self, view: &JobsView) -> Result<(), StoreError> {
-        let matters =
-            |phase: &RunPhase| matches!(phase, RunPhase::Queued | RunPhase::Started { .. });
+    fn concurrency_limits(&self, view: &JobsView) -> BTreeMap<FunctionId, u32> {
+        let mut limits = BTreeMap::new();
+        for run in view.runs.values() {
+            if let Some(definition) = self.jobs.definitions.find(&run.job) {
+                limits.insert(run.job.clone(), definition.spec.concurrency);
+            }
+        }
+        limits
+    }
+
+    /// Returns the time until a missing run is checked, or a request is repeated.
+    fn time_to_next_deadline(&self) -> Option<Duration> {
+        let retries = self.failed.values().map(|failed| failed.retry_at);
+        let repeats = self.done.values().map(|done| done.repeat_at);
+        let deadlines = self.missing.deadlines().chain(retries).chain(repeats);
+
+        let now = clock::now();
+        let next = deadlines.filter(|deadline| *deadline > now).min()?;
+        Some(next - now)
+    }
+
+    /// Reads the dependencies of new runs, and forgets those of finished ones.
+    async fn read_dependencies(&mut self, view: &JobsView) -> Result<(), StoreError> {
         self.depends
-            .retain(|id, _| view.runs.get(id).is_some_and(|run| matters(&run.phase)));
+            .retain(|id, _| view.runs.get(id).is_some_and(is_unfinished));
+
         for (id, run) in &view.runs {
-            if matters(&run.phase) && !self.depends.contains_key(id) {
-                let names = spec_of(&self.jobs, *id)
-                    .await?
-                    .map(|spec| spec.depends_on)
-                    .unwrap_or_default();
-                self.depends.insert(*id, names);
+            if is_unfinished(run) && !self.depends.contains_key(id) {
+                let spec = spec_of(&self.jobs, *id).await?.unwrap_or_default();
+                self.depends.insert(*id, spec.depends_on);
             }
         }
         Ok(())
     }
 
-    /// The runs whose dependencies are not ready, and the queued ones with a dependency that does
-    /// not exist. Wakes dependencies that are not ready, and keeps the others awake.
-    fn blocked(&self, view: &JobsView) -> (BTreeSet<RunId>, BTreeSet<RunId>) {
-        let (registry, now) = (self.jobs.registry.view(), Tick::of(clock::now()));
-        let (mut blocked, mut without) = (BTreeSet::new(), BTreeSet::new());
+    /// Finds the runs that cannot start, and wakes the dependencies of all unfinished runs.
+    fn waiting_runs(&self, view: &JobsView) -> WaitingRuns {
+        let definitions = &self.jobs.definitions;
+        let is_listed = definitions.listing() == Listing::Complete;
+        let mut waiting = WaitingRuns::default();
+
         for (id, names) in &self.depends {
             let Some(run) = view.runs.get(id) else {
                 continue;
             };
+
+            let mut states = Vec::new();
             for name in names {
-                let function = FunctionId::new(&run.job.namespace, name);
-                let is_ready = match registry.function(&function) {
-                    Some(function)
-                        if function.is_serving
-                            && function.replicas_ready()
-                                >= function.spec.replicas_to_be_ready() =>
-                    {
-                        self.wake.called(function, now);
-                        true
-                    }
-                    Some(function) => {
-                        self.wake.wake(function, now);
-                        false
-                    }
-                    // A workload that is not a function, or does not exist yet.
-                    None => {
-                        let name = Dependency::Workload(name.clone());
-                        let is_ready = self.jobs.cluster.dependency_ready(&run.job, &name);
-                        if is_ready.is_none() && run.phase == RunPhase::Queued {
-                            without.insert(*id);
-                        }
-                        is_ready.unwrap_or(false)
-                    }
-                };
-                if !is_ready {
-                    blocked.insert(*id);
-                }
+                states.push(self.wake_dependency(&run.job, name));
+            }
+            if states.iter().any(|state| *state != RunDependency::Ready) {
+                waiting.blocked.insert(*id);
+            }
+
+            let lacks_job = is_listed && definitions.find(&run.job).is_none();
+            let lacks_dependency = states.contains(&RunDependency::Absent);
+            if run.phase == RunPhase::Queued && (lacks_job || lacks_dependency) {
+                waiting.unsatisfiable.insert(*id);
             }
         }
-        (blocked, without)
+
+        waiting
     }
 
-    fn fire(&self, due: DueSchedule) -> Option<Command> {
-        let DueSchedule {
-            schedule,
-            job,
-            planned_ms,
-            request,
-            is_configured,
-        } = due;
-        let Some(definition) = self.jobs.definitions.find(&job) else {
-            // The job may be in the part of the definitions that is not known yet.
-            return self.jobs.definitions.is_complete().then(|| {
-                tracing::warn!(%job, "skipping a scheduled run: the job is not defined");
-                Command::Job(JobCommand::Fire {
-                    schedule,
-                    planned_ms,
-                    run: None,
-                })
-            });
-        };
-        // The requester of a schedule is not stored. What callers from outside may set was checked
-        // when it was stored.
-        let (spec, requester) = if is_configured {
-            (
-                resolve_configured(&definition.spec, &request.run),
-                Requester::Inside,
-            )
-        } else {
-            (
-                resolve(&definition.spec, &request.run, Requester::Inside),
-                Requester::Outside,
-            )
-        };
-        let run = spec.map_err(|refusal| refusal.to_string());
-        // A scheduled run begins a trace.
-        let context = |id| {
-            self.jobs
-                .tracer
-                .as_ref()
-                .map(|tracer| tracer.begin_run(span_of(id)))
-        };
-        let run = run.and_then(|spec| {
-            self.jobs
-                .new_run(&job, spec, requester, context)
-                .map_err(|error| error.to_string())
-        });
-        if let Err(error) = &run {
-            tracing::warn!(%job, error, "skipping a scheduled run: its spec is no longer valid");
+    /// Wakes a dependency that is a function, or keeps it awake. Returns its state.
+    fn wake_dependency(&self, job: &FunctionId, name: &str) -> RunDependency {
+        let state = RunDependency::of(&self.jobs, job, name);
+
+        let id = FunctionId::new(&job.namespace, name);
+        if let Some(function) = self.jobs.registry.view().function(&id) {
+            let now = Tick::of(clock::now());
+            if state == RunDependency::Ready {
+                self.wake.called(function, now);
+            } else {
+                self.wake.wake(function, now);
+            }
         }
-        let is_exclusive = request.concurrency_policy == Some(ConcurrencyPolicy::Forbid)
-            && self.jobs.store.version() >= VERSION_DURABLE_CALLS;
-        Some(match run {
-            Ok(run) if is_exclusive => Command::Tick {
-                schedule,
-                planned_ms,
-                is_exclusive,
-                work: ScheduledWork::Run(run),
-            },
-            run => Command::Job(JobCommand::Fire {
-                schedule,
-                planned_ms,
-                run: run.ok(),
-            }),
+
+        state
+    }
+
+    /// Returns the command for an instant of a schedule, or `None` if the decision must wait.
+    fn fire(&self, due: &DueSchedule) -> Option<Command> {
+        let job = &due.job;
+        let Some(definition) = self.jobs.definitions.find(job) else {
+            // The job may be in the part of the definitions that is not known yet.
+            if self.jobs.definitions.listing() == Listing::Pending {
+                return None;
+            }
+            tracing::warn!(%job, "skipping a scheduled run: the job is not defined");
+            return Some(fire_command(due, None));
+        };
+
+        let run = match self.scheduled_run(due, &definition.spec) {
+            Ok(run) => run,
+            Err(error) => {
+                tracing::warn!(
+                    %job,
+                    %error,
+                    "skipping a scheduled run: its spec is no longer valid"
+                );
+                return Some(fire_command(due, None));
+            }
+        };
+
+        // During an upgrade, older gateways cannot apply the command that prevents overlaps.
+        let forbids_overlap = due.request.concurrency_policy == Some(ConcurrencyPolicy::Forbid);
+        if !forbids_overlap || self.jobs.store.version() < VERSION_DURABLE_CALLS {
+            return Some(fire_command(due, Some(run)));
+        }
+
+        Some(Command::Tick {
+            schedule: due.schedule,
+            planned_ms: due.planned_ms,
+            is_exclusive: true,
+            work: ScheduledWork::Run(run),
         })
     }
 
-    /// Sends a request to the cluster, unless it was sent a moment ago or too many are in progress.
-    /// The next pass repeats the decision.
-    fn request(&mut self, id: RunId, action: ClusterAction, view: &JobsView, seen: &SeenRuns) {
-        let is_done = self.done.get(&id).is_some_and(|(done, _)| *done == action);
-        let (run, seen) = (view.runs.get(&id), seen.get(&id));
-        let Some(job) = run.map(|run| &run.job).or(seen.map(|seen| &seen.job)) else {
-            return;
+    fn scheduled_run(&self, due: &DueSchedule, job: &JobSpec) -> Result<NewRun, ScheduledRunError> {
+        let request = &due.request.run;
+        let (spec, requester) = if due.is_configured {
+            (resolve_configured(job, request)?, Requester::Inside)
+        } else {
+            // The requester of a schedule is not stored. Its request was authorized when it was
+            // stored, and its runs get the smaller share of the limits.
+            (
+                resolve(job, request, Requester::Inside)?,
+                Requester::Outside,
+            )
         };
+
+        // A scheduled run begins a trace.
+        let tracer = self.jobs.tracer.as_ref();
+        let run = self.jobs.new_run(&due.job, spec, requester, |id| {
+            tracer.map(|tracer| tracer.begin_run(span_of(id)))
+        })?;
+        Ok(run)
+    }
+
+    /// Sends a request to the orchestrator, unless it was sent a moment ago or too many are in
+    /// progress. The next pass repeats the decision.
+    fn request(&mut self, id: RunId, action: RunAction, view: &JobsView, seen: &SeenRuns) {
+        let is_done = self.done.get(&id).is_some_and(|done| done.action == action);
         if is_done || self.requests.len() >= REQUESTS_MAX {
             return;
         }
-        let has_ended = !run.is_some_and(|run| matches!(run.phase, RunPhase::Started { .. }));
-        let held = seen.and_then(|seen| seen.held.clone()).unwrap_or_default();
-        let (jobs, name) = (
-            self.jobs.clone(),
-            RunName {
-                id,
-                job: job.clone(),
-            },
-        );
-        let request = self.requests.spawn(async move {
-            (
-                id,
-                action,
-                executor::execute(&jobs, action, name, &held, has_ended).await,
-            )
-        });
-        self.busy.insert(id, request.id());
+
+        let run = view.runs.get(&id);
+        let seen = seen.get(&id);
+        let job = match (run, seen) {
+            (Some(run), _) => run.job.clone(),
+            (None, Some(seen)) => seen.job.clone(),
+            (None, None) => return,
+        };
+        let decided = DecidedAction {
+            action,
+            name: RunName { id, job },
+            phase: run.map(|run| run.phase.clone()),
+            seen: seen.cloned(),
+        };
+
+        let jobs = self.jobs.clone();
+        let task = self
+            .requests
+            .spawn(async move { executor::execute(&jobs, decided).await });
+        self.busy.insert(task.id(), (id, action));
     }
 
-    fn ended(&mut self, ended: Result<(RunId, ClusterAction, Result<(), RetryLater>), JoinError>) {
-        let (id, action, result) = match ended {
-            Ok(ended) => ended,
-            Err(panicked) => {
-                let of_run = self
-                    .busy
-                    .iter()
-                    .find(|(_, task)| **task == panicked.id())
-                    .map(|(id, _)| *id);
-                let Some(id) = of_run else { return };
-                tracing::error!(run = %id, error = %panicked, "a task of a job's run panicked; will retry");
-                self.busy.remove(&id);
-                return self.back_off(id);
-            }
+    fn request_ended(&mut self, joined: Result<(task::Id, Result<(), RetryLater>), JoinError>) {
+        let task = match &joined {
+            Ok((task, _)) => *task,
+            Err(error) => error.id(),
         };
-        self.busy.remove(&id);
-        match result {
-            Ok(()) => {
+        let Some((id, action)) = self.busy.remove(&task) else {
+            return;
+        };
+
+        match joined {
+            Ok((_, Ok(()))) => {
                 self.failed.remove(&id);
-                self.done
-                    .insert(id, (action, clock::now() + EFFECT_TIMEOUT));
+                let repeat_at = clock::now() + EFFECT_TIMEOUT;
+                self.done.insert(id, RecentAction { action, repeat_at });
             }
-            Err(RetryLater) => self.back_off(id),
+            Ok((_, Err(RetryLater))) => self.back_off(id),
+            Err(error) => {
+                tracing::error!(run = %id, %error, "a task of a job's run panicked; will retry");
+                self.back_off(id);
+            }
         }
     }
 
     fn back_off(&mut self, id: RunId) {
         self.jobs.stats.not_taken.add(1, &[]);
-        let (first, longest) = BACKOFF;
-        let times = self.failed.get(&id).map_or(0, |(times, _)| *times);
-        let pause = first.saturating_mul(1 << times.min(16)).min(longest);
-        self.failed.insert(id, (times + 1, clock::now() + pause));
+
+        let mut backoff = self
+            .failed
+            .remove(&id)
+            .map_or(BACKOFF, |failed| failed.backoff);
+        let retry_at = clock::now() + backoff.next_delay();
+        self.failed.insert(id, FailedAction { backoff, retry_at });
     }
+}
+
+/// Returns the command that marks an instant as fired, and queues its run if it has one.
+fn fire_command(due: &DueSchedule, run: Option<NewRun>) -> Command {
+    Command::Job(JobCommand::Fire {
+        schedule: due.schedule,
+        planned_ms: due.planned_ms,
+        run,
+    })
 }
 
 /// The wall clock, but never ahead of the log time: the log would reject an instant in its future,
@@ -460,10 +519,9 @@ pub(crate) fn schedule_time(store: &Store) -> DateTime<Utc> {
 
 /// Everything that a pass depends on.
 struct JobsChanges {
-    store: Store,
-    /// Last result of [`Store::jobs_version`]; `None` while the store is unavailable.
-    version: Option<(u64, u64)>,
-    applied: watch::Receiver<Option<u64>>,
+    log: JobsLogWatch,
+    /// Changes of the functions matter, because runs may wait for them.
+    follows_functions: bool,
     runs: watch::Receiver<Option<Arc<SeenRuns>>>,
     definitions: watch::Receiver<Arc<ClusterJobs>>,
     registry: watch::Receiver<u64>,
@@ -474,9 +532,12 @@ impl JobsChanges {
     fn of(worker: &JobsWorker) -> Self {
         let jobs = &worker.jobs;
         Self {
-            store: jobs.store.clone(),
-            version: None,
-            applied: jobs.store.applied(),
+            log: JobsLogWatch {
+                store: jobs.store.clone(),
+                version: None,
+                applied: jobs.store.applied(),
+            },
+            follows_functions: false,
             runs: jobs.runner.runs(),
             definitions: jobs.definitions.changes(),
             registry: jobs.registry.changes(),
@@ -484,41 +545,39 @@ impl JobsChanges {
         }
     }
 
-    /// Waits for a change, including one of the functions' readiness if `functions` is set.
-    async fn any(&mut self, functions: bool) {
-        let Self {
-            store,
-            version,
-            applied,
-            runs,
-            definitions,
-            registry,
-            role,
-        } = self;
-        let log = async {
-            while applied.changed().await.is_ok() {
-                let now = store.read_async(Store::jobs_version).await.ok();
-                if std::mem::replace(version, now) != now {
-                    return;
-                }
-                tokio::time::sleep(PASS_SPACING).await;
-            }
-            std::future::pending().await
-        };
-        let leads = role.borrow_and_update().leads;
+    /// Waits for a change.
+    async fn any(&mut self) {
+        let leads = self.role.borrow_and_update().leads;
         tokio::select! {
-            () = log => {}
-            () = changed(runs) => {}
-            () = changed(definitions) => {}
-            () = changed(registry), if functions => {}
-            _ = role.wait_for(|role| role.leads != leads) => {}
+            () = self.log.changed() => {}
+            () = changed_or_pending(&mut self.runs) => {}
+            () = changed_or_pending(&mut self.definitions) => {}
+            () = changed_or_pending(&mut self.registry), if self.follows_functions => {}
+            _ = self.role.wait_for(|role| role.leads != leads) => {}
         }
     }
 }
 
-/// Waits for a change; never resolves after the sender was dropped.
-async fn changed<T>(watched: &mut watch::Receiver<T>) {
-    if watched.changed().await.is_err() {
-        std::future::pending().await
+/// Watches the log for entries that change runs or schedules.
+struct JobsLogWatch {
+    store: Store,
+    /// Last result of [`Store::jobs_version`]; `None` while the store is unavailable.
+    version: Option<(u64, u64)>,
+    applied: watch::Receiver<Option<u64>>,
+}
+
+impl JobsLogWatch {
+    async fn changed(&mut self) {
+        loop {
+            changed_or_pending(&mut self.applied).await;
+
+            let version = self.store.read_async(Store::jobs_version).await.ok();
+            if version != self.version {
+                self.version = version;
+                return;
+            }
+
+            tokio::time::sleep(PASS_SPACING).await;
+        }
     }
 }

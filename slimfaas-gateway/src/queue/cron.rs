@@ -16,8 +16,9 @@ use slimfaas_model::request::{PayloadHead, QueuedBody};
 use slimfaas_model::spec::ScheduledCall;
 use slimfaas_platform::workers::changed_or_pending;
 use slimfaas_registry::Registry;
-use slimfaas_registry::view::Function;
+use slimfaas_registry::view::{Function, View};
 use slimfaas_store::state::jobs::command::JobCommand;
+use slimfaas_store::state::jobs::plan::JobSchedule;
 use slimfaas_store::state::queue::command::{Command, Enqueue, Reply, ScheduledWork};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
@@ -26,7 +27,7 @@ use slimfaas_store::{Store, StoreError};
 use super::options::{new_id, policy};
 use super::stats::AsyncStats;
 use crate::jobs::actions::instants;
-use crate::jobs::worker::{SLEEP_MAX, schedule_time};
+use crate::jobs::worker::{SLEEP_MAX, SLEEP_MIN, schedule_time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,18 +39,23 @@ const PROPOSALS_MAX: usize = 256;
 
 /// Runs until it is aborted.
 pub(crate) async fn run(store: Store, registry: Arc<Registry>, stats: Arc<AsyncStats>) {
-    let (mut role, mut changes) = (store.role(), registry.changes());
-    // The store has a leader only after the cluster's functions were listed.
+    let mut role = store.role();
+    let mut changes = registry.changes();
+
+    // The store has a leader only after the orchestrator's functions were listed.
     while role.wait_for(|role| role.leads).await.is_ok() {
-        let sleep = reconcile(&store, &registry, &stats).await.unwrap_or_else(|error| {
+        let result = reconcile(&store, &registry, &stats).await;
+        let sleep = result.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to reconcile the schedules of functions; will retry");
             PASS_SPACING
         });
+
+        // The next pass follows a change of the functions, or the end of the sleep.
         let changed = async {
             tokio::time::sleep(PASS_SPACING).await;
             changed_or_pending(&mut changes).await;
         };
-        let _due = tokio::time::timeout(sleep, changed).await.is_err();
+        let _ = tokio::time::timeout(sleep, changed).await;
     }
 }
 
@@ -62,59 +68,82 @@ async fn reconcile(
     if store.version() < VERSION_DURABLE_CALLS || !store.is_time_settled() {
         return Ok(PASS_SPACING);
     }
-    let mut known = store.read_async(Store::jobs).await?.schedules;
-    known.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
-    let (view, now) = (Arc::clone(&registry.view()), schedule_time(store));
-    let mut configured = BTreeMap::new();
-    for function in view.iter() {
-        let id = |call| ScheduleId(schedule_id(&function.id.to_string(), call));
-        configured.extend(
-            function
-                .spec
-                .durable
-                .schedules
-                .iter()
-                .map(|call| (id(call), (function, call))),
-        );
+
+    let mut stored = store.read_async(Store::jobs).await?.schedules;
+    stored.retain(|_, schedule| schedule.job.is_part(StoredPart::Schedules));
+    let now = schedule_time(store);
+    let CronPass { commands, sleep } = decide(&registry.view(), &stored, now);
+
+    let outcomes: Vec<Proposal> = futures::stream::iter(commands)
+        .map(|command| propose(store, stats, command))
+        .buffer_unordered(PROPOSALS_MAX)
+        .collect()
+        .await;
+    if outcomes.contains(&Proposal::Retry) {
+        return Ok(sleep.min(TIMEOUT));
     }
-    let removed = known.keys().filter(|id| !configured.contains_key(id));
-    let mut commands: Vec<_> = removed
-        .map(|id| Command::Job(JobCommand::Unschedule { id: *id }))
-        .collect();
+
+    let spent = (schedule_time(store) - now).to_std().unwrap_or_default();
+    Ok(sleep.saturating_sub(spent).max(SLEEP_MIN))
+}
+
+struct CronPass {
+    commands: Vec<Command>,
+    /// Time until the next pass.
+    sleep: Duration,
+}
+
+/// Compares the schedules of the functions with the `stored` ones.
+fn decide(view: &View, stored: &BTreeMap<ScheduleId, JobSchedule>, now: DateTime<Utc>) -> CronPass {
+    let configured = configured_schedules(view);
+    let mut commands = Vec::new();
     let mut sleep = SLEEP_MAX;
+
+    for &id in stored.keys().filter(|id| !configured.contains_key(id)) {
+        commands.push(Command::Job(JobCommand::Unschedule { id }));
+    }
+
     for (id, (function, call)) in configured {
-        let Some(schedule) = known.get(&id) else {
-            commands.push(Command::Job(JobCommand::See {
-                id,
-                job: function.id.part(StoredPart::Schedules),
-            }));
+        let Some(schedule) = stored.get(&id) else {
+            // A new schedule is stored first, and evaluated in the next pass.
+            let job = function.id.part(StoredPart::Schedules);
+            commands.push(Command::Job(JobCommand::See { id, job }));
             sleep = sleep.min(PASS_SPACING);
             continue;
         };
-        let (due, next) = instants(
-            &call.schedule,
-            call.time_zone.as_deref(),
-            schedule.last_ms,
-            now,
-        );
-        commands.extend(due.map(|planned_ms| tick(id, planned_ms, function, call)));
-        sleep = sleep.min(next.map_or(SLEEP_MAX, |next| (next - now).to_std().unwrap_or_default()));
+
+        let zone = call.time_zone.as_deref();
+        let instants = instants(&call.schedule, zone, schedule.last_ms, now);
+        if let Some(planned_ms) = instants.due_ms {
+            commands.push(tick(id, planned_ms, function, call));
+        }
+        if let Some(next) = instants.next {
+            sleep = sleep.min((next - now).to_std().unwrap_or_default());
+        }
     }
-    let proposals = futures::stream::iter(commands).map(|command| propose(store, stats, command));
-    let is_done = proposals
-        .buffer_unordered(PROPOSALS_MAX)
-        .fold(true, async |all, one| all && one)
-        .await;
-    let spent = (schedule_time(store) - now).to_std().unwrap_or_default();
-    Ok(if is_done {
-        sleep.saturating_sub(spent).max(Duration::from_millis(1))
-    } else {
-        sleep.min(TIMEOUT)
-    })
+
+    CronPass { commands, sleep }
 }
 
-/// Returns false if the command must be proposed again.
-async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> bool {
+fn configured_schedules(view: &View) -> BTreeMap<ScheduleId, (&Arc<Function>, &ScheduledCall)> {
+    let mut schedules = BTreeMap::new();
+    for function in view.iter() {
+        for call in &function.spec.durable.schedules {
+            let id = ScheduleId(schedule_id(&function.id.to_string(), call));
+            schedules.insert(id, (function, call));
+        }
+    }
+    schedules
+}
+
+#[derive(PartialEq, Eq)]
+enum Proposal {
+    Done,
+    Retry,
+}
+
+/// Proposes a command, and logs and counts the outcome of a scheduled call.
+async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> Proposal {
     let function = match &command {
         Command::Tick {
             work: ScheduledWork::Call(call),
@@ -122,23 +151,29 @@ async fn propose(store: &Store, stats: &AsyncStats, command: Command) -> bool {
         } => Some(call.function.clone()),
         _ => None,
     };
+
     let Ok(reply) = store.propose(command, TIMEOUT).await else {
-        return false;
+        return Proposal::Retry;
     };
-    match (function, reply) {
-        (Some(_), Reply::Done) => stats.count_scheduled("stored"),
-        (Some(function), Reply::Skipped) => {
+    let Some(function) = function else {
+        return Proposal::Done;
+    };
+
+    match reply {
+        Reply::Done => stats.count_scheduled("stored"),
+        Reply::Skipped => {
             stats.count_scheduled("skipped");
             tracing::info!(%function, "skipped a scheduled call: the last one is unfinished");
         }
-        (Some(function), Reply::Refused(limit)) => {
+        Reply::Refused(limit) => {
             stats.count_scheduled("refused");
-            tracing::warn!(%function, limit = limit.as_str(), "the queue is full; will retry the scheduled call");
-            return false;
+            let limit = limit.as_str();
+            tracing::warn!(%function, limit, "the queue is full; will retry the scheduled call");
+            return Proposal::Retry;
         }
         _ => {}
     }
-    true
+    Proposal::Done
 }
 
 /// Returns the command that stores the call of one instant. The function's owner has written it, so
@@ -149,33 +184,8 @@ fn tick(
     function: &Function,
     call: &ScheduledCall,
 ) -> Command {
-    let planned: DateTime<Utc> = DateTime::UNIX_EPOCH + Duration::from_millis(planned_ms);
-    let planned = planned.to_rfc3339_opts(SecondsFormat::Secs, true);
     let body = call.body.clone().unwrap_or_default();
-    let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(&body).is_ok();
-    let guessed = (!body.is_empty()).then(|| {
-        if is_json() {
-            "application/json"
-        } else {
-            "text/plain; charset=utf-8"
-        }
-    });
-    let length = body.len().to_string();
-    let mut headers = vec![
-        ("slimfaas-scheduled-at", planned.as_bytes()),
-        ("content-length", length.as_bytes()),
-    ];
-    headers.extend(
-        call.content_type
-            .as_deref()
-            .or(guessed)
-            .map(|kind| ("content-type", kind.as_bytes())),
-    );
-    let head = PayloadHead::new(
-        call.method.as_deref().unwrap_or("POST"),
-        call.path.as_deref().unwrap_or("/"),
-        &headers,
-    );
+    let head = request_head(call, &body, planned_ms);
     let work = ScheduledWork::Call(Enqueue {
         id: new_id(),
         function: function.id.clone(),
@@ -186,10 +196,39 @@ fn tick(
         position: LogPosition::default(),
         body_file: None,
     });
+
     Command::Tick {
         schedule,
         planned_ms,
         is_exclusive: call.concurrency_policy == Some(ConcurrencyPolicy::Forbid),
         work,
+    }
+}
+
+fn request_head(call: &ScheduledCall, body: &str, planned_ms: u64) -> PayloadHead {
+    let planned: DateTime<Utc> = DateTime::UNIX_EPOCH + Duration::from_millis(planned_ms);
+    let planned = planned.to_rfc3339_opts(SecondsFormat::Secs, true);
+    let length = body.len().to_string();
+
+    let mut headers = vec![
+        ("slimfaas-scheduled-at", planned.as_bytes()),
+        ("content-length", length.as_bytes()),
+    ];
+    if let Some(content_type) = &call.content_type {
+        headers.push(("content-type", content_type.as_bytes()));
+    } else if !body.is_empty() {
+        headers.push(("content-type", guess_content_type(body).as_bytes()));
+    }
+
+    let method = call.method.as_deref().unwrap_or("POST");
+    let path = call.path.as_deref().unwrap_or("/");
+    PayloadHead::new(method, path, &headers)
+}
+
+fn guess_content_type(body: &str) -> &'static str {
+    if serde_json::from_str::<serde::de::IgnoredAny>(body).is_ok() {
+        "application/json"
+    } else {
+        "text/plain; charset=utf-8"
     }
 }

@@ -16,27 +16,36 @@ pub(crate) async fn run(store: Store) {
         tokio::time::sleep(WARNING_INTERVAL).await;
     }
     let mut reported = totals(&store);
+
     loop {
         tokio::time::sleep(WARNING_INTERVAL).await;
         // A closed store shows no queues.
         if store.opened().await.is_err() {
             continue;
         }
-        let before = std::mem::replace(&mut reported, totals(&store));
-        for (function, &total) in &reported {
-            // A queue that was removed and created again counts from zero.
-            let count = before
-                .get(function)
-                .and_then(|before| total.checked_sub(*before))
-                .unwrap_or(total);
-            if count > 0 {
-                tracing::warn!(
-                    %function, count,
-                    "evicted the oldest dead letters at a limit; replay or delete the others, or raise \
-                     SlimFaas__Queue__DeadLetters or the queue's size"
-                );
-            }
+
+        let current = totals(&store);
+        for (function, &total) in &current {
+            warn_of_new_evictions(
+                function,
+                reported.get(function).copied().unwrap_or(0),
+                total,
+            );
         }
+        reported = current;
+    }
+}
+
+fn warn_of_new_evictions(function: &FunctionId, reported: u64, total: u64) {
+    // A queue that was removed and created again counts from zero.
+    let count = total.checked_sub(reported).unwrap_or(total);
+    if count > 0 {
+        tracing::warn!(
+            %function,
+            count,
+            "evicted the oldest dead letters at a limit; replay or delete the others, or raise \
+             SlimFaas__Queue__DeadLetters or the queue's size"
+        );
     }
 }
 

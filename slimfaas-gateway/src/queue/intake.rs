@@ -24,7 +24,7 @@ use slimfaas_proxy::budget::{Budget, Exhausted};
 use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, Receipt};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
-use slimfaas_store::state::queue::call::{CallOptions, KEY_BYTES, Start};
+use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, KEY_BYTES, Start};
 use slimfaas_store::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply};
 use slimfaas_store::state::queue::request::LogPosition;
 use slimfaas_store::state::version::VERSION_DURABLE_CALLS;
@@ -95,8 +95,10 @@ impl Drop for ProposedRequest {
         let mut proposing = self.intake.proposing.lock();
         proposing.total -= bytes;
         match proposing.by_function.get_mut(&self.function) {
-            Some(own) if *own > bytes => *own -= bytes,
-            _ => drop(proposing.by_function.remove(&self.function)),
+            Some(proposed) if *proposed > bytes => *proposed -= bytes,
+            _ => {
+                proposing.by_function.remove(&self.function);
+            }
         }
     }
 }
@@ -111,8 +113,6 @@ impl QueueIntake {
         memory_bytes: u64,
         stats: Arc<AsyncStats>,
     ) -> Self {
-        let uploading = Budget::new(limits.total_bytes);
-        let (entropy, count) = (RandomState::new(), AtomicU64::new(0));
         Self(Arc::new(IntakeShared {
             store,
             bodies,
@@ -120,10 +120,10 @@ impl QueueIntake {
             proposing: Mutex::default(),
             stats,
             body_bytes,
-            uploading,
+            uploading: Budget::new(limits.total_bytes),
             memory_bytes,
-            entropy,
-            count,
+            entropy: RandomState::new(),
+            count: AtomicU64::new(0),
         }))
     }
 
@@ -161,21 +161,18 @@ impl IntakeShared {
     /// Returns the size of the largest body that an empty queue has room for, beside a head of
     /// `head_bytes`.
     fn body_bytes_max(&self, head_bytes: u64) -> u64 {
-        self.body_bytes.min(
-            self.quota()
-                .function_bytes
-                .saturating_sub(head_bytes + REQUEST_OVERHEAD_BYTES),
-        )
+        let overhead = head_bytes + REQUEST_OVERHEAD_BYTES;
+        let room = self.quota().function_bytes.saturating_sub(overhead);
+        room.min(self.body_bytes)
     }
 
     /// Checks that a body of `bytes` can be admitted, of which `written` are already on the disk.
     fn has_room(&self, function: &FunctionId, bytes: u64, written: u64) -> Result<(), Rejection> {
         self.store.check_accepting().map_err(store_rejection)?;
-        self.check_limits(
-            &self.proposing.lock(),
-            function,
-            bytes.saturating_add(REQUEST_OVERHEAD_BYTES),
-        )?;
+
+        let accounted_bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
+        self.check_limits(&self.proposing.lock(), function, accounted_bytes)?;
+
         if self.store.has_room(bytes.saturating_sub(written)) {
             Ok(())
         } else {
@@ -192,27 +189,27 @@ impl IntakeShared {
         if proposing.total > self.memory_bytes {
             return Err(store_rejection(StoreError::Busy));
         }
-        let mut own = self
-            .store
-            .queue(function)
-            .map_or_else(FunctionUsage::default, |queue| FunctionUsage {
+
+        let mut usage = match self.store.queue(function) {
+            Some(queue) => FunctionUsage {
                 pending: queue.pending(),
                 requests: queue.pending() + queue.deferred() + queue.dead,
                 bytes: queue.bytes,
-            });
-        own.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
-        let (requests, stored) = self.store.totals();
-        let full = limit_reached(
-            &self.quota(),
-            (requests, stored + proposing.total),
-            own,
-            bytes,
-        );
-        full.map_or(Ok(()), |limit| {
-            Err(Rejection::QueueFull {
-                limit: limit.as_str(),
-            })
-        })
+            },
+            None => FunctionUsage::default(),
+        };
+        usage.bytes += proposing.by_function.get(function).copied().unwrap_or(0);
+
+        let (requests, stored_bytes) = self.store.totals();
+        let total = TotalUsage {
+            requests,
+            bytes: stored_bytes + proposing.total,
+        };
+
+        match limit_reached(&self.quota(), total, usage, bytes) {
+            Some(limit) => Err(queue_full(limit)),
+            None => Ok(()),
+        }
     }
 
     /// Encodes a request if the queue has room for it. It counts as being proposed while a clone of
@@ -228,6 +225,7 @@ impl IntakeShared {
             QueuedBody::File(file) => (0, file.bytes),
         };
         let encoded = head.with_body(body);
+
         let limit = self.body_bytes_max(encoded.len() as u64 - inline_bytes);
         if inline_bytes + file_bytes > limit {
             return Err(Rejection::BodyTooLarge { limit });
@@ -235,12 +233,14 @@ impl IntakeShared {
         if !self.store.has_room(inline_bytes) {
             return Err(Rejection::StorageFull);
         }
+
         let bytes = encoded.len() as u64 + REQUEST_OVERHEAD_BYTES;
         let mut proposing = self.proposing.lock();
         self.check_limits(&proposing, &function, bytes + file_bytes)?;
         proposing.total += bytes;
         *proposing.by_function.entry(function.clone()).or_default() += bytes;
         drop(proposing);
+
         Ok(Bytes::from_owner(ProposedRequest {
             intake: Arc::clone(self),
             function,
@@ -261,20 +261,26 @@ impl IntakeShared {
         function: &FunctionId,
         options: &CallOptions,
     ) -> Result<(), Rejection> {
-        let (queue, quota) = (self.store.queue(function).unwrap_or_default(), self.quota());
+        let queue = self.store.queue(function).unwrap_or_default();
+        let quota = self.quota();
+
         let is_delayed = options.start != Start::Now;
-        let is_full = |kind| queue.retained_room(kind, &quota, self.store.totals().1) < KEY_BYTES;
-        let limit = if is_delayed && queue.deferred() >= quota.function_requests {
-            Limit::FunctionDeferred
-        } else if options.retention(is_delayed).is_some_and(is_full) {
-            Limit::FunctionRetained
-        } else {
-            let callbacks = options.callback.as_ref().map(|callback| &callback.queue);
-            return callbacks.map_or(Ok(()), |queue| self.has_room(queue, 0, 0));
-        };
-        Err(Rejection::QueueFull {
-            limit: limit.as_str(),
-        })
+        if is_delayed && queue.deferred() >= quota.function_requests {
+            return Err(queue_full(Limit::FunctionDeferred));
+        }
+
+        if let Some(retention) = options.retention(is_delayed) {
+            let (_, stored_bytes) = self.store.totals();
+            if queue.retained_room(retention, &quota, stored_bytes) < KEY_BYTES {
+                return Err(queue_full(Limit::FunctionRetained));
+            }
+        }
+
+        // The callback's size is not known yet, so its queue only must not be full.
+        match &options.callback {
+            Some(callback) => self.has_room(&callback.queue, 0, 0),
+            None => Ok(()),
+        }
     }
 
     /// Returns the options that the cluster supports. During an upgrade a key is only forwarded, as
@@ -286,21 +292,26 @@ impl IntakeShared {
         if self.store.version() >= VERSION_DURABLE_CALLS {
             return Ok(Some(options));
         }
+
         self.store.check_accepting().map_err(store_rejection)?;
-        if self
+        let is_upgraded = self
             .store
             .reaches_version(VERSION_DURABLE_CALLS, STORE_TIMEOUT)
             .await
-            .map_err(store_rejection)?
-        {
+            .map_err(store_rejection)?;
+        if is_upgraded {
             return Ok(Some(options));
         }
-        (CallOptions {
+
+        let without_key = CallOptions {
             key: None,
             ..*options
-        } == CallOptions::default())
-        .then_some(None)
-        .ok_or(Rejection::UpgradePending)
+        };
+        if without_key == CallOptions::default() {
+            Ok(None)
+        } else {
+            Err(Rejection::UpgradePending)
+        }
     }
 
     /// Stores a request, unless one with its idempotency key was stored before.
@@ -310,91 +321,90 @@ impl IntakeShared {
         request: Accepted,
         file: Option<BodyFile>,
     ) -> Result<Receipt, NotStored> {
-        let rejected = |rejection| NotStored {
-            rejection,
-            is_certain: true,
-        };
-        let Accepted {
-            function,
-            head,
-            body,
-            options,
-        } = request;
-        let body = file.map_or(QueuedBody::Inline(body), QueuedBody::File);
-        let options = match options::of_call(&self.store, &function, options, &body).await {
-            Some(options) => self.supported(options).await.map_err(rejected)?,
+        let function = request.function;
+        let body = file.map_or(QueuedBody::Inline(request.body), QueuedBody::File);
+        let options = match options::of_call(&self.store, &function, request.options, &body).await {
+            Some(options) => self.supported(options).await?,
             None => None,
         };
-        let (function, policy) = (function.id.clone(), policy(&function.spec.async_calls));
-        let (key, result) = options
-            .as_ref()
-            .map(|options| (options.key, options.result))
-            .unwrap_or_default();
-        let retained = options
-            .as_ref()
-            .map_or(Ok(()), |options| self.check_retained(&function, options));
-        let admitted = retained.and_then(|()| self.admit(function.clone(), head, &body));
+
+        let retention_check = match &options {
+            Some(options) => self.check_retained(&function.id, options),
+            None => Ok(()),
+        };
+        let admitted =
+            retention_check.and_then(|()| self.admit(function.id.clone(), request.head, &body));
+        // The encoded request has a copy, so the body's memory is released before the wait.
         drop(body);
-        let began = clock::now();
-        let reply = match (admitted, key) {
-            (Ok(request), _) => {
-                let _counted = request.clone();
-                let enqueue = Enqueue {
-                    id,
-                    function,
-                    policy,
-                    request,
-                    position: LogPosition::default(),
-                    body_file: file,
-                };
-                let command = match options {
-                    Some(options) => Command::Submit { enqueue, options },
-                    None => Command::Enqueue(enqueue),
-                };
-                let failed = |error| NotStored {
-                    is_certain: error != StoreError::Unknown,
-                    rejection: store_rejection(error),
-                };
-                self.store
-                    .propose(command, STORE_TIMEOUT)
-                    .await
-                    .map_err(failed)?
-            }
-            (Err(rejection), None) => return Err(rejected(rejection)),
-            // A 429 would tell the caller that its call is not stored.
-            (Err(rejection), Some(key)) => {
-                let _stale = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable())
-                    .await
-                    .is_err();
-                let known = self
-                    .store
-                    .read_async(move |store| store.known_key(&key))
-                    .await;
-                known.ok().flatten().ok_or(rejected(rejection))?
+
+        let request = match admitted {
+            Ok(request) => request,
+            Err(rejection) => {
+                let key = options.and_then(|options| options.key);
+                return Ok(self.replay_or_reject(key, rejection).await?);
             }
         };
-        match reply {
-            Reply::Refused(limit) => Err(rejected(Rejection::QueueFull {
-                limit: limit.as_str(),
-            })),
-            Reply::KeyReused => Err(rejected(Rejection::KeyReused)),
-            Reply::Duplicate { id, secret } => Ok(Receipt {
-                id: RequestId(id),
-                secret,
-                is_replayed: true,
-            }),
-            Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => {
-                self.stats.stored.record(
-                    clock::now().saturating_duration_since(began).as_secs_f64(),
-                    &[],
-                );
-                Ok(Receipt {
-                    id,
-                    secret: result.map(|result| result.secret),
-                    is_replayed: false,
-                })
-            }
+
+        let enqueue = Enqueue {
+            id,
+            function: function.id.clone(),
+            policy: policy(&function.spec.async_calls),
+            request,
+            position: LogPosition::default(),
+            body_file: file,
+        };
+        self.submit(enqueue, options).await
+    }
+
+    /// Answers a request for which the queue has no room. If it repeats a stored one, a 429 would
+    /// wrongly tell the caller that its call is not stored.
+    async fn replay_or_reject(
+        &self,
+        key: Option<IdempotencyKey>,
+        rejection: Rejection,
+    ) -> Result<Receipt, Rejection> {
+        let Some(key) = key else {
+            return Err(rejection);
+        };
+
+        // After a timeout, the lookup misses only the latest keys.
+        let _ = tokio::time::timeout(KEY_LOOKUP_TIMEOUT, self.store.make_readable()).await;
+        let lookup = self.store.read_async(move |store| store.known_key(&key));
+
+        match lookup.await {
+            Ok(Some(reply)) => earlier_receipt(reply)?.ok_or(rejection),
+            Ok(None) | Err(_) => Err(rejection),
         }
+    }
+
+    /// Proposes an admitted request, and waits until a majority has it.
+    async fn submit(
+        &self,
+        enqueue: Enqueue,
+        options: Option<Box<CallOptions>>,
+    ) -> Result<Receipt, NotStored> {
+        let id = enqueue.id;
+        let result = options.as_ref().and_then(|options| options.result);
+        // Counts the request as being proposed until the reply, even if the store drops it earlier.
+        let _counted = enqueue.request.clone();
+        let command = match options {
+            Some(options) => Command::Submit { enqueue, options },
+            None => Command::Enqueue(enqueue),
+        };
+
+        let began = clock::now();
+        let reply = self.store.propose(command, STORE_TIMEOUT).await?;
+        if let Some(receipt) = earlier_receipt(reply)? {
+            return Ok(receipt);
+        }
+
+        let duration = clock::now().saturating_duration_since(began);
+        self.stats.stored.record(duration.as_secs_f64(), &[]);
+        Ok(Receipt {
+            id,
+            secret: result.map(|result| result.secret),
+            is_replayed: false,
+        })
     }
 
     /// Stores a callback if the request belongs to `function`. That never changes, so the check
@@ -410,6 +420,7 @@ impl IntakeShared {
             .store
             .read_async(move |store| store.queued_request(id))
             .await?;
+
         if found.is_some_and(|found| found.function == *function) {
             self.store
                 .propose(Command::Callback { id, succeeded }, STORE_TIMEOUT)
@@ -450,12 +461,14 @@ impl Intake for QueueIntake {
             let grant = buffer
                 .share_of(&intake.uploading, UPLOAD_STEP_BYTES)
                 .map_err(exhausted)?;
+
             let id = intake.next_id();
             let upload = intake
                 .bodies
                 .upload(id, declared)
                 .await
                 .map_err(rejection)?;
+
             let intake = Arc::clone(intake);
             let upload: Box<dyn BodyUpload> = Box::new(Uploading {
                 intake,
@@ -481,6 +494,7 @@ impl Intake for QueueIntake {
             let Some(id) = RequestId::parse(id) else {
                 return Ok(());
             };
+
             self.0
                 .call_back(function, id, succeeded)
                 .await
@@ -503,6 +517,39 @@ struct NotStored {
     is_certain: bool,
 }
 
+impl From<Rejection> for NotStored {
+    fn from(rejection: Rejection) -> Self {
+        Self {
+            rejection,
+            is_certain: true,
+        }
+    }
+}
+
+impl From<StoreError> for NotStored {
+    fn from(error: StoreError) -> Self {
+        Self {
+            is_certain: error != StoreError::Unknown,
+            rejection: store_rejection(error),
+        }
+    }
+}
+
+/// Interprets the reply to a request. Returns the receipt of an earlier request with the same key,
+/// or `None` if this request was stored.
+fn earlier_receipt(reply: Reply) -> Result<Option<Receipt>, Rejection> {
+    match reply {
+        Reply::Refused(limit) => Err(queue_full(limit)),
+        Reply::KeyReused => Err(Rejection::KeyReused),
+        Reply::Duplicate { id, secret } => Ok(Some(Receipt {
+            id: RequestId(id),
+            secret,
+            is_replayed: true,
+        })),
+        Reply::Done | Reply::Stale | Reply::Changed { .. } | Reply::Skipped => Ok(None),
+    }
+}
+
 struct Uploading {
     intake: Arc<IntakeShared>,
     id: RequestId,
@@ -513,27 +560,33 @@ struct Uploading {
     _buffer: Buffer,
 }
 
+impl Uploading {
+    /// Grows the grant to cover the written bytes, by a whole step if the body may become as large.
+    fn grow_grant(&mut self) -> Result<(), Rejection> {
+        let granted = self.grant.amount();
+        if self.written <= granted {
+            return Ok(());
+        }
+
+        // Other requests may have been stored meanwhile.
+        self.intake
+            .has_room(&self.function, self.written, self.written)?;
+        self.intake.limit_uploads();
+
+        let needed = self.written - granted;
+        let remaining = self.intake.body_bytes_max(0).saturating_sub(granted);
+        let step = UPLOAD_STEP_BYTES.min(remaining);
+        self.grant.grow(needed.max(step)).map_err(exhausted)
+    }
+}
+
 impl BodyUpload for Uploading {
     fn write(&mut self, data: Bytes) -> IntakeFuture<'_, ()> {
         Box::pin(async move {
             self.grant.holding().received(data.len());
             self.written += data.len() as u64;
-            if let Some(more) = self
-                .written
-                .checked_sub(self.grant.amount())
-                .filter(|more| *more > 0)
-            {
-                // Other requests may have been stored meanwhile.
-                self.intake
-                    .has_room(&self.function, self.written, self.written)?;
-                self.intake.limit_uploads();
-                let step = UPLOAD_STEP_BYTES.min(
-                    self.intake
-                        .body_bytes_max(0)
-                        .saturating_sub(self.grant.amount()),
-                );
-                self.grant.grow(more.max(step)).map_err(exhausted)?;
-            }
+            self.grow_grant()?;
+
             self.upload.write(data).await.map_err(rejection)
         })
     }
@@ -550,26 +603,18 @@ impl BodyUpload for Uploading {
             } = *self;
             grant.holding().hand_on();
             let stored: StoredBody = upload.finish().await.map_err(rejection)?;
-            match intake.propose(id, request, Some(stored.file)).await {
-                Ok(receipt) => {
-                    if receipt.id == id {
-                        stored.keep()
-                    } else {
-                        stored.discard()
-                    }
-                    Ok(receipt)
-                }
-                Err(NotStored {
-                    rejection,
-                    is_certain,
-                }) => {
-                    // If the outcome is unknown, a request may name the body.
-                    if is_certain {
-                        stored.discard();
-                    }
-                    Err(rejection)
-                }
+
+            let outcome = intake.propose(id, request, Some(stored.file)).await;
+            match &outcome {
+                Ok(receipt) if receipt.id == id => stored.keep(),
+                // An earlier request with the same key has its own body.
+                Ok(_) => stored.discard(),
+                Err(failure) if failure.is_certain => stored.discard(),
+                // The log may have the request, so the body must not be deleted yet.
+                Err(_) => {}
             }
+
+            outcome.map_err(|failure| failure.rejection)
         })
     }
 }
@@ -585,32 +630,46 @@ struct FunctionUsage {
     bytes: u64,
 }
 
-/// The limit that another request of this size would exceed. `total`: requests and bytes of all
-/// functions.
+/// The queued requests of all functions.
+#[derive(Clone, Copy, Debug)]
+struct TotalUsage {
+    requests: u64,
+    bytes: u64,
+}
+
+/// Returns the limit that another request of this size would exceed.
 fn limit_reached(
     limits: &QueueQuota,
-    total: (u64, u64),
-    own: FunctionUsage,
+    total: TotalUsage,
+    function: FunctionUsage,
     bytes: u64,
 ) -> Option<Limit> {
-    let bytes = own.bytes.saturating_add(bytes);
-    let free = (
-        limits.total_requests.saturating_sub(total.0),
-        limits.total_bytes.saturating_sub(total.1),
-    );
+    let function_bytes = function.bytes.saturating_add(bytes);
+    if function.pending >= limits.function_requests {
+        return Some(Limit::FunctionRequests);
+    }
+    if function_bytes > limits.function_bytes {
+        return Some(Limit::FunctionBytes);
+    }
+
     // A function never uses more than it leaves free, so flooded functions cannot take the room of
     // others.
-    [
-        (
-            own.pending >= limits.function_requests,
-            Limit::FunctionRequests,
-        ),
-        (bytes > limits.function_bytes, Limit::FunctionBytes),
-        (own.requests >= free.0, Limit::TotalRequests),
-        (bytes > free.1, Limit::TotalBytes),
-    ]
-    .into_iter()
-    .find_map(|(is_reached, limit)| is_reached.then_some(limit))
+    let free_requests = limits.total_requests.saturating_sub(total.requests);
+    let free_bytes = limits.total_bytes.saturating_sub(total.bytes);
+    if function.requests >= free_requests {
+        return Some(Limit::TotalRequests);
+    }
+    if function_bytes > free_bytes {
+        return Some(Limit::TotalBytes);
+    }
+
+    None
+}
+
+fn queue_full(limit: Limit) -> Rejection {
+    Rejection::QueueFull {
+        limit: limit.as_str(),
+    }
 }
 
 fn exhausted(_error: Exhausted) -> Rejection {
@@ -643,6 +702,7 @@ mod tests {
             total_bytes: 1000,
             ..QueueQuota::default()
         };
+
         #[track_caller]
         fn check(
             limits: &QueueQuota,
@@ -651,6 +711,10 @@ mod tests {
             bytes: u64,
             expected: Option<Limit>,
         ) {
+            let total = TotalUsage {
+                requests: total.0,
+                bytes: total.1,
+            };
             let own = FunctionUsage {
                 pending: own.0,
                 requests: own.1,
@@ -662,6 +726,7 @@ mod tests {
                 "{total:?} {own:?} {bytes}"
             );
         }
+
         check(&limits, (0, 0), (0, 0, 0), 300, None);
         check(&limits, (0, 0), (0, 0, 0), 301, Some(Limit::FunctionBytes));
         check(&limits, (29, 29), (29, 29, 29), 1, None);
@@ -672,6 +737,7 @@ mod tests {
             1,
             Some(Limit::FunctionRequests),
         );
+
         // With three functions at their limits, the fourth gets the rest, and a fifth still has
         // room.
         check(&limits, (90, 900), (0, 0, 0), 100, None);
@@ -685,6 +751,7 @@ mod tests {
         );
         check(&limits, (50, 950), (5, 5, 50), 1, Some(Limit::TotalBytes));
         check(&limits, (95, 950), (0, 0, 0), 50, None);
+
         // Dead letters count only in the total.
         check(&limits, (20, 290), (0, 20, 0), 300, None);
         check(&limits, (100, 0), (0, 0, 0), 0, Some(Limit::TotalRequests));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use rand::RngCore;
 use slimfaas_model::call::CallSecret;
+use slimfaas_model::duration::millis;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::QueuedBody;
@@ -13,11 +13,13 @@ use slimfaas_proxy::callback::CallbackReceiver;
 use slimfaas_proxy::enqueue::RequestedOptions;
 use slimfaas_proxy::enqueue::options::{Delay, ScopedKey};
 use slimfaas_registry::view::Function;
+use slimfaas_store::Store;
 use slimfaas_store::state::queue::call::{
     CallOptions, CallbackTarget, IdempotencyKey, ResultRetention, Start,
 };
 use slimfaas_store::state::queue::request::{Policy, RETRIES_MAX};
-use slimfaas_store::{Entropy, Store};
+
+use crate::random::random;
 
 /// Timeout of a callback to another server.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,19 +35,8 @@ const CALLBACK_RETRY_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns random bytes from the operating system.
-pub(crate) fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    Entropy.fill_bytes(&mut bytes);
-    bytes
-}
-
 pub(super) fn new_id() -> RequestId {
     RequestId::new(clock::unix_millis(), random())
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn policy(calls: &CallPolicy) -> Policy {
@@ -84,37 +75,46 @@ pub(crate) fn idempotency_key(key: &ScopedKey, body: &QueuedBody) -> Idempotency
 pub(super) async fn of_call(
     store: &Store,
     function: &Function,
-    asked: Option<Box<RequestedOptions>>,
+    requested: Option<Box<RequestedOptions>>,
     body: &QueuedBody,
 ) -> Option<Box<CallOptions>> {
-    let ttl_ms = millis(function.spec.durable.result_ttl);
-    let RequestedOptions {
-        key,
-        delay,
-        ordering,
-        callback,
-        traceparent,
-    } = *asked.or((ttl_ms > 0).then(Box::default))?;
+    let result = result_retention(function);
+    if requested.is_none() && result.is_none() {
+        return None;
+    }
+
+    let requested = *requested.unwrap_or_default();
+    let callback = requested.callback.map(|receiver| CallbackTarget {
+        traceparent: requested.traceparent,
+        ..callback_target(&function.id, receiver)
+    });
+
     Some(Box::new(CallOptions {
-        key: key.map(|key| idempotency_key(&key, body)),
-        // One more millisecond, since the log truncates its times.
-        start: match delay {
-            None | Some(Delay::For(Duration::ZERO)) => Start::Now,
-            Some(Delay::For(delay)) => start_after(store, millis(delay) + 1).await,
-            Some(Delay::Until(time)) => {
-                Start::At(time.timestamp_millis().try_into().unwrap_or(0) + 1)
-            }
-        },
-        ordering,
-        result: (ttl_ms > 0).then(|| ResultRetention {
-            secret: CallSecret { bytes: random() },
-            ttl_ms,
-        }),
-        callback: callback.map(|receiver| CallbackTarget {
-            traceparent,
-            ..callback_target(&function.id, receiver)
-        }),
+        key: requested.key.map(|key| idempotency_key(&key, body)),
+        start: start(store, requested.delay).await,
+        ordering: requested.ordering,
+        result,
+        callback,
     }))
+}
+
+fn result_retention(function: &Function) -> Option<ResultRetention> {
+    let ttl_ms = millis(function.spec.durable.result_ttl);
+    if ttl_ms == 0 {
+        return None;
+    }
+
+    let secret = CallSecret { bytes: random() };
+    Some(ResultRetention { secret, ttl_ms })
+}
+
+/// Returns the start of a call. Delays get one more millisecond, since the log truncates its times.
+async fn start(store: &Store, delay: Option<Delay>) -> Start {
+    match delay {
+        None | Some(Delay::For(Duration::ZERO)) => Start::Now,
+        Some(Delay::For(delay)) => start_after(store, millis(delay) + 1).await,
+        Some(Delay::Until(time)) => Start::At(time.timestamp_millis().try_into().unwrap_or(0) + 1),
+    }
 }
 
 /// After a start, the log time may be about to jump over the downtime, which would shorten a
@@ -132,33 +132,35 @@ async fn start_after(store: &Store, delay_ms: u64) -> Start {
 }
 
 fn callback_target(caller: &FunctionId, receiver: CallbackReceiver) -> CallbackTarget {
-    let (queue, target, policy, is_internal) = match receiver {
+    match receiver {
         CallbackReceiver::Function {
             function,
             target,
             is_internal,
-        } => (
-            function.id.clone(),
+        } => CallbackTarget {
+            id: new_id(),
+            queue: function.id.clone(),
             target,
-            policy(&function.spec.async_calls),
+            policy: policy(&function.spec.async_calls),
             is_internal,
-        ),
-        CallbackReceiver::Server(url) => {
-            let policy = Policy {
-                timeout_ms: millis(CALLBACK_TIMEOUT),
-                retry_delays_ms: CALLBACK_RETRY_SECS.map(|secs| secs * 1000).to_vec(),
-                retry_statuses: CALLBACK_RETRY_STATUSES.to_vec(),
-            };
-            (caller.part(StoredPart::Callbacks), url, policy, false)
-        }
-    };
-    CallbackTarget {
-        id: new_id(),
-        queue,
-        target,
-        policy,
-        is_internal,
-        traceparent: None,
+            traceparent: None,
+        },
+        CallbackReceiver::Server(url) => CallbackTarget {
+            id: new_id(),
+            queue: caller.part(StoredPart::Callbacks),
+            target: url,
+            policy: server_callback_policy(),
+            is_internal: false,
+            traceparent: None,
+        },
+    }
+}
+
+fn server_callback_policy() -> Policy {
+    Policy {
+        timeout_ms: millis(CALLBACK_TIMEOUT),
+        retry_delays_ms: CALLBACK_RETRY_SECS.map(|secs| secs * 1000).to_vec(),
+        retry_statuses: CALLBACK_RETRY_STATUSES.to_vec(),
     }
 }
 

@@ -1,15 +1,17 @@
 //! Turns the queued requests of removed functions into dead letters, which have an age limit.
 //! Otherwise they would use the space of other functions forever.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::{FunctionId, StoredPart};
-use slimfaas_platform::clock::{self, Instant};
+use slimfaas_platform::clock;
 use slimfaas_registry::Registry;
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::{Store, StoreError};
+
+use crate::grace_period::GracePeriods;
 
 /// Grace period in which a redeployed function still gets its requests. Runs of removed jobs are
 /// kept as long.
@@ -24,17 +26,20 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until it is aborted. A restart of the process counts the time anew.
 pub(crate) async fn run(store: Store, registry: Arc<Registry>) {
-    let mut since = BTreeMap::new();
+    let mut grace_periods = GracePeriods::new(EXPIRE_AFTER);
+
     loop {
         let role = store.role().borrow().clone();
-        // The store has a leader only after the cluster's functions were listed.
+        // The store has a leader only after the orchestrator's functions were listed.
         if role.leader.is_some() {
-            for function in expired(&mut since, removed(&store, &registry), clock::now()) {
+            let expired = grace_periods.update(removed(&store, &registry), clock::now());
+            for function in expired {
                 if role.leads && store.queue(&function).is_some_and(|queue| queue.ready > 0) {
                     expire(&store, &function).await;
                 }
             }
         }
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -52,27 +57,18 @@ fn removed(store: &Store, registry: &Registry) -> BTreeSet<FunctionId> {
         .collect()
 }
 
-/// Returns the `removed` functions that were passed in every call for at least [`EXPIRE_AFTER`].
-fn expired(
-    since: &mut BTreeMap<FunctionId, Instant>,
-    removed: BTreeSet<FunctionId>,
-    now: Instant,
-) -> Vec<FunctionId> {
-    since.retain(|id, _| removed.contains(id));
-    let is_expired = |id: &FunctionId| {
-        now.saturating_duration_since(*since.entry(id.clone()).or_insert(now)) >= EXPIRE_AFTER
-    };
-    removed.into_iter().filter(is_expired).collect()
-}
-
 async fn expire(store: &Store, function: &FunctionId) {
     match expire_all(store, function).await {
-        Ok(calls) => {
-            tracing::warn!(%function, calls, "function removed a day ago; its queued requests are dead letters now")
-        }
-        Err(error) => {
-            tracing::warn!(%function, %error, "failed to expire the queued requests of a removed function; will retry")
-        }
+        Ok(calls) => tracing::warn!(
+            %function,
+            calls,
+            "function removed a day ago; its queued requests are dead letters now"
+        ),
+        Err(error) => tracing::warn!(
+            %function,
+            %error,
+            "failed to expire the queued requests of a removed function; will retry"
+        ),
     }
 }
 
@@ -86,6 +82,7 @@ async fn expire_all(store: &Store, function: &FunctionId) -> Result<u64, StoreEr
         let Reply::Changed { count, more } = store.propose(command, PROPOSE_TIMEOUT).await? else {
             return Ok(calls);
         };
+
         calls += u64::from(count);
         if !more {
             return Ok(calls);
@@ -99,18 +96,20 @@ mod tests {
 
     #[test]
     fn functions_expire_a_day_after_their_removal() {
-        let (mut since, begin) = (BTreeMap::new(), clock::now());
+        let mut grace_periods = GracePeriods::new(EXPIRE_AFTER);
+        let begin = clock::now();
         let mut check = |hours: u64, removed: &[&str], expected: &[&str]| {
             let ids = |names: &[&str]| {
                 names
                     .iter()
                     .map(|name| FunctionId::new("demo", name))
-                    .collect::<Vec<_>>()
+                    .collect::<BTreeSet<_>>()
             };
             let now = begin + Duration::from_secs(hours * 3600);
-            let found = expired(&mut since, ids(removed).into_iter().collect(), now);
+            let found = grace_periods.update(ids(removed), now);
             assert_eq!(found, ids(expected), "after {hours} h");
         };
+
         check(0, &["a", "b"], &[]);
         check(23, &["a", "b"], &[]);
         check(24, &["a", "b", "c"], &["a", "b"]);

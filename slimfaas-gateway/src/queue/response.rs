@@ -50,12 +50,15 @@ impl Recorder {
         receivers: usize,
         mut parts: mpsc::Receiver<ResponsePart>,
     ) -> Recording {
-        let (mut headers, mut start) = (Vec::new(), Vec::new());
+        let mut headers = Vec::new();
+        let mut start = Vec::new();
+
         while let Some(part) = parts.recv().await {
             match part {
                 ResponsePart::Head(kept) => headers = kept,
                 ResponsePart::Data(data) => start.extend_from_slice(&data),
             }
+
             if start.len() > INLINE_RESPONSE_BYTES_MAX {
                 return Recording {
                     headers,
@@ -63,54 +66,29 @@ impl Recorder {
                 };
             }
         }
+
         Recording {
             headers,
             body: Ok(RecordedBody::Inline(start)),
         }
     }
 
+    /// Writes a large body to a file for each receiver. `start` is the part that has arrived.
     async fn upload(
         &self,
         function: &FunctionId,
         receivers: usize,
         start: Bytes,
-        mut parts: mpsc::Receiver<ResponsePart>,
+        parts: mpsc::Receiver<ResponsePart>,
     ) -> Result<RecordedBody, DropReason> {
         let queue = self.store.queue(function).unwrap_or_default();
-        let room = queue.retained_room(Retention::Bulk, &self.store.quota(), self.store.totals().1);
-        let buffer = self
-            .memory
-            .buffer(
-                Ipv4Addr::UNSPECIFIED.into(),
-                Purpose::Call(function.clone()),
-            )
-            .await;
-        let mut buffer = buffer.map_err(not_stored)?;
-        buffer
-            .reserve(receivers as u64 * upload_memory(self.memory.limit()))
-            .await
-            .map_err(not_stored)?;
+        let (_, stored_bytes) = self.store.totals();
+        let room = queue.retained_room(Retention::Bulk, &self.store.quota(), stored_bytes);
+
+        let buffer = self.reserve_memory(function, receivers).await?;
         let writing = async {
-            let mut uploads = Vec::new();
-            for id in std::iter::repeat_with(new_id).take(receivers) {
-                uploads.push((id, self.bodies.upload(id, None).await.map_err(not_stored)?));
-            }
-            let (mut next, mut bytes) = (Some(ResponsePart::Data(start)), 0);
-            while let Some(ResponsePart::Data(data)) = next {
-                buffer.arrival().received(data.len());
-                bytes += data.len() as u64;
-                if bytes > room.min(RESPONSE_BYTES_MAX) {
-                    return Err(if bytes > RESPONSE_BYTES_MAX {
-                        DropReason::TooLarge
-                    } else {
-                        DropReason::Quota
-                    });
-                }
-                for (_, upload) in &mut uploads {
-                    upload.write(data.clone()).await.map_err(not_stored)?;
-                }
-                next = parts.recv().await;
-            }
+            let mut uploads = self.start_uploads(receivers).await?;
+            copy_body(start, parts, &mut uploads, &buffer, room).await?;
             Ok(uploads)
         };
         let uploads = buffer
@@ -118,47 +96,107 @@ impl Recorder {
             .unless_revoked(writing)
             .await
             .map_err(not_stored)??;
+
         buffer.arrival().hand_on();
         Ok(RecordedBody::Uploads(uploads, buffer))
     }
+
+    async fn reserve_memory(
+        &self,
+        function: &FunctionId,
+        receivers: usize,
+    ) -> Result<Buffer, DropReason> {
+        // A response is accounted to its function, and to no client.
+        let client = Ipv4Addr::UNSPECIFIED.into();
+        let purpose = Purpose::Call(function.clone());
+        let mut buffer = self
+            .memory
+            .buffer(client, purpose)
+            .await
+            .map_err(not_stored)?;
+
+        let bytes = receivers as u64 * upload_memory(self.memory.limit());
+        buffer.reserve(bytes).await.map_err(not_stored)?;
+        Ok(buffer)
+    }
+
+    async fn start_uploads(&self, count: usize) -> Result<Vec<(RequestId, Upload)>, DropReason> {
+        let mut uploads = Vec::new();
+        for _ in 0..count {
+            let id = new_id();
+            let upload = self.bodies.upload(id, None).await.map_err(not_stored)?;
+            uploads.push((id, upload));
+        }
+        Ok(uploads)
+    }
+}
+
+/// Writes `start` and the following `parts` to all uploads. Fails beyond `room` bytes.
+async fn copy_body(
+    start: Bytes,
+    mut parts: mpsc::Receiver<ResponsePart>,
+    uploads: &mut [(RequestId, Upload)],
+    buffer: &Buffer,
+    room: u64,
+) -> Result<(), DropReason> {
+    let mut next = Some(ResponsePart::Data(start));
+    let mut bytes = 0;
+
+    while let Some(ResponsePart::Data(data)) = next {
+        buffer.arrival().received(data.len());
+        bytes += data.len() as u64;
+        if bytes > RESPONSE_BYTES_MAX {
+            return Err(DropReason::TooLarge);
+        }
+        if bytes > room {
+            return Err(DropReason::Quota);
+        }
+
+        for (_, upload) in uploads.iter_mut() {
+            upload.write(data.clone()).await.map_err(not_stored)?;
+        }
+        next = parts.recv().await;
+    }
+
+    Ok(())
 }
 
 impl Recording {
     /// Completes the recording of a whole response. Returns it with its files, which are on a
     /// majority.
     pub(super) async fn finish(self, status: u16) -> (CallResponse, Vec<StoredBody>) {
-        let mut stored = Vec::new();
-        let body = match self.body {
-            Ok(RecordedBody::Inline(bytes)) => ResponseContent::Inline(bytes.into()),
-            Ok(RecordedBody::Uploads(uploads, _buffer)) => {
-                let (ids, uploads): (Vec<_>, Vec<_>) = uploads.into_iter().unzip();
-                stored.extend(
-                    futures::future::join_all(uploads.into_iter().map(Upload::finish))
-                        .await
-                        .into_iter()
-                        .flatten(),
-                );
-                if let Some(first) = stored.first().filter(|_| stored.len() == ids.len()) {
-                    ResponseContent::Files {
-                        ids,
-                        file: first.file,
-                    }
-                } else {
-                    stored.drain(..).for_each(StoredBody::discard);
-                    ResponseContent::Dropped(DropReason::NotStored)
-                }
-            }
-            Err(reason) => ResponseContent::Dropped(reason),
+        let (body, files) = match self.body {
+            Ok(RecordedBody::Inline(bytes)) => (ResponseContent::Inline(bytes.into()), Vec::new()),
+            Ok(RecordedBody::Uploads(uploads, _buffer)) => finish_uploads(uploads).await,
+            Err(reason) => (ResponseContent::Dropped(reason), Vec::new()),
         };
-        (
-            CallResponse {
-                status,
-                headers: self.headers,
-                body,
-            },
-            stored,
-        )
+
+        let response = CallResponse {
+            status,
+            headers: self.headers,
+            body,
+        };
+        (response, files)
     }
+}
+
+/// Finishes the uploads of one body. If one fails, all are discarded.
+async fn finish_uploads(uploads: Vec<(RequestId, Upload)>) -> (ResponseContent, Vec<StoredBody>) {
+    let (ids, uploads): (Vec<_>, Vec<_>) = uploads.into_iter().unzip();
+    let results = futures::future::join_all(uploads.into_iter().map(Upload::finish)).await;
+    let stored: Vec<StoredBody> = results.into_iter().flatten().collect();
+
+    if stored.len() == ids.len()
+        && let Some(first) = stored.first()
+    {
+        let file = first.file;
+        return (ResponseContent::Files { ids, file }, stored);
+    }
+
+    for body in stored {
+        body.discard();
+    }
+    (ResponseContent::Dropped(DropReason::NotStored), Vec::new())
 }
 
 fn not_stored(error: impl std::fmt::Display) -> DropReason {

@@ -21,13 +21,17 @@ impl AsyncStats {
             ),
             waited: instruments.histogram(
                 "slimfaas_async_wait_duration_seconds",
-                "Time from enqueuing a request to the start of its first attempt, if this gateway makes it.",
+                "Time from enqueuing a request to the start of its first attempt, if this gateway \
+                 makes it.",
             ),
-            attempted: instruments
-                .histogram("slimfaas_async_attempt_duration_seconds", "Duration of this gateway's delivery attempts."),
+            attempted: instruments.histogram(
+                "slimfaas_async_attempt_duration_seconds",
+                "Duration of this gateway's delivery attempts.",
+            ),
             attempts: instruments.labelled_counter(
                 "slimfaas_async_attempts_total",
-                "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and use up no attempt.",
+                "Delivery attempts of this gateway, by outcome; `unsent` ones pass to a peer and \
+                 use up no attempt.",
                 [],
             ),
             scheduled: instruments.labelled_counter(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt;
 use http::{HeaderName, HeaderValue, Request, request};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
@@ -20,13 +21,13 @@ use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
-use slimfaas_store::bodies::{Bodies, Missing, StoredBody};
+use slimfaas_store::bodies::{Bodies, Missing};
 use slimfaas_store::state::queue::command::{Assignment, Command};
 use slimfaas_store::state::queue::function::FunctionQueue;
 use slimfaas_store::state::queue::request::AttemptEnd;
 use slimfaas_store::status::MemberStatus;
-use slimfaas_store::{AssignedRequest, Effect, Effects, Store, StoreError};
-use tokio::sync::{mpsc, oneshot};
+use slimfaas_store::{AssignedRequest, Effect, Effects, Role, Store, StoreError};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -66,6 +67,126 @@ const KEEP_AWAKE_EVERY: Duration = Duration::from_secs(1);
 
 const LAST_TRY: HeaderName = HeaderName::from_static("slimfaas-last-try");
 
+/// Identifies one attempt to deliver a queued request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AttemptKey {
+    id: RequestId,
+    attempt: u32,
+}
+
+impl AttemptKey {
+    fn of(assignment: &Assignment) -> Self {
+        Self {
+            id: assignment.id,
+            attempt: assignment.attempt,
+        }
+    }
+}
+
+/// A proposal in progress that changes the concurrency limit of a function's queue.
+struct SlotsProposal {
+    slots: u32,
+    task: AbortHandle,
+}
+
+/// The sources of the changes after which demand and slots must be updated.
+struct DemandWatches {
+    applied: watch::Receiver<Option<u64>>,
+    role: watch::Receiver<Role>,
+    functions: watch::Receiver<u64>,
+}
+
+impl DemandWatches {
+    /// Waits for a change. Fails once the store has stopped.
+    async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        tokio::select! {
+            biased;
+            changed = self.applied.changed() => changed,
+            changed = self.role.changed() => changed,
+            changed = self.functions.changed() => changed,
+        }
+    }
+}
+
+/// A delivery that lacks only its body.
+struct PreparedDelivery {
+    core: Option<mpsc::UnboundedSender<Delivery>>,
+    function: FunctionId,
+    head: request::Parts,
+    is_internal: bool,
+    timeout: Duration,
+    response: Option<mpsc::Sender<ResponsePart>>,
+    report: oneshot::Sender<Delivered>,
+}
+
+impl PreparedDelivery {
+    fn send(self, body: Content) {
+        let delivery = Delivery {
+            function: self.function,
+            head: self.head,
+            body,
+            is_internal: self.is_internal,
+            timeout: self.timeout,
+            response: self.response,
+            report: self.report,
+        };
+
+        let is_sent = match self.core {
+            Some(core) => core.send(delivery).is_ok(),
+            None => false,
+        };
+        if !is_sent {
+            tracing::debug!("shutting down; another node delivers this call");
+        }
+    }
+
+    /// Verifies or fetches the body file, and then sends the delivery.
+    async fn send_file(
+        mut self,
+        bodies: &Bodies,
+        id: RequestId,
+        file: BodyFile,
+    ) -> Result<(), AttemptEnd> {
+        let began = clock::now();
+        let body = open(bodies, id, file, self.timeout).await?;
+
+        // The log waits for an attempt a little longer than its timeout, which leaves the function
+        // its full time.
+        let spent = clock::now().saturating_duration_since(began);
+        self.timeout = self
+            .timeout
+            .saturating_sub(spent.saturating_sub(PREPARE_FREE));
+
+        self.send(body);
+        Ok(())
+    }
+}
+
+/// The receiving side of a delivery.
+struct PendingOutcome {
+    assignment: Assignment,
+    report: oneshot::Receiver<Delivered>,
+    /// The response, if a result or a callback needs it.
+    response: Option<mpsc::Receiver<ResponsePart>>,
+    recorder: Recorder,
+    stats: Arc<AsyncStats>,
+}
+
+impl PendingOutcome {
+    /// Waits for the end of the attempt, and proposes it to the log.
+    async fn propose(self) {
+        let ended = ended(&self.stats, self.report);
+
+        if let Some(parts) = self.response {
+            // Boxed to keep the future of other calls small.
+            Box::pin(finish(&self.recorder, &self.assignment, parts, ended)).await;
+        } else {
+            let key = AttemptKey::of(&self.assignment);
+            conclude(&self.recorder.store, key, ended.await).await;
+        }
+    }
+}
+
 /// Delivers assigned requests. Runs on Raft's thread; the calls themselves are made on the cores.
 pub struct QueueWorker {
     store: Store,
@@ -76,10 +197,9 @@ pub struct QueueWorker {
     cores: Vec<mpsc::UnboundedSender<Delivery>>,
     stats: Arc<AsyncStats>,
     next_core: usize,
-    attempts: JoinSet<(RequestId, u32)>,
-    running: BTreeMap<(RequestId, u32), AbortHandle>,
-    /// Numbers of slots being proposed.
-    asked: BTreeMap<FunctionId, (u32, AbortHandle)>,
+    attempts: JoinSet<AttemptKey>,
+    running: BTreeMap<AttemptKey, AbortHandle>,
+    proposed_slots: BTreeMap<FunctionId, SlotsProposal>,
     /// Functions to update even if unchanged, such as those whose proposal has ended.
     unsettled: BTreeSet<FunctionId>,
     /// Functions that have requests to deliver.
@@ -117,7 +237,7 @@ impl QueueWorker {
             next_core: 0,
             attempts: JoinSet::new(),
             running: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            proposed_slots: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             pending: BTreeSet::new(),
             proposals: JoinSet::new(),
@@ -129,16 +249,17 @@ impl QueueWorker {
     /// Delivers until `end`, then waits for running attempts and reports them. `leaving` comes
     /// first: from then on other nodes get new deliveries.
     pub async fn run(mut self, mut effects: Effects, leaving: drain::Watch, mut end: drain::Watch) {
-        let (mut applied, mut role, mut views) = (
-            self.store.applied(),
-            self.store.role(),
-            self.registry.changes(),
-        );
+        let mut watches = DemandWatches {
+            applied: self.store.applied(),
+            role: self.store.role(),
+            functions: self.registry.changes(),
+        };
         let mut leaving = Some(leaving);
         let mut updated = clock::now();
         let mut outdated = true;
         let mut keep_awake = tokio::time::interval(KEEP_AWAKE_EVERY);
         keep_awake.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 biased; // deliveries before updates
@@ -153,13 +274,14 @@ impl QueueWorker {
                     Some(effect) => self.act(effect),
                     None => break,
                 },
-                Some(ended) = self.attempts.join_next(), if !self.attempts.is_empty() => {
+                Some(ended) = self.attempts.join_next() => {
                     // Revoked attempts have been removed already.
-                    ended.ok().and_then(|attempt| self.running.remove(&attempt));
+                    if let Ok(key) = ended {
+                        self.running.remove(&key);
+                    }
                 }
-                Some(_ended) = self.proposals.join_next(), if !self.proposals.is_empty() => {
-                    let ended = self.asked.extract_if(.., |_, (_, proposal)| proposal.is_finished());
-                    self.unsettled.extend(ended.map(|(function, _)| function));
+                Some(_) = self.proposals.join_next() => {
+                    self.collect_finished_proposals();
                     outdated = true;
                 }
                 () = tokio::time::sleep_until(updated + UPDATE_SPACING), if outdated => {
@@ -171,178 +293,219 @@ impl QueueWorker {
                     self.unsettled.append(&mut self.pending);
                     outdated = true;
                 }
-                changed = applied.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
-                changed = role.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
-                changed = views.changed(), if !outdated => if changed.is_ok() { outdated = true } else { break },
+                changed = watches.changed(), if !outdated => match changed {
+                    Ok(()) => outdated = true,
+                    Err(_stopped) => break,
+                },
             }
         }
-        let reported = async { while self.attempts.join_next().await.is_some() {} };
-        if tokio::time::timeout(REPORT_TIMEOUT, reported)
-            .await
-            .is_err()
-        {
+
+        self.report_last_attempts().await;
+    }
+
+    fn collect_finished_proposals(&mut self) {
+        let finished = self
+            .proposed_slots
+            .extract_if(.., |_, proposal| proposal.task.is_finished());
+        self.unsettled
+            .extend(finished.map(|(function, _)| function));
+    }
+
+    async fn report_last_attempts(&mut self) {
+        let all_reported = async { while self.attempts.join_next().await.is_some() {} };
+        let outcome = tokio::time::timeout(REPORT_TIMEOUT, all_reported).await;
+
+        if outcome.is_err() {
             tracing::warn!(
-                "no majority of gateways left to store the outcome of the last attempts; they will be delivered again"
+                "no majority of gateways left to store the outcome of the last attempts; they will \
+                 be delivered again"
             );
         }
     }
 
     fn act(&mut self, effect: Effect) {
         match effect {
-            Effect::Deliver(delivery) => self.deliver(delivery),
-            Effect::Postpone(assignment) => {
-                let (store, id, attempt) = (self.store.clone(), assignment.id, assignment.attempt);
-                self.stats.count_attempt("unsent");
-                let task = self.attempts.spawn(async move {
-                    tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
-                    conclude(&store, id, attempt, AttemptEnd::Returned).await
-                });
-                self.running.insert((id, attempt), task);
-            }
+            Effect::Deliver(assigned) => self.deliver(assigned),
+            Effect::Postpone(assignment) => self.postpone(AttemptKey::of(&assignment)),
             Effect::Revoke { id, attempt } => {
-                if let Some(attempt) = self.running.remove(&(id, attempt)) {
-                    attempt.abort();
+                if let Some(task) = self.running.remove(&AttemptKey { id, attempt }) {
+                    task.abort();
                 }
             }
             Effect::RevokeAll => {
-                std::mem::take(&mut self.running)
-                    .values()
-                    .for_each(AbortHandle::abort);
-                // The state may be another one now.
+                for task in self.running.values() {
+                    task.abort();
+                }
+                self.running.clear();
+
+                // The state may have been replaced, and may name other bodies now.
                 self.bodies.request_repair();
             }
             Effect::ReleaseBody { id, .. } => self.bodies.release(id),
         }
     }
 
-    fn deliver(
+    fn spawn_attempt(
         &mut self,
-        AssignedRequest {
-            assignment,
-            request,
-        }: AssignedRequest,
+        key: AttemptKey,
+        attempt: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (id, attempt) = (assignment.id, assignment.attempt);
-        self.next_core = (self.next_core + 1) % self.cores.len().max(1);
-        let core = self.cores.get(self.next_core);
-        let timeout = Duration::from_millis(assignment.timeout_ms);
-        let stored = RequestPayload::decode(request.clone()).ok();
-        let is_internal = stored.as_ref().is_some_and(|stored| stored.is_internal);
-        let call = stored.and_then(|stored| head_and_body(stored, &assignment));
-        if assignment.try_number == 1 {
-            let waited = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
-            self.stats
-                .waited
-                .record(Duration::from_millis(waited).as_secs_f64(), &[]);
-        }
+        let task = self.attempts.spawn(attempt.map(move |()| key));
+        self.running.insert(key, task);
+    }
+
+    /// Returns a request to the queue after a pause, because it does not fit the memory now.
+    fn postpone(&mut self, key: AttemptKey) {
+        self.stats.count_attempt("unsent");
+
         let store = self.store.clone();
-        let Some((head, body)) = call else {
-            // No retry could help.
-            let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
-            let task = self
-                .attempts
-                .spawn(async move { conclude(&store, id, attempt, end).await });
-            return drop(self.running.insert((id, attempt), task));
-        };
-        let (report, reported) = oneshot::channel();
-        let (response, parts) = (assignment.receivers > 0).then(|| mpsc::channel(1)).unzip();
-        let (core, function) = (core.cloned(), assignment.function.clone());
-        let send = move |body, timeout| {
-            let call = Delivery {
-                function,
-                head,
-                body,
-                is_internal,
-                timeout,
-                response,
-                report,
-            };
-            if core.is_none_or(|core| core.send(call).is_err()) {
-                tracing::debug!("shutting down; another node delivers this call");
-            }
-        };
-        let unsent = match body {
-            // Sent before the task is spawned, so that calls begin in the order in which the log
-            // assigned them.
-            QueuedBody::Inline(body) => {
-                send(Content::Whole(body), timeout);
-                None
-            }
-            QueuedBody::File(file) => Some(Box::new((file, send))),
-        };
-        // The request accounts for the buffers of its file and its response.
-        let accounted = (unsent.is_some() || parts.is_some()).then_some(request);
-        let (recorder, stats) = (self.recorder.clone(), Arc::clone(&self.stats));
-        let task = self.attempts.spawn(async move {
-            let _accounted = accounted;
-            if let Some((file, send)) = unsent.map(|unsent| *unsent) {
-                match Box::pin(open(&recorder.bodies, id, file, timeout)).await {
-                    Ok((content, timeout)) => send(content, timeout),
-                    Err(end) => return conclude(&store, id, attempt, end).await,
-                }
-            }
-            match parts {
-                None => conclude(&store, id, attempt, ended(&stats, reported).await).await,
-                // Boxed to keep the future of other calls small.
-                Some(parts) => {
-                    Box::pin(finish(
-                        &recorder,
-                        &assignment,
-                        parts,
-                        ended(&stats, reported),
-                    ))
-                    .await
-                }
-            }
+        self.spawn_attempt(key, async move {
+            tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
+            conclude(&store, key, AttemptEnd::Returned).await;
         });
-        self.running.insert((id, attempt), task);
+    }
+
+    /// Passes a request to a core, and spawns the task that reports its outcome.
+    fn deliver(&mut self, assigned: AssignedRequest) {
+        let key = AttemptKey::of(&assigned.assignment);
+        self.record_wait(&assigned.assignment);
+
+        let Some(decoded) = decode(&assigned) else {
+            let store = self.store.clone();
+            let end = AttemptEnd::Failed("the queued request cannot be read".to_owned());
+            self.spawn_attempt(key, async move { conclude(&store, key, end).await });
+            return;
+        };
+        let (delivery, outcome) = self.prepare(assigned.assignment, decoded.head);
+
+        // The encoded request accounts for the buffers of a body file and of a recorded response,
+        // so such attempts keep it until they end.
+        match decoded.body {
+            QueuedBody::Inline(body) => {
+                // Sent before the task is spawned, so that calls begin in the order in which the
+                // log assigned them.
+                delivery.send(Content::Whole(body));
+
+                let accounted = outcome.response.is_some().then_some(assigned.request);
+                self.spawn_attempt(key, async move {
+                    outcome.propose().await;
+                    drop(accounted);
+                });
+            }
+            QueuedBody::File(file) => self.spawn_attempt(key, async move {
+                let Recorder { store, bodies, .. } = &outcome.recorder;
+                match delivery.send_file(bodies, key.id, file).await {
+                    Ok(()) => outcome.propose().await,
+                    Err(end) => conclude(store, key, end).await,
+                }
+                drop(assigned.request);
+            }),
+        }
+    }
+
+    fn record_wait(&self, assignment: &Assignment) {
+        if assignment.try_number == 1 {
+            let waited_ms = self.store.time_ms().saturating_sub(assignment.enqueued_ms);
+            let waited = Duration::from_millis(waited_ms);
+            self.stats.waited.record(waited.as_secs_f64(), &[]);
+        }
+    }
+
+    /// Chooses the core for a delivery, and creates the channels on which it reports.
+    fn prepare(
+        &mut self,
+        assignment: Assignment,
+        head: DecodedHead,
+    ) -> (PreparedDelivery, PendingOutcome) {
+        self.next_core = (self.next_core + 1) % self.cores.len().max(1);
+
+        let (report_sender, report) = oneshot::channel();
+        let (response_sender, response) = if assignment.receivers > 0 {
+            let (sender, receiver) = mpsc::channel(1);
+            (Some(sender), Some(receiver))
+        } else {
+            (None, None)
+        };
+
+        let delivery = PreparedDelivery {
+            core: self.cores.get(self.next_core).cloned(),
+            function: assignment.function.clone(),
+            head: head.parts,
+            is_internal: head.is_internal,
+            timeout: Duration::from_millis(assignment.timeout_ms),
+            response: response_sender,
+            report: report_sender,
+        };
+        let outcome = PendingOutcome {
+            assignment,
+            report,
+            response,
+            recorder: self.recorder.clone(),
+            stats: Arc::clone(&self.stats),
+        };
+        (delivery, outcome)
     }
 
     /// Proposes that no more requests are assigned to this process.
     fn leave(&mut self) {
-        let (store, me) = (self.store.clone(), self.store.me());
+        let store = self.store.clone();
+        let command = Command::PeerDraining(store.me());
         self.proposals
-            .spawn(async move { propose(&store, Command::PeerDraining(me)).await });
+            .spawn(async move { propose(&store, command).await });
     }
 
     /// Updates the demand of functions whose queue or replicas have changed, and on the leader
     /// their slots.
     fn update(&mut self) {
+        let changed = self.take_changed_functions();
+        let view = Arc::clone(&self.registry.view());
+        let is_left_behind = self.is_left_behind();
+
+        for id in changed {
+            let function = view.function(&id);
+            let queue = self.store.queue(&id);
+
+            if let Some(function) = function {
+                let unpaused = queue.as_ref().filter(|queue| !queue.paused);
+                if unpaused.is_some_and(|queue| queue.pending() > 0) {
+                    self.pending.insert(id.clone());
+                }
+
+                let demand = if is_left_behind { None } else { unpaused };
+                self.update_demand(function, demand);
+            }
+
+            let wanted_slots = match function {
+                Some(function) if function.is_serving => slots(function),
+                _ => 0,
+            };
+            let current_slots = queue.map_or(0, |queue| queue.slots);
+            if self.leads && wanted_slots != current_slots {
+                self.propose_slots(id, wanted_slots);
+            }
+        }
+    }
+
+    /// Returns the functions that have changed since the last call. A new leader gets all of them.
+    fn take_changed_functions(&mut self) -> BTreeSet<FunctionId> {
         let leads = self.store.role().borrow().leads;
-        let leads_anew = leads && !self.leads;
+        let is_new_leader = leads && !self.leads;
         self.leads = leads;
+
+        // Each is `None` if anything may have changed.
         let queues = self.store.take_changed_queues();
         let functions = self.registry.changed_since(&mut self.generation);
-        let view = Arc::clone(&self.registry.view());
+
         let mut changed = std::mem::take(&mut self.unsettled);
-        match (queues, functions) {
-            (Some(queues), Some(functions)) if !leads_anew => {
-                changed.extend(queues.into_iter().chain(functions))
-            }
-            _ => {
-                changed.extend(self.store.queues().into_iter().map(|queue| queue.id));
-                changed.extend(view.iter().map(|function| function.id.clone()));
-            }
+        if !is_new_leader && let (Some(queues), Some(functions)) = (queues, functions) {
+            changed.extend(queues);
+            changed.extend(functions);
+        } else {
+            let view = self.registry.view();
+            changed.extend(self.store.queues().into_iter().map(|queue| queue.id));
+            changed.extend(view.iter().map(|function| function.id.clone()));
         }
-        let is_current = !self.is_left_behind();
-        for id in changed {
-            let (function, queue) = (view.function(&id), self.store.queue(&id));
-            if let Some(function) = function {
-                let queue = queue.as_ref().filter(|queue| !queue.paused);
-                self.pending.extend(
-                    queue
-                        .filter(|queue| queue.pending() > 0)
-                        .map(|queue| queue.id.clone()),
-                );
-                self.update_demand(function, queue.filter(|_| is_current));
-            }
-            let wanted = function
-                .filter(|function| function.is_serving)
-                .map_or(0, |function| slots(function));
-            if leads && wanted != queue.map_or(0, |queue| queue.slots) {
-                self.propose_slots(id, wanted);
-            }
-        }
+        changed
     }
 
     /// Returns whether the peers go on without this node, whose queues may then show requests that
@@ -350,13 +513,14 @@ impl QueueWorker {
     fn is_left_behind(&self) -> bool {
         let has_problem = !self.store.problems().borrow().is_empty();
         let has_leader = self.store.role().borrow().leader.is_some();
-        has_problem
-            && !has_leader
-            && self
-                .store
-                .peer_statuses()
-                .iter()
-                .any(MemberStatus::can_store)
+        if !has_problem || has_leader {
+            return false;
+        }
+
+        self.store
+            .peer_statuses()
+            .iter()
+            .any(MemberStatus::can_store)
     }
 
     fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
@@ -384,91 +548,80 @@ impl QueueWorker {
     }
 
     fn propose_slots(&mut self, function: FunctionId, slots: u32) {
-        if let Some((asked, proposal)) = self.asked.get(&function) {
-            if *asked == slots {
+        if let Some(proposal) = self.proposed_slots.get(&function) {
+            if proposal.slots == slots {
                 return;
             }
-            proposal.abort();
+            proposal.task.abort();
         }
-        let (store, of) = (self.store.clone(), function.clone());
-        let proposal = self.proposals.spawn(async move {
-            propose_once(
-                &store,
-                Command::Budget {
-                    function: of,
-                    slots,
-                },
-            )
-            .await;
-        });
-        self.asked.insert(function, (slots, proposal));
+
+        let store = self.store.clone();
+        let command = Command::Budget {
+            function: function.clone(),
+            slots,
+        };
+        let task = self
+            .proposals
+            .spawn(async move { propose_once(&store, command).await });
+        self.proposed_slots
+            .insert(function, SlotsProposal { slots, task });
     }
 }
 
 /// Records the response of an attempt, and reports both.
 async fn finish(
     recorder: &Recorder,
-    Assignment {
-        id,
-        attempt,
-        function,
-        receivers,
-        ..
-    }: &Assignment,
+    assignment: &Assignment,
     parts: mpsc::Receiver<ResponsePart>,
     ended: impl Future<Output = AttemptEnd>,
-) -> (RequestId, u32) {
-    let (id, attempt) = (*id, *attempt);
-    let (end, recording) = tokio::join!(ended, recorder.record(function, *receivers, parts));
+) {
+    let recording = recorder.record(&assignment.function, assignment.receivers, parts);
+    let (end, recording) = tokio::join!(ended, recording);
     let Some(status) = end.status() else {
-        return conclude(&recorder.store, id, attempt, end).await;
+        conclude(&recorder.store, AttemptKey::of(assignment), end).await;
+        return;
     };
+
     let (response, files) = recording.finish(status).await;
-    propose(
-        &recorder.store,
-        Command::Finish {
-            id,
-            attempt,
-            end,
-            response,
-        },
-    )
-    .await;
-    // The log releases those that it does not need.
-    files.into_iter().for_each(StoredBody::keep);
-    (id, attempt)
+    let command = Command::Finish {
+        id: assignment.id,
+        attempt: assignment.attempt,
+        end,
+        response,
+    };
+    propose(&recorder.store, command).await;
+
+    // The log releases the files that it does not need.
+    for file in files {
+        file.keep();
+    }
 }
 
-/// The body of an attempt, and what is left of its time.
+/// Opens the body file of an attempt. The error says how the attempt ends without it.
 async fn open(
     bodies: &Bodies,
     id: RequestId,
     file: BodyFile,
     timeout: Duration,
-) -> Result<(Content, Duration), AttemptEnd> {
-    let began = clock::now();
+) -> Result<Content, AttemptEnd> {
     let failure = match tokio::time::timeout(timeout, bodies.open_file(id, file)).await {
         Ok(Ok(opened)) => {
-            // The log waits for an attempt a little longer than its timeout, which leaves the
-            // function its full time.
-            let late = clock::now()
-                .saturating_duration_since(began)
-                .saturating_sub(PREPARE_FREE);
-            return Ok((
-                Content::File {
-                    file: opened,
-                    bytes: file.bytes,
-                },
-                timeout.saturating_sub(late),
-            ));
+            return Ok(Content::File {
+                file: opened,
+                bytes: file.bytes,
+            });
         }
         Ok(Err(Missing::Nowhere)) => {
-            tracing::error!(request = %id, "request body lost: no gateway has it; the request failed");
+            tracing::error!(
+                request = %id,
+                "request body lost: no gateway has it; the request failed"
+            );
             return Err(AttemptEnd::Failed(Missing::Nowhere.to_string()));
         }
         Ok(Err(failure)) => failure.to_string(),
         Err(_elapsed) => "timed out while fetching it".to_owned(),
     };
+
     tracing::warn!(request = %id, %failure, "request body unavailable; delivery will be retried");
     tokio::time::sleep(WITHOUT_BODY_PAUSE).await;
     Err(AttemptEnd::Returned)
@@ -477,11 +630,9 @@ async fn open(
 async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> AttemptEnd {
     let began = clock::now();
     let reported = reported.await;
-    count(
-        stats,
-        clock::now().saturating_duration_since(began),
-        reported.as_ref().ok(),
-    );
+    let duration = clock::now().saturating_duration_since(began);
+    count(stats, duration, reported.as_ref().ok());
+
     match reported {
         Ok(Delivered::Response(response)) => response.into(),
         Ok(Delivered::TimedOut) => AttemptEnd::TimedOut,
@@ -493,9 +644,9 @@ async fn ended(stats: &AsyncStats, reported: oneshot::Receiver<Delivered>) -> At
     }
 }
 
-async fn conclude(store: &Store, id: RequestId, attempt: u32, end: AttemptEnd) -> (RequestId, u32) {
+async fn conclude(store: &Store, key: AttemptKey, end: AttemptEnd) {
+    let AttemptKey { id, attempt } = key;
     propose(store, Command::Complete { id, attempt, end }).await;
-    (id, attempt)
 }
 
 async fn signaled(watch: &mut Option<drain::Watch>) {
@@ -547,35 +698,52 @@ async fn propose_once(store: &Store, command: Command) {
     }
 }
 
-/// The request as it is sent; `None` if the stored one is not valid.
-fn head_and_body(
-    stored: RequestPayload,
-    assignment: &Assignment,
-) -> Option<(request::Parts, QueuedBody)> {
+struct DecodedRequest {
+    head: DecodedHead,
+    body: QueuedBody,
+}
+
+struct DecodedHead {
+    parts: request::Parts,
+    /// The caller that queued the request may use private paths.
+    is_internal: bool,
+}
+
+/// Returns the request as it is sent, or `None` if the stored one is not valid.
+fn decode(assigned: &AssignedRequest) -> Option<DecodedRequest> {
+    let stored = RequestPayload::decode(assigned.request.clone()).ok()?;
     let mut request = Request::builder()
         .method(stored.method.as_str())
         .uri(stored.path_and_query)
         .body(())
         .ok()?;
+
     let headers = request.headers_mut();
     for (name, value) in stored.headers {
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         headers.append(HeaderName::try_from(name).ok()?, value);
     }
-    headers.insert(
-        ELEMENT_ID,
-        HeaderValue::try_from(assignment.id.to_string()).ok()?,
-    );
+
+    let assignment = &assigned.assignment;
+    let id = HeaderValue::try_from(assignment.id.to_string()).ok()?;
+    let is_last_try = if assignment.is_last_try {
+        "true"
+    } else {
+        "false"
+    };
+    headers.insert(ELEMENT_ID, id);
     headers.insert(TRY_NUMBER, HeaderValue::from(assignment.try_number));
-    headers.insert(
-        LAST_TRY,
-        HeaderValue::from_static(if assignment.is_last_try {
-            "true"
-        } else {
-            "false"
-        }),
-    );
-    Some((request.into_parts().0, stored.body))
+    headers.insert(LAST_TRY, HeaderValue::from_static(is_last_try));
+
+    let (parts, ()) = request.into_parts();
+    let head = DecodedHead {
+        parts,
+        is_internal: stored.is_internal,
+    };
+    Some(DecodedRequest {
+        head,
+        body: stored.body,
+    })
 }
 
 #[cfg(test)]
@@ -592,11 +760,10 @@ mod tests {
     #[tokio::test]
     async fn queued_requests_count_as_calls_while_the_log_is_idle() {
         let cluster = BodiesCluster::of(&["a"]).await;
-        let (store, bodies) = (
-            cluster.nodes["a"].store.clone(),
-            cluster.bodies("a").clone(),
-        );
+        let store = cluster.nodes["a"].store.clone();
+        let bodies = cluster.bodies("a").clone();
         store.propose(enqueue(1, "f"), WAIT).await.unwrap();
+
         let registry = Registry::new("demo");
         registry.put(FunctionReport {
             id: function("f"),
@@ -623,9 +790,11 @@ mod tests {
             Vec::new(),
             stats,
         );
-        let ((_effects, effects), (_trigger, end)) = (mpsc::unbounded_channel(), drain::channel());
+        let (_effects, effects) = mpsc::unbounded_channel();
+        let (_trigger, end) = drain::channel();
         let mut running = JoinSet::new();
         running.spawn(worker.run(effects, end.clone(), end));
+
         let later = Tick::of(clock::now() + 2 * KEEP_AWAKE_EVERY);
         let called = async {
             while live.last_local_call() < later {

@@ -1,0 +1,11 @@
+//! Random bytes for ids and secrets.
+
+use rand::RngCore;
+use slimfaas_store::Entropy;
+
+/// Returns random bytes from the operating system.
+pub(crate) fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    Entropy.fill_bytes(&mut bytes);
+    bytes
+}

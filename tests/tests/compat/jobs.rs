@@ -366,6 +366,7 @@ fn unauthorized_callers_get_404() -> Result<()> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a list of cases")]
 fn invalid_requests_get_the_reason() -> Result<()> {
     let fixture = Fixture::start()?;
     let check = |method: &str, path: &str, body: &str, detail: &str| {

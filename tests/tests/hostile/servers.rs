@@ -66,6 +66,7 @@ const RULES: &[RuleSet] = &[
 ];
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a list of cases")]
 fn no_private_file_is_served_by_any_server() -> Result<()> {
     let dir = Scratch::new("servers")?;
     for file in FILES {

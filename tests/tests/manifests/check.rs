@@ -129,6 +129,7 @@ spec:
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a list of cases")]
 fn planted_mistakes_are_found() -> Result<()> {
     let Some(renderer) = renderer("planted_mistakes_are_found") else {
         return Ok(());

@@ -22,7 +22,7 @@ use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scalin
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
-use slimfaas_proxy::stats::TrafficStats;
+use slimfaas_proxy::TrafficStats;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_registry::{FunctionReport, Registry};

@@ -31,16 +31,12 @@ use slimfaas_platform::net::upstream::UpstreamConnector;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::resources::{ProcessResources, fit_allocator};
 use slimfaas_platform::workers::{RuntimeThread, Workers};
-use slimfaas_proxy::admission::Admission;
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::deliver::Deliveries;
-use slimfaas_proxy::enqueue::Intake;
-use slimfaas_proxy::pages::Pages;
-use slimfaas_proxy::proxy_warnings::ProxyWarnings;
-use slimfaas_proxy::publish::{Events, EventsError};
-use slimfaas_proxy::service::ServicePorts;
-use slimfaas_proxy::stats::TrafficStats;
-use slimfaas_proxy::{Gateway, listener};
+use slimfaas_proxy::events::{Events, EventsError};
+use slimfaas_proxy::queued::{Deliveries, Intake};
+use slimfaas_proxy::{
+    Admission, Gateway, OriginPolicy, ProxyWarnings, ServicePorts, TrafficStats, run_core,
+};
 use slimfaas_registry::Registry;
 use slimfaas_registry::wake::Wake;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
@@ -258,7 +254,7 @@ impl App {
             events,
             body_memory,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
-            pages: Pages::new(&config),
+            origin_policy: OriginPolicy::new(&config),
             fast_path: config.fast_path,
             guarded_port: dashboard_address
                 .map(|address| (address.port(), dashboard::guard(&config, &tokens))),
@@ -652,7 +648,7 @@ fn spawn_cores(
                 cores: count,
             };
             let _gone = ended
-                .send(listener::run(
+                .send(run_core(
                     listeners,
                     ports,
                     gateway,

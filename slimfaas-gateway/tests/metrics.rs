@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use slimfaas_model::function::{FunctionId, WorkloadKind};
 use slimfaas_platform::clock::{self, Tick};
-use slimfaas_proxy::stats::TrafficStats;
+use slimfaas_proxy::TrafficStats;
 use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_telemetry::metrics::Metrics;
 

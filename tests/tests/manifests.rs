@@ -1122,8 +1122,8 @@ fn alerts_and_dashboard_use_exported_metrics() -> Result<()> {
     let files = [
         "crates/agent/src/status.rs",
         "crates/peer/src/stats.rs",
-        "crates/proxy/src/publish/stats.rs",
-        "crates/proxy/src/stats.rs",
+        "crates/proxy/src/events/stats.rs",
+        "crates/proxy/src/context/stats.rs",
         "crates/platform/src/metrics.rs",
         "crates/store/src/bodies.rs",
         "crates/store/src/metrics.rs",

@@ -3,16 +3,15 @@
 use slimfaas_model::caller::{Access, Caller};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::visibility::Visibility;
-use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::visibility;
+use slimfaas_proxy::{ApiRequest, visibility};
 use slimfaas_registry::view::Function;
 
 use super::Api;
 
 /// Returns the role with which a request reads status and metrics. In local mode, the machine's
 /// user is a viewer.
-pub(super) fn status_access(api: &Api, request: &OwnRequest<'_>) -> Access {
+pub(super) fn status_access(api: &Api, request: &ApiRequest<'_>) -> Access {
     match api.tokens.access(request.head) {
         Access::None if request.is_from_local_user() => Access::Viewer,
         access => access,
@@ -21,7 +20,7 @@ pub(super) fn status_access(api: &Api, request: &OwnRequest<'_>) -> Access {
 
 /// Returns whether `SlimFaas__HidePrivateFunctions` applies to the request: it is set, and the
 /// request has no role.
-pub(super) fn hides_private(api: &Api, request: &OwnRequest<'_>) -> bool {
+pub(super) fn hides_private(api: &Api, request: &ApiRequest<'_>) -> bool {
     request.hides_private() && status_access(api, request) == Access::None
 }
 
@@ -34,7 +33,7 @@ pub(super) enum Audience {
 }
 
 impl Audience {
-    pub(super) async fn of(api: &Api, request: &OwnRequest<'_>) -> Self {
+    pub(super) async fn of(api: &Api, request: &ApiRequest<'_>) -> Self {
         if hides_private(api, request) {
             Self::Restricted(request.caller().await)
         } else {
@@ -69,14 +68,14 @@ impl Audience {
 /// not exist for it.
 pub(super) async fn internal_functions(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<Vec<FunctionId>, Rejection> {
     let caller = request.caller().await;
     // External callers must not cause a scan of the registry.
     if caller.is_external() && caller != Caller::Page {
         return Err(Rejection::NotFound);
     }
-    request.pages().check_administration(request.head)?;
+    request.origin_policy().check_administration(request.head)?;
     let view = api.registry.view();
     let internal = view
         .iter()

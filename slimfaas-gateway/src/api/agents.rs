@@ -7,8 +7,8 @@ use slimfaas_model::freeze::{MayFreeze, PodReport};
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_registry::protection::DeniedCaller;
 
 use super::{Api, json};
@@ -19,8 +19,8 @@ const REPORT_BYTES_MAX: u64 = 1 << 20;
 /// Answers a report if the kernel has authenticated its sender as a node agent.
 pub(super) async fn serve(
     api: &Api,
-    mut request: OwnRequest<'_>,
-) -> Result<Response<Body>, OwnFailure> {
+    mut request: ApiRequest<'_>,
+) -> Result<Response<Body>, ApiFailure> {
     let now = Tick::of(clock::now());
     if !request.is_from_agent() {
         // Agents never connect through an ingress.

@@ -8,9 +8,9 @@ use serde::Serialize;
 use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::id::RequestId;
 use slimfaas_platform::clock::{self, Instant};
+use slimfaas_proxy::ApiRequest;
 use slimfaas_proxy::body::Body;
 use slimfaas_proxy::events::prefer::Preferences;
-use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::state::queue::call::{CallOutcome, CallResult, DropReason, ResponseContent};
 use slimfaas_store::state::queue::command::Command;
@@ -72,7 +72,7 @@ struct ResultView {
 
 pub(super) async fn answer(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
     route: CallRoute<'_>,
 ) -> Result<Response<Body>, Rejection> {
     let (id, secret) = call::parse_segment(route.call).ok_or(Rejection::NotFound)?;
@@ -156,7 +156,7 @@ async fn poll(
     store: &Store,
     id: RequestId,
     secret: CallSecret,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<CallRecord, Rejection> {
     let deadline = clock::now()
         + Preferences::of(&request.head.headers)

@@ -13,10 +13,9 @@ use http::uri::PathAndQuery;
 use http::{Method, request};
 use slimfaas_config::DashboardAccess;
 use slimfaas_model::caller::Access;
-use slimfaas_proxy::pages::{Pages, Untrusted};
-use slimfaas_proxy::port_guard::PortGuard;
-use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::Route;
+use slimfaas_proxy::{OriginPolicy, PortGuard};
 
 use super::assets::DashboardFile;
 use super::router::ApiRoute;
@@ -82,16 +81,16 @@ pub(crate) struct Dashboard {
 impl PortGuard for Dashboard {
     fn authorize<'r>(
         &self,
-        pages: &Pages,
+        origin_policy: &OriginPolicy,
         head: &mut request::Parts,
         route: Result<Route<'r>, Rejection>,
     ) -> Result<Route<'r>, Rejection> {
         // The dashboard's files need no token.
         if let Some(file) = DashboardFile::find(&head.method, head.uri.path()) {
             head.extensions.insert(file);
-            return Ok(Route::Own);
+            return Ok(Route::GatewayApi);
         }
-        let access = self.authenticate(pages, head)?;
+        let access = self.authenticate(origin_policy, head)?;
         let route = route?;
         if !is_in_scope(&head.headers, &route) {
             return Err(Rejection::NotFound);
@@ -106,7 +105,7 @@ impl PortGuard for Dashboard {
         }
         // The store's routes need the token itself, and so stay closed on this port.
         head.headers.remove(header::AUTHORIZATION);
-        if route != Route::Own {
+        if route != Route::GatewayApi {
             head.headers = unwrap_headers(&head.headers);
         }
         head.extensions.insert(access);
@@ -135,14 +134,18 @@ impl PortGuard for Dashboard {
 }
 
 impl Dashboard {
-    fn authenticate(&self, pages: &Pages, head: &request::Parts) -> Result<Access, Rejection> {
+    fn authenticate(
+        &self,
+        origin_policy: &OriginPolicy,
+        head: &request::Parts,
+    ) -> Result<Access, Rejection> {
         let mut access = self.tokens.access_by_token(&head.headers);
         if access == Access::None {
             match self.access {
                 DashboardAccess::Token => return Err(self.tokens.required()),
                 DashboardAccess::Everyone => {
                     // Otherwise a page could use DNS rebinding to act for its visitor.
-                    pages.check_host(head)?;
+                    origin_policy.check_host(head)?;
                     access = Access::Administrator;
                 }
             }
@@ -162,8 +165,8 @@ fn needs_administrator(
     target: &PathAndQuery,
 ) -> Result<bool, Rejection> {
     match route {
-        Route::Function(_) | Route::Async(_) | Route::Callback(_) | Route::Event(_) => Ok(true),
-        Route::Own => ApiRoute::parse(method, target).map(ApiRoute::needs_administrator),
+        Route::Function(_) | Route::Async(_) | Route::Completion(_) | Route::Event(_) => Ok(true),
+        Route::GatewayApi => ApiRoute::parse(method, target).map(ApiRoute::needs_administrator),
     }
 }
 

@@ -14,9 +14,9 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{QueuedBody, RequestPayload};
 use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
+use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_registry::view::View;
 use slimfaas_store::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
 use slimfaas_store::{RequestRecord, Store};
@@ -97,9 +97,9 @@ pub(super) fn route<'a>(
 /// Authorizes and answers a request.
 pub(super) async fn serve(
     api: &Api,
-    request: OwnRequest<'_>,
+    request: ApiRequest<'_>,
     route: DeadLetterRoute<'_>,
-) -> Result<Response<Body>, OwnFailure> {
+) -> Result<Response<Body>, ApiFailure> {
     let query = request.target.query().map(str::to_owned);
     let answer = match route {
         DeadLetterRoute::Summaries => {
@@ -132,7 +132,7 @@ pub(super) async fn serve(
 /// removed functions.
 async fn visible_functions(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<Vec<FunctionId>, Rejection> {
     if !api.tokens.is_authorized(request.head) {
         return access::internal_functions(api, request).await;

@@ -10,8 +10,8 @@ use slimfaas_model::caller::Access;
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::{OwnFailure, OwnRequest};
 use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::reader::SampleReader;
 
@@ -72,7 +72,7 @@ impl DebugQuery {
 }
 
 /// Returns the functions whose samples the caller may read.
-async fn authorize(api: &Api, request: &OwnRequest<'_>) -> Result<Vec<FunctionId>, Rejection> {
+async fn authorize(api: &Api, request: &ApiRequest<'_>) -> Result<Vec<FunctionId>, Rejection> {
     match access::status_access(api, request) {
         Access::None => access::internal_functions(api, request).await,
         Access::Viewer | Access::Administrator => Ok(access::all_functions(api)),
@@ -82,8 +82,8 @@ async fn authorize(api: &Api, request: &OwnRequest<'_>) -> Result<Vec<FunctionId
 /// Serves `/debug/promql/eval`.
 pub(super) async fn evaluate(
     api: &Api,
-    mut request: OwnRequest<'_>,
-) -> Result<Response<Body>, OwnFailure> {
+    mut request: ApiRequest<'_>,
+) -> Result<Response<Body>, ApiFailure> {
     let visible = authorize(api, &request).await?;
     let body = request
         .read_body(FunctionId::default(), BODY_BYTES_MAX)
@@ -113,8 +113,8 @@ pub(super) async fn evaluate(
 /// Serves `/debug/store`.
 pub(super) async fn count_samples(
     api: &Api,
-    request: OwnRequest<'_>,
-) -> Result<Response<Body>, OwnFailure> {
+    request: ApiRequest<'_>,
+) -> Result<Response<Body>, ApiFailure> {
     let (visible, samples) = (authorize(api, &request).await?, api.samples.clone());
     let counts = api.queries.run(move || Ok(samples.count(&visible))).await?;
     Ok(json(&serde_json::json!({

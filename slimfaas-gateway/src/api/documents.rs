@@ -6,9 +6,8 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use slimfaas_model::caller::Access;
 use slimfaas_model::percent;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
-use slimfaas_proxy::visibility;
+use slimfaas_proxy::{ApiRequest, visibility};
 
 use super::Api;
 use crate::openapi::DocumentsError;
@@ -17,7 +16,7 @@ use crate::queue::rejection::store_rejection;
 /// Returns the merged document. Viewers and administrators see all operations.
 pub(super) async fn answer(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<Response<Body>, Rejection> {
     let is_operator = api.tokens.access(request.head) > Access::None;
     let caller = request.caller().await;

@@ -22,13 +22,12 @@ use slimfaas_orchestrator::jobs::RunName;
 use slimfaas_orchestrator::logs::{LogError, LogReader};
 use slimfaas_platform::clock;
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::enqueue::options::{CallHeaders, KeyScope, ScopedKey};
 use slimfaas_proxy::headers::IDEMPOTENT_REPLAYED;
-use slimfaas_proxy::own::{OwnFailure, OwnRequest};
-use slimfaas_proxy::pages::Untrusted;
-use slimfaas_proxy::rejection::Rejection;
+use slimfaas_proxy::queued::{CallHeaders, KeyScope, ScopedKey};
+use slimfaas_proxy::rejection::{Rejection, Untrusted};
 use slimfaas_proxy::router::allow;
 use slimfaas_proxy::visibility::is_inside;
+use slimfaas_proxy::{ApiFailure, ApiRequest};
 use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::state::queue::call::IdempotencyKey;
 use slimfaas_store::state::queue::command::Limit;
@@ -136,9 +135,9 @@ struct StoredRun(RunId);
 /// Identifies the caller, reads the body if the route takes one, and answers.
 pub(super) async fn serve(
     api: &Api,
-    mut request: OwnRequest<'_>,
+    mut request: ApiRequest<'_>,
     route: JobRoute<'_>,
-) -> Result<Response<Body>, OwnFailure> {
+) -> Result<Response<Body>, ApiFailure> {
     let caller = request.caller().await;
     let is_admin = api.tokens.is_authorized(request.head);
     let (body, key) = if matches!(route.action, JobAction::Run | JobAction::Schedule) {
@@ -185,7 +184,7 @@ pub(super) async fn serve(
 
 /// Parses the idempotency key of a new run or schedule. Ignoring a delay would start the run early.
 fn scoped_key(
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
     route: JobRoute<'_>,
     workload: &FunctionId,
     caller: &Caller,

@@ -9,10 +9,9 @@ use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::{self, RequestPayload};
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::OwnRequest;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
-use slimfaas_proxy::visibility;
+use slimfaas_proxy::{ApiRequest, visibility};
 use slimfaas_store::state::queue::command::{Command, Reply};
 use slimfaas_store::state::queue::request::{
     AttemptEnd, AttemptRecord, QueuedRequest, RequestPhase,
@@ -211,7 +210,7 @@ impl QueueAction<'_> {
 /// function is removed. `NAME~callbacks` is the queue of its callbacks to other servers.
 pub(super) async fn authorize(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<FunctionId, Rejection> {
     let suffix = StoredPart::Callbacks.suffix();
@@ -225,7 +224,7 @@ pub(super) async fn authorize(
 
 async fn authorize_function(
     api: &Api,
-    request: &OwnRequest<'_>,
+    request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<FunctionId, Rejection> {
     let function = api.registry.view().route(name).cloned();
@@ -237,7 +236,7 @@ async fn authorize_function(
     }
     let caller = request.caller().await;
     let function = visibility::authorize_private(&caller, function)?;
-    request.pages().check_administration(request.head)?;
+    request.origin_policy().check_administration(request.head)?;
     request.warn_if_forwarded(&caller, &function.id);
     Ok(function.id.clone())
 }

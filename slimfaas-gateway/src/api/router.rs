@@ -4,9 +4,9 @@ use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Method, Response};
 use slimfaas_proxy::body::Body;
-use slimfaas_proxy::own::{OwnFailure, OwnRequest, OwnRoutes};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_proxy::router::allow;
+use slimfaas_proxy::{ApiFailure, ApiRequest, GatewayApi};
 
 use super::access::Audience;
 use super::assets::DashboardFile;
@@ -130,11 +130,11 @@ impl<'a> ApiRoute<'a> {
     }
 }
 
-impl OwnRoutes for Api {
+impl GatewayApi for Api {
     fn serve<'a>(
         &'a self,
-        request: OwnRequest<'a>,
-    ) -> LocalBoxFuture<'a, Result<Response<Body>, OwnFailure>> {
+        request: ApiRequest<'a>,
+    ) -> LocalBoxFuture<'a, Result<Response<Body>, ApiFailure>> {
         Box::pin(async move {
             let revocation = self.tokens.revocation(request.head);
             let mut response = dispatch(self, request).await?;
@@ -142,7 +142,7 @@ impl OwnRoutes for Api {
             if let Some(revocation) = revocation {
                 response.body_mut().end_at(revocation);
             }
-            Ok::<_, OwnFailure>(response)
+            Ok::<_, ApiFailure>(response)
         })
     }
 
@@ -150,14 +150,14 @@ impl OwnRoutes for Api {
         is_confidential(path)
     }
 
-    fn is_own_token(&self, authorization: &[u8]) -> bool {
+    fn is_api_token(&self, authorization: &[u8]) -> bool {
         self.tokens.is_token(authorization)
     }
 }
 
 /// Calls the handler of a request. Failed routing, admission and authorization return early and
 /// count as rejections in the metrics; an error of the handler itself is an ordinary response.
-async fn dispatch(api: &Api, request: OwnRequest<'_>) -> Result<Response<Body>, OwnFailure> {
+async fn dispatch(api: &Api, request: ApiRequest<'_>) -> Result<Response<Body>, ApiFailure> {
     let (head, query) = (request.head, request.target.query());
     // Only the dashboard's port sets this extension.
     if let Some(file) = head.extensions.get::<DashboardFile>() {

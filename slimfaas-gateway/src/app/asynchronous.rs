@@ -13,7 +13,7 @@ use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::{drain, workers};
 use slimfaas_proxy::Gateway;
-use slimfaas_proxy::deliver::{Deliveries, Delivery};
+use slimfaas_proxy::queued::{Deliveries, Delivery};
 use slimfaas_registry::Registry;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use slimfaas_config::{ClusterSource, Config};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net;
-use slimfaas_proxy::port_guard::PortGuard;
+use slimfaas_proxy::PortGuard;
 
 use crate::api::dashboard::Dashboard;
 use crate::api::stream::{self, StatusSources, StatusStream, StatusWorker};

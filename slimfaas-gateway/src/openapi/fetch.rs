@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use slimfaas_model::spec::{ApiDocumentPath, UpstreamProtocol};
 use slimfaas_platform::net::client::{self, BUFFER_BYTES};
 use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector};
-use slimfaas_proxy::h2_limits::LimitedHttp2;
+use slimfaas_proxy::LimitedHttp2;
 use slimfaas_registry::view::Endpoint;
 use tokio::time::timeout;
 

@@ -21,7 +21,7 @@ use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock;
 use slimfaas_proxy::budget::body::{BodyBudget, BodyGrant, Buffer};
 use slimfaas_proxy::budget::{Budget, Exhausted};
-use slimfaas_proxy::enqueue::{Accepted, BodyUpload, Intake, IntakeFuture, Receipt};
+use slimfaas_proxy::queued::{Accepted, BodyUpload, Intake, IntakeFuture, Receipt};
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload, UploadError};
 use slimfaas_store::state::queue::call::{CallOptions, IdempotencyKey, KEY_BYTES, Start};

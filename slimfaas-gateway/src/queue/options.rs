@@ -9,9 +9,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::QueuedBody;
 use slimfaas_model::spec::CallPolicy;
 use slimfaas_platform::clock;
-use slimfaas_proxy::callback::CallbackReceiver;
-use slimfaas_proxy::enqueue::RequestedOptions;
-use slimfaas_proxy::enqueue::options::{Delay, ScopedKey};
+use slimfaas_proxy::queued::{CallbackReceiver, Delay, RequestedOptions, ScopedKey};
 use slimfaas_registry::view::Function;
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::call::{

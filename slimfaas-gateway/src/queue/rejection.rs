@@ -1,6 +1,6 @@
 //! Maps errors of the store to rejections, for all routes that use it.
 
-use slimfaas_proxy::enqueue::LOGGED_BODY_BYTES_MAX;
+use slimfaas_proxy::queued::LOGGED_BODY_BYTES_MAX;
 use slimfaas_proxy::rejection::Rejection;
 use slimfaas_store::StoreError;
 use slimfaas_store::status::ProblemKind;

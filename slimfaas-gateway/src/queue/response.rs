@@ -8,7 +8,7 @@ use bytes::Bytes;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_proxy::budget::body::{BodyMemory, Buffer, Purpose};
-use slimfaas_proxy::deliver::ResponsePart;
+use slimfaas_proxy::queued::ResponsePart;
 use slimfaas_store::Store;
 use slimfaas_store::bodies::{Bodies, StoredBody, Upload};
 use slimfaas_store::state::queue::call::{

@@ -5,11 +5,9 @@ use http::HeaderValue;
 use http::uri::PathAndQuery;
 use slimfaas_model::host::HostRules;
 use slimfaas_model::request::{PayloadHead, QueuedBody, RequestPayload};
-use slimfaas_proxy::fast_path::codec::FastPathRequest;
+use slimfaas_proxy::fuzzing::{FastPathRequest, Mount, prepare, write_request};
 use slimfaas_proxy::headers::is_forwarded;
 use slimfaas_proxy::router::{Route, function_host, route};
-use slimfaas_proxy::upstream::{prepare, write_request};
-use slimfaas_proxy::web::mount::Mount;
 
 pub fn check(input: &[u8]) -> Option<()> {
     let (peer, host) = (

@@ -3,9 +3,8 @@
 
 use bytes::{Buf as _, BytesMut};
 use http::{Method, StatusCode};
-use slimfaas_proxy::fast_path::codec::write_response;
+use slimfaas_proxy::fuzzing::{BodyFraming, BodyPart, read_response, write_response};
 use slimfaas_proxy::headers::prepare_response;
-use slimfaas_proxy::upstream::message::{BodyFraming, BodyPart, read_response};
 
 pub fn check(input: &[u8]) -> Option<()> {
     let (first, input) = input.split_first()?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::id::RequestId;
-use slimfaas_proxy::deliver::{Content, Delivered, Deliveries, Delivery, ResponsePart};
 use slimfaas_proxy::headers::ELEMENT_ID;
+use slimfaas_proxy::queued::{Content, Delivered, Deliveries, Delivery, ResponsePart};
 use tokio::task::JoinSet;
 
 use crate::journal::{Event, Journal};

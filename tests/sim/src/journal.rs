@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use slimfaas_model::id::{RequestId, RunId};
-use slimfaas_proxy::deliver::Delivered;
+use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::StoreError;
 use slimfaas_store::state::queue::command::{Assignment, Reply};
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::call::CallSecret;
 use slimfaas_model::id::RequestId;
-use slimfaas_proxy::deliver::Delivered;
+use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::CallRecord;
 use slimfaas_store::state::queue::call::{
     CallOptions, CallOutcome, IdempotencyKey, ResultRetention, Start,

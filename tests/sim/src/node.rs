@@ -22,7 +22,7 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_proxy::budget::body::BodyMemory;
-use slimfaas_proxy::deliver::Delivery;
+use slimfaas_proxy::queued::Delivery;
 use slimfaas_registry::Registry;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use slimfaas_model::id::{RequestId, RunId};
-use slimfaas_proxy::deliver::Delivered;
+use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::StoreError;
 use slimfaas_store::state::queue::command::Reply;
 use slimfaas_store::state::queue::request::PeerRun;

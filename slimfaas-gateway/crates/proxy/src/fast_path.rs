@@ -5,7 +5,7 @@
 //! single request of known length (`single`), or else the rest of the connection, including the
 //! bytes already read. Both paths share `visibility`, `forward`, `enqueue` and `RequestOutcome`.
 
-pub mod codec;
+pub(crate) mod codec;
 mod single;
 
 use std::cell::RefCell;
@@ -18,7 +18,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use codec::{FastPathRequest, OwnHeaders, write_map, write_response, write_status};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::rt::Write as _;
@@ -29,27 +28,29 @@ use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::view::{Endpoint, Function, View};
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
-use super::caller::Connection;
-use super::enqueue::{CallHead, LOGGED_BODY_BYTES_MAX};
-use super::io::{ReadBuffers, poll_write_all};
-use super::outcome::RequestOutcome;
-use super::slot::Slot;
-use super::timeouts::{Client, ClientStream};
-use super::upstream::h1::{self, H1Body, H1Failure, H1Request, H1Upload, ResponseFault};
-use super::upstream::message::{BodyFraming, BodyPart, Malformed, ResponseHead, write_header};
-use super::upstream::response::FunctionBody;
-use super::upstream::{ForwardFailure, Offer, Pool};
-use super::{
-    Forwarded, body_limits, cors, early_response, enqueue, find, forward, server_timing, trace,
-    visibility,
-};
-use crate::admission::SMALL_HEAD_BYTES;
-use crate::body::Body;
+use self::codec::{FastPathRequest, OwnHeaders, write_map, write_response, write_status};
+use crate::authorize::visibility;
+use crate::client::admission::SMALL_HEAD_BYTES;
+use crate::client::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
+use crate::client::timeouts::{Client, ClientStream};
+use crate::context::connection::Connection;
+use crate::context::trace;
+use crate::forward::web::affinity::Placement;
+use crate::forward::web::mount::Mount;
+use crate::forward::web::{self, no_wake};
+use crate::queued::enqueue::{self, CallHead, LOGGED_BODY_BYTES_MAX};
 use crate::rejection::Rejection;
-use crate::request_body::{BodyLimits, ClientBody, RequestBody, UnreadBody};
-use crate::web::affinity::Placement;
-use crate::web::mount::Mount;
-use crate::web::{self, no_wake};
+use crate::response::body::Body;
+use crate::response::outcome::RequestOutcome;
+use crate::response::{cors, early_response};
+use crate::upstream::h1::{self, H1Body, H1Failure, H1Request, H1Upload, ResponseFault};
+use crate::upstream::message::{BodyFraming, BodyPart, Malformed, ResponseHead, write_header};
+use crate::upstream::pool::Pool;
+use crate::upstream::response::FunctionBody;
+use crate::upstream::slot::Slot;
+use crate::upstream::{ForwardFailure, Offer};
+use crate::wire::io::{ReadBuffers, poll_write_all};
+use crate::{Forwarded, body_limits, find, server_timing};
 
 /// Data up to this size is copied, so that it is written together with what is around it.
 const COPIED_BYTES_MAX: usize = 4 * 1024;
@@ -138,7 +139,7 @@ fn plan(
     let mut read = || {
         // `serve_request` accounts for larger heads.
         let head_bytes = gateway.limits.header_bytes.min(SMALL_HEAD_BYTES);
-        let is_token = |value: &[u8]| gateway.own.is_own_token(value);
+        let is_token = |value: &[u8]| gateway.own.is_api_token(value);
         let (view, peer) = (gateway.registry.view(), connection.peer_header());
         let (mut request, head) = FastPathRequest::read(
             &input,
@@ -275,7 +276,7 @@ async fn serve_call(
     );
     let forwarded = tokio::select! {
         biased; // a response counts
-        forwarded = forward(&connection.core, function, offer, Placement::ANY, now, &mut outcome.trace) => forwarded,
+        forwarded = crate::forward(&connection.core, function, offer, Placement::ANY, now, &mut outcome.trace) => forwarded,
         // Dropping the outcome records that the client has gone.
         () = poll_fn(|cx| client.borrow_mut().poll_closed(cx)) => return false,
     };
@@ -299,7 +300,7 @@ async fn serve_call(
             }
             if let Some(origin) = origin.filter(|_| !found.allows_origin) {
                 write_map(
-                    &cors::headers(&connection.core.gateway.pages.cors, &origin),
+                    &cors::headers(&connection.core.gateway.origin_policy.cors, &origin),
                     &mut head,
                 );
             }
@@ -421,9 +422,10 @@ async fn answer(
     output: &mut BytesMut,
 ) -> bool {
     if let Some(origin) = origin {
-        response
-            .headers_mut()
-            .extend(cors::headers(&connection.core.gateway.pages.cors, &origin));
+        response.headers_mut().extend(cors::headers(
+            &connection.core.gateway.origin_policy.cors,
+            &origin,
+        ));
     }
     let (mut head, body) = response.into_parts();
     let Ok(body) = body.collect().await else {

@@ -17,48 +17,41 @@
 //! 6. [`own`] hands every other request to the gateway crate, which can also install a
 //!    [`port_guard`].
 //!
-//! Invariants: a request never waits for the cluster's API, and cores share nothing but the registry
-//! and its counters.
+//! Invariants: a request never waits for the cluster's API, and cores share nothing but the
+//! registry and its counters.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-pub mod admission;
-pub mod body;
+mod accept;
+mod authorize;
 pub mod budget;
-pub mod callback;
-mod caller;
-mod cors;
-pub mod deliver;
-mod early_response;
-pub mod enqueue;
+mod client;
+mod context;
 pub mod events;
-mod exchange;
-pub mod fast_path;
-pub mod h2_limits;
-pub mod headers;
-mod io;
-pub mod listener;
-mod outcome;
-pub mod own;
-pub mod pages;
-pub mod port_guard;
-pub mod proxy_warnings;
-pub mod publish;
-mod redirect;
+mod fast_path;
+mod forward;
+pub mod fuzzing;
+mod gateway_api;
+pub mod queued;
 pub mod rejection;
-pub mod request_body;
-mod respond;
-mod retry;
-pub mod router;
-pub mod service;
-pub mod slot;
-pub mod stats;
-mod streams;
-mod timeouts;
-mod trace;
-pub mod upstream;
-pub mod visibility;
-mod wake;
-pub mod web;
+mod response;
+mod route;
+mod upstream;
+mod wire;
+
+pub use self::accept::listener::run as run_core;
+pub use self::accept::service_ports::ServicePorts;
+pub use self::authorize::origin_policy::OriginPolicy;
+pub use self::authorize::port_guard::PortGuard;
+pub use self::authorize::visibility;
+pub use self::client::admission::Admission;
+pub use self::context::proxy_warnings::ProxyWarnings;
+pub use self::context::stats::TrafficStats;
+pub use self::gateway_api::{ApiFailure, ApiRequest, GatewayApi};
+pub use self::response::body;
+pub use self::route::router;
+pub use self::upstream::slot;
+pub use self::wire::h2_limits::LimitedHttp2;
+pub use self::wire::headers;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -83,26 +76,26 @@ use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use slimfaas_telemetry::tracer::{TRACEPARENT, Tracer};
 use tokio::sync::Semaphore;
 
-use crate::admission::Admission;
-use crate::body::Body;
+use crate::accept::service_ports;
 use crate::budget::body::BodyMemory;
-use crate::caller::Connection;
-use crate::outcome::RequestOutcome;
-use crate::own::OwnRoutes;
-use crate::pages::Pages;
-use crate::port_guard::PortGuard;
-use crate::proxy_warnings::ProxyWarnings;
+use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::client::streams::{Stream, StreamExecutor};
+use crate::context::connection::Connection;
+use crate::context::trace::{self, Trace};
+use crate::events::publish;
+use crate::forward::web::affinity::{Placement, Session};
+use crate::forward::web::mount::Mount;
+use crate::forward::web::{self, no_wake, waiting_page};
+use crate::forward::{retry, wake};
+use crate::queued::{enqueue, result_callback};
 use crate::rejection::Rejection;
-use crate::request_body::{BodyLimits, ClientBody, RequestBody};
-use crate::router::{FunctionCall, Route};
-use crate::slot::{Slot, SlotUse};
-use crate::stats::TrafficStats;
-use crate::streams::{Stream, StreamExecutor};
-use crate::trace::Trace;
+use crate::response::body::Body;
+use crate::response::outcome::RequestOutcome;
+use crate::response::{cors, respond};
+use crate::route::router::{FunctionCall, Route};
+use crate::upstream::slot::{Slot, SlotUse};
 use crate::upstream::{ForwardFailure, Offer, Outbound, UpstreamResponse};
-use crate::web::affinity::{Placement, Session};
-use crate::web::mount::Mount;
-use crate::web::{no_wake, waiting_page};
+use crate::wire::io;
 
 /// State shared by all cores.
 pub struct Gateway {
@@ -118,7 +111,7 @@ pub struct Gateway {
     /// Reports calls to the scaler, which wakes functions.
     pub wake: Arc<dyn slimfaas_registry::wake::Wake>,
     /// Answers all requests that are not for a function.
-    pub own: Arc<dyn OwnRoutes>,
+    pub own: Arc<dyn GatewayApi>,
     /// Stores asynchronous calls; `None`: this gateway has no store.
     pub intake: Option<Arc<dyn enqueue::Intake>>,
     /// Addresses that result callbacks may connect to.
@@ -132,7 +125,7 @@ pub struct Gateway {
     /// Opens connections to functions and event targets.
     pub connector: Arc<UpstreamConnector>,
     /// Trusted origins and host names.
-    pub pages: Pages,
+    pub origin_policy: OriginPolicy,
     /// Enables [`fast_path`].
     pub fast_path: bool,
     /// A listening port with access control of its own, and its guard.
@@ -159,7 +152,7 @@ pub struct Gateway {
 /// State of one core: the shared part, and its own connections to functions.
 pub(crate) struct Core {
     pub(crate) gateway: Arc<Gateway>,
-    pool: Rc<upstream::Pool>,
+    pool: Rc<upstream::pool::Pool>,
     streams: StreamExecutor,
     buffers: Rc<io::ReadBuffers>,
     date: fast_path::HttpDate,
@@ -216,17 +209,17 @@ pub(crate) async fn serve_request(
         (None, Ok(host)) => host.filter(|_| guard.is_none()),
     };
     let mut route = router::route(&head.method, host.as_deref(), &target)
-        .and_then(|to| callback::confine(&head, to));
+        .and_then(|to| result_callback::confine(&head, to));
     if let Some(guard) = guard {
-        route = guard.authorize(&gateway.pages, &mut head, route);
+        route = guard.authorize(&gateway.origin_policy, &mut head, route);
     }
-    let is_own_token = |value: &HeaderValue| gateway.own.is_own_token(value.as_bytes());
-    if !matches!(route, Ok(Route::Own))
+    let is_api_token = |value: &HeaderValue| gateway.own.is_api_token(value.as_bytes());
+    if !matches!(route, Ok(Route::GatewayApi))
         && head
             .headers
             .get_all(header::AUTHORIZATION)
             .iter()
-            .any(is_own_token)
+            .any(is_api_token)
     {
         head.headers.remove(header::AUTHORIZATION);
     }
@@ -239,8 +232,8 @@ pub(crate) async fn serve_request(
         }
     };
     // Own routes admit themselves, because health probes are exempt.
-    let is_admitted =
-        matches!(route, Ok(Route::Own) | Err(_)) || connection.admit(stream.as_deref()).is_ok();
+    let is_admitted = matches!(route, Ok(Route::GatewayApi) | Err(_))
+        || connection.admit(stream.as_deref()).is_ok();
     let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
         return outcome.reject(too_many());
     };
@@ -262,7 +255,7 @@ pub(crate) async fn serve_request(
     let is_stored = is_async && !is_preflight;
     let origin = origin
         .filter(|_| (!owns_cors || is_stored) && !gateway.own.is_same_origin_only(target.path()));
-    let cors = gateway.pages.cors_for(&head);
+    let cors = gateway.origin_policy.cors_for(&head);
     if is_preflight && is_admitted && !owns_cors {
         return outcome.answer(cors::preflight(cors, &head, origin.as_ref()));
     }
@@ -284,7 +277,7 @@ pub(crate) async fn serve_request(
             Ok(function) => serve_call(&connection, function, call, head, body, outcome).await,
             Err(rejection) => outcome.reject(rejection),
         },
-        Ok(Route::Callback(callback)) => {
+        Ok(Route::Completion(callback)) => {
             Box::pin(enqueue::serve_callback(
                 &connection,
                 callback,
@@ -296,8 +289,8 @@ pub(crate) async fn serve_request(
         Ok(Route::Event(call)) => {
             Box::pin(publish::serve(&connection, call, head, body, outcome)).await
         }
-        Ok(Route::Own) => {
-            Box::pin(own::serve(
+        Ok(Route::GatewayApi) => {
+            Box::pin(gateway_api::serve(
                 &connection,
                 stream.as_deref(),
                 &head,
@@ -351,17 +344,24 @@ fn announce_close(connection: &Connection, response: &mut Response<Body>, is_htt
 /// Checks the host and origin of a request, and returns its host name if that belongs to functions.
 fn check_host(gateway: &Gateway, head: &request::Parts) -> Result<Option<String>, Rejection> {
     let host = router::function_host(head, gateway.registry.view().host_rules())?;
-    gateway.pages.check_local(head).inspect_err(|untrusted| {
-        // Browsers hide the response from the page's developer. Logged once: a page can send
-        // thousands of requests.
-        if !gateway.pages.has_reported.swap(true, Ordering::Relaxed) {
-            let (origin, host) = (
-                head.headers.get(header::ORIGIN),
-                head.headers.get(header::HOST),
-            );
-            tracing::warn!(?origin, ?host, "rejected a request: {untrusted}");
-        }
-    })?;
+    gateway
+        .origin_policy
+        .check_local(head)
+        .inspect_err(|untrusted| {
+            // Browsers hide the response from the page's developer. Logged once: a page can send
+            // thousands of requests.
+            if !gateway
+                .origin_policy
+                .has_reported
+                .swap(true, Ordering::Relaxed)
+            {
+                let (origin, host) = (
+                    head.headers.get(header::ORIGIN),
+                    head.headers.get(header::HOST),
+                );
+                tracing::warn!(?origin, ?host, "rejected a request: {untrusted}");
+            }
+        })?;
     Ok(host)
 }
 
@@ -592,7 +592,7 @@ async fn admit(
         Some(_) => connection
             .service_function()
             .filter(|it| !it.spec.is_tcp)
-            .inspect(|it| service::count(it)),
+            .inspect(|it| service_ports::count(it)),
         None => find(
             &connection.core.gateway.registry.view(),
             call.name,

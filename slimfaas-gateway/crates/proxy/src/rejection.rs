@@ -7,7 +7,6 @@ use http::{HeaderValue, Response, StatusCode, header};
 
 use crate::budget::Exhausted;
 use crate::budget::body::Revoked;
-use crate::pages::Untrusted;
 
 /// The reason why the gateway did not serve a request. Responses of functions are never one of
 /// these.
@@ -112,6 +111,28 @@ pub enum Rejection {
     },
     /// The function closed the connection or sent invalid HTTP instead of a response.
     ResponseFailed,
+}
+
+/// The reason why a request has only the permissions of an arbitrary web page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Untrusted {
+    /// A page of an untrusted origin sent the request.
+    #[error(
+        "a web page of another site sent this request: to allow it, add the page's origin (the header Origin) to \
+         SlimFaas__CorsAllowOrigin"
+    )]
+    Origin,
+    /// `Host` has an unknown name, as in DNS rebinding.
+    #[error(
+        "the header Host has an unknown name: if it is the gateway's, add it to SlimFaas__AllowedHosts"
+    )]
+    Host,
+    /// The dashboard's header is missing. The request may come from a link or form, with the user's
+    /// login cookies.
+    #[error(
+        "this port only serves the dashboard: send its header SlimFaas-Dashboard: 1, or use the gateway's port"
+    )]
+    NotDashboard,
 }
 
 impl From<Untrusted> for Rejection {

@@ -6,9 +6,10 @@
 
 pub(crate) mod h1;
 mod h2;
-pub mod message;
+pub(crate) mod message;
 pub(crate) mod pool;
 pub(crate) mod response;
+pub mod slot;
 pub(crate) mod upgrade;
 
 use std::rc::Rc;
@@ -16,28 +17,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub use h1::ResponseFault;
-use h1::{H1Failure, H1Request, H1Upload};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
     header, request,
 };
-use hyper::body::Body as HttpBody;
 use hyper::ext::ReasonPhrase;
-use message::{Malformed, ResponseHead, write_header};
-pub(crate) use pool::{Pool, PoolLimits};
-use response::FunctionBody;
 use slimfaas_model::host::Host;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_registry::view::Endpoint;
-use upgrade::Tunnel;
 
+use self::h1::{H1Failure, H1Request, H1Upload};
+use self::message::{Malformed, ResponseHead, write_header};
+use self::response::FunctionBody;
+use self::upgrade::Tunnel;
 use crate::budget::Exhausted;
 use crate::budget::body::{Buffer, Revoked};
-use crate::deliver::ResponseSink;
-use crate::headers::{self, HeaderScan};
+use crate::client::request_body::{BodyFault, RequestBody};
+use crate::queued::deliver::ResponseSink;
 use crate::rejection::Rejection;
-use crate::request_body::{BodyFault, RequestBody};
+use crate::wire::headers::{self, HeaderScan};
+
+use self::pool::Pool;
+pub use h1::ResponseFault;
+use hyper::body::Body as _;
 
 /// A request that can be offered to one endpoint after the other.
 pub(crate) trait Offer: Sized {

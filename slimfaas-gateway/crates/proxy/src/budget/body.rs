@@ -1,5 +1,6 @@
 //! Memory for request bodies that are buffered before they are forwarded or stored.
 
+use std::future::Future;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -31,7 +32,7 @@ pub enum Purpose {
     /// An event with this name.
     Event(Arc<str>),
     /// A request that the gateway answers itself, about this workload.
-    Own(FunctionId),
+    GatewayApi(FunctionId),
 }
 
 /// A budget of body bytes.

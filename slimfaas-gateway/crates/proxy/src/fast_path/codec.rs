@@ -13,11 +13,11 @@ use httparse::{Header, ParserConfig, Status};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
 
-use crate::headers::{is_hop_by_hop, is_reserved, prepare_response};
-use crate::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
+use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
     BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,
 };
+use crate::wire::headers::{is_hop_by_hop, is_reserved, prepare_response};
 
 pub(super) const HEADERS_MAX: usize = 64;
 /// Maximum length of a request target. With a base path prepended, longer ones may exceed the
@@ -51,7 +51,7 @@ pub struct FastPathRequest {
     pub origin: Option<HeaderValue>,
     /// The client closes the connection after the response.
     pub closes: bool,
-    /// The result of [`crate::headers::is_forwarded`] for the client's headers.
+    /// The result of [`is_forwarded`](crate::headers::is_forwarded) for the client's headers.
     pub is_forwarded: bool,
     /// Length of the body in bytes, from `Content-Length`.
     pub length: u64,
@@ -60,14 +60,14 @@ pub struct FastPathRequest {
 impl FastPathRequest {
     /// Parses the head at the start of `input`, and returns it with its length in bytes, or `None`
     /// if it does not qualify for the fast path. `peer` is the client's address, and `output` is a
-    /// reused buffer. `is_own_token` recognizes the values of `Authorization` that must not be
+    /// reused buffer. `is_api_token` recognizes the values of `Authorization` that must not be
     /// forwarded.
     pub fn read(
         input: &[u8],
         peer: &HeaderValue,
         header_bytes: usize,
         hosts: &HostRules,
-        is_own_token: impl Fn(&[u8]) -> bool,
+        is_api_token: impl Fn(&[u8]) -> bool,
         output: &mut BytesMut,
     ) -> Option<(Self, usize)> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
@@ -103,7 +103,7 @@ impl FastPathRequest {
                 is_forwarded,
             },
             host,
-        ) = rewrite(parsed.headers, peer, is_own_token, output)?;
+        ) = rewrite(parsed.headers, peer, is_api_token, output)?;
         if origin.is_some() && method == Method::OPTIONS {
             // This may be a CORS preflight request.
             return None;
@@ -300,7 +300,7 @@ struct RequestScan {
 fn rewrite<'b>(
     headers: &[Header<'b>],
     peer: &HeaderValue,
-    is_own_token: impl Fn(&[u8]) -> bool,
+    is_api_token: impl Fn(&[u8]) -> bool,
     output: &mut BytesMut,
 ) -> Option<(RequestScan, &'b [u8])> {
     let mut scan = RequestScan {
@@ -360,7 +360,7 @@ fn rewrite<'b>(
             b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect"
             | b"origin" => return None,
             b"x-forwarded-prefix" => return None,
-            b"authorization" if is_own_token(value) => return None,
+            b"authorization" if is_api_token(value) => return None,
             name if is_hop_by_hop(name) || is_reserved(name) => return None,
             _ => true,
         };

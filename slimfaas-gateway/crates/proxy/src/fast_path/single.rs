@@ -21,11 +21,11 @@ use hyper::service::service_fn;
 
 use super::codec::HEADERS_MAX;
 use super::take;
-use crate::caller::Connection;
-use crate::io::ReadBuffers;
+use crate::client::timeouts::Client;
+use crate::context::connection::Connection;
 use crate::serve_request;
-use crate::timeouts::Client;
 use crate::upstream::message::parse_length;
+use crate::wire::io::ReadBuffers;
 
 /// The length of the request at the start of `input`, with its body. `None`: it is not known, or
 /// the connection is used for something else afterwards.

@@ -18,9 +18,9 @@ use tokio::io::AsyncWrite as _;
 
 use super::message::{BodyFraming, BodyPart, Malformed, ResponseHead, read_response, write_header};
 use super::pool::{H1, Pool, PooledConnection};
-use crate::h2_limits::HEADS_MAX;
-use crate::io::poll_write_all;
-use crate::request_body::{BodyFault, RequestBody};
+use crate::client::request_body::{BodyFault, RequestBody};
+use crate::wire::h2_limits::HEADS_MAX;
+use crate::wire::io::poll_write_all;
 
 /// Data up to this size is copied for a client that may read slowly, which frees the rest of its
 /// buffer.

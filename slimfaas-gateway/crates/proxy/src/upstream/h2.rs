@@ -14,8 +14,8 @@ use slimfaas_registry::view::Endpoint;
 use super::pool::Pool;
 use super::response::FunctionBody;
 use super::{ForwardFailure, Outbound, body_failure, failure_of};
-use crate::h2_limits::LimitedHttp2;
-use crate::request_body::RequestBody;
+use crate::client::request_body::RequestBody;
+use crate::wire::h2_limits::LimitedHttp2;
 
 /// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in
 /// memory, so it must fit the budget of a connection. Adaptive windows would grow to 16 MiB.

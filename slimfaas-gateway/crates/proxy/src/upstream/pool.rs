@@ -15,9 +15,9 @@ use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector, 
 use slimfaas_registry::reachability::Reachability;
 use slimfaas_registry::view::Endpoint;
 
-use crate::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
-use crate::io::ReadBuffers;
-use crate::request_body::RequestBody;
+use crate::client::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
+use crate::client::request_body::RequestBody;
+use crate::wire::io::ReadBuffers;
 
 /// Limits of a pool and of its connections.
 #[derive(Clone, Copy, Debug)]

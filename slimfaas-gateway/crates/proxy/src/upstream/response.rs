@@ -6,14 +6,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use slimfaas_model::delivery;
 use slimfaas_platform::clock;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::h1::{H1Body, ResponseFault};
-use crate::deliver::{ResponsePart, ResponseSink};
-use crate::request_body::{BodyFault, UploadNote};
+use crate::client::request_body::{BodyFault, UploadNote};
+use crate::queued::deliver::{ResponsePart, ResponseSink};
 
 /// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body
 /// takes little CPU.

@@ -1,0 +1,263 @@
+//! Limits client connections, and concurrent requests on HTTP/2 connections. Each may need a file
+//! descriptor for a function, so all come out of one budget with a fair share per client.
+//!
+//! When the budget is exhausted, connections are accepted in a small reserve, which serves health
+//! probes only. So probes always succeed, and other clients get a 503 instead of a reset.
+//!
+//! One client, such as an ingress, may call many functions. The last eighth of the budget is kept
+//! for those with few calls, so that a function that hangs does not take all connections.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use http::request;
+use parking_lot::Mutex;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::resources::CONNECTION_BYTES;
+use slimfaas_registry::activity::Live;
+use tokio::task::AbortHandle;
+
+use super::timeouts::ConnectionActivity;
+use crate::budget::{Budget, Exhausted, Grant, Holding, Priority};
+
+/// Number of connections accepted beyond the budget. A new one evicts the oldest, so this many may
+/// arrive between a probe's connection and its request.
+const RESERVE: u64 = 64;
+
+/// Number of concurrent calls that a function may have as long as any connection is free.
+const CALLS_MIN: u64 = 8;
+
+/// Size in bytes of the largest head that the budget of its connection covers.
+pub(crate) const SMALL_HEAD_BYTES: usize = 16 << 10;
+
+/// The budget of one connection or request, released when dropped.
+pub(crate) type Admitted = Grant<(), BudgetHolder>;
+
+/// The connection budget of a gateway. Clones share it.
+#[derive(Clone)]
+pub struct Admission {
+    open: Arc<Budget<(), BudgetHolder>>,
+    reserve: Arc<Budget<(), BudgetHolder>>,
+    /// The part of `open` that large heads hold.
+    large_heads: Arc<AtomicU64>,
+    /// Open HTTP/1.1 connections to functions, including those of queued requests and events.
+    upstreams: Arc<AtomicU64>,
+}
+
+/// Adds an amount to a gauge until it is dropped.
+pub(crate) struct GaugeGuard(Arc<AtomicU64>, u64);
+
+impl GaugeGuard {
+    fn add(gauge: &Arc<AtomicU64>, amount: u64) -> Self {
+        gauge.fetch_add(amount, Ordering::Relaxed);
+        Self(Arc::clone(gauge), amount)
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl Admission {
+    /// Creates a budget of `connections`. Each request beyond the first on a connection counts as
+    /// one.
+    pub fn new(connections: u64) -> Self {
+        let (open, reserve) = (Budget::new(connections), Budget::new(RESERVE));
+        Self {
+            open,
+            reserve,
+            large_heads: Arc::default(),
+            upstreams: Arc::default(),
+        }
+    }
+
+    /// Returns the usage of the budget.
+    pub fn state(&self) -> BudgetState {
+        self.open.state()
+    }
+
+    /// Returns the usage of the reserve for health probes.
+    pub fn reserve_state(&self) -> BudgetState {
+        self.reserve.state()
+    }
+
+    /// Admits an accepted connection, into the reserve if the budget is exhausted.
+    pub(crate) fn connection(
+        &self,
+        client: IpAddr,
+        activity: &Arc<ConnectionActivity>,
+    ) -> Result<Admitted, Exhausted> {
+        let holder = |kind| {
+            Arc::new(BudgetHolder {
+                kind,
+                task: Mutex::new(HolderTask::Starting),
+            })
+        };
+        self.open
+            .take(
+                client,
+                (),
+                1,
+                holder(HolderKind::Connection(Arc::clone(activity))),
+            )
+            .or_else(|_exhausted| {
+                let accepted = Tick::of(clock::now());
+                self.reserve
+                    .take(client, (), 1, holder(HolderKind::Reserve(accepted)))
+            })
+    }
+
+    /// Admits a request's head. A large one counts as further connections: it is in memory as
+    /// received and as sent.
+    pub(crate) fn head(
+        &self,
+        connection: &Admitted,
+        head: &request::Parts,
+    ) -> Result<Option<(Admitted, GaugeGuard)>, Exhausted> {
+        let bytes = head_bytes(head);
+        if bytes <= SMALL_HEAD_BYTES {
+            return Ok(None);
+        }
+        let amount = (2 * bytes as u64).div_ceil(CONNECTION_BYTES);
+        let admitted = self.open.take(
+            connection.client(),
+            (),
+            amount,
+            Arc::clone(connection.holding()),
+        )?;
+        Ok(Some((admitted, GaugeGuard::add(&self.large_heads, amount))))
+    }
+
+    /// Returns whether the last eighth of the budget is in use. Connections that are accepted
+    /// before then need no [`Self::admits_call`], which keeps it off the fast path.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.open.used() + self.open.limit() / 8 > self.open.limit()
+    }
+
+    /// Returns whether a function gets another synchronous call while `requests` are in progress.
+    /// In the last eighth, it may not hold more than remains free. Small clients are exempt, so
+    /// that an attacker cannot lock them out. Its undelivered `events` count as calls, since their
+    /// publishers may be waiting.
+    pub(crate) fn admits_call(
+        &self,
+        client: IpAddr,
+        function: &Live,
+        requests: u64,
+        events: impl FnOnce() -> usize,
+    ) -> bool {
+        // Idle connections count as free, since they can be evicted.
+        let free = self
+            .open
+            .limit()
+            .saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
+        let calls = function.local_in_flight()
+            + function.local_waiting()
+            + function.passive.load(Ordering::Relaxed);
+        free >= self.open.limit() / 8
+            || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
+            || !self.open.is_among_largest(client)
+    }
+
+    /// Counts an HTTP/1.1 connection to a function.
+    pub(crate) fn upstream(&self) -> GaugeGuard {
+        GaugeGuard::add(&self.upstreams, 1)
+    }
+
+    /// Returns whether large read buffers would exceed the budget if all transfers stalled, with
+    /// three buffers each.
+    pub(crate) fn needs_small_buffers(&self) -> bool {
+        self.upstreams.load(Ordering::Relaxed) > self.open.limit() / 4
+    }
+
+    /// Admits a further concurrent request on a connection.
+    pub(crate) fn request(&self, client: IpAddr, task: AbortHandle) -> Result<Admitted, Exhausted> {
+        let holder = BudgetHolder {
+            kind: HolderKind::Request,
+            task: Mutex::new(HolderTask::Running(task)),
+        };
+        self.open.take(client, (), 1, Arc::new(holder))
+    }
+}
+
+/// Returns the size of a request's target and headers in bytes.
+pub(crate) fn head_bytes(head: &request::Parts) -> usize {
+    let headers: usize = head
+        .headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    headers
+        + head
+            .uri
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len())
+}
+
+/// A connection or request that holds budget. Revoking it aborts its task, which closes the
+/// connection or resets the stream.
+pub(crate) struct BudgetHolder {
+    kind: HolderKind,
+    task: Mutex<HolderTask>,
+}
+
+enum HolderKind {
+    Connection(Arc<ConnectionActivity>),
+    /// A connection beyond the budget, and when it was accepted.
+    Reserve(Tick),
+    Request,
+}
+
+enum HolderTask {
+    Starting,
+    Running(AbortHandle),
+    Revoked,
+}
+
+impl BudgetHolder {
+    /// Sets the task to abort on revocation. An upgraded connection gets a new task.
+    pub(crate) fn served_by(&self, task: AbortHandle) {
+        let mut current = self.task.lock();
+        match *current {
+            // Another core revoked it before the task started.
+            HolderTask::Revoked => task.abort(),
+            HolderTask::Starting | HolderTask::Running(_) => *current = HolderTask::Running(task),
+        }
+    }
+
+    /// Returns whether the connection is in the reserve, which serves only health probes.
+    pub(crate) fn is_reserve(&self) -> bool {
+        matches!(self.kind, HolderKind::Reserve(_))
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        matches!(*self.task.lock(), HolderTask::Revoked)
+    }
+}
+
+impl Holding for BudgetHolder {
+    fn priority(&self, amount: u64) -> Priority {
+        // Older is greater.
+        let unused = |since: Tick| Priority::Unused(u64::MAX - since.0);
+        match &self.kind {
+            // Its requests hold budget of their own, and are revoked before it.
+            HolderKind::Connection(activity) if activity.is_shared() => Priority::InUse(0),
+            HolderKind::Connection(activity) => activity
+                .unused_since()
+                .map_or(Priority::InUse(amount), unused),
+            HolderKind::Reserve(since) => unused(*since),
+            HolderKind::Request => Priority::InUse(amount),
+        }
+    }
+
+    fn revoke(&self) {
+        if let HolderTask::Running(task) =
+            std::mem::replace(&mut *self.task.lock(), HolderTask::Revoked)
+        {
+            task.abort();
+        }
+    }
+}

@@ -1,0 +1,534 @@
+//! Request bodies, with their size and rate limits.
+
+use std::future::poll_fn;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use slimfaas_platform::clock::{self, Instant};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::Sleep;
+
+use super::timeouts::{Client, ConnectionActivity};
+use crate::budget::Exhausted;
+use crate::budget::body::Buffer;
+use crate::rejection::Rejection;
+use crate::wire::headers::clean_trailers;
+use crate::wire::io::ReadBuffers;
+
+/// The rest of a body whose length is known, from a connection that hyper does not read.
+pub(crate) struct UnreadBody {
+    pub(crate) client: Client,
+    pub(crate) buffers: Rc<ReadBuffers>,
+}
+
+enum ClientFrames {
+    Hyper(Incoming),
+    Unread(UnreadBody),
+}
+
+/// The reason why reading the client's body failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientFault {
+    /// hyper failed to read or decode the body.
+    #[error(transparent)]
+    Hyper(#[from] hyper::Error),
+    /// The fast path failed to read from the socket.
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+}
+
+/// A request's body as the client sends it.
+pub(crate) struct ClientBody {
+    incoming: ClientFrames,
+    /// Activity of the HTTP/1.1 connection; `None` once the body has ended.
+    activity: Option<Arc<ConnectionActivity>>,
+}
+
+impl ClientBody {
+    pub(crate) fn new(incoming: Incoming, activity: Option<&Arc<ConnectionActivity>>) -> Self {
+        let activity = activity.filter(|_| !incoming.is_end_stream()).cloned();
+        Self {
+            incoming: ClientFrames::Hyper(incoming),
+            activity,
+        }
+    }
+
+    pub(crate) fn unread(body: UnreadBody, activity: &Arc<ConnectionActivity>) -> Self {
+        Self {
+            incoming: ClientFrames::Unread(body),
+            activity: Some(Arc::clone(activity)),
+        }
+    }
+}
+
+impl HttpBody for ClientBody {
+    type Data = Bytes;
+    type Error = ClientFault;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
+        let frame = match &mut self.incoming {
+            ClientFrames::Hyper(incoming) => {
+                ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?))
+            }
+            ClientFrames::Unread(body) => match &mut *body.client.borrow_mut() {
+                client if client.body_left() == 0 => None,
+                client => Some(
+                    ready!(client.poll_body(&body.buffers, cx))
+                        .map(Frame::data)
+                        .map_err(Into::into),
+                ),
+            },
+        };
+        if frame
+            .as_ref()
+            .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers))
+        {
+            self.activity = None;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.incoming {
+            ClientFrames::Hyper(incoming) => incoming.is_end_stream(),
+            ClientFrames::Unread(body) => body.client.borrow().body_left() == 0,
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.incoming {
+            ClientFrames::Hyper(incoming) => incoming.size_hint(),
+            ClientFrames::Unread(body) => SizeHint::with_exact(body.client.borrow().body_left()),
+        }
+    }
+}
+
+impl Drop for ClientBody {
+    /// Marks an unfinished body, since the client may still be sending when it gets its response.
+    fn drop(&mut self) {
+        if let Some(activity) = self.activity.take().filter(|_| !self.is_end_stream()) {
+            activity.body_left_unread();
+        }
+    }
+}
+
+/// The reason why a request body ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum BodyFault {
+    /// The body exceeds this limit, in bytes.
+    #[error("the body is larger than {0} bytes")]
+    TooLarge(u64),
+    /// The body arrives below the minimum rate.
+    #[error("the body arrives too slowly")]
+    TooSlow,
+    /// The memory budget for bodies is exhausted.
+    #[error("no memory is left for the body")]
+    NoMemory(#[from] Exhausted),
+    /// Reading from the client failed.
+    #[error("the client closed the connection before the end of the body")]
+    Client(#[source] ClientFault),
+    /// The body ended before its declared length.
+    #[error("the body is shorter than its Content-Length")]
+    Short,
+    /// Reading the body file failed.
+    #[error("failed to read the stored body")]
+    Stored(#[source] io::Error),
+    /// The call ended before its HTTP/2 upload.
+    #[error("the upload was cancelled")]
+    Cancelled,
+}
+
+impl BodyFault {
+    /// The fault that made the connection to the function fail, if the body was the cause.
+    pub(crate) fn behind(error: &hyper::Error) -> Option<&Self> {
+        std::error::Error::source(error)?.downcast_ref()
+    }
+
+    /// Returns the rejection for the client, or `None` if no client is waiting for a response.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        match self {
+            Self::TooLarge(limit) => Some(Rejection::BodyTooLarge { limit: *limit }),
+            Self::TooSlow => Some(Rejection::BodyTooSlow),
+            Self::NoMemory(_) => Some(Rejection::BuffersFull),
+            Self::Client(_) | Self::Short | Self::Stored(_) | Self::Cancelled => None,
+        }
+    }
+}
+
+/// Follows an upload that hyper's HTTP/2 client runs in a task of its own, and whose end it does
+/// not report.
+///
+/// Receives the [`BodyFault::rejection`] of a failed body, and closes without a value once the body
+/// was sent or the server has reset the stream. Dropping it cancels the upload at its next frame.
+pub(crate) type UploadNote = oneshot::Receiver<Option<Rejection>>;
+
+/// Limits of one request's body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BodyLimits {
+    pub(crate) bytes: u64,
+    pub(crate) bytes_per_second: u64,
+    pub(crate) grace: Duration,
+}
+
+/// A request body as it is sent to the function.
+pub(crate) struct RequestBody {
+    /// The unread rest from the client; `None` if the whole body is in `ahead` or in a file.
+    incoming: Option<ClientBody>,
+    stored: Option<Box<StoredFile>>,
+    /// Data that is buffered and not sent yet.
+    ahead: Bytes,
+    /// Trailers that arrived while buffering.
+    trailers: Option<Frame<Bytes>>,
+    limits: BodyLimits,
+    read: u64,
+    /// Time spent waiting for the client; `None` until the first wait.
+    wait: Option<BodyWait>,
+    /// The sender of an [`UploadNote`].
+    note: Option<oneshot::Sender<Option<Rejection>>>,
+}
+
+/// Time that the gateway has waited for the client. Time spent waiting for the function does not
+/// count.
+struct BodyWait {
+    waited: Duration,
+    waiting_since: Option<Instant>,
+    next_check: Pin<Box<Sleep>>,
+}
+
+impl RequestBody {
+    pub(crate) fn new(incoming: ClientBody, limits: BodyLimits) -> Self {
+        let incoming = Some(incoming);
+        Self {
+            incoming,
+            stored: None,
+            ahead: Bytes::new(),
+            trailers: None,
+            limits,
+            read: 0,
+            wait: None,
+            note: None,
+        }
+    }
+
+    /// A body that is in memory.
+    pub(crate) fn of(bytes: Bytes) -> Self {
+        let limits = BodyLimits {
+            bytes: u64::MAX,
+            bytes_per_second: 0,
+            grace: Duration::MAX,
+        };
+        Self {
+            incoming: None,
+            stored: None,
+            ahead: bytes,
+            trailers: None,
+            limits,
+            read: 0,
+            wait: None,
+            note: None,
+        }
+    }
+
+    /// A body that consists of the first `bytes` of a file.
+    pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
+        let stored = StoredFile {
+            file: Arc::new(file),
+            offset: 0,
+            left: bytes,
+            reading: None,
+        };
+        Self {
+            stored: Some(Box::new(stored)),
+            ..Self::of(Bytes::new())
+        }
+    }
+
+    /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was
+    /// buffered.
+    pub(crate) async fn whole_within(
+        mut self,
+        limit: usize,
+        buffer: &mut Buffer,
+    ) -> Result<Result<Bytes, Self>, BodyFault> {
+        // Trailers end a body; stored bodies have none.
+        let is_whole = self.read_ahead(limit, buffer).await? || self.trailers.is_some();
+        Ok(if is_whole { Ok(self.ahead) } else { Err(self) })
+    }
+
+    /// Puts back data that was not sent.
+    pub(crate) fn put_back(&mut self, data: Bytes) {
+        if !data.is_empty() {
+            self.ahead = data;
+        }
+    }
+
+    /// The next data; trailers are skipped.
+    pub(crate) async fn next_data(&mut self) -> Result<Option<Bytes>, BodyFault> {
+        if !self.ahead.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.ahead)));
+        }
+        let frame = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()?;
+        Ok(frame.and_then(|frame| frame.into_data().ok()))
+    }
+
+    /// Starts following the upload of this body.
+    pub(crate) fn note(&mut self) -> UploadNote {
+        let (sender, note) = oneshot::channel();
+        self.note = Some(sender);
+        note
+    }
+
+    /// Detaches an unsent body from its [`UploadNote`].
+    pub(crate) fn without_note(self) -> Self {
+        Self { note: None, ..self }
+    }
+
+    /// Buffers up to `limit` bytes. True: this is the whole body, and `again` can copy it.
+    pub(crate) async fn read_ahead(
+        &mut self,
+        limit: usize,
+        buffer: &mut Buffer,
+    ) -> Result<bool, BodyFault> {
+        // Joined at once: a client may send single bytes, and each piece has an overhead.
+        let (mut kept, mut joined) = (self.ahead.len(), BytesMut::new());
+        buffer.arrival().received(kept);
+        buffer.reserve(kept as u64).await?;
+        while kept <= limit {
+            let Some(frame) = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()? else {
+                self.incoming = None;
+                break;
+            };
+            match frame.into_data() {
+                Ok(data) => {
+                    kept += data.len();
+                    buffer.arrival().received(data.len());
+                    buffer.reserve(kept as u64).await?;
+                    if kept == data.len() {
+                        self.ahead = data;
+                        continue;
+                    }
+                    // The first piece is not copied until there is a second one.
+                    joined.extend_from_slice(&std::mem::take(&mut self.ahead));
+                    joined.extend_from_slice(&data);
+                }
+                Err(trailers) => {
+                    self.trailers = Some(trailers);
+                    break;
+                }
+            }
+        }
+        if !joined.is_empty() {
+            self.ahead = joined.freeze();
+        }
+        Ok(self.incoming.is_none())
+    }
+
+    /// Copies a body that is empty, completely buffered, or in a file.
+    pub(crate) fn again(&self) -> Self {
+        let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
+        debug_assert!(is_whole, "only a whole body can be copied");
+        let copy = |stored: &StoredFile| StoredFile {
+            file: Arc::clone(&stored.file),
+            reading: None,
+            ..*stored
+        };
+        Self {
+            stored: self.stored.as_deref().map(copy).map(Box::new),
+            ..Self::of(self.ahead.clone())
+        }
+    }
+
+    /// Resolves when the body has been slower than the limit for longer than the grace period.
+    fn poll_too_slow(&mut self, cx: &mut Context<'_>) -> Poll<BodyFault> {
+        let now = clock::now();
+        let grace = self.limits.grace;
+        let wait = self.wait.get_or_insert_with(|| BodyWait {
+            waited: Duration::ZERO,
+            waiting_since: None,
+            next_check: Box::pin(tokio::time::sleep_until(now + grace)),
+        });
+        let since = *wait.waiting_since.get_or_insert(now);
+        let waited = wait.waited + now.duration_since(since);
+        if waited >= grace
+            && self.read
+                < waited
+                    .as_secs()
+                    .saturating_mul(self.limits.bytes_per_second)
+        {
+            return Poll::Ready(BodyFault::TooSlow);
+        }
+        if wait.next_check.deadline() <= now {
+            wait.next_check.as_mut().reset(now + grace);
+        }
+        ready!(wait.next_check.as_mut().poll(cx));
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn poll_incoming(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        let Some(incoming) = &mut self.incoming else {
+            let Some(stored) = &mut self.stored else {
+                return Poll::Ready(None);
+            };
+            return stored
+                .poll(cx)
+                .map(|data| data.map(|data| data.map(Frame::data).map_err(BodyFault::Stored)));
+        };
+        match Pin::new(incoming).poll_frame(cx) {
+            Poll::Pending => self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
+            Poll::Ready(Some(Ok(mut frame))) => {
+                self.stop_waiting();
+                if let Some(trailers) = frame.trailers_mut() {
+                    clean_trailers(trailers);
+                }
+                self.read += frame.data_ref().map_or(0, |data| data.len() as u64);
+                if self.read > self.limits.bytes {
+                    return Poll::Ready(Some(Err(BodyFault::TooLarge(self.limits.bytes))));
+                }
+                Poll::Ready(Some(Ok(frame)))
+            }
+            Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(BodyFault::Client(error)))),
+            Poll::Ready(None) => Poll::Ready(None),
+        }
+    }
+
+    fn stop_waiting(&mut self) {
+        let since = self
+            .wait
+            .as_mut()
+            .and_then(|wait| wait.waiting_since.take());
+        if let (Some(wait), Some(since)) = (&mut self.wait, since) {
+            wait.waited += since.elapsed();
+        }
+    }
+}
+
+/// The unread rest of a body in a file. Reads are positional, so that copies can share the
+/// descriptor.
+struct StoredFile {
+    file: Arc<std::fs::File>,
+    offset: u64,
+    left: u64,
+    reading: Option<JoinHandle<io::Result<Bytes>>>,
+}
+
+/// Bytes per read of a body file; small enough for a thousand concurrent deliveries.
+const READ_BYTES: usize = 64 << 10;
+
+impl StoredFile {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        let wanted = usize::try_from(self.left)
+            .unwrap_or(READ_BYTES)
+            .min(READ_BYTES);
+        if wanted == 0 {
+            return Poll::Ready(None);
+        }
+        let reading = self.reading.get_or_insert_with(|| {
+            let (file, offset, mut data) = (Arc::clone(&self.file), self.offset, vec![0; wanted]);
+            tokio::task::spawn_blocking(move || {
+                file.read_exact_at(&mut data, offset)
+                    .map(|()| Bytes::from(data))
+            })
+        });
+        let read = ready!(Pin::new(reading).poll(cx));
+        self.reading = None;
+        let data = read.map_err(io::Error::other)??;
+        self.offset += data.len() as u64;
+        self.left -= data.len() as u64;
+        Poll::Ready(Some(Ok(data)))
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = BodyFault;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        let this = self.get_mut();
+        if !this.ahead.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut this.ahead)))));
+        }
+        if let Some(trailers) = this.trailers.take() {
+            return Poll::Ready(Some(Ok(trailers)));
+        }
+        if this.note.as_ref().is_some_and(oneshot::Sender::is_closed) {
+            return Poll::Ready(Some(Err(BodyFault::Cancelled)));
+        }
+        let frame = this.poll_incoming(cx);
+        if let Poll::Ready(Some(Err(fault))) = &frame
+            && let Some(note) = this.note.take()
+        {
+            let _received = note.send(fault.rejection()).is_ok();
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.ahead.is_empty()
+            && self.trailers.is_none()
+            && self.incoming.as_ref().is_none_or(HttpBody::is_end_stream)
+            && self.stored.as_ref().is_none_or(|stored| stored.left == 0)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.incoming {
+            Some(incoming) if self.ahead.is_empty() => incoming.size_hint(),
+            // `Content-Length` has the length of the whole body, if it is known.
+            Some(_) => SizeHint::default(),
+            None => SizeHint::with_exact(
+                self.ahead.len() as u64 + self.stored.as_ref().map_or(0, |stored| stored.left),
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+
+    fn file(bytes: &[u8]) -> std::fs::File {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        file
+    }
+
+    #[tokio::test]
+    async fn a_file_is_a_body_of_known_length() {
+        let bytes = vec![7; 3 * READ_BYTES + 1];
+        let body = RequestBody::stored(file(&bytes), bytes.len() as u64);
+        assert_eq!(
+            (body.size_hint().exact(), body.is_end_stream()),
+            (Some(bytes.len() as u64), false)
+        );
+        assert_eq!(body.again().collect().await.unwrap().to_bytes(), bytes);
+        assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
+        assert!(RequestBody::stored(file(b""), 0).is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_too_short_is_a_fault() {
+        let body = RequestBody::stored(file(b"short"), 9);
+        assert!(matches!(body.collect().await, Err(BodyFault::Stored(_))));
+    }
+}

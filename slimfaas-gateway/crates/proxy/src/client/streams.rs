@@ -1,0 +1,109 @@
+//! Requests on HTTP/2 connections. Each has a task of its own, so that a request can be aborted
+//! without its connection if the client does not read the response. The body cannot detect that,
+//! since hyper does not poll it then.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::Future;
+use std::rc::{Rc, Weak};
+
+use slimfaas_platform::clock::Tick;
+use tokio::task::AbortHandle;
+
+use super::admission::Admitted;
+use super::timeouts::ResponseRate;
+
+/// One request with its response.
+#[derive(Default)]
+pub(crate) struct Stream {
+    task: OnceCell<AbortHandle>,
+    /// The request's own grant, if the connection already had another request.
+    admitted: OnceCell<Admitted>,
+    /// Response bytes that the client has not read yet; zero: it waits for more.
+    offered: Cell<u64>,
+    /// The tick at which `offered` was first checked.
+    offered_since: Cell<Option<Tick>>,
+}
+
+impl Stream {
+    pub(crate) fn task(&self) -> Option<AbortHandle> {
+        self.task.get().cloned()
+    }
+
+    pub(crate) fn hold(&self, admitted: Admitted) {
+        let _is_first = self.admitted.set(admitted).is_ok();
+    }
+
+    pub(crate) fn offer(&self, bytes: u64) {
+        self.offered.set(bytes);
+        self.offered_since.set(None);
+    }
+
+    /// Returns whether the client reads the response too slowly.
+    fn is_too_slow(&self, now: Tick, rate: ResponseRate) -> bool {
+        let offered = self.offered.get();
+        if offered == 0 {
+            return false;
+        }
+        match self.offered_since.get() {
+            Some(since) => rate.is_too_slow(offered, since.until(now)),
+            None => {
+                self.offered_since.set(Some(now));
+                false
+            }
+        }
+    }
+}
+
+/// The requests of one connection.
+#[derive(Default)]
+pub(crate) struct Streams(RefCell<Vec<Weak<Stream>>>);
+
+impl Streams {
+    pub(crate) fn add(&self, stream: &Rc<Stream>) {
+        let mut all = self.0.borrow_mut();
+        if all.len() == all.capacity() {
+            all.retain(|stream| stream.strong_count() > 0);
+        }
+        all.push(Rc::downgrade(stream));
+    }
+
+    /// Aborts requests whose responses are read too slowly, and returns their number.
+    pub(crate) fn end_too_slow(&self, now: Tick, rate: ResponseRate) -> u64 {
+        let all = self.0.borrow();
+        let too_slow = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|stream| stream.is_too_slow(now, rate));
+        too_slow
+            .filter_map(|stream| stream.task())
+            .map(|task| task.abort())
+            .count() as u64
+    }
+}
+
+/// Spawns a core's HTTP/2 requests. hyper passes a request's future right after it has got it from
+/// the service.
+#[derive(Clone, Default)]
+pub(crate) struct StreamExecutor {
+    next: Rc<Cell<Option<Rc<Stream>>>>,
+}
+
+impl StreamExecutor {
+    /// Assigns the next spawned future to `stream`.
+    pub(crate) fn expect(&self, stream: &Rc<Stream>) {
+        self.next.set(Some(Rc::clone(stream)));
+    }
+}
+
+impl<F: Future + 'static> hyper::rt::Executor<F> for StreamExecutor {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "these tasks end with the connection that they serve"
+    )]
+    fn execute(&self, future: F) {
+        let task = tokio::task::spawn_local(future);
+        if let Some(stream) = self.next.take() {
+            let _is_first = stream.task.set(task.abort_handle()).is_ok();
+        }
+    }
+}

@@ -1,0 +1,604 @@
+//! Timeouts of client connections: between requests, for a request's head, for reading a response,
+//! and for closing.
+//!
+//! A request only stores its start and its end. Each connection has one timer, which checks them
+//! when it fires and is then set to the next deadline.
+
+use std::cell::RefCell;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use hyper::rt::{Read, ReadBuf, ReadBufCursor, Write};
+use hyper_util::rt::TokioIo;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::net::{self, TcpStream, socket_options};
+use tokio::io::AsyncRead as _;
+use tokio::time::Sleep;
+
+use crate::wire::io::ReadBuffers;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientTimeouts {
+    /// Maximum time from the first byte of a request, or from accept, to the end of its head.
+    pub(crate) head: Duration,
+    /// Maximum time from the end of a response to the first byte of the next request.
+    pub(crate) idle: Duration,
+    pub(crate) response: ResponseRate,
+}
+
+impl ClientTimeouts {
+    /// Returns the shortest timeout: none can expire sooner after a change of phase.
+    fn shortest(&self) -> Duration {
+        self.head.min(self.idle).min(self.response.grace)
+    }
+}
+
+/// Minimum rate at which a client must read a response. Time spent waiting for the function does
+/// not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ResponseRate {
+    /// The minimum rate; zero disables the limit.
+    pub(crate) bytes_per_second: u64,
+    pub(crate) grace: Duration,
+}
+
+impl ResponseRate {
+    /// Returns whether reading `bytes` took too long.
+    pub(crate) fn is_too_slow(self, bytes: u64, took: Duration) -> bool {
+        let least = u128::from(self.bytes_per_second) * took.as_millis() / 1000;
+        took >= self.grace && u128::from(bytes) < least
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ConnectionPhase {
+    /// The connection has been idle since the last response ended at this tick.
+    Idle(Tick),
+    /// A request head has been arriving since this tick.
+    Head(Tick),
+    /// The client waits for the response, or sends a body, which has limits of its own.
+    Serving,
+}
+
+/// The timeout that expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TooSlow {
+    Idle,
+    Head,
+}
+
+/// The current activity of a connection. All users are on one core; it is atomic because hyper
+/// requires upgradeable streams to be `Send`.
+#[derive(Debug)]
+pub(crate) struct ConnectionActivity {
+    /// The tick at which the phase began, and the phase in the two lowest bits.
+    phase: AtomicU64,
+    /// Running requests; HTTP/2 may have several.
+    running: AtomicU32,
+    /// The last response was sent before the request body was complete.
+    is_body_unread: AtomicBool,
+    /// The client read a response too slowly.
+    is_stalled: AtomicBool,
+}
+
+const IDLE: u64 = 0;
+const HEAD: u64 = 1;
+const SERVING: u64 = 2;
+/// Idle with HTTP/2, where bytes between requests do not start a head.
+const IDLE_HTTP2: u64 = 3;
+
+impl ConnectionActivity {
+    pub(crate) fn accepted(now: Tick) -> Arc<Self> {
+        Arc::new(Self {
+            phase: AtomicU64::new(now.0 << 2 | HEAD),
+            running: AtomicU32::new(0),
+            is_body_unread: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
+        })
+    }
+
+    /// Starts the timeout for a head, if the connection was idle.
+    pub(crate) fn received(&self) {
+        if self.phase.load(Ordering::Relaxed) & 3 == IDLE {
+            self.enter(Tick::of(clock::now()), HEAD);
+        }
+    }
+
+    pub(crate) fn request_began(&self) {
+        self.running.fetch_add(1, Ordering::Relaxed);
+        self.is_body_unread.store(false, Ordering::Relaxed);
+        self.enter(Tick::NEVER, SERVING);
+    }
+
+    /// Notes an unread request body, so that closing the connection waits for the rest of it.
+    pub(crate) fn body_left_unread(&self) {
+        self.is_body_unread.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_body_unread(&self) -> bool {
+        self.is_body_unread.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn request_ended(&self, now: Tick, is_http2: bool) {
+        if self.running.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.enter(now, if is_http2 { IDLE_HTTP2 } else { IDLE });
+        }
+    }
+
+    /// Returns whether the connection has more than one running request.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.running.load(Ordering::Relaxed) > 1
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Returns when the connection became unused, or `None` while a request runs. An incomplete
+    /// head does not count as a request: it may never end.
+    pub(crate) fn unused_since(&self) -> Option<Tick> {
+        match self.phase() {
+            ConnectionPhase::Idle(since) | ConnectionPhase::Head(since) => Some(since),
+            ConnectionPhase::Serving => None,
+        }
+    }
+
+    fn enter(&self, since: Tick, phase: u64) {
+        self.phase.store(since.0 << 2 | phase, Ordering::Relaxed);
+    }
+
+    fn phase(&self) -> ConnectionPhase {
+        let bits = self.phase.load(Ordering::Relaxed);
+        let since = Tick(bits >> 2);
+        match bits & 3 {
+            HEAD => ConnectionPhase::Head(since),
+            SERVING => ConnectionPhase::Serving,
+            _ => ConnectionPhase::Idle(since),
+        }
+    }
+
+    /// Returns the time until the next check, or the timeout that has expired.
+    pub(crate) fn check(&self, now: Tick, limits: ClientTimeouts) -> Result<Duration, TooSlow> {
+        let (deadline, fault) = match self.phase() {
+            ConnectionPhase::Idle(since) => (since + limits.idle, TooSlow::Idle),
+            ConnectionPhase::Head(since) => (since + limits.head, TooSlow::Head),
+            ConnectionPhase::Serving => return Ok(limits.shortest()),
+        };
+        if deadline <= now {
+            return Err(fault);
+        }
+        // The phase can change meanwhile, and a shorter timeout can apply.
+        Ok(now.until(deadline).min(limits.shortest()))
+    }
+}
+
+/// A client's connection. Its reader may be the body of a request that is on its way to a function.
+pub(crate) type Client = Rc<RefCell<ClientStream>>;
+
+/// A client's stream. It notices the start of a head, ends if the first bytes are not HTTP, and
+/// fails if the client does not read its response.
+pub(crate) struct ClientStream {
+    stream: TokioIo<TcpStream>,
+    activity: Arc<ConnectionActivity>,
+    is_begun: bool,
+    /// The first bytes were not HTTP: nothing more is read.
+    is_over: bool,
+    /// Bytes that are read again.
+    ahead: Bytes,
+    /// Unread bytes of the current request's body, unless hyper reads it.
+    body_left: u64,
+    /// The lingering close, once the gateway's side is shut down and the client may still be
+    /// sending.
+    linger: Option<Linger>,
+    rate: ResponseRate,
+    /// The current write stall, while the socket's send buffer is full.
+    full: Option<Full>,
+}
+
+/// Maximum bytes of pipelined requests that are buffered while one is answered.
+const AHEAD_BYTES_MAX: usize = 16 << 10;
+
+/// The start of a period in which the socket's send buffer is full.
+struct Full {
+    at: Instant,
+    /// Bytes that the client had acknowledged.
+    acknowledged: u64,
+}
+
+impl ClientStream {
+    pub(crate) fn new(
+        stream: TcpStream,
+        activity: &Arc<ConnectionActivity>,
+        rate: ResponseRate,
+    ) -> Self {
+        Self {
+            stream: TokioIo::new(stream),
+            activity: Arc::clone(activity),
+            is_begun: false,
+            is_over: false,
+            ahead: Bytes::new(),
+            body_left: 0,
+            linger: None,
+            rate,
+            full: None,
+        }
+    }
+
+    /// Returns the received bytes, starting with any that were put back. An empty result means end
+    /// of stream.
+    pub(crate) fn poll_available(
+        &mut self,
+        buffers: &ReadBuffers,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<BytesMut>> {
+        let mut input = BytesMut::new();
+        if self.ahead.is_empty() {
+            ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, usize::MAX, cx))?;
+        } else {
+            // Copied only if a part is still in use: a client may send many requests at once.
+            let ahead = std::mem::take(&mut self.ahead).try_into_mut();
+            input = ahead.unwrap_or_else(|shared| BytesMut::from(&*shared));
+        }
+        if !self.is_begun {
+            self.is_begun = true;
+            self.is_over = is_not_http(&input[..input.len().min(PREFACE_BYTES)]);
+        }
+        Poll::Ready(Ok(input))
+    }
+
+    /// Puts bytes back for the next reader.
+    pub(crate) fn put_back(&mut self, bytes: Bytes) {
+        if !self.is_over {
+            self.ahead = bytes;
+        }
+    }
+
+    /// Sets the number of unread bytes of the current request's body.
+    pub(crate) fn expect_body(&mut self, left: u64) {
+        self.body_left = left;
+    }
+
+    pub(crate) fn body_left(&self) -> u64 {
+        self.body_left
+    }
+
+    /// Reads the next data of the body, which must not have ended.
+    pub(crate) fn poll_body(
+        &mut self,
+        buffers: &ReadBuffers,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<Bytes>> {
+        let limit = usize::try_from(self.body_left).unwrap_or(usize::MAX);
+        let mut input = BytesMut::new();
+        let read = ready!(buffers.poll_read(self.stream.inner_mut(), &mut input, limit, cx))?;
+        if read == 0 {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        self.body_left -= read as u64;
+        let data = ReadBuffers::detach(&mut input, read);
+        buffers.put(input);
+        Poll::Ready(Ok(data))
+    }
+
+    /// Resolves when the client closes the connection after its request body. Pipelined bytes are
+    /// kept for the next reader; beyond [`AHEAD_BYTES_MAX`], a close is no longer detected.
+    pub(crate) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.ahead.len() < AHEAD_BYTES_MAX && self.body_left == 0 {
+            let stream = self.stream.inner_mut();
+            if ready!(stream.poll_read_ready(cx)).is_err() {
+                return Poll::Ready(());
+            }
+            let mut bytes = [0; 1024];
+            match stream.try_read(&mut bytes) {
+                Ok(length @ 1..) => self.ahead = [&self.ahead, &bytes[..length]].concat().into(),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Ok(0) | Err(_) => return Poll::Ready(()),
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Queues the last bytes before a shutdown, as far as the socket takes them at once, and
+    /// removes those.
+    pub(crate) fn queue_last(&self, output: &mut BytesMut) {
+        output.advance(net::queue_last(self.stream.inner(), output));
+    }
+
+    /// Checks after each write whether the client is too slow. The connection's timer wakes the
+    /// task for it.
+    fn watch_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if written.is_ready() {
+            self.full = None;
+            return written;
+        }
+        let now = clock::now();
+        let waited = self.full.as_ref().map(|full| now.duration_since(full.at));
+        if waited.is_none_or(|waited| waited >= self.rate.grace) {
+            let acknowledged = socket_options::acknowledged(self.stream.inner())?;
+            if let (Some(full), Some(waited)) = (&self.full, waited)
+                && self
+                    .rate
+                    .is_too_slow(acknowledged.saturating_sub(full.acknowledged), waited)
+            {
+                self.activity.is_stalled.store(true, Ordering::Relaxed);
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client reads its response too slowly",
+                )));
+            }
+            self.full = Some(Full {
+                at: now,
+                acknowledged,
+            });
+        }
+        Poll::Pending
+    }
+
+    /// Reads the first bytes into a separate buffer, since hyper asks for fewer than the check
+    /// needs.
+    fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut bytes = [0; PREFACE_BYTES];
+        let mut first = ReadBuf::new(&mut bytes);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, first.unfilled()))?;
+        self.is_begun = true;
+        if is_not_http(first.filled()) {
+            self.is_over = true;
+        } else {
+            self.ahead = Bytes::copy_from_slice(first.filled());
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn give_ahead(&mut self, mut buf: ReadBufCursor<'_>) {
+        let length = buf.remaining().min(self.ahead.len());
+        buf.put_slice(&self.ahead.split_to(length));
+    }
+}
+
+impl Read for ClientStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.is_begun {
+            ready!(self.poll_begin(cx))?;
+            self.give_ahead(buf);
+            return Poll::Ready(Ok(()));
+        }
+        // An empty read is the end of the stream.
+        if self.is_over || !self.ahead.is_empty() {
+            self.give_ahead(buf);
+            return Poll::Ready(Ok(()));
+        }
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        self.activity.received();
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Write for ClientStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.watch_write(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.watch_write(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.linger.is_none() {
+            ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
+            if !this.activity.is_body_unread() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let linger = this.linger.get_or_insert_with(Linger::begin);
+        linger.poll(this.stream.inner_mut(), cx).map(Ok)
+    }
+}
+
+/// Bytes in which the first line is searched; an invalid preface of HTTP/2 is shorter.
+const PREFACE_BYTES: usize = 256;
+
+/// Returns whether the first line is complete and its third word is not an HTTP version: an invalid
+/// HTTP/2 preface (RFC 9113 §3.4) or another protocol. Such clients get no response, since they
+/// would not understand HTTP/1.1.
+fn is_not_http(first: &[u8]) -> bool {
+    let Some(end) = first.iter().position(|byte| *byte == b'\n') else {
+        return false;
+    };
+    let line = first[..end].strip_suffix(b"\r").unwrap_or(&first[..end]);
+    let mut words = line.split(|byte| *byte == b' ').skip(2);
+    matches!((words.next(), words.next()), (Some(version), None) if !version.get(..4).is_some_and(|name| name.eq_ignore_ascii_case(b"HTTP")))
+}
+
+/// Maximum time for discarding data that a client still sends after the response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum bytes discarded after the response. Most clients stop within a round trip.
+const LINGER_BYTES_MAX: usize = 256 << 20;
+
+/// Closing a socket with unread bytes resets the connection, and the client could lose a response
+/// that it has not read yet (RFC 9112 §9.6). So the rest of the request is read and discarded,
+/// within limits.
+struct Linger {
+    end: Pin<Box<Sleep>>,
+    left: usize,
+}
+
+impl Linger {
+    fn begin() -> Self {
+        Self {
+            end: Box::pin(tokio::time::sleep(LINGER_TIMEOUT)),
+            left: LINGER_BYTES_MAX,
+        }
+    }
+
+    /// Resolves when the client has closed its side or a limit is reached.
+    fn poll(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<()> {
+        let mut bytes = [0; 16 << 10];
+        while self.end.as_mut().poll(cx).is_pending() {
+            let mut buffer = tokio::io::ReadBuf::new(&mut bytes);
+            let read = ready!(Pin::new(&mut *stream).poll_read(cx, &mut buffer));
+            let count = buffer.filled().len();
+            match self.left.checked_sub(count) {
+                Some(left) if read.is_ok() && count > 0 => self.left = left,
+                _ => break,
+            }
+        }
+        Poll::Ready(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_line_without_a_version_is_not_http() {
+        for (first, expected) in [
+            ("INVALID CONNECTION PREFACE\r\n\r\n", true),
+            ("SSH 2.0 OpenSSH\n", true),
+            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", false),
+            ("GET / HTTP/1.1\r\nhost: h\r\n\r\n", false),
+            ("GET / HTTP/9\r\n", false),
+            ("GET / http/1.1\r\n", false),
+            ("GET /\r\n", false),
+            ("GET /a b HTTP/1.1\r\n", false),
+            ("INVALID CONNECTION PREF", false),
+            ("", false),
+        ] {
+            assert_eq!(is_not_http(first.as_bytes()), expected, "{first:?}");
+        }
+    }
+
+    const RATE: ResponseRate = ResponseRate {
+        bytes_per_second: 240,
+        grace: Duration::from_secs(30),
+    };
+    const LIMITS: ClientTimeouts = ClientTimeouts {
+        head: Duration::from_secs(30),
+        idle: Duration::from_secs(300),
+        response: RATE,
+    };
+
+    fn after(since: Tick, seconds: u64) -> Tick {
+        since + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_head_timeout_starts_at_accept_or_at_the_first_byte() {
+        let accepted = Tick(1000);
+        let activity = ConnectionActivity::accepted(accepted);
+        assert_eq!(
+            activity.check(after(accepted, 29), LIMITS),
+            Ok(Duration::from_secs(1))
+        );
+        assert_eq!(
+            activity.check(after(accepted, 30), LIMITS),
+            Err(TooSlow::Head)
+        );
+        activity.request_began();
+        assert_eq!(
+            activity.check(after(accepted, 3000), LIMITS),
+            Ok(Duration::from_secs(30))
+        );
+        activity.request_ended(after(accepted, 4000), false);
+        activity.received();
+        assert!(matches!(activity.phase(), ConnectionPhase::Head(_)));
+    }
+
+    #[test]
+    fn an_idle_connection_has_its_own_timeout() {
+        let activity = ConnectionActivity::accepted(Tick(1000));
+        activity.request_began();
+        let ended = Tick(5000);
+        activity.request_ended(ended, false);
+        assert_eq!(
+            activity.check(after(ended, 1), LIMITS),
+            Ok(Duration::from_secs(30))
+        );
+        assert_eq!(
+            activity.check(after(ended, 299), LIMITS),
+            Ok(Duration::from_secs(1))
+        );
+        assert_eq!(
+            activity.check(after(ended, 300), LIMITS),
+            Err(TooSlow::Idle)
+        );
+    }
+
+    #[test]
+    fn a_short_idle_timeout_is_checked_after_a_head() {
+        let accepted = Tick(1000);
+        let limits = ClientTimeouts {
+            idle: Duration::from_secs(1),
+            ..LIMITS
+        };
+        assert_eq!(
+            ConnectionActivity::accepted(accepted).check(accepted, limits),
+            Ok(Duration::from_secs(1))
+        );
+    }
+
+    #[test]
+    fn a_response_must_be_read_at_the_rate_after_the_grace_period() {
+        for (bytes, seconds, is_too_slow) in [
+            (0, 29, false),
+            (0, 30, true),
+            (7199, 30, true),
+            (7200, 30, false),
+            (65_536, 273, false),
+            (65_536, 274, true),
+        ] {
+            assert_eq!(
+                RATE.is_too_slow(bytes, Duration::from_secs(seconds)),
+                is_too_slow,
+                "{bytes} in {seconds} s"
+            );
+        }
+        let unlimited = ResponseRate {
+            bytes_per_second: 0,
+            ..RATE
+        };
+        assert!(!unlimited.is_too_slow(0, Duration::MAX));
+    }
+
+    #[test]
+    fn an_http2_connection_is_idle_after_its_last_request() {
+        let activity = ConnectionActivity::accepted(Tick(1000));
+        activity.request_began();
+        activity.request_began();
+        activity.request_ended(Tick(2000), true);
+        assert_eq!(activity.phase(), ConnectionPhase::Serving);
+        activity.request_ended(Tick(3000), true);
+        activity.received();
+        assert_eq!(activity.phase(), ConnectionPhase::Idle(Tick(3000)));
+    }
+}

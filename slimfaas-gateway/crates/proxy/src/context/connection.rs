@@ -1,0 +1,446 @@
+//! Identifies the caller by its connection: once, and only if a decision depends on it.
+
+use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Waker;
+
+use http::{HeaderMap, HeaderValue, request};
+use slimfaas_ebpf::contract::{CallerReply, IdentityEntry, IdentityFlags, NameDigest, Verdict};
+use slimfaas_model::caller::{Access, Caller};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::network::IpNetwork;
+use slimfaas_model::visibility::Trust;
+use slimfaas_platform::clock::{self, Tick};
+use slimfaas_platform::drain;
+use slimfaas_platform::net::TcpStream;
+use slimfaas_platform::net::socket_options::kernel_caller;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::edges::CallCounts;
+use slimfaas_registry::protection::DeniedCaller;
+use slimfaas_registry::view::Function;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+
+use crate::Core;
+use crate::accept::service_ports::ServiceClient;
+use crate::authorize::port_guard::PortGuard;
+use crate::client::admission::Admitted;
+use crate::client::streams::{Stream, Streams};
+use crate::client::timeouts::ConnectionActivity;
+use crate::rejection::Rejection;
+use crate::wire::headers::{CALLBACK, X_FORWARDED_FOR, is_forwarded};
+
+/// An accepted connection and what is known of its client. Lives as long as the connection, also
+/// after an upgrade.
+pub(crate) struct Connection {
+    pub(crate) core: Rc<Core>,
+    pub(crate) peer: SocketAddr,
+    /// The address that the client has connected to; outside the local mode, that of the listener.
+    local: SocketAddr,
+    /// The peer's address, for `X-Forwarded-For`.
+    peer_header: HeaderValue,
+    /// The workload that the kernel named at accept time; `NameDigest::NONE` if the caller is
+    /// external. Its permissions are looked up per request.
+    kernel: Option<NameDigest>,
+    /// The kernel has authenticated the client as a node agent.
+    pub(crate) is_agent: bool,
+    /// The client of a Service, if the connection was accepted on the port of one.
+    pub(crate) service: Option<Box<ServiceClient>>,
+    /// The caller identified by address, used if the kernel has no answer.
+    by_address: OnceCell<Caller>,
+    /// The counters that the last request used.
+    counted: RefCell<Option<Counted>>,
+    pub(crate) activity: Arc<ConnectionActivity>,
+    /// Delays the end of the process while the connection is in use.
+    pub(crate) drain: drain::Watch,
+    /// Permit for wide HTTP/2 windows, also held until the protocol is known.
+    wide_windows: Cell<Option<OwnedSemaphorePermit>>,
+    pub(crate) admitted: Admitted,
+    /// HTTP/2 requests.
+    pub(crate) streams: Streams,
+    /// Wakes the connection's task when an upload that outlived its response ends.
+    pub(crate) upload_waker: Cell<Option<Waker>>,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        core: &Rc<Core>,
+        stream: &TcpStream,
+        peer: SocketAddr,
+        local: SocketAddr,
+        drain: drain::Watch,
+        activity: Arc<ConnectionActivity>,
+        admitted: Admitted,
+    ) -> Self {
+        // A dual-stack listener reports IPv4 peers as `::ffff:a.b.c.d`.
+        let plain =
+            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        let peer = plain(peer);
+        let peer_header =
+            HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
+        let reply = ask_kernel(core, stream);
+        Self {
+            core: Rc::clone(core),
+            peer,
+            local: plain(local),
+            peer_header,
+            kernel: reply
+                .as_ref()
+                .and_then(|reply| kernel_identity(core, reply, peer.ip())),
+            is_agent: reply
+                .as_ref()
+                .and_then(authenticated)
+                .is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
+            service: None,
+            by_address: OnceCell::new(),
+            counted: RefCell::default(),
+            activity,
+            drain,
+            wide_windows: Cell::new(
+                Arc::clone(&core.gateway.h2_windows)
+                    .try_acquire_owned()
+                    .ok(),
+            ),
+            admitted,
+            streams: Streams::default(),
+            upload_waker: Cell::default(),
+        }
+    }
+
+    /// Dedicates the connection to the function of a Service. Returns false if the client may not
+    /// connect to it.
+    pub(crate) fn bind_to_service(&mut self, stream: &TcpStream, function: &FunctionId) -> bool {
+        let reply = kernel_caller(stream)
+            .ok()
+            .flatten()
+            .filter(|_| self.kernel.is_some());
+        self.service =
+            ServiceClient::of(self, reply.as_ref().and_then(authenticated), function).map(Box::new);
+        self.service.is_some()
+    }
+
+    /// Returns the function of the Service that has sent this connection.
+    pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
+        self.core
+            .gateway
+            .registry
+            .view()
+            .function(&self.service.as_ref()?.function)
+            .cloned()
+    }
+
+    /// Returns the guard of the port on which the connection was accepted, if it has one.
+    pub(crate) fn guard(&self) -> Option<&dyn PortGuard> {
+        let (port, guard) = self.core.gateway.guarded_port.as_ref()?;
+        (*port == self.local.port()).then_some(&**guard)
+    }
+
+    /// Returns whether its requests may take the fast path.
+    pub(crate) fn allows_fast_path(&self) -> bool {
+        let gateway = &self.core.gateway;
+        gateway.fast_path
+            && !gateway.origin_policy.checks_all()
+            && self.guard().is_none()
+            && self.service.is_none()
+            && !self.admitted.holding().is_reserve()
+            && !gateway.admission.is_nearly_full()
+    }
+
+    /// Returns whether the connection may use wide HTTP/2 windows. It is called before the first
+    /// request.
+    pub(crate) fn has_wide_windows(&self) -> bool {
+        let permit = self.wide_windows.take();
+        let is_wide = permit.is_some();
+        self.wide_windows.set(permit);
+        is_wide
+    }
+
+    /// Releases the permit for wide windows, which HTTP/1.1 does not need.
+    pub(crate) fn release_windows(&self) {
+        drop(self.wide_windows.take());
+    }
+
+    /// Counts a request against the connection budget, and rejects it if that is exhausted.
+    pub(crate) fn admit(&self, stream: Option<&Stream>) -> Result<(), Rejection> {
+        if self.admitted.holding().is_reserve() {
+            return Err(Rejection::TooManyConnections);
+        }
+        if let Some(stream) = stream.filter(|_| self.activity.is_shared())
+            && let Some(task) = stream.task()
+        {
+            let admitted = self.core.gateway.admission.request(self.peer.ip(), task);
+            stream.hold(admitted.map_err(|_exhausted| Rejection::TooManyConnections)?);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the connection closes after the current response. HTTP/2 clients get a
+    /// GOAWAY frame instead, which loses no request.
+    pub(crate) fn is_last(&self) -> bool {
+        self.core.gateway.leaving.load(Ordering::Relaxed) || self.admitted.holding().is_reserve()
+    }
+
+    pub(crate) fn peer_header(&self) -> &HeaderValue {
+        &self.peer_header
+    }
+
+    /// The client that the request's resources are accounted to: the peer, or the last address in a
+    /// trusted proxy's `X-Forwarded-For`. It gives no permissions.
+    pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
+        let last = || {
+            headers
+                .get_all(X_FORWARDED_FOR)
+                .iter()
+                .next_back()?
+                .to_str()
+                .ok()
+        };
+        self.client_behind(last)
+    }
+
+    /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
+    pub(crate) fn client_behind<'a>(&self, forwarded: impl FnOnce() -> Option<&'a str>) -> IpAddr {
+        forwarded_client(
+            self.peer.ip(),
+            forwarded,
+            &self.core.gateway.trusted_proxies,
+        )
+    }
+
+    /// Returns whether a declared proxy sent the request, which makes it external. A declared
+    /// network may also contain internal callers, so there only requests with a forwarding header
+    /// count.
+    pub(crate) fn is_proxied(&self, has_forwarding_header: bool) -> bool {
+        let mut proxies = self.core.gateway.trusted_proxies.iter();
+        proxies.any(|proxy| {
+            proxy.contains(self.peer.ip()) && (has_forwarding_header || proxy.is_single_address())
+        })
+    }
+
+    /// Identifies the sender of the request. Without the kernel's answer the first call may take
+    /// milliseconds; the result is cached.
+    pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
+        // A port's guard has authorized the request.
+        if head.extensions.get::<Access>().is_some() {
+            return Caller::Gateway;
+        }
+        // A callback comes from a gateway's address, but has none of its permissions.
+        if self.is_proxied(is_forwarded(&head.headers)) || head.headers.contains_key(CALLBACK) {
+            return Caller::Outside;
+        }
+        match self.workload().await {
+            Caller::Outside => Caller::Outside,
+            _ if self.core.gateway.origin_policy.is_foreign(head) => Caller::Page,
+            caller => caller,
+        }
+    }
+
+    /// Returns the workload at the other end of the connection, if it is known without waiting. If
+    /// that runs a browser, the request may still come from a cross-site page.
+    pub(crate) fn workload_now(&self) -> Option<Caller> {
+        let kernel = self.kernel_workload();
+        let is_kernel = kernel.is_some();
+        let caller = kernel.or_else(|| self.known_caller())?;
+        self.core.gateway.stats.record_identity(is_kernel);
+        Some(caller)
+    }
+
+    /// Identifies the workload like `workload_now`, and waits if necessary.
+    pub(crate) async fn workload(&self) -> Caller {
+        let gateway = &self.core.gateway;
+        if let Some(caller) = self.kernel_workload() {
+            gateway.stats.record_identity(true);
+            return caller;
+        }
+        gateway.stats.record_identity(false);
+        // Not cached: a pod may become known after its first call, and its address may be reused.
+        if let Some(caller) = gateway.callers.identify_now(self.peer) {
+            return caller;
+        }
+        self.by_address
+            .get_or_init(|| gateway.callers.identify(self.peer, self.local))
+            .await
+            .clone()
+    }
+
+    /// The caller as the kernel has identified it.
+    fn kernel_workload(&self) -> Option<Caller> {
+        let workload = self.kernel?;
+        Some(self.core.gateway.identities.as_ref()?.caller(workload))
+    }
+
+    /// Records that `caller` was denied access to a private path or event of `function`.
+    pub(crate) fn record_denial(&self, caller: &Caller, function: &Function) {
+        let rule = match caller {
+            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => {
+                "other namespace"
+            }
+            Caller::Job { .. } => "other namespace",
+            Caller::Pod {
+                trust: Trust::Untrusted,
+                ..
+            } => "untrusted",
+            Caller::Pod { .. } => "excluded",
+            Caller::Page => "cross-site page",
+            Caller::Outside | Caller::Gateway => "external",
+        };
+        let caller = match self.known_caller() {
+            Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
+                format!("{}/{}", id.namespace, id.name)
+            }
+            _ => self.peer.ip().to_string(),
+        };
+        let reason = format!("rejected by the gateway: {rule}");
+        function.live.protection.lock().deny(DeniedCaller {
+            caller,
+            reason,
+            count: 1,
+            at: clock::unix_millis(),
+        });
+    }
+
+    /// The caller, if it is known without waiting.
+    pub(crate) fn known_caller(&self) -> Option<Caller> {
+        let known = self
+            .kernel_workload()
+            .or_else(|| self.core.gateway.callers.identify_now(self.peer));
+        known.or_else(|| self.by_address.get().cloned())
+    }
+
+    /// Counts a request for the connection's caller, which is looked up once and without waiting.
+    pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
+        let mut counted = self.counted.borrow_mut();
+        if let Some(Counted { live, by }) = &*counted
+            && Arc::ptr_eq(live, &function.live)
+        {
+            return by
+                .as_deref()
+                .unwrap_or(&live.callers.outside)
+                .count(status, at);
+        }
+        let by = match self.known_caller() {
+            Some(
+                Caller::Pod {
+                    workload: caller, ..
+                }
+                | Caller::Job { job: caller },
+            ) => Some(function.live.callers.workload(&caller, at)),
+            Some(Caller::Outside | Caller::Page | Caller::Gateway) | None => None,
+        };
+        let Counted { live, by } = counted.insert(Counted {
+            live: Arc::clone(&function.live),
+            by,
+        });
+        by.as_deref()
+            .unwrap_or(&live.callers.outside)
+            .count(status, at);
+    }
+}
+
+/// The function that a connection called last, and the counts of its caller; `None`: it is outside.
+struct Counted {
+    live: Arc<Live>,
+    by: Option<Arc<CallCounts>>,
+}
+
+fn forwarded_client<'a>(
+    peer: IpAddr,
+    forwarded: impl FnOnce() -> Option<&'a str>,
+    trusted: &[IpNetwork],
+) -> IpAddr {
+    if !trusted.iter().any(|proxy| proxy.contains(peer)) {
+        return peer;
+    }
+    let last = forwarded()
+        .and_then(|value| value.rsplit(',').next())
+        .map(str::trim);
+    // Some proxies append the port.
+    let address = last.and_then(|text| {
+        text.parse()
+            .ok()
+            .or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip()))
+    });
+    address.unwrap_or(peer)
+}
+
+/// Returns the caller's entry if its tag is valid and belongs to a known workload.
+fn authenticated(reply: &CallerReply) -> Option<&IdentityEntry> {
+    (reply.verdict == Verdict::Known.as_u32()).then_some(&reply.entry)
+}
+
+/// Returns the workload of a connection, or `None` if its address identifies it: no agent serves
+/// this gateway, or the caller's node adds no tags.
+fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<NameDigest> {
+    let agents = &core.gateway.registry.agents;
+    let identities = core
+        .gateway
+        .identities
+        .as_ref()
+        .filter(|_| agents.have_reported())?;
+    let lacks_agent = |node: Arc<str>| !agents.is_tagging(&node, Tick::of(clock::now()));
+    if reply.verdict == Verdict::Untagged.as_u32()
+        && identities.node_of(peer).is_some_and(lacks_agent)
+    {
+        return None;
+    }
+    Some(authenticated(reply).map_or(NameDigest::NONE, |entry| entry.workload))
+}
+
+/// Queries the kernel for the caller if the cluster can have agents, with one system call per
+/// connection.
+fn ask_kernel(core: &Core, stream: &TcpStream) -> Option<CallerReply> {
+    core.gateway.identities.as_ref()?;
+    match kernel_caller(stream) {
+        Ok(Some(reply)) => {
+            core.gateway
+                .stats
+                .record_verdict(Verdict::from_u32(reply.verdict));
+            Some(reply)
+        }
+        Ok(None) => {
+            core.gateway.stats.record_no_agent();
+            None
+        }
+        Err(error) => {
+            // The connection is gone, or the kernel is out of memory: the caller counts as unknown.
+            tracing::debug!(%error, "failed to get the caller from the kernel");
+            Some(CallerReply::default())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(peer: &str, forwarded: Option<&str>, expected: &str) {
+        let trusted: Vec<IpNetwork> = ["10.0.0.1", "10.1.0.0/16"]
+            .map(|text| text.parse().unwrap())
+            .into();
+        let client = forwarded_client(peer.parse().unwrap(), || forwarded, &trusted);
+        assert_eq!(
+            client,
+            expected.parse::<IpAddr>().unwrap(),
+            "{peer} {forwarded:?}"
+        );
+    }
+
+    #[test]
+    fn trusts_forwarded_for_from_listed_proxies() {
+        check("10.0.0.1", Some("192.0.2.7"), "192.0.2.7");
+        check("10.1.2.3", Some("203.0.113.1, 192.0.2.7"), "192.0.2.7");
+        check("10.1.2.3", Some("192.0.2.7:4711"), "192.0.2.7");
+        check("10.0.0.1", Some("2001:db8::1"), "2001:db8::1");
+        check("10.0.0.1", Some("[2001:db8::1]:80"), "2001:db8::1");
+    }
+
+    #[test]
+    fn ignores_forwarded_for_from_others_or_without_an_address() {
+        check("10.0.0.2", Some("192.0.2.7"), "10.0.0.2");
+        check("10.0.0.1", None, "10.0.0.1");
+        check("10.0.0.1", Some("192.0.2.7, unknown"), "10.0.0.1");
+    }
+}

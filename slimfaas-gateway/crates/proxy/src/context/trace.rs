@@ -1,0 +1,178 @@
+//! Records the stages of a request in its trace. Without a trace, each call is a single branch.
+
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderValue};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::Instant;
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::Endpoint;
+use slimfaas_telemetry::trace::TraceContext;
+use slimfaas_telemetry::tracer::{
+    AttemptResult, DeliveryTrace, Message, Replica, RequestSummary, RequestTrace, TRACEPARENT,
+    sender,
+};
+
+use super::connection::Connection;
+use crate::Gateway;
+use crate::rejection::Rejection;
+use crate::upstream::slot::Slot;
+use crate::upstream::{ForwardFailure, Offer};
+use crate::wire::headers::{ELEMENT_ID, TRY_NUMBER};
+
+/// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request
+/// futures small.
+pub(crate) type Trace = Option<Box<RequestTrace>>;
+
+/// The trace of one delivery attempt, if it is traced.
+pub(crate) type AttemptTrace = Option<Box<DeliveryTrace>>;
+
+pub(crate) fn replica(endpoint: &Endpoint) -> Replica {
+    Replica {
+        pod: Arc::clone(&endpoint.pod),
+        address: endpoint.url.address.clone(),
+    }
+}
+
+/// Starts the trace of a request. `parent` is the value of `traceparent`.
+pub(crate) fn begin<'p>(
+    connection: &Connection,
+    parent: Option<&HeaderValue>,
+    path: impl Fn() -> &'p str,
+    started: Instant,
+) -> Trace {
+    let tracer = connection.core.gateway.tracer.as_ref()?;
+    let is_inside = || {
+        !connection.is_proxied(false)
+            && connection
+                .known_caller()
+                .is_some_and(|it| !it.is_external())
+    };
+    tracer.begin(parent, path(), started, is_inside)
+}
+
+/// Records that a replica is ready, and the cold start if the request waited for one.
+pub(crate) fn ready(gateway: &Gateway, trace: &mut Trace, cold_start: Option<&ColdStart>) {
+    let (Some(tracer), Some(trace)) = (&gateway.tracer, trace) else {
+        return;
+    };
+    if let Some(receipt) = cold_start {
+        tracer.started_cold(trace, receipt.parts());
+    }
+    trace.ready();
+}
+
+/// Starts the span of an attempt at `slot`, and sets the request's `traceparent` to it.
+pub(crate) fn begin_attempt(trace: &mut Trace, slot: &Slot, request: &mut impl Offer) {
+    let Some(trace) = trace else { return };
+    if let Some(header) = trace.begin_attempt(replica(&slot.endpoint), slot.was_queued) {
+        request.set_header(TRACEPARENT, header);
+    }
+}
+
+pub(crate) fn end_attempt<R: Offer>(
+    trace: &mut Trace,
+    sent: &Result<R::Response, ForwardFailure<R>>,
+) {
+    let Some(trace) = trace else { return };
+    trace.end_attempt(match sent {
+        Ok(response) => AttemptResult::Status(R::status(response).as_u16()),
+        Err(failure) => AttemptResult::Failed(error_of(failure)),
+    });
+}
+
+/// Starts the producer span of a message for `destination`. Returns its context and `traceparent`
+/// value.
+pub(crate) fn begin_send(
+    trace: &mut Trace,
+    destination: &Arc<str>,
+) -> (Option<TraceContext>, Option<HeaderValue>) {
+    let Some(trace) = trace else {
+        return (None, None);
+    };
+    let header = trace.begin_send(destination);
+    (trace.sent(), header)
+}
+
+pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
+    if let Some(trace) = trace {
+        trace.end_send(id);
+    }
+}
+
+/// Starts the span of an attempt to deliver a queued request, and sets `traceparent` to it.
+pub(crate) fn begin_delivery(
+    gateway: &Gateway,
+    function: &FunctionId,
+    headers: &mut HeaderMap,
+) -> AttemptTrace {
+    let tracer = gateway.tracer.as_ref()?;
+    let text = |name| {
+        headers
+            .get(name)
+            .and_then(|value: &HeaderValue| value.to_str().ok())
+    };
+    let message = Message {
+        destination: Arc::clone(&function.name),
+        id: text(ELEMENT_ID).map(str::to_owned),
+        attempt: text(TRY_NUMBER)
+            .and_then(|number| number.parse().ok())
+            .unwrap_or(1),
+        function: None,
+    };
+    let trace = tracer.begin_delivery(sender(headers), message);
+    if let Some(header) = trace.header() {
+        headers.insert(TRACEPARENT, header);
+    }
+    Some(trace)
+}
+
+/// Starts the span of an attempt to deliver an event to `endpoint`.
+pub(crate) fn begin_event(
+    gateway: &Gateway,
+    sender: Option<TraceContext>,
+    message: impl FnOnce() -> Message,
+    endpoint: &Arc<Endpoint>,
+    request: &mut impl Offer,
+) -> AttemptTrace {
+    // Without a context, the publisher's request has no trace.
+    let (tracer, sender) = (gateway.tracer.as_ref()?, sender?);
+    let mut trace = tracer.begin_delivery(Some(sender), message());
+    trace.sent_to(replica(endpoint));
+    if let Some(header) = trace.header() {
+        request.set_header(TRACEPARENT, header);
+    }
+    Some(trace)
+}
+
+/// Ends the span of an attempt. Without a `result` nothing was sent, and the span is discarded.
+pub(crate) fn end_delivery(gateway: &Gateway, trace: AttemptTrace, result: Option<AttemptResult>) {
+    if let (Some(tracer), Some(trace), Some(result)) = (&gateway.tracer, trace, result) {
+        tracer.end_delivery(&trace, result);
+    }
+}
+
+/// The failure's name, as in metrics.
+pub(crate) fn error_of<R>(failure: &ForwardFailure<R>) -> &'static str {
+    match failure {
+        ForwardFailure::Final(rejection) => rejection.name(),
+        ForwardFailure::Unsent(_) => Rejection::ConnectFailed.name(),
+        ForwardFailure::ClientGone => "client-gone",
+    }
+}
+
+pub(crate) fn end(connection: &Connection, trace: &RequestTrace, summary: &RequestSummary<'_>) {
+    let Some(tracer) = &connection.core.gateway.tracer else {
+        return;
+    };
+    let caller = || match connection.known_caller()? {
+        Caller::Pod {
+            workload: caller, ..
+        }
+        | Caller::Job { job: caller } => Some(caller.to_string()),
+        Caller::Gateway => Some("gateway".to_owned()),
+        Caller::Outside | Caller::Page => Some("outside".to_owned()),
+    };
+    tracer.end(trace, summary, caller);
+}

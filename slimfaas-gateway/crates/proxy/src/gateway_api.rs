@@ -1,0 +1,219 @@
+//! The interface to the routes that the gateway answers itself. The proxy knows none of them: it
+//! passes on every request that is not for a function.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures::future::LocalBoxFuture;
+use http::uri::PathAndQuery;
+use http::{Response, request};
+use hyper::body::Body as _;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_telemetry::trace::TraceContext;
+
+use crate::authorize::origin_policy::OriginPolicy;
+use crate::body_limits;
+use crate::budget::body::Purpose;
+use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::client::streams::Stream;
+use crate::context::connection::Connection;
+use crate::context::trace::{self, Trace};
+use crate::rejection::Rejection;
+use crate::response::body::Body;
+use crate::response::outcome::RequestOutcome;
+use crate::wire::headers::is_forwarded;
+
+/// The handler of all requests that are not for a function.
+pub trait GatewayApi: Send + Sync + 'static {
+    /// Routes, authorizes and answers a request. It runs on a traffic thread, so it must not block.
+    fn serve<'a>(
+        &'a self,
+        request: ApiRequest<'a>,
+    ) -> LocalBoxFuture<'a, Result<Response<Body>, ApiFailure>>;
+
+    /// Returns whether responses for `path` must never get CORS headers, even for an allowed
+    /// origin.
+    fn is_same_origin_only(&self, path: &str) -> bool;
+
+    /// Returns whether a value of `Authorization` has a token for these routes, which no function
+    /// may receive.
+    fn is_api_token(&self, authorization: &[u8]) -> bool;
+}
+
+/// The reason why [`GatewayApi`] has no response.
+#[derive(Debug)]
+pub enum ApiFailure {
+    /// The request is rejected, and is logged and counted as a rejection.
+    Rejected(Rejection),
+    /// The client disconnected before the end of its request.
+    ClientGone,
+}
+
+impl<E: Into<Rejection>> From<E> for ApiFailure {
+    fn from(error: E) -> Self {
+        Self::Rejected(error.into())
+    }
+}
+
+/// A request for [`GatewayApi`], with access to its connection, body and trace.
+pub struct ApiRequest<'a> {
+    /// The method, headers and extensions.
+    pub head: &'a request::Parts,
+    /// The path and query.
+    pub target: &'a PathAndQuery,
+    connection: &'a Connection,
+    stream: Option<&'a Stream>,
+    body: Option<ClientBody>,
+    trace: &'a mut Trace,
+}
+
+impl ApiRequest<'_> {
+    /// Counts the request against the connection budget. Every route except health probes must call
+    /// this first.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::TooManyConnections`] if the budget is exhausted.
+    pub fn admit(&self) -> Result<(), Rejection> {
+        self.connection.admit(self.stream)
+    }
+
+    /// Returns the address that the request's resources are accounted to. It gives no permissions.
+    pub fn client(&self) -> IpAddr {
+        self.connection.client(&self.head.headers)
+    }
+
+    /// Authenticates the sender by its connection, which may take milliseconds the first time.
+    pub async fn caller(&self) -> Caller {
+        self.connection.caller(self.head).await
+    }
+
+    /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to
+    /// `target`.
+    pub fn warn_if_forwarded(&self, caller: &Caller, target: &FunctionId) {
+        self.connection
+            .core
+            .gateway
+            .proxy_warnings
+            .check(&self.head.headers, caller, target);
+    }
+
+    /// Returns whether the names of private functions and jobs are hidden from external callers.
+    pub fn hides_private(&self) -> bool {
+        self.connection.core.gateway.hides_private
+    }
+
+    /// Returns whether the kernel has authenticated the sender as a node agent.
+    pub fn is_from_agent(&self) -> bool {
+        self.connection.is_agent
+    }
+
+    /// Returns whether the gateway runs in local mode and the request comes from the same machine.
+    /// Cross-origin requests and requests with forwarding headers do not count.
+    pub fn is_from_local_user(&self) -> bool {
+        self.origin_policy().checks_all()
+            && self.connection.peer.ip().to_canonical().is_loopback()
+            && !is_forwarded(&self.head.headers)
+            && !self.connection.is_proxied(false)
+            && self.origin_policy().check_administration(self.head).is_ok()
+    }
+
+    /// Returns whether the gateway is shutting down, so that long polls should end.
+    pub fn is_leaving(&self) -> bool {
+        self.connection.core.gateway.leaving.load(Ordering::Relaxed)
+    }
+
+    /// Returns the checks against cross-site requests.
+    pub fn origin_policy(&self) -> &OriginPolicy {
+        &self.connection.core.gateway.origin_policy
+    }
+
+    /// Returns the names of further headers that scope an idempotency key, in lower case.
+    pub fn identity_headers(&self) -> &[String] {
+        &self.connection.core.gateway.identity_headers
+    }
+
+    /// Reads the whole body, accounting its memory to the client and `workload`. Later calls return
+    /// an empty body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body exceeds `limit` bytes or the memory budget, arrives too slowly, or is
+    /// incomplete.
+    pub async fn read_body(
+        &mut self,
+        workload: FunctionId,
+        limit: u64,
+    ) -> Result<Bytes, ApiFailure> {
+        let Some(body) = self.body.take() else {
+            return Ok(Bytes::new());
+        };
+        if body
+            .size_hint()
+            .exact()
+            .is_some_and(|length| length > limit)
+        {
+            return Err(Rejection::BodyTooLarge { limit }.into());
+        }
+        let gateway = &self.connection.core.gateway;
+        let body = RequestBody::new(
+            body,
+            BodyLimits {
+                bytes: limit,
+                ..body_limits(&gateway.limits)
+            },
+        );
+        let mut buffer = gateway
+            .body_memory
+            .buffer(self.client(), Purpose::GatewayApi(workload))
+            .await?;
+        let arrival = Arc::clone(buffer.arrival());
+        let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
+        match arrival.unless_revoked(reading).await? {
+            Ok(Ok(whole)) => Ok(whole),
+            Ok(Err(_larger)) => Err(Rejection::BodyTooLarge { limit }.into()),
+            Err(fault) => Err(fault
+                .rejection()
+                .map_or(ApiFailure::ClientGone, ApiFailure::Rejected)),
+        }
+    }
+
+    /// Starts the producer span of a message for `destination`, and returns its context if the
+    /// request is traced.
+    pub fn begin_send(&mut self, destination: &str) -> Option<TraceContext> {
+        trace::begin_send(self.trace, &destination.into()).0
+    }
+
+    /// Ends the producer span with the id of the stored message.
+    pub fn end_send(&mut self, id: String) {
+        trace::end_send(self.trace, Some(id));
+    }
+}
+
+/// Passes a request to [`GatewayApi`] and records its outcome.
+pub(crate) async fn serve(
+    connection: &Connection,
+    stream: Option<&Stream>,
+    head: &request::Parts,
+    target: &PathAndQuery,
+    body: ClientBody,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
+    let request = ApiRequest {
+        head,
+        target,
+        connection,
+        stream,
+        body: Some(body),
+        trace: &mut outcome.trace,
+    };
+    let served = connection.core.gateway.own.serve(request).await;
+    match served {
+        Ok(response) => outcome.answer(response),
+        Err(ApiFailure::Rejected(rejection)) => outcome.reject(rejection),
+        Err(ApiFailure::ClientGone) => outcome.abandon(),
+    }
+}

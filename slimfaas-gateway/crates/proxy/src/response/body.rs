@@ -1,0 +1,259 @@
+//! Response bodies.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::future::{FutureExt as _, LocalBoxFuture, MaybeDone, maybe_done};
+use futures::stream::{self, LocalBoxStream, StreamExt as _};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use tokio::sync::mpsc;
+
+use super::early_response;
+use super::outcome::{OpenOutcome, RequestOutcome};
+use crate::client::request_body::RequestBody;
+use crate::client::streams::Stream;
+use crate::upstream::h1::ResponseFault;
+use crate::upstream::response::FunctionBody;
+use crate::upstream::slot::Slot;
+use crate::wire::headers::prepare_response;
+
+/// A response body: the gateway's own bytes, or a function's stream.
+pub struct Body {
+    kind: BodyKind,
+    /// The HTTP/2 request that it answers.
+    stream: Option<Rc<Stream>>,
+}
+
+enum BodyKind {
+    Full(Full<Bytes>),
+    Function(Box<ResponseBody>),
+    Chunks(Box<Chunks>),
+}
+
+/// A streamed body of the gateway itself.
+struct Chunks {
+    source: LocalBoxStream<'static, Bytes>,
+    /// Ends the body early once it is ready.
+    end: Option<MaybeDone<LocalBoxFuture<'static, ()>>>,
+    /// The request's outcome, recorded when the body is dropped.
+    _outcome: Option<OpenOutcome>,
+}
+
+impl Chunks {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let has_ended = self
+            .end
+            .as_mut()
+            .is_some_and(|end| end.poll_unpin(cx).is_ready());
+        if has_ended {
+            Poll::Ready(None)
+        } else {
+            self.source.poll_next_unpin(cx)
+        }
+    }
+}
+
+impl Body {
+    /// Creates an empty body.
+    pub fn empty() -> Self {
+        Self::of(BodyKind::Full(Full::default()))
+    }
+
+    /// Creates a body that is complete in memory.
+    pub fn full(bytes: impl Into<Bytes>) -> Self {
+        Self::of(BodyKind::Full(Full::new(bytes.into())))
+    }
+
+    /// Creates a body that streams the received chunks until the sender is dropped.
+    pub fn chunks(mut receiver: mpsc::Receiver<Bytes>) -> Self {
+        Self::streamed(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local())
+    }
+
+    /// Creates a body of the first `bytes` of a file, which holds no thread while the client is
+    /// slow. A read error ends it early, so the response must have a `Content-Length`.
+    pub fn file(file: std::fs::File, bytes: u64) -> Self {
+        let data = RequestBody::stored(file, bytes).into_data_stream();
+        Self::streamed(
+            data.scan((), |(), data| std::future::ready(data.ok()))
+                .boxed_local(),
+        )
+    }
+
+    fn streamed(source: LocalBoxStream<'static, Bytes>) -> Self {
+        Self::of(BodyKind::Chunks(Box::new(Chunks {
+            source,
+            end: None,
+            _outcome: None,
+        })))
+    }
+
+    /// Ends a body of [`Self::chunks`] when `end` is ready. Other bodies are not affected.
+    pub fn end_at(&mut self, end: impl Future<Output = ()> + 'static) {
+        if let BodyKind::Chunks(chunks) = &mut self.kind {
+            chunks.end = Some(maybe_done(end.boxed_local()));
+        }
+    }
+
+    /// Records the outcome when the body ends. Returns it if the body is complete already.
+    pub(crate) fn hold(&mut self, outcome: RequestOutcome) -> Option<RequestOutcome> {
+        match &mut self.kind {
+            BodyKind::Chunks(chunks) => {
+                chunks._outcome = Some(OpenOutcome::new(outcome));
+                None
+            }
+            BodyKind::Full(_) | BodyKind::Function(_) => Some(outcome),
+        }
+    }
+
+    pub(crate) fn function(body: ResponseBody) -> Self {
+        Self::of(BodyKind::Function(Box::new(body)))
+    }
+
+    fn of(kind: BodyKind) -> Self {
+        Self { kind, stream: None }
+    }
+
+    /// Starts measuring how fast the client reads it.
+    pub(crate) fn offer_on(&mut self, stream: Rc<Stream>) {
+        stream.offer(1);
+        self.stream = Some(stream);
+    }
+}
+
+impl HttpBody for Body {
+    type Data = Bytes;
+    type Error = ResponseFault;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+        let this = self.get_mut();
+        let frame = match &mut this.kind {
+            BodyKind::Full(full) => Pin::new(full)
+                .poll_frame(cx)
+                .map_err(|never| match never {}),
+            BodyKind::Function(body) => body.poll_frame(cx),
+            BodyKind::Chunks(chunks) => chunks
+                .poll_next(cx)
+                .map(|chunk| chunk.map(Frame::data).map(Ok)),
+        };
+        if let Some(stream) = &this.stream {
+            // hyper polls again once the client has room for more.
+            stream.offer(match &frame {
+                Poll::Ready(Some(Ok(frame))) => {
+                    frame.data_ref().map_or(1, |data| data.len() as u64)
+                }
+                _ => 0,
+            });
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.kind {
+            BodyKind::Full(full) => full.is_end_stream(),
+            BodyKind::Function(body) => body.is_end_stream(),
+            BodyKind::Chunks(_) => false,
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.kind {
+            BodyKind::Full(full) => full.size_hint(),
+            BodyKind::Function(body) => body.size_hint(),
+            BodyKind::Chunks(_) => SizeHint::default(),
+        }
+    }
+}
+
+impl From<Bytes> for Body {
+    fn from(bytes: Bytes) -> Self {
+        Self::full(bytes)
+    }
+}
+
+/// A response body with its connection. At its end the connection returns to the pool, the slot is
+/// released and the outcome is recorded.
+pub(crate) struct ResponseBody {
+    /// The unread body; `None` once it is complete.
+    incoming: Option<FunctionBody>,
+    slot: Option<Slot>,
+    outcome: Option<RequestOutcome>,
+}
+
+impl ResponseBody {
+    pub(crate) fn new(incoming: FunctionBody, slot: Slot, outcome: RequestOutcome) -> Self {
+        Self {
+            incoming: Some(incoming),
+            slot: Some(slot),
+            outcome: Some(outcome),
+        }
+    }
+
+    fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
+        let Some(incoming) = &mut self.incoming else {
+            return Poll::Ready(None);
+        };
+        let mut frame = incoming.poll_frame(cx);
+        match &mut frame {
+            Poll::Ready(Some(Err(fault))) => match self.outcome.take() {
+                // The client is gone: dropping the outcome records that.
+                Some(outcome) if incoming.is_cut_by_client(fault) => drop(outcome),
+                Some(outcome) => outcome.response_cut(fault),
+                None => {}
+            },
+            Poll::Ready(None) => self.complete(),
+            Poll::Ready(Some(Ok(frame))) => {
+                if let Some(trailers) = frame.trailers_mut() {
+                    prepare_response(trailers);
+                }
+            }
+            Poll::Pending => {}
+        }
+        frame
+    }
+
+    fn complete(&mut self) {
+        let (Some(slot), Some(outcome)) = (self.slot.take(), self.outcome.take()) else {
+            return;
+        };
+        let Some(mut incoming) = self.incoming.take() else {
+            return;
+        };
+        if incoming.expects_upload(outcome.status) {
+            return early_response::spawn_upload(incoming, slot, outcome);
+        }
+        drop(slot);
+        incoming.release(outcome.complete());
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.incoming
+            .as_ref()
+            .is_none_or(FunctionBody::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.incoming
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(0), FunctionBody::size_hint)
+    }
+}
+
+impl Drop for ResponseBody {
+    /// hyper drops a body of known length after its last byte, without polling its end, which
+    /// HTTP/2 may send later.
+    fn drop(&mut self) {
+        if self.outcome.is_some() && (self.is_end_stream() || self.size_hint().exact() == Some(0)) {
+            self.complete();
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Logs and counts each request exactly once, when it ends.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use http::{HeaderValue, Method};
+use slimfaas_model::call;
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_platform::drain;
+use slimfaas_registry::view::Function;
+use slimfaas_telemetry::tracer::RequestSummary;
+
+use crate::client::admission::BudgetHolder;
+use crate::context::connection::Connection;
+use crate::context::trace::{self, Trace};
+use crate::rejection::{Rejection, Side};
+use crate::upstream::h1::ResponseFault;
+
+/// Status that is logged and counted when the client closed the connection, as in nginx.
+const CLIENT_GONE: u16 = 499;
+
+/// A guard that logs and counts one request. If it is dropped unsettled, the client has closed the
+/// connection: hyper drops a request's future for no other reason.
+pub(crate) struct RequestOutcome {
+    pub(crate) connection: Rc<Connection>,
+    pub(crate) function: Option<Arc<Function>>,
+    method: Method,
+    is_http2: bool,
+    /// The path, kept only for the access log or a trace. It excludes the query, which may contain
+    /// a token.
+    path: Option<Box<str>>,
+    pub(crate) started: Instant,
+    pub(crate) trace: Trace,
+    pub(crate) status: u16,
+    settled: bool,
+    /// The request does not count as activity of its function.
+    is_passive: bool,
+}
+
+/// The outcome of a response that the gateway streams itself. A client that disconnects from it is
+/// not a failure.
+pub(crate) struct OpenOutcome(Option<RequestOutcome>);
+
+impl OpenOutcome {
+    pub(crate) fn new(outcome: RequestOutcome) -> Self {
+        Self(Some(outcome))
+    }
+}
+
+impl Drop for OpenOutcome {
+    fn drop(&mut self) {
+        if let Some(outcome) = self.0.take() {
+            outcome.complete();
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum RequestEnd<'a> {
+    Complete,
+    Rejected(&'a Rejection),
+    ClientGone,
+    /// The function closed the connection within its response body.
+    Cut(&'a ResponseFault),
+}
+
+impl RequestOutcome {
+    /// Starts tracking a request. `parent` is the value of `traceparent`.
+    pub(crate) fn begin<'p>(
+        connection: &Rc<Connection>,
+        method: &Method,
+        is_http2: bool,
+        path: impl Fn() -> &'p str,
+        parent: Option<&HeaderValue>,
+    ) -> Self {
+        connection
+            .core
+            .gateway
+            .stats
+            .in_progress
+            .fetch_add(1, Ordering::Relaxed);
+        connection.activity.request_began();
+        if !is_http2 {
+            connection.release_windows();
+        }
+        let started = clock::now();
+        let trace = trace::begin(connection, parent, &path, started);
+        let is_shown =
+            trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
+        Self {
+            connection: Rc::clone(connection),
+            function: None,
+            method: method.clone(),
+            is_http2,
+            path: is_shown.then(|| call::without_secret(path()).into()),
+            started,
+            trace,
+            status: CLIENT_GONE,
+            settled: false,
+            is_passive: false,
+        }
+    }
+
+    /// Marks the request as an authorized call of `function`.
+    pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
+        self.connection
+            .core
+            .gateway
+            .wake
+            .called(function, Tick::of(self.started));
+        (self.function, self.is_passive) = (Some(Arc::clone(function)), false);
+    }
+
+    /// Marks the request as an authorized call that must let `function` sleep.
+    pub(crate) fn set_passive(&mut self, function: &Arc<Function>) {
+        (self.function, self.is_passive) = (Some(Arc::clone(function)), true);
+    }
+
+    pub(crate) fn drain(&self) -> drain::Watch {
+        self.connection.drain.clone()
+    }
+
+    pub(crate) fn holder(&self) -> Arc<BudgetHolder> {
+        Arc::clone(self.connection.admitted.holding())
+    }
+
+    pub(crate) fn set_status(&mut self, status: http::StatusCode) {
+        self.status = status.as_u16();
+    }
+
+    /// Records that the gateway rejected the request.
+    pub(crate) fn rejected(mut self, rejection: &Rejection) {
+        self.set_status(rejection.status());
+        self.settle(RequestEnd::Rejected(rejection));
+    }
+
+    /// Records that the response was sent completely, and returns the current time.
+    pub(crate) fn complete(mut self) -> Instant {
+        self.settle(RequestEnd::Complete)
+    }
+
+    pub(crate) fn response_cut(mut self, error: &ResponseFault) {
+        self.settle(RequestEnd::Cut(error));
+    }
+
+    pub(crate) fn tunnel_ended(mut self, ended: std::io::Result<()>) {
+        // Upgraded connections often end by a reset.
+        if let Err(error) = &ended {
+            tracing::debug!(%error, "upgraded connection ended");
+        }
+        self.settle(RequestEnd::Complete);
+    }
+
+    fn settle(&mut self, end: RequestEnd<'_>) -> Instant {
+        self.settled = true;
+        let now = clock::now();
+        let took = now.duration_since(self.started);
+        self.connection
+            .activity
+            .request_ended(Tick::of(now), self.is_http2);
+        let stats = &self.connection.core.gateway.stats;
+        stats.in_progress.fetch_sub(1, Ordering::Relaxed);
+        stats.ended(self.function.as_deref(), &self.method, self.status, took);
+        if let Some(function) = &self.function {
+            if !self.is_passive {
+                function.live.note_call(Tick::of(now));
+            }
+            self.connection
+                .count_call(function, self.status, Tick::of(now));
+        }
+        match end {
+            RequestEnd::Complete => {}
+            RequestEnd::Rejected(rejection) => stats.rejected(rejection.name()),
+            RequestEnd::ClientGone => stats.clients_gone.add(1, &[]),
+            RequestEnd::Cut(_) => stats.responses_aborted.add(1, &[]),
+        }
+        self.log(end, took);
+        if let Some(trace) = self.trace.take() {
+            trace::end(&self.connection, &trace, &self.summary(end));
+        }
+        now
+    }
+
+    fn summary(&self, end: RequestEnd<'_>) -> RequestSummary<'_> {
+        let (error, is_failure) = match end {
+            RequestEnd::Complete => (None, self.status >= 500),
+            RequestEnd::Rejected(rejection) => {
+                (Some(rejection.name()), rejection.side() != Side::Client)
+            }
+            RequestEnd::ClientGone => (Some("client-gone"), false),
+            RequestEnd::Cut(_) => (Some("response-cut"), true),
+        };
+        RequestSummary {
+            method: &self.method,
+            path: self.path.as_deref().unwrap_or("/"),
+            is_http2: self.is_http2,
+            status: self.status,
+            error,
+            is_failure,
+            function: self.function.as_ref().map(|function| &function.id),
+        }
+    }
+
+    fn log(&self, end: RequestEnd<'_>, took: Duration) {
+        let function = self.function.as_ref().map(|function| &function.id);
+        let (method, status, peer) = (&self.method, self.status, self.connection.peer);
+        let context = self.trace.as_ref().map(|trace| trace.context());
+        let trace_id = context.map(|context| tracing::field::display(context.trace));
+        let span_id = context.map(|context| tracing::field::display(context.span));
+        match end {
+            RequestEnd::Rejected(rejection) if rejection.side() != Side::Client => {
+                tracing::warn!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
+                    function = function.map(tracing::field::display),
+                    reason = rejection.name(), side = ?rejection.side(), "rejected a request");
+            }
+            RequestEnd::Cut(error) => {
+                tracing::warn!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
+                    function = function.map(tracing::field::display),
+                    %error, "upstream closed the connection before the response was complete");
+            }
+            RequestEnd::ClientGone => {
+                let reason = if self.connection.admitted.holding().is_revoked() {
+                    "evicted the connection in favor of a client with fewer"
+                } else if self.connection.activity.is_stalled() {
+                    "closed the connection: the client reads the response too slowly"
+                } else {
+                    "client closed the connection before the response was complete"
+                };
+                tracing::info!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
+                    function = function.map(tracing::field::display),
+                    "{reason}");
+            }
+            RequestEnd::Complete | RequestEnd::Rejected(_) => {
+                let target = self.path.as_deref();
+                tracing::debug!(target: "access", %method, target, status, %peer, ?took, trace_id, span_id, "served");
+            }
+        }
+    }
+}
+
+impl Drop for RequestOutcome {
+    fn drop(&mut self) {
+        if !self.settled {
+            self.status = CLIENT_GONE;
+            self.settle(RequestEnd::ClientGone);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Turns the result of a request into the client's response, and ties the request's outcome to it.
+
+use http::{HeaderValue, Response, header, response};
+
+use super::body::{Body, ResponseBody};
+use super::outcome::RequestOutcome;
+use crate::rejection::Rejection;
+use crate::upstream::slot::Slot;
+use crate::upstream::upgrade::{self, Tunnel};
+use crate::upstream::{ForwardFailure, UpstreamBody, UpstreamResponse};
+
+impl RequestOutcome {
+    /// Ends the request with a response of the gateway itself.
+    pub(crate) fn answer(mut self, mut response: Response<Body>) -> Response<Body> {
+        self.set_status(response.status());
+        if let Some(outcome) = response.body_mut().hold(self) {
+            outcome.complete();
+        }
+        response
+    }
+
+    /// Ends the request with a rejection.
+    pub(crate) fn reject(self, rejection: Rejection) -> Response<Body> {
+        self.rejected(&rejection);
+        rejection.into_response()
+    }
+
+    /// Ends the request with a response of the gateway itself, or with a rejection.
+    pub(crate) fn answer_or_reject(
+        self,
+        answer: Result<Response<Body>, Rejection>,
+    ) -> Response<Body> {
+        match answer {
+            Ok(response) => self.answer(response),
+            Err(rejection) => self.reject(rejection),
+        }
+    }
+
+    pub(crate) fn fail(self, failure: ForwardFailure) -> Response<Body> {
+        match failure {
+            ForwardFailure::Final(rejection) => self.reject(rejection),
+            ForwardFailure::Unsent(_) | ForwardFailure::ClientGone => self.abandon(),
+        }
+    }
+
+    /// The client is gone: dropping `self` records it, and the response is not sent.
+    pub(crate) fn abandon(self) -> Response<Body> {
+        Rejection::BadRequest("the request body is incomplete").into_response()
+    }
+}
+
+/// Builds the client's response from one with rewritten headers. The slot and the outcome live
+/// until the body has been relayed.
+pub(crate) fn relay(
+    response: UpstreamResponse,
+    slot: Slot,
+    mut outcome: RequestOutcome,
+) -> Response<Body> {
+    let (head, ()) = response.response.into_parts();
+    outcome.set_status(head.status);
+    match response.body {
+        UpstreamBody::Tunnel(tunnel) => open_tunnel(tunnel, head, slot, outcome),
+        UpstreamBody::Function(body) => {
+            Response::from_parts(head, Body::function(ResponseBody::new(body, slot, outcome)))
+        }
+    }
+}
+
+/// Returns the 101 for the client. The tunnel starts once it is sent.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "ends with either of its two connections, or with the core"
+)]
+fn open_tunnel(
+    tunnel: Tunnel,
+    mut head: response::Parts,
+    slot: Slot,
+    outcome: RequestOutcome,
+) -> Response<Body> {
+    head.headers
+        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    head.headers.insert(header::UPGRADE, tunnel.protocol);
+    let (client, function, ahead) = (tunnel.client, tunnel.function, tunnel.ahead);
+    let holder = outcome.holder();
+    let relaying = tokio::task::spawn_local(async move {
+        let _slot = slot;
+        let Ok(client) = client.await else { return };
+        let mut drain = outcome.drain();
+        let ended = tokio::select! {
+            biased; // received data is forwarded first
+            ended = upgrade::relay(client, function, &ahead) => ended,
+            () = drain.forced() => Ok(()),
+        };
+        outcome.tunnel_ended(ended);
+    });
+    holder.served_by(relaying.abort_handle());
+    Response::from_parts(head, Body::empty())
+}

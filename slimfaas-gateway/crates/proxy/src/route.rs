@@ -1,0 +1,4 @@
+//! Stage 2: finds the destination of a request.
+
+pub(crate) mod redirect;
+pub mod router;

@@ -1,0 +1,298 @@
+//! Slots: permission to have one request in flight, for a function and for one of its endpoints.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use slimfaas_model::function::FunctionId;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::Registry;
+use slimfaas_registry::activity::Live;
+use slimfaas_registry::permits::Permits;
+use slimfaas_registry::view::{Endpoint, Function};
+
+use crate::forward::wake::WaitingRequest;
+use crate::rejection::Rejection;
+
+/// The kind of request that takes a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotUse {
+    /// A synchronous call or an event. Concurrency limits apply only with
+    /// `SlimFaas/LimitSynchronousCalls`.
+    Synchronous,
+    /// The delivery of a queued request.
+    Asynchronous,
+    /// A synchronous call that neither wakes the function nor counts as its activity.
+    Passive,
+}
+
+impl SlotUse {
+    pub(crate) fn needs_permit(self, function: &Function) -> bool {
+        function.spec.concurrency.includes_synchronous
+            || self == Self::Asynchronous && function.is_limited()
+    }
+
+    /// Returns the function's counter of such requests.
+    fn counter(self, live: &Live) -> &AtomicU32 {
+        if self == Self::Passive {
+            &live.passive
+        } else {
+            &live.in_flight
+        }
+    }
+}
+
+/// The guard of a request in flight: an endpoint, and permits if concurrency limits apply to the
+/// request.
+pub struct Slot {
+    /// The endpoint to send the request to.
+    pub endpoint: Arc<Endpoint>,
+    /// True if the request had to wait for the slot.
+    pub(crate) was_queued: bool,
+    live: Arc<Live>,
+    /// The function scales by demand.
+    is_measured: bool,
+    has_permits: bool,
+    kind: SlotUse,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if self.is_measured {
+            self.live.work.end();
+        }
+        self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
+        self.kind.counter(&self.live).fetch_sub(1, Ordering::SeqCst);
+        if self.has_permits {
+            self.endpoint.permits.used.fetch_sub(1, Ordering::SeqCst);
+            self.live.permits.used.fetch_sub(1, Ordering::SeqCst);
+            self.live.slot_queue.notify_head();
+            self.endpoint.deliveries.slot_freed();
+        }
+    }
+}
+
+/// The reason why no slot is available.
+enum NoSlot {
+    /// All slots of the function are in use.
+    FunctionBusy,
+    /// All slots of the endpoint are in use.
+    EndpointBusy,
+    /// The endpoint has left the view, or there is none.
+    Gone,
+}
+
+/// Takes a slot of `endpoint` within `timeout`, in the same queue as the function's other requests.
+/// It leaves the queue while only this endpoint is busy. `Ok(None)`: the endpoint is gone.
+pub(crate) async fn acquire_at(
+    registry: &Registry,
+    id: &FunctionId,
+    endpoint: &Arc<Endpoint>,
+    kind: SlotUse,
+    timeout: Duration,
+) -> Result<Option<Slot>, Rejection> {
+    let take_now = || match registry.view().function(id) {
+        Some(function) => Ok(take(
+            registry,
+            function,
+            kind,
+            kind.needs_permit(function),
+            Some(endpoint),
+        )),
+        None => Err(Rejection::FunctionRemoved),
+    };
+    let queued = async {
+        let Some(function) = registry.view().function(id).cloned() else {
+            return Err(Rejection::FunctionRemoved);
+        };
+        if !kind.needs_permit(&function) || function.live.slot_queue.is_empty() {
+            match take_now()? {
+                Ok(slot) => return Ok(Some(slot)),
+                Err(NoSlot::Gone) => return Ok(None),
+                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+            }
+        }
+        loop {
+            let waiter = function.live.slot_queue.join();
+            let (freed, _awaiting) = endpoint.deliveries.await_slot();
+            registry.note_shortage(&function);
+            tokio::pin!(freed);
+            loop {
+                waiter.notified().await;
+                freed.as_mut().enable();
+                match take_now()? {
+                    Ok(slot) => return Ok(Some(slot)),
+                    Err(NoSlot::Gone) => return Ok(None),
+                    Err(NoSlot::FunctionBusy) => {}
+                    Err(NoSlot::EndpointBusy) => break,
+                }
+            }
+            drop(waiter);
+            freed.await;
+        }
+    };
+    tokio::time::timeout(timeout, queued)
+        .await
+        .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+}
+
+/// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`.
+/// `Ok(None)`: the function has no endpoint any more and must be woken again.
+///
+/// # Errors
+///
+/// Fails if `waiting_max` requests are already waiting, the timeout expires, or the function is
+/// removed.
+pub async fn acquire(
+    registry: &Registry,
+    function: &Function,
+    kind: SlotUse,
+    now: Tick,
+    waiting_max: u32,
+    timeout: Duration,
+) -> Result<Option<Slot>, Rejection> {
+    let is_limited = kind.needs_permit(function);
+    if !is_limited || function.live.slot_queue.is_empty() {
+        match take(
+            registry,
+            function,
+            kind,
+            is_limited,
+            least_loaded(function, is_limited, now),
+        ) {
+            Ok(slot) => return Ok(Some(slot)),
+            // The endpoints were retired after the request read its view.
+            Err(NoSlot::Gone) => return Ok(None),
+            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+        }
+    }
+    let _waiting = WaitingRequest::enter(function, waiting_max)?;
+    let waiter = function.live.slot_queue.join();
+    registry.note_shortage(function);
+    let queued = async {
+        loop {
+            waiter.notified().await;
+            let view = registry.view();
+            let Some(current) = view.function(&function.id) else {
+                return Err(Rejection::FunctionRemoved);
+            };
+            let is_limited = kind.needs_permit(current);
+            match take(
+                registry,
+                current,
+                kind,
+                is_limited,
+                least_loaded(current, is_limited, now),
+            ) {
+                Ok(mut slot) => {
+                    slot.was_queued = true;
+                    return Ok(Some(slot));
+                }
+                Err(NoSlot::Gone) => return Ok(None),
+                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+            }
+        }
+    };
+    tokio::time::timeout(timeout, queued)
+        .await
+        .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+}
+
+/// Takes a slot of the function and of the endpoint, with permits if the request `is_limited`.
+fn take(
+    registry: &Registry,
+    function: &Function,
+    kind: SlotUse,
+    is_limited: bool,
+    endpoint: Option<&Arc<Endpoint>>,
+) -> Result<Slot, NoSlot> {
+    let endpoint = endpoint.ok_or(NoSlot::Gone)?;
+    if is_limited {
+        take_permits(registry, function, endpoint)?;
+    }
+    let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
+    kind.counter(&live).fetch_add(1, Ordering::SeqCst);
+    endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
+    let is_measured = function.spec.scales_by_demand().is_some() && kind != SlotUse::Passive;
+    if is_measured {
+        live.work.begin();
+    }
+    let slot = Slot {
+        endpoint,
+        was_queued: false,
+        live,
+        is_measured,
+        has_permits: is_limited,
+        kind,
+    };
+    // After raising the counter: clusters retire an endpoint first and read its counter then.
+    if slot.endpoint.is_retired() {
+        Err(NoSlot::Gone)
+    } else {
+        Ok(slot)
+    }
+}
+
+/// Counts a request against the limits of the function and of the endpoint, or against neither.
+#[inline(never)]
+fn take_permits(
+    registry: &Registry,
+    function: &Function,
+    endpoint: &Endpoint,
+) -> Result<(), NoSlot> {
+    let (limits, live) = (function.spec.concurrency.needing_permits(), &function.live);
+    if !registry.has_lease() || !raise(&live.permits, limits.per_function.is_some(), live) {
+        return Err(NoSlot::FunctionBusy);
+    }
+    if !raise(&endpoint.permits, limits.per_pod.is_some(), live) {
+        live.permits.used.fetch_sub(1, Ordering::SeqCst);
+        return Err(NoSlot::EndpointBusy);
+    }
+    Ok(())
+}
+
+/// Counts one more permit as used, unless the limit `is_set` and this gateway has no free permit.
+fn raise(permits: &Permits, is_set: bool, live: &Live) -> bool {
+    let counter = &permits.used;
+    if !is_set {
+        counter.fetch_add(1, Ordering::SeqCst);
+        return true;
+    }
+    let below = |count| (count < permits.usable()).then_some(count + 1);
+    match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
+        Ok(former) if former < permits.usable() => true,
+        // The permit was transferred after it was read. Concurrent requests saw a count that was
+        // one too high.
+        Ok(_) => {
+            counter.fetch_sub(1, Ordering::SeqCst);
+            live.slot_queue.notify_head();
+            false
+        }
+        Err(_) => false,
+    }
+}
+
+/// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently
+/// refused a connection come last.
+fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc<Endpoint>> {
+    let endpoints = &function.endpoints;
+    if let [only] = &**endpoints {
+        return Some(only);
+    }
+    let start = function.live.rotation.fetch_add(1, Ordering::Relaxed) as usize;
+    let is_limited = is_limited && function.spec.concurrency.per_pod.is_some();
+    let load = |endpoint: &Endpoint| {
+        let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
+        let is_full = is_limited && endpoint.permits.is_exhausted();
+        (
+            endpoint.is_retired(),
+            is_full,
+            endpoint.avoided_until() > now,
+            in_flight,
+        )
+    };
+    (0..endpoints.len())
+        .map(|i| &endpoints[(start + i) % endpoints.len()])
+        .min_by_key(|endpoint| load(endpoint))
+        .filter(|endpoint| !endpoint.is_retired())
+}

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use slimfaas_model::duration::millis;
 pub use tokio::time::Instant;
 
 /// Returns the monotonic time.
@@ -26,7 +27,7 @@ pub async fn until(instant: Option<Instant>) {
 #[expect(clippy::disallowed_methods, reason = "this is the one caller")]
 pub fn utc() -> DateTime<Utc> {
     match SIMULATED.get() {
-        Some((at, shown)) => shown + now().saturating_duration_since(at),
+        Some((at, wall_time)) => wall_time + now().saturating_duration_since(at),
         None => Utc::now(),
     }
 }
@@ -35,10 +36,10 @@ thread_local! {
     static SIMULATED: Cell<Option<(Instant, DateTime<Utc>)>> = const { Cell::new(None) };
 }
 
-/// Overrides this thread's wall clock for a simulation: it reads `shown` at the instant `at`, and
-/// advances with the monotonic clock.
-pub fn simulate_utc(at: Instant, shown: DateTime<Utc>) {
-    SIMULATED.set(Some((at, shown)));
+/// Overrides this thread's wall clock for a simulation: it reads `wall_time` at the instant `at`,
+/// and advances with the monotonic clock.
+pub fn simulate_utc(at: Instant, wall_time: DateTime<Utc>) {
+    SIMULATED.set(Some((at, wall_time)));
 }
 
 /// Returns the Unix time in milliseconds, for ids and display.
@@ -63,8 +64,7 @@ impl Tick {
     /// Converts an instant without reading the clock.
     pub fn of(instant: Instant) -> Self {
         let origin = *ORIGIN.get_or_init(|| instant.checked_sub(FIRST).unwrap_or(instant));
-        let since_zero = instant.saturating_duration_since(origin);
-        Self(u64::try_from(since_zero.as_millis()).unwrap_or(u64::MAX))
+        Self(millis(instant.saturating_duration_since(origin)))
     }
 
     /// Time from `self` to `later`; zero when `later` is not later.
@@ -77,10 +77,7 @@ impl std::ops::Add<Duration> for Tick {
     type Output = Self;
 
     fn add(self, rhs: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(u64::try_from(rhs.as_millis()).unwrap_or(u64::MAX)),
-        )
+        Self(self.0.saturating_add(millis(rhs)))
     }
 }
 
@@ -91,10 +88,9 @@ mod tests {
     #[test]
     fn ticks_keep_distances_across_the_first_instant() {
         Tick::of(now());
-        let (earlier, distance) = (
-            *ORIGIN.get().unwrap() + FIRST - Duration::from_micros(1500),
-            Duration::from_secs(2),
-        );
+        let earlier = *ORIGIN.get().unwrap() + FIRST - Duration::from_micros(1500);
+        let distance = Duration::from_secs(2);
+
         assert_eq!(
             Tick::of(earlier).until(Tick::of(earlier + distance)),
             distance

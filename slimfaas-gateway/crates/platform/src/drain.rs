@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 /// Maximum wait for tasks to exit after the drain deadline.
 const FORCED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,16 +44,16 @@ pub fn channel() -> (Trigger, Watch) {
     let (sender, receiver) = watch::channel(DrainPhase::Running);
     let holders = Arc::<Holders>::default();
     let holder = Holder::new("unnamed", &Arc::downgrade(&holders));
-    (
-        Trigger {
-            phase: sender,
-            holders,
-        },
-        Watch {
-            phase: receiver,
-            holder,
-        },
-    )
+
+    let trigger = Trigger {
+        phase: sender,
+        holders,
+    };
+    let watch = Watch {
+        phase: receiver,
+        holder,
+    };
+    (trigger, watch)
 }
 
 impl Holder {
@@ -74,28 +75,28 @@ impl Trigger {
     /// not waited for.
     pub async fn drain(self, deadline: Duration) -> bool {
         self.phase.send_replace(DrainPhase::Draining);
-        if tokio::time::timeout(deadline, self.phase.closed())
-            .await
-            .is_ok()
-        {
+        if timeout(deadline, self.phase.closed()).await.is_ok() {
             return false;
         }
+
         self.phase.send_replace(DrainPhase::Forced);
-        if tokio::time::timeout(FORCED_TIMEOUT, self.phase.closed())
-            .await
-            .is_err()
-        {
-            tracing::error!(tasks = ?self.holders(), "tasks still run after the drain deadline; not waiting for them");
+        if timeout(FORCED_TIMEOUT, self.phase.closed()).await.is_err() {
+            tracing::error!(
+                tasks = ?self.holders(),
+                "tasks still run after the drain deadline; not waiting for them"
+            );
         }
         true
     }
 
     /// Tasks that have not ended yet, with the number of watches that each holds.
     fn holders(&self) -> BTreeMap<String, usize> {
-        let holders = self.holders.lock();
-        let held = holders.iter().filter_map(Weak::upgrade);
-        // One reference is that of this iterator.
-        held.map(|holder| (holder.name.clone(), Arc::strong_count(&holder) - 1))
+        self.holders
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            // The upgraded reference is not a watch.
+            .map(|holder| (holder.name.clone(), Arc::strong_count(&holder) - 1))
             .collect()
     }
 }
@@ -111,21 +112,17 @@ impl Watch {
 
     /// Resolves when draining starts: accept no more work.
     pub async fn signaled(&mut self) {
-        // Without a trigger the process ends too.
-        let _ended = self
-            .phase
-            .wait_for(|phase| *phase >= DrainPhase::Draining)
-            .await
-            .is_ok();
+        self.wait_for(DrainPhase::Draining).await;
     }
 
     /// Resolves at the deadline: drop all work.
     pub async fn forced(&mut self) {
-        let _ended = self
-            .phase
-            .wait_for(|phase| *phase >= DrainPhase::Forced)
-            .await
-            .is_ok();
+        self.wait_for(DrainPhase::Forced).await;
+    }
+
+    async fn wait_for(&mut self, phase: DrainPhase) {
+        // An error means that the trigger was dropped, so the process is ending anyway.
+        let _ = self.phase.wait_for(|current| *current >= phase).await;
     }
 
     /// Returns whether the drain has started.
@@ -143,6 +140,7 @@ mod tests {
         let (trigger, mut watch) = channel();
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(async move { watch.signaled().await });
+
         assert!(!trigger.drain(Duration::from_secs(60)).await);
     }
 
@@ -151,15 +149,18 @@ mod tests {
         let (trigger, mut watch) = channel();
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(async move { watch.forced().await });
+
         assert!(trigger.drain(Duration::from_millis(10)).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn does_not_wait_for_tasks_that_ignore_the_signal() {
         let (trigger, watch) = channel();
-        let (stubborn, ended) = (watch.named("stubborn"), watch.named("ended"));
+        let stubborn = watch.named("stubborn");
+        let ended = watch.named("ended");
         let second = stubborn.clone();
         drop((watch, ended));
+
         assert_eq!(trigger.holders(), [("stubborn".to_owned(), 2)].into());
         assert!(trigger.drain(Duration::from_secs(1)).await);
         drop((stubborn, second));

@@ -38,9 +38,10 @@ impl Default for Instruments {
 impl Instruments {
     /// Creates instruments that report to `provider`.
     pub fn new(provider: &dyn MeterProvider) -> Self {
-        let [meter, workloads] =
-            [SCOPE, WORKLOAD_SCOPE].map(|name| provider.meter_with_scope(scope(name)));
-        Self { meter, workloads }
+        Self {
+            meter: provider.meter_with_scope(scope(SCOPE)),
+            workloads: provider.meter_with_scope(scope(WORKLOAD_SCOPE)),
+        }
     }
 
     /// Returns instruments with the higher cardinality limit of [`WORKLOAD_SCOPE`].
@@ -67,9 +68,9 @@ impl Instruments {
         labels: impl IntoIterator<Item = KeyValue>,
     ) -> Counter<u64> {
         let counter = self.meter.u64_counter(name).with_description(help).build();
-        labels
-            .into_iter()
-            .for_each(|label| counter.add(0, &[label]));
+        for label in labels {
+            counter.add(0, &[label]);
+        }
         counter
     }
 
@@ -98,23 +99,30 @@ impl Instruments {
         budget: &'static str,
         state: impl Fn() -> BudgetState + Send + Sync + 'static,
     ) {
-        let label = move || [KeyValue::new("budget", budget)];
-        self.observe(state)
-            .gauge("slimfaas_budget_used", "Amount of the budget that clients hold.", move |state, series| {
-                series.observe(&label(), state().used);
-            })
-            .gauge("slimfaas_budget_limit", "Size of the budget.", move |state, series| {
-                series.observe(&label(), state().limit);
-            })
+        let labels = [KeyValue::new("budget", budget)];
+
+        self.observe((labels, state))
+            .gauge(
+                "slimfaas_budget_used",
+                "Amount of the budget that clients hold.",
+                |(labels, state), series| series.observe(labels, state().used),
+            )
+            .gauge(
+                "slimfaas_budget_limit",
+                "Size of the budget.",
+                |(labels, state), series| series.observe(labels, state().limit),
+            )
             .counter(
                 "slimfaas_budget_refused_total",
-                "Requests for more that were refused: the budget was exhausted, and the client held most of it.",
-                move |state, series| series.observe(&label(), state().refused),
+                "Requests for more that were refused: the budget was exhausted, and the client \
+                 held most of it.",
+                |(labels, state), series| series.observe(labels, state().refused),
             )
             .counter(
                 "slimfaas_budget_revoked_total",
-                "Grants revoked from the client that held most of the budget, in favor of another one.",
-                move |state, series| series.observe(&label(), state().revoked),
+                "Grants revoked from the client that held most of the budget, in favor of \
+                 another one.",
+                |(labels, state), series| series.observe(labels, state().revoked),
             );
     }
 }
@@ -173,8 +181,8 @@ impl<S: Send + Sync + 'static> Observed<'_, S> {
     /// Declares an amount that rises and falls, and whose series can be added up. Prometheus shows
     /// it as a gauge.
     pub fn amount(&self, name: &'static str, help: &'static str, read: impl Reader<S>) -> &Self {
-        let builder = self.meter.f64_observable_up_down_counter(name);
-        builder
+        self.meter
+            .f64_observable_up_down_counter(name)
             .with_description(help)
             .with_callback(self.callback(read))
             .build();
@@ -217,7 +225,9 @@ impl<S: Send + Sync + 'static> Observed<'_, S> {
 
     fn callback(&self, read: impl Reader<S>) -> Callback {
         // The SDK collects on a thread of its own, and reads of the store need a runtime.
-        let (source, runtime) = (Arc::clone(&self.source), Handle::try_current().ok());
+        let runtime = Handle::try_current().ok();
+        let source = Arc::clone(&self.source);
+
         Box::new(move |instrument| {
             let _entered = runtime.as_ref().map(Handle::enter);
             read(&source, &Series(instrument));

@@ -8,15 +8,17 @@ pub mod status;
 pub mod upstream;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use slimfaas_model::address::Address;
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::TcpSocket;
 pub use tokio::net::{TcpListener, TcpStream};
 
 /// Connections that wait to be accepted, per listening socket. Linux caps it at
 /// `net.core.somaxconn` (4096).
-const BACKLOG: u32 = 4096;
+const BACKLOG: i32 = 4096;
 
 /// Idle time of an outbound connection before TCP keepalive probes start.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
@@ -50,8 +52,13 @@ pub fn listen_for_clients(
     listen_with(address, |socket| {
         // Sandboxes such as gVisor lack the option, and cannot use node agents anyway.
         if keeps_syns && let Err(error) = socket_options::keep_syns(socket) {
-            tracing::info!(%error, %address, "failed to enable TCP_SAVE_SYN; callers are identified by address");
+            tracing::info!(
+                %error,
+                %address,
+                "failed to enable TCP_SAVE_SYN; callers are identified by address"
+            );
         }
+
         socket.set_tcp_nodelay(true)?;
         socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         socket.set_tcp_keepalive(&keepalive(idle))?;
@@ -63,9 +70,8 @@ pub fn listen_for_clients(
 /// not at `accept`.
 fn listen_with(
     address: SocketAddr,
-    configure: impl FnOnce(&socket2::Socket) -> io::Result<()>,
+    configure: impl FnOnce(&Socket) -> io::Result<()>,
 ) -> io::Result<std::net::TcpListener> {
-    use socket2::{Domain, Protocol, Socket, Type};
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM,
@@ -77,18 +83,23 @@ fn listen_with(
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
+
     socket.bind(&address.into())?;
     configure(&socket)?;
-    socket.listen(i32::try_from(BACKLOG).unwrap_or(i32::MAX))?;
+    socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
 /// Returns keepalive settings that detect a dead peer within twice `idle`.
-fn keepalive(idle: Duration) -> socket2::TcpKeepalive {
+fn keepalive(idle: Duration) -> TcpKeepalive {
     const PROBES: u32 = 3;
-    let interval = (idle / PROBES).max(Duration::from_secs(1));
-    let keepalive = socket2::TcpKeepalive::new().with_time(idle.max(Duration::from_secs(1)));
-    keepalive.with_interval(interval).with_retries(PROBES)
+    /// The kernel takes whole seconds, and rejects zero.
+    const DELAY_MIN: Duration = Duration::from_secs(1);
+
+    TcpKeepalive::new()
+        .with_time(idle.max(DELAY_MIN))
+        .with_interval((idle / PROBES).max(DELAY_MIN))
+        .with_retries(PROBES)
 }
 
 /// Checks that no other process listens on `address`, since [`listen`] would share the port with
@@ -98,20 +109,19 @@ fn keepalive(idle: Duration) -> socket2::TcpKeepalive {
 ///
 /// Fails if the address is in use or cannot be bound.
 pub fn check_unused(address: SocketAddr) -> io::Result<()> {
-    use socket2::{Domain, Socket, Type};
     // Only bound: a listener would accept connections and reset them.
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
+
     socket.bind(&address.into())
 }
 
 /// Returns whether the node agent's eBPF programs identify callers on this node. They answer on any
 /// socket, even an unconnected one.
 pub fn kernel_identifies_callers() -> bool {
-    use socket2::{Domain, Socket, Type};
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None);
     socket.is_ok_and(|socket| matches!(socket_options::kernel_caller(&socket), Ok(Some(_))))
 }
@@ -141,8 +151,9 @@ pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStre
     let stream = tokio::time::timeout(timeout, connecting)
         .await
         .map_err(|_elapsed| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
+
     stream.set_nodelay(true)?;
-    let socket = socket2::SockRef::from(&stream);
+    let socket = SockRef::from(&stream);
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_tcp_keepalive(&keepalive(KEEPALIVE_IDLE))?;
     Ok(stream)
@@ -155,13 +166,13 @@ pub async fn connect(address: &Address, timeout: Duration) -> io::Result<TcpStre
 ///
 /// Fails if the connection fails.
 pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
-    use tokio::net::TcpSocket;
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
         TcpSocket::new_v6()?
     };
-    socket2::SockRef::from(&socket).set_priority(slimfaas_ebpf::contract::ANONYMOUS_PRIORITY)?;
+
+    SockRef::from(&socket).set_priority(slimfaas_ebpf::contract::ANONYMOUS_PRIORITY)?;
     socket.connect(address).await
 }
 
@@ -171,16 +182,18 @@ pub async fn connect_anonymously(address: SocketAddr) -> io::Result<TcpStream> {
 ///
 /// Fails if the port cannot be bound.
 pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
-    TcpListener::from_std(
-        listen(([0_u16; 8], port).into()).or_else(|_| listen(([0_u8; 4], port).into()))?,
-    )
+    let dual_stack = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let ipv4_only = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+
+    let listener = listen(dual_stack).or_else(|_| listen(ipv4_only))?;
+    TcpListener::from_std(listener)
 }
 
 /// Queues the last `bytes` of a stream without sending them (`MSG_MORE`), so that they share a
 /// packet with the FIN of the shutdown that must follow. Returns how many were queued; a write of
 /// the rest reports any error.
 pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {
-    socket2::SockRef::from(stream)
+    SockRef::from(stream)
         .send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)
         .unwrap_or(0)
 }
@@ -192,7 +205,7 @@ pub fn queue_last(stream: &TcpStream, bytes: &[u8]) -> usize {
 ///
 /// Fails if the kernel rejects a socket option.
 pub fn limit_queues(stream: &TcpStream, unsent: u32, unread: usize) -> io::Result<()> {
-    let socket = socket2::SockRef::from(stream);
+    let socket = SockRef::from(stream);
     socket.set_tcp_notsent_lowat(unsent)?;
     socket.set_recv_buffer_size(unread)
 }
@@ -208,8 +221,10 @@ mod tests {
         listener.set_nonblocking(false).unwrap();
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
-        let socket = socket2::SockRef::from(&accepted);
-        assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
+
+        let socket = SockRef::from(&accepted);
+        assert!(socket.tcp_nodelay().unwrap());
+        assert!(socket.keepalive().unwrap());
         assert_eq!(
             socket.tcp_keepalive_time().unwrap(),
             Duration::from_secs(30)
@@ -226,13 +241,13 @@ mod tests {
 
     #[test]
     fn no_client_connects_before_the_options_are_set() {
-        let connect = |socket: &socket2::Socket| {
-            let refused = std::net::TcpStream::connect(socket.local_addr()?.as_socket().unwrap())
-                .unwrap_err();
-            assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        listen_with(([127, 0, 0, 1], 0).into(), |socket| {
+            let address = socket.local_addr()?.as_socket().unwrap();
+            let error = std::net::TcpStream::connect(address).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
             Ok(())
-        };
-        listen_with(([127, 0, 0, 1], 0).into(), connect).unwrap();
+        })
+        .unwrap();
     }
 
     #[tokio::test]
@@ -240,8 +255,10 @@ mod tests {
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
         let stream = connect(&address, Duration::from_secs(60)).await.unwrap();
-        let socket = socket2::SockRef::from(&stream);
-        assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
+
+        let socket = SockRef::from(&stream);
+        assert!(socket.tcp_nodelay().unwrap());
+        assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
         assert_eq!(socket.tcp_keepalive_retries().unwrap(), 3);
     }

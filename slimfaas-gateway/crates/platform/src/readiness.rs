@@ -30,8 +30,8 @@ impl Readiness {
     }
 
     /// Marks the process as degraded but still serving, with a reason. `None` clears the mark.
-    pub fn impair(&self, what: Option<String>) {
-        *self.impairment.lock() = what;
+    pub fn impair(&self, reason: Option<String>) {
+        *self.impairment.lock() = reason;
     }
 
     /// Returns the reason why the process is degraded, if it is.
@@ -58,10 +58,13 @@ mod tests {
     #[test]
     fn ready_once_every_blocker_is_dropped() {
         let readiness = Readiness::default();
-        let (cluster, listeners) = (readiness.block("cluster"), readiness.block("listeners"));
+        let cluster = readiness.block("cluster");
+        let listeners = readiness.block("listeners");
         assert_eq!(readiness.pending(), ["cluster", "listeners"]);
+
         drop(cluster);
         assert_eq!(readiness.pending(), ["listeners"]);
+
         drop(listeners);
         assert!(readiness.pending().is_empty());
     }

@@ -51,24 +51,33 @@ impl ProcessResources {
 /// Returns the lowest limit of the process's cgroup and those above it. `groups` is the text of
 /// `/proc/self/cgroup`.
 fn memory_limit(groups: &str, mounted_at: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
-        let (_, line) = line.split_once(':')?;
-        let (controllers, group) = line.split_once(':')?;
-        let (dir, file) = match controllers {
-            "" => (mounted_at.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                (mounted_at.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        // In a container the path may be the host's, of which only the root is visible here.
-        let group = Path::new(group.trim_start_matches('/'));
-        let all = group
-            .ancestors()
-            .filter_map(|group| std::fs::read_to_string(dir.join(group).join(file)).ok());
-        all.filter_map(|text| text.trim().parse().ok()).min()
-    });
-    limits.min().filter(|limit| *limit < UNLIMITED_MEMORY)
+    groups
+        .lines()
+        .filter_map(|line| memory_limit_in_hierarchy(line, mounted_at))
+        .min()
+        .filter(|limit| *limit < UNLIMITED_MEMORY)
+}
+
+/// Returns the lowest limit for one line of `/proc/self/cgroup`: `ID:CONTROLLERS:PATH`.
+fn memory_limit_in_hierarchy(line: &str, mounted_at: &Path) -> Option<u64> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(':')?;
+
+    let is_cgroup_v2 = controllers.is_empty();
+    let (dir, file) = if is_cgroup_v2 {
+        (mounted_at.to_owned(), "memory.max")
+    } else if controllers.split(',').any(|name| name == "memory") {
+        (mounted_at.join("memory"), "memory.limit_in_bytes")
+    } else {
+        return None;
+    };
+
+    // In a container the path may be the host's, of which only the root is visible here.
+    Path::new(group.trim_start_matches('/'))
+        .ancestors()
+        .filter_map(|ancestor| std::fs::read_to_string(dir.join(ancestor).join(file)).ok())
+        .filter_map(|text| text.trim().parse().ok())
+        .min()
 }
 
 #[cfg(test)]
@@ -93,16 +102,19 @@ mod tests {
     #[test]
     fn the_lowest_memory_limit_above_the_process_counts() {
         let root = tempfile::tempdir().unwrap();
-        let write = |file: &str, text: &str| {
+        let files = [
+            ("pod/memory.max", "1000\n"),
+            ("pod/container/memory.max", "max\n"),
+            ("pod/small/memory.max", "500\n"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/old/memory.limit_in_bytes", "700\n"),
+        ];
+        for (file, text) in files {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
-        };
-        write("pod/memory.max", "1000\n");
-        write("pod/container/memory.max", "max\n");
-        write("pod/small/memory.max", "500\n");
-        write("memory/memory.limit_in_bytes", "9223372036854771712\n");
-        write("memory/old/memory.limit_in_bytes", "700\n");
+        }
+
         for (groups, limit) in [
             ("0::/pod/container\n", Some(1000)),
             ("0::/pod/small\n", Some(500)),

@@ -16,28 +16,25 @@ impl Termination {
     ///
     /// Fails if a signal handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
-        let hangup = Some(("SIGHUP", SignalKind::hangup())).filter(|(_, kind)| !is_ignored(*kind));
-        let kinds = [
-            ("SIGTERM", SignalKind::terminate()),
-            ("SIGINT", SignalKind::interrupt()),
+        let mut signals = vec![
+            ("SIGTERM", signal(SignalKind::terminate())?),
+            ("SIGINT", signal(SignalKind::interrupt())?),
         ];
-        let listen = |(name, kind)| Ok((name, signal(kind)?));
-        kinds
-            .into_iter()
-            .chain(hangup)
-            .map(listen)
-            .collect::<io::Result<_>>()
-            .map(Self)
+        if !is_ignored(SignalKind::hangup()) {
+            signals.push(("SIGHUP", signal(SignalKind::hangup())?));
+        }
+        Ok(Self(signals))
     }
 
     /// Waits for the next signal and returns its name.
     pub async fn wait(&mut self) -> &'static str {
         std::future::poll_fn(|context| {
-            let received = self
-                .0
-                .iter_mut()
-                .find_map(|(name, it)| it.poll_recv(context).is_ready().then_some(*name));
-            received.map_or(Poll::Pending, Poll::Ready)
+            for (name, signal) in &mut self.0 {
+                if signal.poll_recv(context).is_ready() {
+                    return Poll::Ready(*name);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -45,8 +42,11 @@ impl Termination {
 
 fn is_ignored(kind: SignalKind) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (kind.as_raw_value() - 1) & 1 == 1)
+    let Some(mask) = status.lines().find_map(|line| line.strip_prefix("SigIgn:")) else {
+        return false;
+    };
+
+    // Signals are numbered from 1.
+    let bit = 1 << (kind.as_raw_value() - 1);
+    u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & bit != 0)
 }

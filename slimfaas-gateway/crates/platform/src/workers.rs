@@ -8,6 +8,9 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
+/// Maximum wait for aborted tasks to be dropped.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A set of named, supervised tasks. Dropping the set aborts them.
 #[derive(Default)]
 pub struct Workers {
@@ -25,6 +28,17 @@ pub struct WorkerFailure {
     pub problem: String,
     /// The worker panicked.
     pub is_panic: bool,
+}
+
+/// The way in which a worker failed.
+#[derive(Debug, thiserror::Error)]
+enum WorkerExit {
+    #[error("ended without being asked to")]
+    Premature,
+    #[error("failed: {0}")]
+    Failed(io::Error),
+    #[error("panicked: {0}")]
+    Panicked(JoinError),
 }
 
 impl Workers {
@@ -52,12 +66,10 @@ impl Workers {
     /// Resolves when a worker ends before the process does. Without workers it never resolves.
     pub async fn failed(&mut self) -> WorkerFailure {
         match self.tasks.join_next_with_id().await {
-            Some(Ok((id, Ok(())))) => {
-                self.failure(id, "ended without being asked to".to_owned(), false)
-            }
+            Some(Ok((id, Ok(())))) => self.report_failure(id, WorkerExit::Premature),
             Some(ended) => self
-                .problem(ended)
-                .unwrap_or_else(|| unreachable!("running workers are not aborted")),
+                .record_exit(ended)
+                .expect("running workers are not aborted"),
             None => std::future::pending().await,
         }
     }
@@ -65,27 +77,25 @@ impl Workers {
     /// Waits until all workers have ended. Those that still run after `limit` are logged and
     /// aborted. Returns the first failure.
     pub async fn join(mut self, limit: Duration) -> Option<WorkerFailure> {
-        let mut first = None;
-        let joined = async {
+        let mut first_failure = None;
+        let all_joined = async {
             while let Some(ended) = self.tasks.join_next_with_id().await {
-                let failure = self.problem(ended);
-                first = first.take().or(failure);
+                if let Some(failure) = self.record_exit(ended) {
+                    first_failure.get_or_insert(failure);
+                }
             }
         };
-        if tokio::time::timeout(limit, joined).await.is_err() {
-            let running = self
-                .names
-                .iter()
-                .map(|(_, name)| &**name)
-                .collect::<Vec<_>>()
-                .join(", ");
+
+        if tokio::time::timeout(limit, all_joined).await.is_err() {
+            let running: Vec<_> = self.names.iter().map(|(_, name)| name.as_str()).collect();
             tracing::error!(
-                workers = running,
+                workers = running.join(", "),
                 "shutdown timeout exceeded; aborting workers"
             );
         }
+
         self.shutdown().await;
-        first
+        first_failure
     }
 
     /// Aborts all workers.
@@ -93,33 +103,40 @@ impl Workers {
         self.tasks.abort_all();
         // A task that never yields cannot be aborted.
         let ended = async { while self.tasks.join_next().await.is_some() {} };
-        let _stuck = tokio::time::timeout(ABORT_TIMEOUT, ended).await.is_err();
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, ended).await;
     }
 
-    fn problem(&mut self, ended: Result<(Id, io::Result<()>), JoinError>) -> Option<WorkerFailure> {
+    /// Records that a worker has ended, and returns its failure, if any.
+    fn record_exit(
+        &mut self,
+        ended: Result<(Id, io::Result<()>), JoinError>,
+    ) -> Option<WorkerFailure> {
         match ended {
             Ok((id, Ok(()))) => {
-                self.names.retain(|(known, _)| *known != id);
+                self.names.retain(|(task, _)| *task != id);
                 None
             }
-            Ok((id, Err(error))) => Some(self.failure(id, format!("failed: {error}"), false)),
+            Ok((id, Err(error))) => Some(self.report_failure(id, WorkerExit::Failed(error))),
             Err(error) if error.is_panic() => {
-                Some(self.failure(error.id(), format!("panicked: {error}"), true))
+                Some(self.report_failure(error.id(), WorkerExit::Panicked(error)))
             }
             Err(_aborted) => None,
         }
     }
 
-    fn failure(&mut self, id: Id, problem: String, is_panic: bool) -> WorkerFailure {
-        let at = self.names.iter().position(|(known, _)| *known == id);
-        let worker = at
-            .map(|at| self.names.swap_remove(at).1)
-            .unwrap_or_default();
+    fn take_name(&mut self, id: Id) -> Option<String> {
+        let index = self.names.iter().position(|(task, _)| *task == id)?;
+        let (_, name) = self.names.swap_remove(index);
+        Some(name)
+    }
+
+    fn report_failure(&mut self, id: Id, exit: WorkerExit) -> WorkerFailure {
         let failure = WorkerFailure {
-            worker,
-            problem,
-            is_panic,
+            worker: self.take_name(id).unwrap_or_default(),
+            problem: exit.to_string(),
+            is_panic: matches!(exit, WorkerExit::Panicked(_)),
         };
+
         tracing::error!(
             worker = failure.worker,
             problem = failure.problem,
@@ -144,24 +161,20 @@ impl RuntimeThread {
     ///
     /// Fails if the process is out of threads or file descriptors.
     pub async fn start(name: &str) -> io::Result<Self> {
-        let (report, started) = oneshot::channel();
-        let ((stop, stopping), (running, stopped)) =
-            (oneshot::channel::<()>(), oneshot::channel::<()>());
+        let (report_start, started) = oneshot::channel();
+        let (stop, stop_requested) = oneshot::channel();
+        let (running, stopped) = oneshot::channel();
+
         std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || {
-                let _running = running;
-                match runtime::Builder::new_current_thread().enable_all().build() {
-                    Ok(runtime) => {
-                        report.send(Ok(runtime.handle().clone())).ok();
-                        runtime.block_on(stopping).ok();
-                        runtime.shutdown_timeout(ABORT_TIMEOUT);
-                    }
-                    Err(error) => drop(report.send(Err(error))),
-                }
+                run_until_stopped(report_start, stop_requested);
+                drop(running);
             })?;
+
+        let handle = started.await.map_err(io::Error::other)??;
         Ok(Self {
-            handle: started.await.map_err(io::Error::other)??,
+            handle,
             stop,
             stopped,
         })
@@ -170,14 +183,27 @@ impl RuntimeThread {
     /// Drops the remaining tasks, and waits briefly for them and for blocking work.
     pub async fn stop(self) {
         drop(self.stop);
-        let _stuck = tokio::time::timeout(ABORT_TIMEOUT, self.stopped)
-            .await
-            .is_err();
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.stopped).await;
     }
 }
 
-/// Maximum wait for aborted tasks to be dropped.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Builds a runtime on the current thread, reports its handle, and drives it.
+fn run_until_stopped(
+    report_start: oneshot::Sender<io::Result<Handle>>,
+    stop_requested: oneshot::Receiver<()>,
+) {
+    match runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            let _ = report_start.send(Ok(runtime.handle().clone()));
+            // The stop is requested by dropping the sender.
+            let _ = runtime.block_on(stop_requested);
+            runtime.shutdown_timeout(ABORT_TIMEOUT);
+        }
+        Err(error) => {
+            let _ = report_start.send(Err(error));
+        }
+    }
+}
 
 /// Returns the output of a joined task, or `None` if it was aborted. Propagates the task's panic.
 pub fn unless_panicked<T>(ended: Result<T, JoinError>) -> Option<T> {
@@ -213,12 +239,13 @@ mod tests {
 
     #[tokio::test]
     async fn reports_which_worker_ended_and_why() {
-        let failure = async |work: fn() -> io::Result<()>| {
+        async fn failure(work: fn() -> io::Result<()>) -> String {
             let mut workers = Workers::default();
             workers.spawn("idle", pending());
             workers.spawn("busy", async move { work() });
             workers.failed().await.to_string()
-        };
+        }
+
         assert_eq!(
             failure(|| Ok(())).await,
             "worker \"busy\" ended without being asked to"
@@ -227,11 +254,13 @@ mod tests {
             failure(|| Err(io::Error::other("no disk"))).await,
             "worker \"busy\" failed: no disk"
         );
+
         let panicked = failure(|| panic!("out of luck")).await;
         assert!(
-            panicked.starts_with("worker \"busy\" panicked: ") && panicked.contains("out of luck"),
+            panicked.starts_with("worker \"busy\" panicked: "),
             "{panicked}"
         );
+        assert!(panicked.contains("out of luck"), "{panicked}");
     }
 
     #[tokio::test]
@@ -245,21 +274,23 @@ mod tests {
             }
             pending().await
         });
+
         let failure = workers.failed().await;
-        assert_eq!((&*failure.worker, failure.is_panic), ("parent", true));
+        assert_eq!(failure.worker, "parent");
+        assert!(failure.is_panic);
     }
 
     #[tokio::test]
     async fn a_worker_on_its_own_thread_runs_while_the_supervisor_blocks() {
-        let (thread, mut workers) = (
-            RuntimeThread::start("other").await.unwrap(),
-            Workers::default(),
-        );
+        let thread = RuntimeThread::start("other").await.unwrap();
+        let mut workers = Workers::default();
         let (sender, receiver) = std::sync::mpsc::channel();
+
         workers.spawn_on(&thread, "sender", async move {
             sender.send(()).map_err(io::Error::other)
         });
         receiver.recv_timeout(Duration::from_secs(60)).unwrap();
+
         assert_eq!(workers.failed().await.worker, "sender");
         thread.stop().await;
     }
@@ -270,15 +301,10 @@ mod tests {
         workers.spawn("stubborn", pending());
         workers.spawn("good", async { Ok(()) });
         assert_eq!(workers.join(Duration::from_secs(5)).await, None);
+
         let mut workers = Workers::default();
         workers.spawn("late", async { Err(io::Error::other("no disk")) });
-        assert_eq!(
-            workers
-                .join(Duration::from_secs(5))
-                .await
-                .map(|failure| failure.worker)
-                .as_deref(),
-            Some("late")
-        );
+        let failure = workers.join(Duration::from_secs(5)).await.unwrap();
+        assert_eq!(failure.worker, "late");
     }
 }

@@ -25,6 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
+const DEFAULT_HTTP_PORT: u16 = 80;
+
 /// A response whose body is not read yet. Dropping it closes the connection.
 pub struct OpenResponse {
     /// HTTP status code.
@@ -47,7 +49,9 @@ pub async fn open(
     buffer_bytes: u16,
     request: Request<Full<Bytes>>,
 ) -> hyper::Result<OpenResponse> {
-    let (io, mut tasks) = (TokioIo::new(stream), JoinSet::new());
+    let io = TokioIo::new(stream);
+    let mut tasks = JoinSet::new();
+
     let response = match protocol {
         UpstreamProtocol::Http1 => {
             let (mut sender, connection) = http1::Builder::new()
@@ -58,13 +62,15 @@ pub async fn open(
             sender.send_request(request).await?
         }
         UpstreamProtocol::H2c => {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder.initial_stream_window_size(u32::from(buffer_bytes));
-            let (mut sender, connection) = builder.handshake(io).await?;
+            let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
+                .initial_stream_window_size(u32::from(buffer_bytes))
+                .handshake(io)
+                .await?;
             tasks.spawn(connection);
             sender.send_request(request).await?
         }
     };
+
     let (head, body) = response.into_parts();
     Ok(OpenResponse {
         status: head.status,
@@ -81,12 +87,8 @@ impl OpenResponse {
     ///
     /// Fails if the body is truncated.
     pub async fn chunk(&mut self) -> hyper::Result<Option<Bytes>> {
-        Ok(self
-            .body
-            .frame()
-            .await
-            .transpose()?
-            .map(|frame| frame.into_data().unwrap_or_default()))
+        let frame = self.body.frame().await.transpose()?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
     /// Reads the whole body.
@@ -149,20 +151,23 @@ pub enum ClientError {
 ///
 /// Fails unless the URL is `http://host[:port]`, without path and query.
 pub fn target(gateway: &Uri) -> Result<(Address, HeaderValue), ClientError> {
-    let refused = || ClientError::Url(gateway.clone());
-    let is_plain = gateway.path_and_query().is_none_or(|path| path == "/");
-    let host = gateway
+    parse_target(gateway).ok_or_else(|| ClientError::Url(gateway.clone()))
+}
+
+fn parse_target(gateway: &Uri) -> Option<(Address, HeaderValue)> {
+    let has_path_or_query = gateway.path_and_query().is_some_and(|path| path != "/");
+    if gateway.scheme_str() != Some("http") || has_path_or_query {
+        return None;
+    }
+
+    let authority = gateway.authority()?;
+    let host = authority
         .host()
-        .filter(|_| gateway.scheme_str() == Some("http") && is_plain)
-        .ok_or_else(refused)?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let authority = gateway
-        .authority()
-        .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
-    Ok((
-        Address::Host(host.into(), gateway.port_u16().unwrap_or(80)),
-        authority.ok_or_else(refused)?,
-    ))
+        .trim_start_matches('[')
+        .trim_end_matches(']');
+    let port = authority.port_u16().unwrap_or(DEFAULT_HTTP_PORT);
+    let host_header = HeaderValue::from_str(authority.as_str()).ok()?;
+    Some((Address::Host(host.into(), port), host_header))
 }
 
 /// Sends one request to a gateway, and returns the status and body of the response.
@@ -189,8 +194,10 @@ async fn exchange(
         address: address.clone(),
         source,
     })?;
+
     let mut response = open(stream, UpstreamProtocol::Http1, BUFFER_BYTES, request).await?;
-    Ok((response.status, response.bytes(RESPONSE_BYTES_MAX).await?))
+    let body = response.bytes(RESPONSE_BYTES_MAX).await?;
+    Ok((response.status, body))
 }
 
 #[cfg(test)]
@@ -199,12 +206,13 @@ mod tests {
 
     #[test]
     fn gateways_are_plain_http() {
-        let check = |url: &'static str, expected: Option<&str>| {
+        fn check(url: &'static str, expected: Option<&str>) {
             let found = target(&Uri::from_static(url))
                 .ok()
                 .map(|(address, _)| address.to_string());
             assert_eq!(found.as_deref(), expected, "{url}");
-        };
+        }
+
         check("http://localhost:30021", Some("localhost:30021"));
         check("http://slimfaas/", Some("slimfaas:80"));
         check("http://[::1]:5000", Some("::1:5000"));

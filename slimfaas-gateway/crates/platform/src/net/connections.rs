@@ -12,6 +12,8 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
 /// Returns the local port of each inbound connection in the network namespace of a process. `proc`
 /// is the host's procfs.
 ///
@@ -19,17 +21,18 @@ const LISTEN: &str = "0A";
 ///
 /// Fails if the socket table cannot be read, for example because the process has exited.
 pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
-    let mut open = Vec::new();
-    let mut served = BTreeSet::new();
-    each_socket(proc, &process.to_string(), |port, state, _| {
-        if state == LISTEN {
-            served.insert(port);
-        } else if is_open(state) {
-            open.push(port);
+    let mut connected_ports = Vec::new();
+    let mut listening_ports = BTreeSet::new();
+    each_socket(proc, &process.to_string(), |socket| {
+        if socket.state == LISTEN {
+            listening_ports.insert(socket.local_port);
+        } else if socket.is_open() {
+            connected_ports.push(socket.local_port);
         }
     })?;
-    open.retain(|port| served.contains(port));
-    Ok(open)
+
+    connected_ports.retain(|port| listening_ports.contains(port));
+    Ok(connected_ports)
 }
 
 /// Counts the TCP sockets in the network namespace of a process, including listeners. This is much
@@ -40,20 +43,20 @@ pub fn to_servers_of(proc: &Path, process: u32) -> io::Result<Vec<u16>> {
 /// Fails if `sockstat` cannot be read, for example because the process has exited.
 pub fn sockets_of(proc: &Path, process: u32) -> io::Result<u64> {
     let dir = proc.join(process.to_string()).join("net");
-    // Without IPv6, the second file does not exist.
-    let text = fs::read_to_string(dir.join("sockstat"))?
-        + &fs::read_to_string(dir.join("sockstat6")).unwrap_or_default();
-    Ok(sockets(&text))
+    let ipv4 = fs::read_to_string(dir.join("sockstat"))?;
+    // This file does not exist without IPv6.
+    let ipv6 = fs::read_to_string(dir.join("sockstat6")).unwrap_or_default();
+    Ok(sockets_in_use(&ipv4) + sockets_in_use(&ipv6))
 }
 
 /// Sums the `inuse` counts of lines such as `TCP: inuse 8 orphan 0 …`.
-fn sockets(text: &str) -> u64 {
-    let counts = text.lines().filter_map(|line| {
-        line.strip_prefix("TCP")
-            .and_then(|line| line.split_once("inuse "))
-    });
-    counts
-        .filter_map(|(_, counts)| counts.split(' ').next()?.parse::<u64>().ok())
+fn sockets_in_use(sockstat: &str) -> u64 {
+    sockstat
+        .lines()
+        .filter_map(|line| {
+            let (_, counts) = line.strip_prefix("TCP")?.split_once("inuse ")?;
+            counts.split(' ').next()?.parse::<u64>().ok()
+        })
         .sum()
 }
 
@@ -65,77 +68,95 @@ fn sockets(text: &str) -> u64 {
 pub fn to_port(port: u16) -> io::Result<usize> {
     // While connections come and go, the kernel can list one several times.
     let mut clients = BTreeSet::new();
-    each_socket(Path::new("/proc"), "self", |local, state, client| {
-        if local == port && is_open(state) {
-            clients.insert(client.to_owned());
+    each_socket(Path::new("/proc"), "self", |socket| {
+        if socket.local_port == port && socket.is_open() {
+            clients.insert(socket.remote_address.to_owned());
         }
     })?;
     Ok(clients.len())
 }
 
-/// Calls `visit` with the local port, state and remote address of each TCP socket in the network
-/// namespace of a process. Streams the table, which has 150 bytes per socket.
-fn each_socket(
-    proc: &Path,
-    process: &str,
-    mut visit: impl FnMut(u16, &str, &str),
-) -> io::Result<()> {
-    for (name, may_be_missing) in [("tcp", false), ("tcp6", true)] {
-        let file = match File::open(proc.join(process).join("net").join(name)) {
-            // Without IPv6.
-            Err(_) if may_be_missing => continue,
-            file => file?,
-        };
-        let (mut lines, mut line) = (BufReader::with_capacity(64 << 10, file), String::new());
-        while lines.read_line(&mut line)? > 0 {
-            if let Some((port, state, client)) = socket(&line) {
-                visit(port, state, client);
-            }
-            line.clear();
-        }
+/// Calls `visit` for each TCP socket in the network namespace of a process.
+fn each_socket(proc: &Path, process: &str, mut visit: impl FnMut(SocketRow<'_>)) -> io::Result<()> {
+    let dir = proc.join(process).join("net");
+    read_table(File::open(dir.join("tcp"))?, &mut visit)?;
+
+    // This file does not exist without IPv6.
+    if let Ok(file) = File::open(dir.join("tcp6")) {
+        read_table(file, &mut visit)?;
     }
     Ok(())
 }
 
-/// Parses local port, state and remote address from a line such as
-/// `0: 0100007F:1F90 00000000:0000 0A …`.
-fn socket(line: &str) -> Option<(u16, &str, &str)> {
-    let mut words = line.split_whitespace().skip(1);
-    let (_, port) = words.next()?.rsplit_once(':')?;
-    let (client, state) = (words.next()?, words.next()?);
-    Some((u16::from_str_radix(port, 16).ok()?, state, client))
+/// Streams a socket table, which has 150 bytes per socket.
+fn read_table(file: File, mut visit: impl FnMut(SocketRow<'_>)) -> io::Result<()> {
+    let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, file);
+    let mut line = String::new();
+
+    while reader.read_line(&mut line)? > 0 {
+        if let Some(socket) = SocketRow::parse(&line) {
+            visit(socket);
+        }
+        line.clear();
+    }
+    Ok(())
 }
 
-fn is_open(state: &str) -> bool {
-    [ESTABLISHED, SYN_RECV, CLOSE_WAIT].contains(&state)
+/// A line of `/proc/net/tcp`.
+struct SocketRow<'a> {
+    local_port: u16,
+    remote_address: &'a str,
+    state: &'a str,
+}
+
+impl<'a> SocketRow<'a> {
+    /// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A …`.
+    fn parse(line: &'a str) -> Option<Self> {
+        let mut columns = line.split_whitespace().skip(1);
+        let (_, port) = columns.next()?.rsplit_once(':')?;
+        let remote_address = columns.next()?;
+        let state = columns.next()?;
+
+        Some(Self {
+            local_port: u16::from_str_radix(port, 16).ok()?,
+            remote_address,
+            state,
+        })
+    }
+
+    fn is_open(&self) -> bool {
+        [ESTABLISHED, SYN_RECV, CLOSE_WAIT].contains(&self.state)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn connections_to_servers_count() {
-        let table = |rows: &[&str]| {
-            let head = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode";
-            rows.iter()
-                .enumerate()
-                .fold(head.to_owned(), |table, (at, row)| {
-                    format!("{table}\n   {at}: {row} 00000000")
-                })
-        };
-        let server =
-            "00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A";
+    const TABLE_HEAD: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when \
+         retrnsmt   uid  timeout inode";
+
+    /// Asserts that a table with these rows has `expected` inbound connections, all to port 8080.
+    #[track_caller]
+    fn check(rows: &[&str], expected: usize) {
+        let mut table = TABLE_HEAD.to_owned();
+        for (index, row) in rows.iter().enumerate() {
+            table += &format!("\n   {index}: {row} 00000000");
+        }
         let proc = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(proc.path().join("7/net")).expect("a directory");
-        let check = |rows: &[&str], expected| {
-            fs::write(proc.path().join("7/net/tcp"), table(rows)).expect("written");
-            assert_eq!(
-                to_servers_of(proc.path(), 7).expect("readable"),
-                vec![0x1F90; expected],
-                "{rows:?}"
-            );
-        };
+        fs::write(proc.path().join("7/net/tcp"), table).expect("written");
+
+        let ports = to_servers_of(proc.path(), 7).expect("readable");
+
+        assert_eq!(ports, vec![0x1F90; expected], "{rows:?}");
+    }
+
+    #[test]
+    fn connections_to_servers_count() {
+        let server =
+            "00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A";
+
         check(&[], 0);
         check(&[server], 0);
         // An outbound connection to a database.
@@ -160,8 +181,11 @@ mod tests {
 
     #[test]
     fn sockets_of_both_protocols_count() {
-        let text = "sockets: used 14\nTCP: inuse 8 orphan 7 tw 10 alloc 9 mem 0\nUDP: inuse 3 mem 0\nTCP6: inuse 2\n";
-        assert_eq!(sockets(text), 10);
+        let text = "sockets: used 14\n\
+                    TCP: inuse 8 orphan 7 tw 10 alloc 9 mem 0\n\
+                    UDP: inuse 3 mem 0\n\
+                    TCP6: inuse 2\n";
+        assert_eq!(sockets_in_use(text), 10);
     }
 
     #[test]
@@ -170,13 +194,11 @@ mod tests {
         let server = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = server.local_addr().expect("bound");
         assert_eq!(to_port(address.port()).expect("readable"), 0);
+
         let client = std::net::TcpStream::connect(address).expect("accepted");
         assert_eq!(to_port(address.port()).expect("readable"), 1);
-        assert!(
-            to_servers_of(Path::new("/proc"), std::process::id())
-                .expect("readable")
-                .contains(&address.port())
-        );
+        let ports = to_servers_of(Path::new("/proc"), std::process::id()).expect("readable");
+        assert!(ports.contains(&address.port()));
         drop(client);
     }
 }

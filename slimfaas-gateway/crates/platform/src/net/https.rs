@@ -1,16 +1,17 @@
 //! TLS settings of HTTP clients.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector};
 use hyper_util::client::legacy::connect::HttpConnector;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use slimfaas_model::spec::UpstreamProtocol;
 
 /// A connector for the clients of hyper-util and tonic.
 pub type Connector = HttpsConnector<HttpConnector>;
@@ -32,66 +33,87 @@ pub enum TrustRoots<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum TrustRootsError {
     /// The CA file is unreadable, malformed or empty.
-    #[error("{0} (it must be a PEM file)")]
-    File(String),
+    #[error("{0}: {1} (it must be a PEM file)")]
+    File(PathBuf, Box<CaFileError>),
     /// The system's CA store cannot be loaded.
     #[error(transparent)]
     System(io::Error),
 }
 
-/// Builds a connector for `http` and `https` URLs, which offers only HTTP/2 if `is_http2` is set,
-/// and only HTTP/1.1 otherwise.
+/// The reason why a CA file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum CaFileError {
+    /// The file is unreadable, or not in PEM format.
+    #[error(transparent)]
+    Pem(#[from] pem::Error),
+    /// A certificate is malformed.
+    #[error(transparent)]
+    Certificate(#[from] rustls::Error),
+    /// The file has no certificate.
+    #[error("no certificates found")]
+    Empty,
+}
+
+/// Builds a connector for `http` and `https` URLs, which offers only the HTTP version of
+/// `protocol`.
 ///
 /// # Errors
 ///
 /// Fails if the root certificates cannot be loaded.
-pub fn connector(roots: TrustRoots<'_>, is_http2: bool) -> Result<Connector, TrustRootsError> {
+pub fn connector(
+    roots: TrustRoots<'_>,
+    protocol: UpstreamProtocol,
+) -> Result<Connector, TrustRootsError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    Ok((connector, tls(roots, is_http2)?).into())
+    Ok((connector, tls(roots, protocol)?).into())
 }
 
-pub(super) fn tls(roots: TrustRoots<'_>, is_http2: bool) -> Result<ClientConfig, TrustRootsError> {
+pub(super) fn tls(
+    roots: TrustRoots<'_>,
+    protocol: UpstreamProtocol,
+) -> Result<ClientConfig, TrustRootsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.expect("the provider has the default versions");
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("the provider has the default versions");
+
     let builder = match roots {
         TrustRoots::System => builder
             .with_native_roots()
             .map_err(TrustRootsError::System)?,
-        TrustRoots::File(file) => builder
-            .with_root_certificates(read(file).map_err(|reason| {
-                TrustRootsError::File(format!("{}: {reason}", file.display()))
-            })?),
+        TrustRoots::File(file) => {
+            let store = read_ca_file(file)
+                .map_err(|error| TrustRootsError::File(file.to_owned(), Box::new(error)))?;
+            builder.with_root_certificates(store)
+        }
         TrustRoots::None => builder.with_root_certificates(RootCertStore::empty()),
         TrustRoots::Any => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
     };
+
+    let alpn = match protocol {
+        UpstreamProtocol::Http1 => "http/1.1",
+        UpstreamProtocol::H2c => "h2",
+    };
     let mut config = builder.with_no_client_auth();
-    config.alpn_protocols = vec![if is_http2 {
-        b"h2".to_vec()
-    } else {
-        b"http/1.1".to_vec()
-    }];
+    config.alpn_protocols = vec![alpn.into()];
     Ok(config)
 }
 
-fn read(file: &Path) -> Result<RootCertStore, String> {
+fn read_ca_file(file: &Path) -> Result<RootCertStore, CaFileError> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| error.to_string())? {
-        roots
-            .add(certificate.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())?;
+    for certificate in CertificateDer::pem_file_iter(file)? {
+        roots.add(certificate?)?;
     }
+
     if roots.is_empty() {
-        Err("no certificates found".to_owned())
-    } else {
-        Ok(roots)
+        return Err(CaFileError::Empty);
     }
+    Ok(roots)
 }
 
 /// The verifier of [`TrustRoots::Any`]. It only checks that the server has the key of its

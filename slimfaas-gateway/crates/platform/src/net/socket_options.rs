@@ -19,6 +19,7 @@ const REPLY_LEN: usize = size_of::<CallerReply>();
 pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
     let mut reply = [0_u8; REPLY_LEN];
     let mut len = libc::socklen_t::try_from(REPLY_LEN).expect("the size fits socklen_t");
+
     // SAFETY: the socket is open, and the kernel writes at most `len` bytes, the size of `reply`.
     let result = unsafe {
         libc::getsockopt(
@@ -33,6 +34,7 @@ pub fn kernel_caller(socket: &impl AsFd) -> io::Result<Option<CallerReply>> {
         // Another length means an incompatible agent.
         return Ok((len as usize == REPLY_LEN).then(|| CallerReply::from_bytes(&reply)));
     }
+
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
         // The errors of TCP sockets for an unknown level.
@@ -51,6 +53,7 @@ pub fn keep_syns(socket: &impl AsFd) -> io::Result<()> {
     const TCP_SAVE_SYN: libc::c_int = 27;
     let on: libc::c_int = 1;
     let len = libc::socklen_t::try_from(size_of_val(&on)).expect("the size fits socklen_t");
+
     // SAFETY: the socket is open, and the kernel reads `len` bytes, the size of `on`.
     let result = unsafe {
         libc::setsockopt(
@@ -79,6 +82,7 @@ pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
     const BYTES_ACKED: usize = 120;
     let mut info = [0_u8; BYTES_ACKED + size_of::<u64>()];
     let mut len = libc::socklen_t::try_from(info.len()).expect("a small length");
+
     // SAFETY: the socket is open, and the kernel writes at most `len` bytes, the size of `info`.
     let result = unsafe {
         libc::getsockopt(
@@ -92,9 +96,9 @@ pub fn acknowledged(socket: &impl AsFd) -> io::Result<u64> {
     if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(u64::from_ne_bytes(
-        *info.last_chunk().expect("the buffer ends with the field"),
-    ))
+
+    let bytes_acked = info.last_chunk().expect("the buffer ends with the field");
+    Ok(u64::from_ne_bytes(*bytes_acked))
 }
 
 #[cfg(test)]
@@ -110,6 +114,7 @@ mod tests {
         let client =
             TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (accepted, _) = listener.accept().expect("the connection");
+
         for stream in [&client, &accepted] {
             // With a running agent, the caller is a process of the node or unknown.
             if let Some(reply) = kernel_caller(stream).expect("an answer") {
@@ -124,11 +129,13 @@ mod tests {
     #[test]
     fn counts_acknowledged_bytes() {
         use std::io::{Read as _, Write as _};
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
         let mut client =
             TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
         let (mut accepted, _) = listener.accept().expect("the connection");
         let before = acknowledged(&accepted).expect("a count");
+
         accepted.write_all(&[7; 1000]).expect("the write succeeds");
         client
             .read_exact(&mut [0; 1000])
@@ -136,6 +143,7 @@ mod tests {
         // An acknowledgement may be delayed, but not beyond the next packet the other way.
         client.write_all(b"x").expect("the write succeeds");
         accepted.read_exact(&mut [0]).expect("the read succeeds");
+
         assert_eq!(acknowledged(&accepted).expect("a count") - before, 1000);
     }
 }

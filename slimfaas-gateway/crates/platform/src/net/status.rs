@@ -26,32 +26,37 @@ pub async fn serve(
     listener: TcpListener,
     answer: impl Fn(&str) -> (StatusCode, String) + Clone + Send + 'static,
 ) {
-    let mut connections = JoinSet::new();
     let service = service_fn(move |request: Request<_>| {
         let (status, text) = answer(request.uri().path());
-        let mut response = Response::new(text);
-        *response.status_mut() = status;
-        response.headers_mut().insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),
-        );
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, Infallible>(text_response(status, text)))
     });
     let mut server = http1::Builder::new();
     server
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
+
+    let mut connections = JoinSet::new();
     loop {
-        tokio::select! {
+        let accepted = tokio::select! {
             biased; // ended connections first
-            Some(_ended) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => {
-                    let connection = server.serve_connection(TokioIo::new(stream), service.clone());
-                    connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
-                }
-                Err(_error) => sleep(ACCEPT_RETRY_DELAY).await,
-            },
-        }
+            Some(_ended) = connections.join_next() => continue,
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+        };
+        let Ok((stream, _)) = accepted else {
+            sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+
+        let connection = server.serve_connection(TokioIo::new(stream), service.clone());
+        connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
     }
+}
+
+fn text_response(status: StatusCode, text: String) -> Response<String> {
+    let content_type = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+    let mut response = Response::new(text);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
 }

@@ -77,6 +77,7 @@ impl UpstreamConnector {
         if !url.is_https {
             return Ok(UpstreamStream::Plain(stream));
         }
+
         // Boxed to keep the future of plain connections small.
         let handshake =
             Box::pin(self.handshake(stream, &url.address, protocol == UpstreamProtocol::H2c));
@@ -94,16 +95,22 @@ impl UpstreamConnector {
         address: &Address,
         is_http2: bool,
     ) -> Result<UpstreamStream, Box<dyn Error + Send + Sync>> {
-        let connector = if is_http2 { &self.http2 } else { &self.http1 };
-        let connector = connector
-            .get_or_try_init(|| load_connector(self.roots, is_http2))
+        let (cached, protocol) = if is_http2 {
+            (&self.http2, UpstreamProtocol::H2c)
+        } else {
+            (&self.http1, UpstreamProtocol::Http1)
+        };
+        let connector = cached
+            .get_or_try_init(|| load_connector(self.roots, protocol))
             .await?;
+
         let name = match address {
             Address::Socket(socket) => ServerName::from(socket.ip()),
             Address::Host(host, _) => ServerName::try_from(host.to_string())?,
         };
         let mut stream =
             tokio::time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
+
         let (_, session) = stream.get_mut();
         if is_http2 && session.alpn_protocol().is_none() {
             return Err("the server does not offer HTTP/2 (ALPN)".into());
@@ -113,11 +120,14 @@ impl UpstreamConnector {
     }
 }
 
-async fn load_connector(roots: TrustRoots<'static>, is_http2: bool) -> io::Result<TlsConnector> {
-    let config = tokio::task::spawn_blocking(move || https::tls(roots, is_http2)).await?;
-    Ok(TlsConnector::from(Arc::new(
-        config.map_err(io::Error::other)?,
-    )))
+async fn load_connector(
+    roots: TrustRoots<'static>,
+    protocol: UpstreamProtocol,
+) -> io::Result<TlsConnector> {
+    let config = tokio::task::spawn_blocking(move || https::tls(roots, protocol))
+        .await?
+        .map_err(io::Error::other)?;
+    Ok(TlsConnector::from(Arc::new(config)))
 }
 
 /// An open connection. Writers must flush it.
@@ -135,7 +145,8 @@ impl UpstreamStream {
     pub fn is_idle(&mut self) -> bool {
         match self {
             Self::Plain(stream) => {
-                matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+                let read = stream.try_read(&mut [0]);
+                matches!(read, Err(error) if error.kind() == io::ErrorKind::WouldBlock)
             }
             Self::Tls(stream) => {
                 let mut cx = Context::from_waker(Waker::noop());

@@ -28,16 +28,21 @@ pub fn fit_allocator(memory: Option<u64>) {
 
 /// Returns whether live allocations exceed half of the memory limit. Always false without glibc.
 pub fn is_under_memory_pressure() -> bool {
+    cached_heap_bytes() > PRESSURE_BYTES.load(Ordering::Relaxed)
+}
+
+fn cached_heap_bytes() -> u64 {
     thread_local!(static LAST: Cell<Option<(Instant, u64)>> = const { Cell::new(None) });
-    let recent = LAST
-        .get()
-        .filter(|(at, _)| clock::now() < *at + MEASUREMENT_TTL);
-    let (at, bytes) = recent.unwrap_or_else(|| {
-        let bytes = heap_bytes();
-        (clock::now(), bytes)
-    });
-    LAST.set(Some((at, bytes)));
-    bytes > PRESSURE_BYTES.load(Ordering::Relaxed)
+
+    if let Some((measured_at, bytes)) = LAST.get()
+        && clock::now() < measured_at + MEASUREMENT_TTL
+    {
+        return bytes;
+    }
+
+    let bytes = heap_bytes();
+    LAST.set(Some((clock::now(), bytes)));
+    bytes
 }
 
 /// Unlike the resident size, this falls as soon as memory is freed.

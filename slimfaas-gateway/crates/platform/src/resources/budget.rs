@@ -68,25 +68,31 @@ impl ProcessBudget {
     /// bytes.
     pub fn new(volume: u64, memory: Option<u64>) -> Self {
         let memory = memory.unwrap_or(u64::MAX).max(MEMORY_BYTES_MIN);
-        let share = (memory - memory / 5 - PROGRAM_BYTES) / 32;
-        let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let store_memory = memory / 5;
+        let share = (memory - store_memory - PROGRAM_BYTES) / 32;
+
+        // The factors are those of the table at the top of this file.
         Self {
             connections: (16 * share / CONNECTION_BYTES).min(16_384),
             body_memory: (3 * share).min(24 * MIB),
-            wide_windows: narrow((share / MIB).min(32)),
+            wide_windows: saturating_usize((share / MIB).min(32)),
             event_memory: 7 * share / 4,
             event_files: (volume / 32).min(2 * GIB),
-            parsed_document: narrow((2 * share).min(64 * MIB)),
-            merged_documents: narrow(share.min(64 * MIB)),
+            parsed_document: saturating_usize((2 * share).min(64 * MIB)),
+            merged_documents: saturating_usize(share.min(64 * MIB)),
             // All of them must fit one merged document.
             stored_documents: (volume / 128).min(share / 2).min(64 * MIB),
             // Only the specs of schedules stay in memory.
             job_specs: (volume / 512).min(share / 2),
-            telemetry: narrow((share / 2).min(16 * MIB)),
-            samples: narrow(3 * share / 4),
-            history: narrow((volume / 128 / 6).min(share / 4).min(8 * MIB)),
+            telemetry: saturating_usize((share / 2).min(16 * MIB)),
+            samples: saturating_usize(3 * share / 4),
+            history: saturating_usize((volume / 128 / 6).min(share / 4).min(8 * MIB)),
         }
     }
+}
+
+fn saturating_usize(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -97,12 +103,14 @@ mod tests {
     fn shares_fit_every_memory_limit() {
         for memory in [MEMORY_BYTES_MIN, 76 * MIB, 256 * MIB, 600 * MIB, 64 * GIB] {
             let budget = ProcessBudget::new(u64::MAX, Some(memory));
+
             let connections =
                 budget.connections * CONNECTION_BYTES + budget.wide_windows as u64 * MIB;
             let requests = 2 * budget.body_memory + budget.event_memory + 2 * budget.job_specs;
             let documents = budget.parsed_document + budget.merged_documents;
             let others =
                 (documents + budget.telemetry + 3 * budget.samples + 2 * budget.history) as u64;
+
             assert!(
                 PROGRAM_BYTES + memory / 5 + connections + requests + others <= memory,
                 "{budget:?}"

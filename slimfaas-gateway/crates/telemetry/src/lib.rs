@@ -16,10 +16,10 @@ pub mod tracer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use opentelemetry_sdk::metrics::SdkMeterProvider;
 use slimfaas_config::Config;
 use slimfaas_model::function::FunctionId;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::metrics::Metrics;
 use crate::otlp::{SpanQueue, TargetError};
@@ -28,14 +28,16 @@ use crate::tracer::Tracer;
 /// Timeout of the final export at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A blocking call that exports what remains of one signal.
+type Flush = Box<dyn FnOnce() + Send>;
+
 /// The metrics and traces of one gateway.
 pub struct Telemetry {
     /// The metrics, which exist also without an export.
     pub metrics: Arc<Metrics>,
     /// The tracer; `None` unless traces are exported.
     pub tracer: Option<Arc<Tracer>>,
-    /// Blocking calls that export what remains of each signal.
-    flushes: Vec<Box<dyn FnOnce() + Send>>,
+    flushes: Vec<Flush>,
 }
 
 impl Telemetry {
@@ -50,61 +52,58 @@ impl Telemetry {
         backlog_bytes: usize,
         exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Result<Self, TargetError> {
-        let (mut provider, mut exports) = (SdkMeterProvider::builder(), Vec::new());
-        let mut flushes: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
-        if let Some(target) = &config.otlp.metrics {
-            let (reader, export) = otlp::metric_reader(config, target)?;
-            provider = provider
-                .with_reader(reader)
-                .with_resource(otlp::resource(config));
+        let mut exports = Vec::new();
+        let mut flushes: Vec<Flush> = Vec::new();
+
+        let metrics = if let Some(target) = &config.otlp.metrics {
+            let (provider, export) = otlp::meter_provider(config, target)?;
+            let metrics = Metrics::exported(provider, memory, Box::new(exists));
             exports.push(export);
-        }
-        let metrics = Arc::new(Metrics::with_provider(
-            provider,
-            memory,
-            config.otlp.metrics.is_some(),
-            Box::new(exists),
-        ));
-        if config.otlp.metrics.is_some() {
-            let provider = metrics.provider.clone();
-            flushes.push(Box::new(move || drop(provider.shutdown())));
-        }
+            flushes.push(Box::new(metrics.shutdown_hook()));
+            metrics
+        } else {
+            Metrics::new(memory, exists)
+        };
+
         let mut tracer = None;
         if let Some(target) = &config.otlp.traces {
             let spans = Arc::new(SpanQueue::start(config, target, backlog_bytes / 2)?);
-            exports.push(Arc::clone(&spans.export));
             let queue = Arc::clone(&spans);
-            tracer = Some(Arc::new(Tracer::new(&config.otlp, move |span| {
-                queue.push(span)
-            })));
+            tracer = Some(Tracer::new(&config.otlp, move |span| queue.push(span)));
+            exports.push(Arc::clone(&spans.export));
             flushes.push(Box::new(move || spans.shutdown()));
         }
-        if let Some((provider, export)) = log::EXPORTED.get() {
-            exports.push(Arc::clone(export));
-            // Other gateways in this process may still log.
-            flushes.push(Box::new(move || drop(provider.force_flush())));
+
+        if let Some(logs) = log::EXPORTED.get() {
+            exports.push(Arc::clone(&logs.export));
+            // Not shut down, since other gateways in this process may still log.
+            flushes.push(Box::new(|| logs.flush()));
         }
+
         otlp::register(&metrics.instruments(), exports);
         Ok(Self {
-            metrics,
-            tracer,
+            metrics: Arc::new(metrics),
+            tracer: tracer.map(Arc::new),
             flushes,
         })
     }
 
     /// Exports what remains, for at most two seconds.
     pub async fn flush(self) {
-        // Not `spawn_blocking`: the runtime would wait for an export that hangs.
-        let flushes = self.flushes.into_iter().map(|flush| {
-            let (done, flushed) = oneshot::channel::<()>();
-            std::thread::spawn(move || (flush(), drop(done)));
-            flushed
-        });
-        if tokio::time::timeout(FLUSH_TIMEOUT, futures::future::join_all(flushes))
-            .await
-            .is_err()
-        {
+        let all_flushed = futures::future::join_all(self.flushes.into_iter().map(spawn_flush));
+        if timeout(FLUSH_TIMEOUT, all_flushed).await.is_err() {
             tracing::warn!("the collector did not accept the last telemetry in time; it is lost");
         }
     }
+}
+
+/// Runs `flush` on a detached thread, and returns a future for its end. With `spawn_blocking`, the
+/// runtime would wait for an export that hangs.
+fn spawn_flush(flush: Flush) -> oneshot::Receiver<()> {
+    let (done, flushed) = oneshot::channel();
+    std::thread::spawn(move || {
+        flush();
+        drop(done);
+    });
+    flushed
 }

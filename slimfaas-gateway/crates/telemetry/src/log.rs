@@ -14,7 +14,20 @@ use tracing_subscriber::{EnvFilter, fmt};
 use crate::otlp::{self, Export, LogQueue, TargetError};
 
 /// The export of log lines. It belongs to the process, also if that has several gateways.
-pub(crate) static EXPORTED: OnceLock<(SdkLoggerProvider, Arc<Export>)> = OnceLock::new();
+pub(crate) static EXPORTED: OnceLock<ExportedLogs> = OnceLock::new();
+
+pub(crate) struct ExportedLogs {
+    provider: SdkLoggerProvider,
+    pub(crate) export: Arc<Export>,
+}
+
+impl ExportedLogs {
+    /// Blocks until the waiting lines are sent.
+    pub(crate) fn flush(&self) {
+        // `Export` logs and counts failures.
+        let _ = self.provider.force_flush();
+    }
+}
 
 /// The reason why logging cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -44,14 +57,17 @@ pub fn start_exported(config: &Config, backlog_bytes: usize) -> Result<(), LogEr
     let Some(target) = &config.otlp.logs else {
         return start(&config.log);
     };
+
     let queue = LogQueue::start(target, backlog_bytes / 4)?;
     let export = Arc::clone(&queue.export);
     let provider = SdkLoggerProvider::builder()
         .with_resource(otlp::resource(config))
         .with_log_processor(queue)
         .build();
-    let (provider, _) = EXPORTED.get_or_init(|| (provider, export));
-    install(&config.log, Some(OpenTelemetryTracingBridge::new(provider)))
+
+    let logs = EXPORTED.get_or_init(|| ExportedLogs { provider, export });
+    let bridge = OpenTelemetryTracingBridge::new(&logs.provider);
+    install(&config.log, Some(bridge))
 }
 
 fn install(
@@ -63,10 +79,12 @@ fn install(
         .map_err(|error| LogError::Filter(log.filter.clone(), error))?;
     let base = tracing_subscriber::registry().with(filter).with(bridge);
     let lines = fmt::layer().with_writer(std::io::stderr);
+
     match log.format {
-        LogFormat::Text => base
-            .with(lines.with_ansi(std::io::stderr().is_terminal() && !log.no_color))
-            .init(),
+        LogFormat::Text => {
+            let uses_color = std::io::stderr().is_terminal() && !log.no_color;
+            base.with(lines.with_ansi(uses_color)).init();
+        }
         LogFormat::Json => base.with(lines.json().flatten_event(true)).init(),
     }
     Ok(())

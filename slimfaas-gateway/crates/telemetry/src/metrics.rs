@@ -1,36 +1,42 @@
 //! The meter provider of a gateway, and the text of `/metrics`.
 
 use opentelemetry_sdk::metrics::{Instrument, MeterProviderBuilder, SdkMeterProvider, Stream};
-use prometheus::proto::{Metric, MetricType};
+use prometheus::proto::{Metric, MetricFamily, MetricType};
 use prometheus::{Registry, TextEncoder};
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::metrics::{Instruments, WORKLOAD_SCOPE};
 
 use crate::process;
 
-/// Metrics that OTLP has a second time, with the name and unit of OpenTelemetry's semantic
+/// A metric that OTLP has a second time, with the name and unit of OpenTelemetry's semantic
 /// conventions.
-const ALIASES: [(&str, &str, &str); 4] = [
-    (
-        "http_request_duration_seconds",
-        "http.server.request.duration",
-        "s",
-    ),
-    (
-        "http_requests_in_progress",
-        "http.server.active_requests",
-        "{request}",
-    ),
-    (
-        "slimfaas_function_requests_total",
-        "faas.invocations",
-        "{invocation}",
-    ),
-    (
-        "slimfaas_function_cold_start_duration_seconds",
-        "faas.init_duration",
-        "s",
-    ),
+struct MetricAlias {
+    original: &'static str,
+    name: &'static str,
+    unit: &'static str,
+}
+
+const ALIASES: [MetricAlias; 4] = [
+    MetricAlias {
+        original: "http_request_duration_seconds",
+        name: "http.server.request.duration",
+        unit: "s",
+    },
+    MetricAlias {
+        original: "http_requests_in_progress",
+        name: "http.server.active_requests",
+        unit: "{request}",
+    },
+    MetricAlias {
+        original: "slimfaas_function_requests_total",
+        name: "faas.invocations",
+        unit: "{invocation}",
+    },
+    MetricAlias {
+        original: "slimfaas_function_cold_start_duration_seconds",
+        name: "faas.init_duration",
+        unit: "s",
+    },
 ];
 
 /// Prefixes of the conventions' names in the Prometheus exporter's output, from which they are
@@ -45,7 +51,7 @@ type FunctionFilter = Box<dyn Fn(&FunctionId) -> bool + Send + Sync>;
 
 /// All metrics of one gateway.
 pub struct Metrics {
-    pub(crate) provider: SdkMeterProvider,
+    provider: SdkMeterProvider,
     registry: Registry,
     exists: FunctionFilter,
 }
@@ -58,15 +64,24 @@ impl Metrics {
         memory: Option<u64>,
         exists: impl Fn(&FunctionId) -> bool + Send + Sync + 'static,
     ) -> Self {
-        Self::with_provider(SdkMeterProvider::builder(), memory, false, Box::new(exists))
+        let provider = SdkMeterProvider::builder()
+            .with_view(move |instrument| limited_stream(instrument, memory));
+        Self::with_provider(provider, Box::new(exists))
     }
 
-    pub(crate) fn with_provider(
+    /// Like [`Self::new`], for a `provider` that exports over OTLP. Adds the [`ALIASES`].
+    pub(crate) fn exported(
         provider: MeterProviderBuilder,
         memory: Option<u64>,
-        is_exported: bool,
         exists: FunctionFilter,
     ) -> Self {
+        let provider = provider
+            .with_view(move |instrument| limited_stream(instrument, memory))
+            .with_view(move |instrument| alias_stream(instrument, memory));
+        Self::with_provider(provider, exists)
+    }
+
+    fn with_provider(provider: MeterProviderBuilder, exists: FunctionFilter) -> Self {
         let registry = Registry::new();
         let exporter = opentelemetry_prometheus::exporter()
             .with_registry(registry.clone())
@@ -76,34 +91,23 @@ impl Metrics {
             .scope_info_enabled(false)
             .build()
             .expect("the registry is empty");
-        let series_max = workload_series_max(memory);
-        let limit = move |instrument: &Instrument| {
-            let limit = if instrument.scope().name() == WORKLOAD_SCOPE {
-                series_max
-            } else {
-                FIXED_SERIES_MAX
-            };
-            let alias = ALIASES.iter().find(|(name, ..)| *name == instrument.name());
-            (Stream::builder().with_cardinality_limit(limit), alias)
-        };
-        let mut provider = provider
-            .with_reader(exporter)
-            .with_view(move |it| limit(it).0.build().ok());
-        if is_exported {
-            provider = provider.with_view(move |instrument| {
-                let (stream, alias) = limit(instrument);
-                alias.and_then(|&(_, name, unit)| {
-                    stream.with_name(name).with_unit(unit).build().ok()
-                })
-            });
-        }
+
         let metrics = Self {
-            provider: provider.build(),
+            provider: provider.with_reader(exporter).build(),
             registry,
             exists,
         };
         process::register(&metrics.instruments());
         metrics
+    }
+
+    /// Returns a blocking call that exports the metrics for the last time.
+    pub(crate) fn shutdown_hook(&self) -> impl FnOnce() + Send + use<> {
+        let provider = self.provider.clone();
+        move || {
+            // `Export` logs and counts failures.
+            let _ = provider.shutdown();
+        }
     }
 
     /// Returns the factory of instruments. Callbacks must not own it, since it owns them.
@@ -115,21 +119,58 @@ impl Metrics {
     /// so this may block.
     pub fn render(&self) -> String {
         let mut families = self.registry.gather();
-        families.retain_mut(|family| {
-            // The SDK has no observable histogram, and never removes the series of another one.
-            if family.get_field_type() == MetricType::HISTOGRAM {
-                family
-                    .mut_metric()
-                    .retain(|series| function_of(series).is_none_or(|id| (self.exists)(&id)));
-            }
-            let is_convention = CONVENTION_PREFIXES
-                .iter()
-                .any(|prefix| family.name().starts_with(prefix));
-            !is_convention && !family.get_metric().is_empty()
-        });
+        for family in &mut families {
+            self.remove_deleted_functions(family);
+        }
+        families.retain(|family| !is_alias(family) && !family.get_metric().is_empty());
+
         TextEncoder::new()
             .encode_to_string(&families)
             .expect("each family has a name and a series")
+    }
+
+    /// Removes the histograms of functions that no longer exist. The SDK has no observable
+    /// histogram, and never removes the series of a synchronous one.
+    fn remove_deleted_functions(&self, family: &mut MetricFamily) {
+        if family.get_field_type() == MetricType::HISTOGRAM {
+            family
+                .mut_metric()
+                .retain(|series| function_of(series).is_none_or(|id| (self.exists)(&id)));
+        }
+    }
+}
+
+fn limited_stream(instrument: &Instrument, memory: Option<u64>) -> Option<Stream> {
+    Stream::builder()
+        .with_cardinality_limit(series_max(instrument, memory))
+        .build()
+        .ok()
+}
+
+fn alias_stream(instrument: &Instrument, memory: Option<u64>) -> Option<Stream> {
+    let alias = ALIASES
+        .iter()
+        .find(|alias| alias.original == instrument.name())?;
+
+    Stream::builder()
+        .with_cardinality_limit(series_max(instrument, memory))
+        .with_name(alias.name)
+        .with_unit(alias.unit)
+        .build()
+        .ok()
+}
+
+fn is_alias(family: &MetricFamily) -> bool {
+    CONVENTION_PREFIXES
+        .iter()
+        .any(|prefix| family.name().starts_with(prefix))
+}
+
+fn series_max(instrument: &Instrument, memory: Option<u64>) -> usize {
+    if instrument.scope().name() == WORKLOAD_SCOPE {
+        workload_series_max(memory)
+    } else {
+        FIXED_SERIES_MAX
     }
 }
 
@@ -141,14 +182,15 @@ fn workload_series_max(memory: Option<u64>) -> usize {
 }
 
 fn function_of(series: &Metric) -> Option<FunctionId> {
-    let label = |name| {
-        Some(
-            series
-                .get_label()
-                .iter()
-                .find(|label| label.name() == name)?
-                .value(),
-        )
-    };
-    Some(FunctionId::new(label("namespace")?, label("function")?))
+    let namespace = label_value(series, "namespace")?;
+    let name = label_value(series, "function")?;
+    Some(FunctionId::new(namespace, name))
+}
+
+fn label_value<'a>(series: &'a Metric, name: &str) -> Option<&'a str> {
+    let label = series
+        .get_label()
+        .iter()
+        .find(|label| label.name() == name)?;
+    Some(label.value())
 }

@@ -11,24 +11,23 @@ use slimfaas_platform::clock;
 use slimfaas_platform::metrics::Instruments;
 
 pub(crate) fn register(instruments: &Instruments) {
+    let started_ms = clock::unix_millis();
+
     instruments
-        .observe(clock::unix_millis())
+        .observe(started_ms)
         .total(
             "process_cpu_seconds_total",
             "User and system CPU time.",
-            |_| {
-                stat()
-                    .map(|stat| (stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
-            },
+            |_| cpu_seconds(),
         )
         .value("process_resident_memory_bytes", "Resident memory.", |_| {
-            stat().map(|it| it.rss * page_size() as u64)
+            stat().map(|stat| stat.rss * page_size() as u64)
         })
         .value("process_virtual_memory_bytes", "Virtual memory.", |_| {
-            stat().map(|it| it.vsize)
+            stat().map(|stat| stat.vsize)
         })
         .value("process_threads", "Threads.", |_| {
-            stat().map(|it| it.num_threads)
+            stat().map(|stat| stat.num_threads)
         })
         .value("process_open_fds", "Open file descriptors.", |_| {
             read_dir("/proc/self/fd").ok().map(Iterator::count)
@@ -41,6 +40,11 @@ pub(crate) fn register(instruments: &Instruments) {
             "Unix time of the start.",
             |started_ms| *started_ms as f64 / 1000.0,
         );
+}
+
+fn cpu_seconds() -> Option<f64> {
+    let stat = stat()?;
+    Some((stat.utime + stat.stime) as f64 / clock_ticks_per_second() as f64)
 }
 
 fn stat() -> Option<Stat> {

@@ -20,6 +20,9 @@ pub(crate) const LATE_PER_SECOND: u32 = 50;
 /// Sampling ratio of new traces beyond [`NEW_PER_SECOND`].
 const RATIO_BEYOND: f64 = 0.01;
 
+/// Hexadecimal digits in the fields of a `traceparent`: version, trace, parent and flags.
+const FIELD_DIGITS: [usize; 4] = [2, 32, 16, 2];
+
 /// The context of a span that is propagated to other processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceContext {
@@ -34,20 +37,24 @@ pub struct TraceContext {
 impl TraceContext {
     /// Reads a `traceparent`.
     pub fn parse(header: &[u8]) -> Option<Self> {
-        let header = Traceparent(std::str::from_utf8(header).ok()?);
+        let header = std::str::from_utf8(header).ok()?;
         // The propagator also accepts numbers that are too short or have a sign.
-        let digits = header
-            .0
-            .split('-')
-            .map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count());
-        digits.take(4).eq([2, 32, 16, 2]).then_some(())?;
-        let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &header);
+        if !has_complete_fields(header) {
+            return None;
+        }
+
+        let context = TraceContextPropagator::new()
+            .extract_with_context(&Context::new(), &Traceparent(header));
         let span = context.span();
-        let span = Some(span.span_context()).filter(|span| span.is_valid())?;
+        let parent = span.span_context();
+        if !parent.is_valid() {
+            return None;
+        }
+
         Some(Self {
-            trace: span.trace_id(),
-            span: span.span_id(),
-            is_sampled: span.is_sampled(),
+            trace: parent.trace_id(),
+            span: parent.span_id(),
+            is_sampled: parent.is_sampled(),
         })
     }
 
@@ -59,10 +66,23 @@ impl TraceContext {
         header.0
     }
 
+    /// Returns the context of another span of the same trace.
+    pub(crate) fn with_span(self, span: SpanId) -> Self {
+        Self { span, ..self }
+    }
+
     pub(crate) fn span_context(&self) -> SpanContext {
         let flags = TraceFlags::default().with_sampled(self.is_sampled);
         SpanContext::new(self.trace, self.span, flags, false, TraceState::NONE)
     }
+}
+
+fn has_complete_fields(header: &str) -> bool {
+    header
+        .split('-')
+        .take(FIELD_DIGITS.len())
+        .map(|field| field.bytes().take_while(u8::is_ascii_hexdigit).count())
+        .eq(FIELD_DIGITS)
 }
 
 /// A carrier of `traceparent` alone, since `tracestate` passes through the gateway unchanged.
@@ -89,27 +109,44 @@ impl Injector for Traceparent<String> {
 /// A rate limiter with fixed windows of one second, shared by threads.
 #[derive(Debug, Default)]
 pub(crate) struct PerSecond {
-    /// The second, and in the lower half the events in it.
+    /// The current second in the upper 32 bits, and the number of its events in the lower ones.
     state: AtomicU64,
 }
 
 impl PerSecond {
     pub(crate) fn take(&self, now: Tick, limit: u32) -> bool {
         let second = now.0 / 1000;
-        let next = |state: u64| {
-            let count = if state >> 32 == second {
-                state & u64::from(u32::MAX)
-            } else {
-                0
-            };
-            (count < u64::from(limit)).then_some(second << 32 | (count + 1))
-        };
-        // A thread whose clock reading is older than another's starts its second anew, which allows
-        // a few more.
         self.state
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |state| {
+                Self::add_event(state, second, limit)
+            })
             .is_ok()
     }
+
+    /// Returns the state after one more event in `second`, or `None` at the limit.
+    fn add_event(state: u64, second: u64, limit: u32) -> Option<u64> {
+        // A thread whose clock reading is older than another's restarts its second, which allows
+        // a few more events.
+        let is_same_second = state >> 32 == second;
+        let count = if is_same_second { state as u32 } else { 0 };
+        if count >= limit {
+            return None;
+        }
+
+        Some((second << 32) | u64::from(count + 1))
+    }
+}
+
+/// The sampling decision in a request's `traceparent`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CallerSampling {
+    /// The request has no valid `traceparent`.
+    Absent,
+    Unsampled,
+    /// Sampled by a known workload.
+    SampledInside,
+    /// Sampled by an external caller.
+    SampledOutside,
 }
 
 /// Decides which traces are recorded from their beginning.
@@ -119,7 +156,7 @@ pub(crate) struct Sampler {
     ratio: f64,
     follows_caller: bool,
     /// Rate limiter of the traces that are sampled in addition to the ratio, if any.
-    new: Option<PerSecond>,
+    limiter: Option<PerSecond>,
 }
 
 impl Sampler {
@@ -128,7 +165,7 @@ impl Sampler {
             TraceSampler::Limited => Self {
                 ratio: RATIO_BEYOND,
                 follows_caller: true,
-                new: Some(PerSecond::default()),
+                limiter: Some(PerSecond::default()),
             },
             TraceSampler::Ratio {
                 ratio,
@@ -136,26 +173,29 @@ impl Sampler {
             } => Self {
                 ratio,
                 follows_caller,
-                new: None,
+                limiter: None,
             },
         }
     }
 
-    /// Decides whether to sample. `caller` is the caller's decision and whether the caller is a
-    /// known workload: an external one must not be able to force sampling.
-    pub(crate) fn decide(&self, trace: TraceId, caller: Option<(bool, bool)>, now: Tick) -> bool {
-        match caller {
-            Some((false, _)) if self.follows_caller => false,
-            Some((true, is_inside)) if self.follows_caller && (is_inside || self.new.is_none()) => {
-                true
-            }
-            _ => {
-                self.new
-                    .as_ref()
-                    .is_some_and(|new| new.take(now, NEW_PER_SECOND))
-                    || self.is_in_ratio(trace)
+    /// Decides whether to sample a trace.
+    pub(crate) fn decide(&self, trace: TraceId, caller: CallerSampling, now: Tick) -> bool {
+        if self.follows_caller {
+            match caller {
+                CallerSampling::Unsampled => return false,
+                CallerSampling::SampledInside => return true,
+                // An external caller must not be able to bypass the rate limit.
+                CallerSampling::SampledOutside if self.limiter.is_none() => return true,
+                CallerSampling::SampledOutside | CallerSampling::Absent => {}
             }
         }
+
+        if let Some(limiter) = &self.limiter
+            && limiter.take(now, NEW_PER_SECOND)
+        {
+            return true;
+        }
+        self.is_in_ratio(trace)
     }
 
     fn is_in_ratio(&self, trace: TraceId) -> bool {
@@ -173,6 +213,7 @@ impl Sampler {
 
 #[cfg(test)]
 mod tests {
+    use super::CallerSampling::{Absent, SampledInside, SampledOutside, Unsampled};
     use super::*;
 
     const HEADER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -191,6 +232,7 @@ mod tests {
         assert_eq!(context.span.to_string(), "00f067aa0ba902b7");
         assert!(context.is_sampled);
         assert_eq!(context.header(), HEADER);
+
         let unsampled = TraceContext {
             is_sampled: false,
             ..context
@@ -203,11 +245,13 @@ mod tests {
 
     #[test]
     fn accepts_later_versions_and_no_invalid_headers() {
-        let with = |at: usize, text: &str| {
+        /// Returns the valid header, overwritten with `text` from the offset `at`.
+        fn with(at: usize, text: &str) -> String {
             let mut header = HEADER.to_owned();
             header.replace_range(at..at + text.len(), text);
             header
-        };
+        }
+
         let zeros = "0".repeat(32);
         for (header, expected) in [
             (with(0, "cc"), true),
@@ -237,43 +281,52 @@ mod tests {
     #[test]
     fn limits_events_per_second() {
         let limit = PerSecond::default();
-        let allowed = |ms: u64| (0..10).filter(|_| limit.take(Tick(ms), 3)).count();
-        assert_eq!([1000, 1999, 2000, 9000].map(allowed), [3, 0, 3, 3]);
+
+        for (ms, expected) in [(1000, 3), (1999, 0), (2000, 3), (9000, 3)] {
+            let allowed = (0..10).filter(|_| limit.take(Tick(ms), 3)).count();
+            assert_eq!(allowed, expected, "at {ms} ms");
+        }
     }
 
     #[test]
     fn follows_callers_and_limits_those_from_outside() {
-        let (sampler, now) = (Sampler::new(TraceSampler::Limited), Tick(5000));
+        let sampler = Sampler::new(TraceSampler::Limited);
+        let now = Tick(5000);
         // Not among the recorded share.
         let trace = id(u128::MAX);
-        assert!(!sampler.decide(trace, Some((false, true)), now));
+        assert!(!sampler.decide(trace, Unsampled, now));
+
         let outside = (0..150)
-            .filter(|_| sampler.decide(trace, Some((true, false)), now))
+            .filter(|_| sampler.decide(trace, SampledOutside, now))
             .count();
         assert_eq!(outside, 100);
-        assert!(!sampler.decide(trace, None, now));
-        assert!(sampler.decide(trace, Some((true, true)), now));
-        assert!(sampler.decide(id(1), None, now));
-        assert!(sampler.decide(trace, None, Tick(6000)));
+
+        // The rate limit is reached until the next second.
+        assert!(!sampler.decide(trace, Absent, now));
+        assert!(sampler.decide(trace, SampledInside, now));
+        assert!(sampler.decide(id(1), Absent, now));
+        assert!(sampler.decide(trace, Absent, Tick(6000)));
     }
 
     #[test]
     fn ratios_choose_the_same_traces_as_the_sdks() {
-        for (ratio, follows, low, caller, expected) in [
-            (0.5, false, 0x7fff_ffff_ffff_ffff, None, true),
-            (0.5, false, 0x8000_0000_0000_0000, None, false),
-            (1.0, false, u64::MAX, None, true),
-            (0.0, false, 1, None, false),
-            (1.0, false, 1, Some(false), true),
-            (1.0, true, 1, Some(false), false),
-            (0.0, true, 1, Some(true), true),
+        for (ratio, follows_caller, low_bits, caller, expected) in [
+            (0.5, false, 0x7fff_ffff_ffff_ffff, Absent, true),
+            (0.5, false, 0x8000_0000_0000_0000, Absent, false),
+            (1.0, false, u64::MAX, Absent, true),
+            (0.0, false, 1, Absent, false),
+            (1.0, false, 1, Unsampled, true),
+            (1.0, true, 1, Unsampled, false),
+            (0.0, true, 1, SampledOutside, true),
         ] {
-            let decided = Sampler::new(TraceSampler::Ratio {
+            let sampler = Sampler::new(TraceSampler::Ratio {
                 ratio,
-                follows_caller: follows,
-            })
-            .decide(id(low.into()), caller.map(|flag| (flag, false)), Tick(1));
-            assert_eq!(decided, expected, "{ratio} {follows} {low:x} {caller:?}");
+                follows_caller,
+            });
+
+            let is_sampled = sampler.decide(id(low_bits.into()), caller, Tick(1));
+
+            assert_eq!(is_sampled, expected, "{sampler:?} {low_bits:x} {caller:?}");
         }
     }
 }

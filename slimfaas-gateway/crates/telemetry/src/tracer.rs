@@ -16,7 +16,9 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Instant, Tick};
 
 use self::spans::{RequestSpans, delivery_span};
-use crate::trace::{LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId};
+use crate::trace::{
+    CallerSampling, LATE_PER_SECOND, PerSecond, Sampler, SpanId, TraceContext, TraceId,
+};
 
 /// The W3C Trace Context header.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -24,9 +26,13 @@ pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Attempts of one request that have a span.
 const ATTEMPTS_MAX: usize = 32;
 
+/// The status of a job run that succeeded, since a run has no HTTP status.
+const NO_STATUS: u16 = 0;
+
 /// Starts and samples traces.
 pub struct Tracer {
     sampler: Sampler,
+    /// Rate limiter of the traces that are recorded although the sampler had dropped them.
     late: PerSecond,
     excluded_paths: Vec<String>,
     export: Box<dyn Fn(SpanData) + Send + Sync>,
@@ -40,8 +46,12 @@ pub struct Replica {
     pub address: Address,
 }
 
-/// The name and duration of each phase of a cold start.
-type Phases = Vec<(&'static str, Duration)>;
+/// A request's wait for the first replica.
+struct TracedColdStart {
+    ended: Instant,
+    /// The name and duration of each phase.
+    phases: Vec<(&'static str, Duration)>,
+}
 
 /// The trace of one request, while it runs.
 pub struct RequestTrace {
@@ -49,7 +59,7 @@ pub struct RequestTrace {
     context: TraceContext,
     parent: Option<SpanId>,
     started: Instant,
-    cold_start: Option<(Instant, Phases)>,
+    cold_start: Option<TracedColdStart>,
     /// Time at which a replica was ready for the next attempt.
     ready: Instant,
     attempts: Vec<Attempt>,
@@ -129,14 +139,10 @@ pub struct Message {
 impl Tracer {
     /// Creates a tracer that passes the spans of recorded traces to `export`, which must not block.
     pub fn new(options: &Otlp, export: impl Fn(SpanData) + Send + Sync + 'static) -> Self {
-        let (sampler, excluded_paths) = (
-            Sampler::new(options.sampler),
-            options.excluded_paths.clone(),
-        );
         Self {
-            sampler,
+            sampler: Sampler::new(options.sampler),
             late: PerSecond::default(),
-            excluded_paths,
+            excluded_paths: options.excluded_paths.clone(),
             export: Box::new(export),
         }
     }
@@ -150,24 +156,26 @@ impl Tracer {
         started: Instant,
         is_inside: impl FnOnce() -> bool,
     ) -> Option<Box<RequestTrace>> {
-        let path = path.as_bytes();
-        let starts_with = |prefix: &String| {
-            path.get(..prefix.len())
-                .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
-        };
-        if self.excluded_paths.iter().any(starts_with) {
+        if self.is_excluded(path) {
             return None;
         }
+
         let caller = parent.and_then(|header| TraceContext::parse(header.as_bytes()));
         let trace = caller.map_or_else(new_trace, |caller| caller.trace);
-        let decision = caller.map(|caller| (caller.is_sampled, caller.is_sampled && is_inside()));
-        let is_sampled = self.sampler.decide(trace, decision, Tick::of(started));
+        let sampling = match caller {
+            None => CallerSampling::Absent,
+            Some(caller) if !caller.is_sampled => CallerSampling::Unsampled,
+            Some(_) if is_inside() => CallerSampling::SampledInside,
+            Some(_) => CallerSampling::SampledOutside,
+        };
+        let context = TraceContext {
+            trace,
+            span: new_span(),
+            is_sampled: self.sampler.decide(trace, sampling, Tick::of(started)),
+        };
+
         Some(Box::new(RequestTrace {
-            context: TraceContext {
-                trace,
-                span: new_span(),
-                is_sampled,
-            },
+            context,
             parent: caller.map(|caller| caller.span),
             started,
             cold_start: None,
@@ -175,6 +183,13 @@ impl Tracer {
             attempts: Vec::new(),
             sent: None,
         }))
+    }
+
+    fn is_excluded(&self, path: &str) -> bool {
+        self.excluded_paths.iter().any(|prefix| {
+            let start = path.as_bytes().get(..prefix.len());
+            start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+        })
     }
 
     /// Records that the request waited for a replica. Its trace is then sampled, with the
@@ -185,9 +200,11 @@ impl Tracer {
         phases: impl Iterator<Item = (&'static str, Duration)>,
     ) {
         let now = clock::now();
-        trace
-            .cold_start
-            .get_or_insert_with(|| (now, phases.collect()));
+        trace.cold_start.get_or_insert_with(|| TracedColdStart {
+            ended: now,
+            phases: phases.collect(),
+        });
+
         if !trace.context.is_sampled && trace.parent.is_none() {
             trace.context.is_sampled = self.late.take(Tick::of(now), LATE_PER_SECOND);
         }
@@ -201,22 +218,26 @@ impl Tracer {
         summary: &RequestSummary<'_>,
         caller: impl FnOnce() -> Option<String>,
     ) {
-        if self.is_recorded(
-            &trace.context,
-            summary.is_failure || trace.cold_start.is_some(),
-        ) {
-            RequestSpans {
-                trace,
-                summary,
-                end: (clock::now(), clock::utc().into()),
-                export: &*self.export,
-            }
-            .build(caller());
+        let is_notable = summary.is_failure || trace.cold_start.is_some();
+        if !self.is_recorded(&trace.context, is_notable) {
+            return;
         }
+
+        let spans = RequestSpans {
+            trace,
+            summary,
+            end_instant: clock::now(),
+            end_time: clock::utc().into(),
+            export: &*self.export,
+        };
+        spans.export_all(caller());
     }
 
     fn is_recorded(&self, context: &TraceContext, is_notable: bool) -> bool {
-        context.is_sampled || is_notable && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)
+        if context.is_sampled {
+            return true;
+        }
+        is_notable && self.late.take(Tick::of(clock::now()), LATE_PER_SECOND)
     }
 
     /// Begins the trace of a delivery. `sender` is the message's context; `None` if tracing was off
@@ -227,16 +248,11 @@ impl Tracer {
         message: Message,
     ) -> Box<DeliveryTrace> {
         let started = clock::now();
-        let trace = sender.map_or_else(new_trace, |sender| sender.trace);
-        let is_sampled = match sender {
-            Some(sender) => sender.is_sampled,
-            None => self.sampler.decide(trace, None, Tick::of(started)),
+        let context = match sender {
+            Some(sender) => sender.with_span(new_span()),
+            None => self.root_context(new_span(), started),
         };
-        let context = TraceContext {
-            trace,
-            span: new_span(),
-            is_sampled,
-        };
+
         Box::new(DeliveryTrace {
             context,
             parent: sender.map(|sender| sender.span),
@@ -251,50 +267,59 @@ impl Tracer {
     pub fn end_delivery(&self, trace: &DeliveryTrace, result: AttemptResult) {
         if self.is_recorded(&trace.context, result.is_failure()) {
             let end = SystemTime::from(clock::utc());
-            (self.export)(delivery_span(
-                trace,
-                (end - trace.started.elapsed(), end),
-                result,
-            ));
+            let start = end - trace.started.elapsed();
+            (self.export)(delivery_span(trace, start..end, result));
         }
     }
 
     /// Begins the trace of a run that no request asked for.
     pub fn begin_run(&self, span: SpanId) -> TraceContext {
+        self.root_context(span, clock::now())
+    }
+
+    /// Starts a new trace, and decides whether to sample it.
+    fn root_context(&self, span: SpanId, now: Instant) -> TraceContext {
         let trace = new_trace();
+        let is_sampled = self
+            .sampler
+            .decide(trace, CallerSampling::Absent, Tick::of(now));
         TraceContext {
             trace,
             span,
-            is_sampled: self.sampler.decide(trace, None, Tick::of(clock::now())),
+            is_sampled,
         }
     }
 
-    /// Ends the trace of a run. `ms` is its start and end in Unix milliseconds; `sender` is `None`
-    /// for a schedule.
+    /// Ends the trace of a run. Its start and end are Unix milliseconds; `sender` is `None` for a
+    /// schedule.
     pub fn end_run(
         &self,
         context: TraceContext,
         sender: Option<SpanId>,
         message: Message,
-        ms: (u64, u64),
+        (start_ms, end_ms): (u64, u64),
         has_failed: bool,
     ) {
-        if self.is_recorded(&context, has_failed) {
-            let trace = DeliveryTrace {
-                context,
-                parent: sender,
-                started: clock::now(),
-                message,
-                replica: None,
-            };
-            let times = [ms.0, ms.1].map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
-            let result = if has_failed {
-                AttemptResult::Failed("run-failed")
-            } else {
-                AttemptResult::Status(0)
-            };
-            (self.export)(delivery_span(&trace, times.into(), result));
+        if !self.is_recorded(&context, has_failed) {
+            return;
         }
+
+        let trace = DeliveryTrace {
+            context,
+            parent: sender,
+            started: clock::now(),
+            message,
+            replica: None,
+        };
+        let start = UNIX_EPOCH + Duration::from_millis(start_ms);
+        let end = UNIX_EPOCH + Duration::from_millis(end_ms);
+        let result = if has_failed {
+            AttemptResult::Failed("run-failed")
+        } else {
+            AttemptResult::Status(NO_STATUS)
+        };
+
+        (self.export)(delivery_span(&trace, start..end, result));
     }
 }
 
@@ -322,27 +347,24 @@ impl RequestTrace {
     /// Begins an attempt on `replica`; `was_queued` is true if it waited for a slot. Returns the
     /// `traceparent` to send, or `None` to keep the caller's.
     pub fn begin_attempt(&mut self, replica: Replica, was_queued: bool) -> Option<HeaderValue> {
-        let (span, started) = (new_span(), clock::now());
-        let queued = was_queued.then_some(self.ready);
-        let attempt = Attempt {
-            span,
-            replica,
-            queued,
-            started,
-            answered: None,
-        };
+        let span = new_span();
         if self.attempts.len() < ATTEMPTS_MAX {
-            self.attempts.push(attempt);
+            self.attempts.push(Attempt {
+                span,
+                replica,
+                queued: was_queued.then_some(self.ready),
+                started: clock::now(),
+                answered: None,
+            });
         }
+
         self.header(span)
     }
 
     /// Records the result of the current attempt.
     pub fn end_attempt(&mut self, result: AttemptResult) {
-        if let Some(attempt) = self
-            .attempts
-            .last_mut()
-            .filter(|attempt| attempt.answered.is_none())
+        if let Some(attempt) = self.attempts.last_mut()
+            && attempt.answered.is_none()
         {
             attempt.answered = Some((clock::now(), result));
         }
@@ -351,14 +373,15 @@ impl RequestTrace {
     /// Begins the span that enqueues or publishes a message. Returns its `traceparent`, or `None`
     /// to keep the caller's.
     pub fn begin_send(&mut self, destination: &Arc<str>) -> Option<HeaderValue> {
-        let (span, started, destination) = (new_span(), clock::now(), Arc::clone(destination));
+        let span = new_span();
         self.sent = Some(Box::new(SentMessage {
             span,
-            started,
+            started: clock::now(),
             ended: None,
-            destination,
+            destination: Arc::clone(destination),
             id: None,
         }));
+
         self.header(span)
     }
 
@@ -379,10 +402,7 @@ impl RequestTrace {
     /// missing parent otherwise.
     fn child(&self, span: SpanId) -> TraceContext {
         if self.context.is_sampled {
-            TraceContext {
-                span,
-                ..self.context
-            }
+            self.context.with_span(span)
         } else {
             self.context
         }
@@ -391,14 +411,14 @@ impl RequestTrace {
     /// Returns the `traceparent` for `span`, or `None` to keep that of a caller whose trace is not
     /// sampled.
     fn header(&self, span: SpanId) -> Option<HeaderValue> {
-        (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.child(span)))
+        outgoing_header(&self.child(span), self.parent)
     }
 }
 
 impl DeliveryTrace {
     /// Returns the `traceparent` to send to the function, or `None` to keep the sender's.
     pub fn header(&self) -> Option<HeaderValue> {
-        (self.context.is_sampled || self.parent.is_none()).then(|| header(&self.context))
+        outgoing_header(&self.context, self.parent)
     }
 
     /// Records the replica that receives the delivery.
@@ -407,9 +427,12 @@ impl DeliveryTrace {
     }
 }
 
-/// Formats `context` as the value of a `traceparent` header.
-fn header(context: &TraceContext) -> HeaderValue {
-    HeaderValue::try_from(context.header()).expect("digits and dashes")
+/// Formats `context` as a `traceparent`, unless it continues an unsampled trace of `parent`.
+fn outgoing_header(context: &TraceContext, parent: Option<SpanId>) -> Option<HeaderValue> {
+    if !context.is_sampled && parent.is_some() {
+        return None;
+    }
+    Some(HeaderValue::try_from(context.header()).expect("digits and dashes"))
 }
 
 /// The context in the header `traceparent`.

@@ -13,11 +13,14 @@ use opentelemetry_sdk::logs::{
 };
 use slimfaas_config::otlp::OtlpTarget;
 
-use super::transport::exporter;
-use super::{Accounted, Export, TargetError};
+use super::export::{Accounted, Export, batch_size};
+use super::transport::{TargetError, exporter};
 
 /// Memory of a waiting record without its texts, in bytes.
 const RECORD_BYTES: usize = 1024;
+
+/// Longest wait of a record for its batch to fill.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The log records that wait for their export.
 #[derive(Debug)]
@@ -29,45 +32,34 @@ pub(crate) struct LogQueue {
 impl LogQueue {
     pub(crate) fn start(target: &OtlpTarget, bytes_max: usize) -> Result<Self, TargetError> {
         let export = Export::new("logs", target, bytes_max);
-        let exporter = Accounted(
-            exporter!(LogExporter, target, &export)?,
-            Arc::clone(&export),
-        );
+        let exporter = export.account(exporter!(LogExporter, target, &export)?);
+
         let records_max = bytes_max / RECORD_BYTES + 1;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(records_max)
-            .with_max_export_batch_size((records_max / 4).clamp(1, 512))
-            .with_scheduled_delay(Duration::from_secs(1));
-        Ok(Self {
-            processor: BatchLogProcessor::builder(exporter)
-                .with_batch_config(batches.build())
-                .build(),
-            export,
-        })
+            .with_max_export_batch_size(batch_size(records_max))
+            .with_scheduled_delay(BATCH_DELAY)
+            .build();
+        let processor = BatchLogProcessor::builder(exporter)
+            .with_batch_config(batches)
+            .build();
+        Ok(Self { processor, export })
     }
 }
 
 impl LogProcessor for LogQueue {
     fn emit(&self, record: &mut SdkLogRecord, scope: &InstrumentationScope) {
-        // Spans are built after the fact, so a line names its span in fields instead of being
-        // within it.
-        let field = |name| {
-            record
-                .attributes_iter()
-                .find(|(key, _)| key.as_str() == name)
-                .map(|(_, value)| text(value))
-        };
-        let trace = field("trace_id").and_then(|id| TraceId::from_hex(id).ok());
-        if let Some((trace, span)) =
-            trace.zip(field("span_id").and_then(|id| SpanId::from_hex(id).ok()))
-        {
+        if let Some((trace, span)) = trace_context(record) {
             record.set_trace_context(trace, span, None);
         }
-        if let Some((target, time)) = record.target().cloned().zip(record.observed_timestamp()) {
+        if let Some(target) = record.target().cloned()
+            && let Some(time) = record.observed_timestamp()
+        {
             record.add_attribute("log.target", target);
             record.set_timestamp(time);
         }
-        if self.export.admit(bytes(record)) {
+
+        if self.export.admit(record_bytes(record)) {
             self.processor.emit(record, scope);
         }
     }
@@ -87,19 +79,34 @@ impl LogProcessor for LogQueue {
 
 impl<E: LogExporter> LogExporter for Accounted<E> {
     async fn export(&self, batch: LogBatch<'_>) -> OTelSdkResult {
-        let bytes = batch.iter().map(|(record, _)| bytes(record)).sum();
+        let bytes = batch.iter().map(|(record, _)| record_bytes(record)).sum();
         let records: Vec<_> = batch.iter().collect();
-        self.1.send(records.len(), bytes, async || {
-            self.0.export(LogBatch::new(&records)).await
+        self.export.send(records.len(), bytes, async || {
+            self.inner.export(LogBatch::new(&records)).await
         })
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        self.0.set_resource(resource);
+        self.inner.set_resource(resource);
     }
 }
 
-fn bytes(record: &SdkLogRecord) -> usize {
+/// Returns the span that a record belongs to. Spans are built after the fact, so a line names its
+/// span in fields instead of being within it.
+fn trace_context(record: &SdkLogRecord) -> Option<(TraceId, SpanId)> {
+    let trace = TraceId::from_hex(field(record, "trace_id")?).ok()?;
+    let span = SpanId::from_hex(field(record, "span_id")?).ok()?;
+    Some((trace, span))
+}
+
+fn field<'a>(record: &'a SdkLogRecord, name: &str) -> Option<&'a str> {
+    let (_, value) = record
+        .attributes_iter()
+        .find(|(key, _)| key.as_str() == name)?;
+    Some(text(value))
+}
+
+fn record_bytes(record: &SdkLogRecord) -> usize {
     let values = record
         .attributes_iter()
         .map(|(_, value)| value)

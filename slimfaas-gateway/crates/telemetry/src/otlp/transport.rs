@@ -12,11 +12,12 @@ use hyper_util::rt::TokioExecutor;
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{ExporterBuildError, RetryPolicy};
 use slimfaas_config::otlp::OtlpTarget;
+use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net::https::{self, Connector, TrustRoots, TrustRootsError};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use super::{Export, RUNTIME};
+use super::export::{Export, RUNTIME};
 
 /// Largest response that is read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -44,24 +45,22 @@ macro_rules! exporter {
             Protocol, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
         };
         use $crate::otlp::transport::{HyperClient, NO_DEADLINE, channel, retry_policy};
+
         let builder = opentelemetry_otlp::$exporter::builder();
         if $target.protocol == slimfaas_config::otlp::OtlpProtocol::Grpc {
-            let builder = builder
+            builder
                 .with_tonic()
                 .with_channel(channel($target, $export)?)
-                .with_protocol(Protocol::Grpc);
-            builder
+                .with_protocol(Protocol::Grpc)
                 .with_retry_policy(retry_policy())
                 .with_timeout(NO_DEADLINE)
                 .build()
         } else {
-            let builder = builder
-                .with_http()
-                .with_http_client(HyperClient::new($target, $export)?);
-            let builder = builder
-                .with_endpoint($target.url.to_string())
-                .with_protocol(Protocol::HttpBinary);
             builder
+                .with_http()
+                .with_http_client(HyperClient::new($target, $export)?)
+                .with_endpoint($target.url.to_string())
+                .with_protocol(Protocol::HttpBinary)
                 .with_retry_policy(retry_policy())
                 .with_timeout(NO_DEADLINE)
                 .build()
@@ -71,15 +70,17 @@ macro_rules! exporter {
 pub(super) use exporter;
 
 pub(super) fn retry_policy() -> RetryPolicy {
-    let policy = RetryPolicy::default().with_max_retries(usize::MAX);
-    policy
+    RetryPolicy::default()
+        .with_max_retries(usize::MAX)
         .with_initial_delay(Duration::from_millis(250))
         .with_max_delay(Duration::from_secs(30))
 }
 
 pub(super) fn channel(target: &OtlpTarget, export: &Arc<Export>) -> Result<Channel, TargetError> {
     let export = Arc::clone(export);
-    let connector = connector(target, true)?.map_err(move |error| note_failure(&export, error));
+    let connector = connector(target, UpstreamProtocol::H2c)?
+        .map_err(move |error| note_failure(&export, error));
+
     let _runtime = RUNTIME.enter();
     let endpoint = Endpoint::from(target.url.clone())
         .connect_timeout(target.timeout)
@@ -96,54 +97,50 @@ pub(super) struct HyperClient {
 
 impl HyperClient {
     pub(super) fn new(target: &OtlpTarget, export: &Arc<Export>) -> Result<Self, TargetError> {
-        let client = Client::builder(TokioExecutor::new()).build(connector(target, false)?);
+        let connector = connector(target, UpstreamProtocol::Http1)?;
+        let client = Client::builder(TokioExecutor::new()).build(connector);
         Ok(Self {
             client,
             timeout: target.timeout,
             export: Arc::clone(export),
         })
     }
+
+    async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let response = self.client.request(request.map(Full::new)).await?;
+        let (head, body) = response.into_parts();
+        // The status is only logged if the exporter keeps retrying.
+        self.export.set_failure(head.status.to_string());
+
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
 }
 
 #[async_trait::async_trait]
 impl HttpClient for HyperClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let exchange = async {
-            let (head, body) = self
-                .client
-                .request(request.map(Full::new))
-                .await?
-                .into_parts();
-            *self.export.failure.lock() = Some(head.status.to_string());
-            Ok(Response::from_parts(
-                head,
-                Limited::new(body, RESPONSE_BYTES_MAX)
-                    .collect()
-                    .await?
-                    .to_bytes(),
-            ))
-        };
-        let response = tokio::time::timeout(self.timeout, exchange)
+        tokio::time::timeout(self.timeout, self.exchange(request))
             .await
-            .unwrap_or_else(|late| Err(late.into()));
-        response.map_err(|error| note_failure(&self.export, error))
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(|error| note_failure(&self.export, error))
     }
 }
 
 /// Keeps an error for the log, with its sources: those of hyper's client are uninformative alone.
 fn note_failure(export: &Export, error: HttpError) -> HttpError {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
-    *export.failure.lock() =
-        Some(causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}")));
+    let reason = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
+    export.set_failure(reason);
     error
 }
 
-fn connector(target: &OtlpTarget, is_grpc: bool) -> Result<Connector, TargetError> {
-    let authorities = match &target.certificate {
+fn connector(target: &OtlpTarget, protocol: UpstreamProtocol) -> Result<Connector, TargetError> {
+    let roots = match &target.certificate {
         Some(file) => TrustRoots::File(file),
         None if target.url.scheme_str() == Some("https") => TrustRoots::System,
         None => TrustRoots::None,
     };
-    https::connector(authorities, is_grpc)
+    https::connector(roots, protocol)
         .map_err(|error| TargetError::Certificates(target.url.clone(), error))
 }

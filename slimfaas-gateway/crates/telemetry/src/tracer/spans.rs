@@ -2,10 +2,11 @@
 //! conventions for HTTP, messaging and FaaS.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
-use opentelemetry::trace::{Event, Link, SpanKind, Status};
+use opentelemetry::trace::{Event, Link, SpanContext, SpanKind, Status};
 use opentelemetry::{InstrumentationScope, KeyValue, Value};
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use slimfaas_model::address::Address;
@@ -15,13 +16,19 @@ use slimfaas_platform::clock::Instant;
 use slimfaas_platform::metrics;
 
 use super::{
-    Attempt, AttemptResult, DeliveryTrace, Replica, RequestSummary, RequestTrace, SentMessage,
-    new_span,
+    Attempt, AttemptResult, DeliveryTrace, NO_STATUS, Replica, RequestSummary, RequestTrace,
+    SentMessage, TracedColdStart, new_span,
 };
 use crate::trace::{SpanId, TraceContext};
 
 /// Longest path in a span.
 const PATH_BYTES_MAX: usize = 512;
+
+/// Number of attributes for which a span has room from the start.
+const USUAL_ATTRIBUTES: usize = 9;
+
+const FIRST_CLIENT_ERROR: u16 = 400;
+const FIRST_SERVER_ERROR: u16 = 500;
 
 static SCOPE: LazyLock<InstrumentationScope> = LazyLock::new(|| metrics::scope(metrics::SCOPE));
 
@@ -48,180 +55,171 @@ const ROUTES: [&str; 14] = [
 pub(super) struct RequestSpans<'a> {
     pub(super) trace: &'a RequestTrace,
     pub(super) summary: &'a RequestSummary<'a>,
-    /// The end on the monotonic and the wall clock; all other times are relative to it.
-    pub(super) end: (Instant, SystemTime),
+    /// The end of the request on the monotonic clock.
+    pub(super) end_instant: Instant,
+    /// The end of the request on the wall clock; all other times are derived from it.
+    pub(super) end_time: SystemTime,
     pub(super) export: &'a dyn Fn(SpanData),
 }
 
 impl RequestSpans<'_> {
-    pub(super) fn build(&self, caller: Option<String>) {
+    pub(super) fn export_all(&self, caller: Option<String>) {
         let trace = self.trace;
-        self.server(caller);
-        if let Some((ready, phases)) = &trace.cold_start {
-            self.wake(*ready, phases);
+        self.export_server(caller);
+
+        if let Some(cold_start) = &trace.cold_start {
+            self.export_cold_start(cold_start);
         }
         for (index, attempt) in trace.attempts.iter().enumerate() {
             if let Some(queued) = attempt.queued {
-                self.step("wait for slot", trace.context.span, queued, attempt.started);
+                self.export_step("wait for slot", trace.context.span, queued..attempt.started);
             }
-            self.attempt(index, attempt);
+            self.export_attempt(index, attempt);
         }
         if let Some(sent) = &trace.sent {
-            self.sent(sent);
+            self.export_send(sent);
         }
     }
 
-    fn server(&self, caller: Option<String>) {
-        let (
-            trace,
-            &RequestSummary {
-                path,
-                status,
-                function,
-                ..
-            },
-        ) = (self.trace, self.summary);
-        let path = &path[..path.floor_char_boundary(PATH_BYTES_MAX)];
-        let (method, route) = (self.method(), route(path, function));
-        let name = if route.is_empty() {
-            Cow::from(method)
-        } else {
-            [method, route].join(" ").into()
-        };
-        let times = (self.time(trace.started), self.end.1);
-        let mut span = Span::new(name, SpanKind::Server, trace.context, trace.parent, times);
-        span.set("http.request.method", method)
-            .set("url.scheme", "http")
-            .set("url.path", path.to_owned());
-        span.set(
-            "network.protocol.version",
-            if self.summary.is_http2 { "2" } else { "1.1" },
-        );
-        span.set("http.response.status_code", i64::from(status));
-        if !route.is_empty() {
-            span.set("http.route", route.to_owned());
-        }
-        if function.is_some() {
-            span.set("faas.trigger", "http")
-                .set("faas.coldstart", trace.cold_start.is_some());
+    fn export_server(&self, caller: Option<String>) {
+        let mut span = self.http_server_span();
+
+        if self.summary.function.is_some() {
+            span.set("faas.trigger", "http");
+            span.set("faas.coldstart", self.trace.cold_start.is_some());
         }
         if let Some(caller) = caller {
             span.set("slimfaas.caller", caller);
         }
-        if !trace.context.is_sampled {
+        if !self.trace.context.is_sampled {
             span.set("slimfaas.late", true);
         }
-        match (self.summary.error, status >= 500) {
-            (Some(error), true) => span.fail(error),
-            (None, true) => span.fail(status.to_string()),
-            (Some(error), false) => span.set("error.type", error),
-            (None, false) => &mut span,
-        };
-        (self.export)(span.0);
+
+        let is_server_error = self.summary.status >= FIRST_SERVER_ERROR;
+        match self.summary.error {
+            Some(error) if is_server_error => span.fail(error),
+            Some(error) => span.set("error.type", error),
+            None if is_server_error => span.fail(self.summary.status.to_string()),
+            None => {}
+        }
+
+        (self.export)(span.data);
     }
 
-    /// Builds the span of a cold start, and one for each phase that took any time.
-    fn wake(&self, ready: Instant, phases: &[(&'static str, Duration)]) {
-        let mut reached = ready
-            .checked_sub(phases.iter().map(|(_, time)| time).sum())
-            .unwrap_or(ready);
+    /// Creates the request's own span, with the attributes of the HTTP conventions.
+    fn http_server_span(&self) -> Span {
+        let Self { trace, summary, .. } = self;
+        let method = self.method();
+        let path = &summary.path[..summary.path.floor_char_boundary(PATH_BYTES_MAX)];
+        let route = route(path, summary.function);
+        let version = if summary.is_http2 { "2" } else { "1.1" };
+
+        let name = match route {
+            Some(route) => Cow::from([method, route].join(" ")),
+            None => Cow::from(method),
+        };
+        let times = self.time(trace.started)..self.end_time;
+        let mut span = Span::new(name, SpanKind::Server, trace.context, trace.parent, times);
+
+        span.set("http.request.method", method);
+        span.set("url.scheme", "http");
+        span.set("url.path", path.to_owned());
+        span.set("network.protocol.version", version);
+        span.set("http.response.status_code", i64::from(summary.status));
+        if let Some(route) = route {
+            span.set("http.route", route.to_owned());
+        }
+        span
+    }
+
+    /// Exports the span of a cold start, and one for each phase that took any time.
+    fn export_cold_start(&self, cold_start: &TracedColdStart) {
+        let TracedColdStart { ended, phases } = cold_start;
+        let total: Duration = phases.iter().map(|(_, duration)| duration).sum();
+        let started = ended.checked_sub(total).unwrap_or(*ended);
         let name = format!("wake {}", self.summary.function.map_or("", |id| &id.name));
-        let wake = self.step(name, self.trace.context.span, reached, ready);
-        for &(name, time) in phases.iter().filter(|(_, time)| !time.is_zero()) {
-            self.step(name, wake, reached, reached + time);
-            reached += time;
+        let wake_span = self.export_step(name, self.trace.context.span, started..*ended);
+
+        let mut phase_start = started;
+        for &(phase, duration) in phases {
+            if !duration.is_zero() {
+                self.export_step(phase, wake_span, phase_start..phase_start + duration);
+                phase_start += duration;
+            }
         }
     }
 
-    fn attempt(&self, index: usize, attempt: &Attempt) {
-        let (own, method) = (self.trace.context, self.method());
-        let answered = attempt.answered.map(|(at, _)| self.time(at));
-        let result = attempt
-            .answered
-            .map_or(AttemptResult::Failed("cancelled"), |(_, result)| result);
-        // The body of the last response is part of the attempt.
-        let is_relayed =
-            index + 1 == self.trace.attempts.len() && matches!(result, AttemptResult::Status(_));
-        let times = (
-            self.time(attempt.started),
-            answered.filter(|_| !is_relayed).unwrap_or(self.end.1),
-        );
-        let mut span = Span::new(
-            method,
-            SpanKind::Client,
-            TraceContext {
-                span: attempt.span,
-                ..own
-            },
-            Some(own.span),
-            times,
-        );
-        span.set("http.request.method", method)
-            .replica(&attempt.replica)
-            .result(result, 400);
+    fn export_attempt(&self, index: usize, attempt: &Attempt) {
+        let is_last = index + 1 == self.trace.attempts.len();
+        let (ended, result) = match attempt.answered {
+            // The body of the last response is part of the attempt.
+            Some((_, result @ AttemptResult::Status(_))) if is_last => (self.end_instant, result),
+            Some(answered) => answered,
+            None => (self.end_instant, AttemptResult::Failed("cancelled")),
+        };
+
+        let method = self.method();
+        let times = attempt.started..ended;
+        let mut span = self.child_span(method, SpanKind::Client, attempt.span, times);
+        span.set("http.request.method", method);
+        span.set_replica(&attempt.replica);
+        span.set_result(result, FIRST_CLIENT_ERROR);
         if let Some(function) = self.summary.function {
             span.set("faas.invoked_name", Arc::clone(&function.name));
         }
         if index > 0 {
             span.set("http.request.resend_count", index as i64);
         }
-        span.0
-            .events
-            .events
-            .extend(answered.map(|at| Event::new("response head", at, Vec::new(), 0)));
-        (self.export)(span.0);
+        if let Some((answered_at, _)) = attempt.answered {
+            span.add_event("response head", self.time(answered_at));
+        }
+
+        (self.export)(span.data);
     }
 
-    fn sent(&self, sent: &SentMessage) {
-        let (own, name) = (self.trace.context, format!("send {}", sent.destination));
-        let times = (
-            self.time(sent.started),
-            sent.ended.map_or(self.end.1, |at| self.time(at)),
-        );
-        let mut span = Span::new(
-            name,
-            SpanKind::Producer,
-            TraceContext {
-                span: sent.span,
-                ..own
-            },
-            Some(own.span),
-            times,
-        );
-        span.messaging("send", &sent.destination, sent.id.as_ref());
+    fn export_send(&self, sent: &SentMessage) {
+        let name = format!("send {}", sent.destination);
+        let ended = sent.ended.unwrap_or(self.end_instant);
+
+        let mut span = self.child_span(name, SpanKind::Producer, sent.span, sent.started..ended);
+        span.set_messaging("send", &sent.destination, sent.id.as_deref());
         if sent.ended.is_none() {
             span.fail(self.summary.error.unwrap_or("cancelled"));
         }
-        (self.export)(span.0);
+
+        (self.export)(span.data);
     }
 
-    /// Builds the span of a step within the gateway, and returns its id.
-    fn step(
+    /// Exports the span of a step within the gateway, and returns its id.
+    fn export_step(
         &self,
         name: impl Into<Cow<'static, str>>,
         parent: SpanId,
-        from: Instant,
-        to: Instant,
+        instants: Range<Instant>,
     ) -> SpanId {
-        let context = TraceContext {
-            span: new_span(),
-            ..self.trace.context
-        };
-        (self.export)(
-            Span::new(
-                name,
-                SpanKind::Internal,
-                context,
-                Some(parent),
-                (self.time(from), self.time(to)),
-            )
-            .0,
-        );
+        let context = self.trace.context.with_span(new_span());
+        let times = self.time(instants.start)..self.time(instants.end);
+        let span = Span::new(name, SpanKind::Internal, context, Some(parent), times);
+
+        (self.export)(span.data);
         context.span
     }
 
+    /// Creates a span whose parent is the request's own.
+    fn child_span(
+        &self,
+        name: impl Into<Cow<'static, str>>,
+        kind: SpanKind,
+        id: SpanId,
+        instants: Range<Instant>,
+    ) -> Span {
+        let parent = self.trace.context;
+        let times = self.time(instants.start)..self.time(instants.end);
+        Span::new(name, kind, parent.with_span(id), Some(parent.span), times)
+    }
+
     fn time(&self, instant: Instant) -> SystemTime {
-        self.end.1 - self.end.0.saturating_duration_since(instant)
+        self.end_time - self.end_instant.saturating_duration_since(instant)
     }
 
     /// Returns the method's name, or `_OTHER` for an unknown one, to bound the cardinality.
@@ -235,52 +233,37 @@ impl RequestSpans<'_> {
 
 pub(super) fn delivery_span(
     trace: &DeliveryTrace,
-    times: (SystemTime, SystemTime),
+    times: Range<SystemTime>,
     result: AttemptResult,
 ) -> SpanData {
-    let DeliveryTrace {
-        context,
-        parent,
-        message,
-        replica,
-        ..
-    } = trace;
-    let mut span = Span::new(
-        format!("process {}", message.destination),
-        SpanKind::Consumer,
-        *context,
-        *parent,
-        times,
-    );
-    // For tools that show messages as links; the parent is for those that show one trace.
-    let link = |span| {
-        Link::with_context(
-            TraceContext {
-                span,
-                is_sampled: true,
-                ..*context
-            }
-            .span_context(),
-        )
-    };
-    span.0.links.links.extend(parent.map(link));
-    span.messaging("process", &message.destination, message.id.as_ref());
-    span.set("slimfaas.attempt", i64::from(message.attempt))
-        .result(result, 500);
+    let message = &trace.message;
+    let name = format!("process {}", message.destination);
+    let mut span = Span::new(name, SpanKind::Consumer, trace.context, trace.parent, times);
+
+    // The sender is both the parent and a link, since tools show messages in either way.
+    if let Some(sender) = trace.parent {
+        span.add_link(trace.context.with_span(sender));
+    }
+
+    span.set_messaging("process", &message.destination, message.id.as_deref());
+    span.set("slimfaas.attempt", i64::from(message.attempt));
+    span.set_result(result, FIRST_SERVER_ERROR);
     if let Some(function) = &message.function {
         span.set("faas.invoked_name", Arc::clone(&function.name));
     }
-    if let Some(replica) = replica {
-        span.replica(replica);
+    if let Some(replica) = &trace.replica {
+        span.set_replica(replica);
     }
-    if !context.is_sampled {
+    if !trace.context.is_sampled {
         span.set("slimfaas.late", true);
     }
-    span.0
+    span.data
 }
 
 /// A span under construction. The SDK's tracer cannot build one whose id is propagated already.
-struct Span(SpanData);
+struct Span {
+    data: SpanData,
+}
 
 impl Span {
     fn new(
@@ -288,98 +271,113 @@ impl Span {
         kind: SpanKind,
         context: TraceContext,
         parent: Option<SpanId>,
-        (start_time, end_time): (SystemTime, SystemTime),
+        times: Range<SystemTime>,
     ) -> Self {
-        Self(SpanData {
-            span_context: TraceContext {
-                is_sampled: true,
-                ..context
-            }
-            .span_context(),
+        let is_entry_point = matches!(kind, SpanKind::Server | SpanKind::Consumer);
+        let attributes = match kind {
+            SpanKind::Internal => Vec::new(),
+            _ => Vec::with_capacity(USUAL_ATTRIBUTES),
+        };
+
+        let data = SpanData {
+            span_context: exported_context(context),
             parent_span_id: parent.unwrap_or(SpanId::INVALID),
-            parent_span_is_remote: parent.is_some()
-                && matches!(kind, SpanKind::Server | SpanKind::Consumer),
-            attributes: Vec::with_capacity(if kind == SpanKind::Internal { 0 } else { 9 }),
+            parent_span_is_remote: parent.is_some() && is_entry_point,
+            attributes,
             span_kind: kind,
             name: name.into(),
-            start_time,
-            end_time,
+            start_time: times.start,
+            end_time: times.end,
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
             status: Status::Unset,
             instrumentation_scope: SCOPE.clone(),
-        })
+        };
+        Self { data }
     }
 
-    fn set(&mut self, key: &'static str, value: impl Into<Value>) -> &mut Self {
-        self.0.attributes.push(KeyValue::new(key, value));
-        self
+    fn set(&mut self, key: &'static str, value: impl Into<Value>) {
+        self.data.attributes.push(KeyValue::new(key, value));
     }
 
-    fn fail(&mut self, error: impl Into<Value>) -> &mut Self {
-        self.0.status = Status::error("");
-        self.set("error.type", error)
+    fn add_event(&mut self, name: &'static str, time: SystemTime) {
+        let event = Event::new(name, time, Vec::new(), 0);
+        self.data.events.events.push(event);
     }
 
-    /// Records the result. Statuses from `error_from` on are errors, which includes 4xx for client
+    fn add_link(&mut self, target: TraceContext) {
+        let link = Link::with_context(exported_context(target));
+        self.data.links.links.push(link);
+    }
+
+    fn fail(&mut self, error: impl Into<Value>) {
+        self.data.status = Status::error("");
+        self.set("error.type", error);
+    }
+
+    /// Records the result. Statuses from `first_error` on are errors, which includes 4xx for client
     /// spans.
-    fn result(&mut self, result: AttemptResult, error_from: u16) -> &mut Self {
+    fn set_result(&mut self, result: AttemptResult, first_error: u16) {
         match result {
-            // A run of a job has none.
-            AttemptResult::Status(0) => self,
+            AttemptResult::Status(NO_STATUS) => {}
             AttemptResult::Status(status) => {
                 self.set("http.response.status_code", i64::from(status));
-                if status >= error_from {
-                    self.fail(status.to_string())
-                } else {
-                    self
+                if status >= first_error {
+                    self.fail(status.to_string());
                 }
             }
             AttemptResult::Failed(error) => self.fail(error),
         }
     }
 
-    fn messaging(&mut self, operation: &'static str, destination: &Arc<str>, id: Option<&String>) {
-        self.set("messaging.system", "slimfaas")
-            .set("messaging.operation.name", operation)
-            .set("messaging.operation.type", operation)
-            .set("messaging.destination.name", Arc::clone(destination));
+    fn set_messaging(&mut self, operation: &'static str, destination: &Arc<str>, id: Option<&str>) {
+        self.set("messaging.system", "slimfaas");
+        self.set("messaging.operation.name", operation);
+        self.set("messaging.operation.type", operation);
+        self.set("messaging.destination.name", Arc::clone(destination));
         if let Some(id) = id {
-            self.set("messaging.message.id", id.clone());
+            self.set("messaging.message.id", id.to_owned());
         }
     }
 
-    fn replica(&mut self, replica: &Replica) -> &mut Self {
+    fn set_replica(&mut self, replica: &Replica) {
         let (host, port) = match &replica.address {
             Address::Socket(address) => (address.ip().to_string(), address.port()),
             Address::Host(host, port) => (host.to_string(), *port),
         };
-        self.set("k8s.pod.name", Arc::clone(&replica.pod))
-            .set("server.address", host)
-            .set("server.port", i64::from(port))
+
+        self.set("k8s.pod.name", Arc::clone(&replica.pod));
+        self.set("server.address", host);
+        self.set("server.port", i64::from(port));
     }
 }
 
+/// Marks a context as sampled, which also holds for a trace that is only exported for its failure.
+fn exported_context(mut context: TraceContext) -> SpanContext {
+    context.is_sampled = true;
+    context.span_context()
+}
+
 /// Returns the route: `/function/catalog` for a call of that function, `/` for one at its own host,
-/// else a known first segment, else nothing.
-fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> &'p str {
-    let mut slashes = path.match_indices('/').map(|(at, _)| at).skip(1);
-    let (first, second) = (
-        slashes.next().unwrap_or(path.len()),
-        slashes.next().unwrap_or(path.len()),
-    );
-    let is_known = path
-        .get(1..first)
-        .is_some_and(|first| ROUTES.contains(&first));
-    let name = path.get(first + 1..second).unwrap_or_default();
-    let is_named = |id: &FunctionId| {
-        name == &*id.name || name.rsplit_once('.') == Some((&id.name, &id.namespace))
-    };
+/// and otherwise the first segment if it is one of [`ROUTES`].
+fn route<'p>(path: &'p str, function: Option<&FunctionId>) -> Option<&'p str> {
+    let mut segment_ends = path.match_indices('/').map(|(index, _)| index).skip(1);
+    let first_end = segment_ends.next().unwrap_or(path.len());
+    let second_end = segment_ends.next().unwrap_or(path.len());
+    let first = path.get(1..first_end).unwrap_or_default();
+    let second = path.get(first_end + 1..second_end).unwrap_or_default();
+
+    let is_gateway_route = ROUTES.contains(&first);
     match function {
-        Some(id) if is_known && is_named(id) => &path[..second],
-        Some(_) => "/",
-        None if is_known => &path[..first],
-        None => "",
+        Some(id) if is_gateway_route && names_function(second, id) => Some(&path[..second_end]),
+        Some(_) => Some("/"),
+        None if is_gateway_route => Some(&path[..first_end]),
+        None => None,
     }
+}
+
+/// Returns whether a path segment is the function's `name` or `name.namespace`.
+fn names_function(segment: &str, id: &FunctionId) -> bool {
+    segment == &*id.name || segment.rsplit_once('.') == Some((&id.name, &id.namespace))
 }

@@ -1,3 +1,5 @@
+//! Tests of the spans that the tracer builds.
+
 use parking_lot::Mutex;
 use slimfaas_config::otlp::TraceSampler;
 
@@ -18,10 +20,9 @@ fn tracer(ratio: f64) -> (Tracer, impl Fn() -> Vec<SpanData>) {
     };
     let spans = Arc::new(Mutex::new(Vec::new()));
     let built = Arc::clone(&spans);
-    (
-        Tracer::new(&options, move |span| spans.lock().push(span)),
-        move || std::mem::take(&mut *built.lock()),
-    )
+
+    let tracer = Tracer::new(&options, move |span| spans.lock().push(span));
+    (tracer, move || std::mem::take(&mut *built.lock()))
 }
 
 fn replica() -> Replica {
@@ -32,17 +33,11 @@ fn replica() -> Replica {
 }
 
 fn begin(tracer: &Tracer, caller: Option<&'static str>, started: Instant) -> Box<RequestTrace> {
-    let headers: HeaderMap = caller
-        .map(|caller| (TRACEPARENT, HeaderValue::from_static(caller)))
-        .into_iter()
-        .collect();
+    let traceparent = caller.map(HeaderValue::from_static);
     tracer
-        .begin(
-            headers.get(TRACEPARENT),
-            "/function/fun/hello",
-            started,
-            || true,
-        )
+        .begin(traceparent.as_ref(), "/function/fun/hello", started, || {
+            true
+        })
         .expect("not excluded")
 }
 
@@ -82,19 +77,16 @@ fn a_retried_cold_start_has_a_span_for_each_step() {
         ("scheduled", 698),
         ("forwarded", 200),
     ];
-    tracer.started_cold(
-        &mut trace,
-        phases
-            .into_iter()
-            .map(|(name, ms)| (name, Duration::from_millis(ms))),
-    );
+    let phases = phases.map(|(name, ms)| (name, Duration::from_millis(ms)));
+
+    tracer.started_cold(&mut trace, phases.into_iter());
     trace.ready();
-    let (first, second) = (trace.begin_attempt(replica(), false), {
-        trace.end_attempt(AttemptResult::Failed("connect-failed"));
-        trace.begin_attempt(replica(), true)
-    });
+    let first = trace.begin_attempt(replica(), false);
+    trace.end_attempt(AttemptResult::Failed("connect-failed"));
+    let second = trace.begin_attempt(replica(), true);
     trace.end_attempt(AttemptResult::Status(200));
     end(&tracer, &trace, 200, None);
+
     let spans = built();
     assert_eq!(
         names(&spans),
@@ -110,27 +102,24 @@ fn a_retried_cold_start_has_a_span_for_each_step() {
         ],
         "{spans:#?}"
     );
-    let (server, wake) = (&spans[0], &spans[1]);
+
+    let server = &spans[0];
     assert_eq!(server.parent_span_id, SpanId::from(0x00f0_67aa_0ba9_02b7));
-    assert!(
-        spans[2..5]
-            .iter()
-            .all(|part| part.parent_span_id == wake.span_context.span_id())
-    );
+    for child in &spans[5..] {
+        assert_eq!(child.parent_span_id, server.span_context.span_id());
+    }
+
+    let wake = &spans[1];
     assert_eq!(wake.end_time, wake.start_time + Duration::from_millis(900));
-    assert!(
-        spans[5..]
-            .iter()
-            .all(|attempt| attempt.parent_span_id == server.span_context.span_id())
-    );
-    assert_eq!(
-        (
-            has(&spans[5], "error.type"),
-            has(&spans[7], "http.request.resend_count")
-        ),
-        (true, true)
-    );
-    for (header, attempt) in [first, second].into_iter().zip([&spans[5], &spans[7]]) {
+    for phase in &spans[2..5] {
+        assert_eq!(phase.parent_span_id, wake.span_context.span_id());
+    }
+
+    let failed = &spans[5];
+    let retry = &spans[7];
+    assert!(has(failed, "error.type"));
+    assert!(has(retry, "http.request.resend_count"));
+    for (header, attempt) in [(first, failed), (second, retry)] {
         let header = header.expect("the trace is recorded");
         let context = TraceContext::parse(header.as_bytes()).expect("valid");
         assert_eq!(context.span, attempt.span_context.span_id());
@@ -146,6 +135,7 @@ fn records_failures_of_unsampled_traces() {
             .begin_attempt(replica(), false)
             .expect("a new trace has a header");
         assert!(header.as_bytes().ends_with(b"-00"), "{header:?}");
+
         end(&tracer, &trace, status, None);
         let spans = built();
         let late = spans
@@ -154,6 +144,7 @@ fn records_failures_of_unsampled_traces() {
             .count();
         assert_eq!(late, expected, "{status}: {spans:#?}");
     }
+
     // The caller's header stays, since its span is the parent that the function knows.
     let mut trace = begin(
         &tracer,
@@ -161,6 +152,7 @@ fn records_failures_of_unsampled_traces() {
         clock::now(),
     );
     assert_eq!(trace.begin_attempt(replica(), false), None);
+
     assert!(
         tracer
             .begin(None, "/HEALTH", clock::now(), || true)
@@ -177,6 +169,7 @@ fn deliveries_are_children_of_the_enqueuing_request() {
         .expect("the trace is recorded");
     trace.end_send(Some("id".to_owned()));
     end(&tracer, &trace, 202, None);
+
     let sender = TraceContext::parse(header.as_bytes());
     let message = Message {
         destination: Arc::from("fun"),
@@ -186,22 +179,20 @@ fn deliveries_are_children_of_the_enqueuing_request() {
     };
     let delivery = tracer.begin_delivery(sender, message);
     tracer.end_delivery(&delivery, AttemptResult::Status(200));
+
     let spans = built();
     assert_eq!(names(&spans), ["GET /function", "send fun", "process fun"]);
+
+    let request = &spans[0].span_context;
+    let send = &spans[1];
+    let process = &spans[2];
+    assert_eq!(send.parent_span_id, request.span_id());
+    assert_eq!(process.parent_span_id, send.span_context.span_id());
     assert_eq!(
-        (spans[1].parent_span_id, spans[2].parent_span_id),
-        (
-            spans[0].span_context.span_id(),
-            spans[1].span_context.span_id()
-        )
+        process.links[0].span_context.span_id(),
+        send.span_context.span_id()
     );
-    assert_eq!(
-        spans[2].links[0].span_context.span_id(),
-        spans[1].span_context.span_id()
-    );
-    assert!(
-        spans
-            .iter()
-            .all(|span| span.span_context.trace_id() == spans[0].span_context.trace_id())
-    );
+    for span in &spans {
+        assert_eq!(span.span_context.trace_id(), request.trace_id());
+    }
 }

@@ -663,6 +663,17 @@ mod tests {
 
     use super::*;
 
+    fn key(k0: u64) -> Key {
+        Key { k0, k1: k0 + 1 }
+    }
+
+    fn digest(a: u32) -> NameDigest {
+        NameDigest {
+            a,
+            ..NameDigest::NONE
+        }
+    }
+
     #[test]
     fn verdict_numbers_are_stable() {
         let numbers = [
@@ -671,6 +682,7 @@ mod tests {
             (Verdict::Foreign, 2),
             (Verdict::Forged, 3),
         ];
+
         for (verdict, number) in numbers {
             assert_eq!(verdict.as_u32(), number);
             assert_eq!(Verdict::from_u32(number), Some(verdict));
@@ -684,6 +696,7 @@ mod tests {
         let reply = CallerReply::from_bytes(&[0; 76]);
         assert_eq!(reply.identity, Identity::NONE);
         assert_eq!(Verdict::from_u32(reply.verdict), Some(Verdict::Untagged));
+
         let keys = TagKeys::from_bytes(&[0; 56]);
         for slot in [KeySlot::Current, KeySlot::Next, KeySlot::Previous] {
             assert_eq!(keys.key(slot), None);
@@ -692,44 +705,31 @@ mod tests {
 
     #[test]
     fn each_bit_enables_its_own_key() {
-        let key = |k0| Key { k0, k1: 0 };
-        let keys = |present| TagKeys {
+        let slots = [
+            (KeySlot::Current, TagKeys::HAS_CURRENT, key(1)),
+            (KeySlot::Next, TagKeys::HAS_NEXT, key(2)),
+            (KeySlot::Previous, TagKeys::HAS_PREVIOUS, key(3)),
+        ];
+        let all_bits = TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS;
+        let mut keys = TagKeys {
             current: key(1),
             next: key(2),
             previous: key(3),
-            present,
-            generation: 0,
+            ..TagKeys::default()
         };
-        assert_eq!(
-            keys(TagKeys::HAS_CURRENT).key(KeySlot::Current),
-            Some(key(1))
-        );
-        assert_eq!(keys(TagKeys::HAS_NEXT).key(KeySlot::Next), Some(key(2)));
-        assert_eq!(
-            keys(TagKeys::HAS_PREVIOUS).key(KeySlot::Previous),
-            Some(key(3))
-        );
-        assert_eq!(
-            keys(TagKeys::HAS_NEXT | TagKeys::HAS_PREVIOUS).key(KeySlot::Current),
-            None
-        );
-        assert_eq!(
-            keys(TagKeys::HAS_CURRENT | TagKeys::HAS_PREVIOUS).key(KeySlot::Next),
-            None
-        );
-        assert_eq!(
-            keys(TagKeys::HAS_CURRENT | TagKeys::HAS_NEXT).key(KeySlot::Previous),
-            None
-        );
+
+        for (slot, bit, expected) in slots {
+            keys.present = bit;
+            assert_eq!(keys.key(slot), Some(expected), "{slot:?}");
+
+            keys.present = all_bits & !bit;
+            assert_eq!(keys.key(slot), None, "{slot:?}");
+        }
     }
 
     #[test]
     #[cfg(target_endian = "little")]
     fn record_layout_is_stable() {
-        let digest = |a| NameDigest {
-            a,
-            ..NameDigest::NONE
-        };
         let entry = IdentityEntry {
             namespace: digest(6),
             name: digest(7),
@@ -742,19 +742,19 @@ mod tests {
             verdict: Verdict::Known.as_u32(),
             entry,
         };
+
         let mut bytes = [0; 76];
         bytes[..5].copy_from_slice(&[0xDD, 0xCC, 0xBB, 0xAA, 1]);
-        [bytes[8], bytes[24], bytes[40], bytes[56], bytes[72]] = [6, 7, 8, 9, 5];
+        for (offset, value) in [(8, 6), (24, 7), (40, 8), (56, 9), (72, 5)] {
+            bytes[offset] = value;
+        }
+
         assert_eq!(reply.to_bytes(), bytes);
         assert_eq!(CallerReply::from_bytes(&bytes), reply);
     }
 
     #[test]
     fn nested_records_round_trip() {
-        let key = |first| Key {
-            k0: first,
-            k1: first + 1,
-        };
         let keys = TagKeys {
             current: key(1),
             next: key(3),
@@ -762,16 +762,16 @@ mod tests {
             present: 7,
             generation: 9,
         };
+
         assert_eq!(TagKeys::from_bytes(&keys.to_bytes()), keys);
     }
 
     #[test]
     fn key_is_two_little_endian_words_and_not_printed() {
         let key = Key::from_secret([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
-        assert_eq!(
-            (key.k0, key.k1),
-            (0x0706_0504_0302_0100, 0x0F0E_0D0C_0B0A_0908)
-        );
+
+        assert_eq!(key.k0, 0x0706_0504_0302_0100);
+        assert_eq!(key.k1, 0x0F0E_0D0C_0B0A_0908);
         assert_eq!(format!("{key:?}"), "Key(…)");
     }
 }

@@ -64,27 +64,22 @@ fn digest(parts: &[&str]) -> NameDigest {
         context.update(&(part.len() as u64).to_be_bytes());
         context.update(part.as_bytes());
     }
-    NameDigest::from_bytes(
-        context
-            .finish()
-            .as_ref()
-            .first_chunk()
-            .expect("SHA-256 has 32 bytes"),
-    )
+
+    let hash = context.finish();
+    let prefix = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+    NameDigest::from_bytes(prefix)
 }
 
+/// Takes the low bits of a hash, and moves them out of the reserved ranges at both ends.
 const fn identity_from_hash(hash: u64) -> Identity {
     let low = hash as u32;
-    let low = if low >= Identity::NODE_ON_WIRE.0 {
-        low / 2
+    if low >= Identity::NODE_ON_WIRE.0 {
+        Identity(low / 2)
+    } else if low <= Identity::NODE.0 {
+        Identity(low + 2)
     } else {
-        low
-    };
-    Identity(if low <= Identity::NODE.0 {
-        low + 2
-    } else {
-        low
-    })
+        Identity(low)
+    }
 }
 
 #[cfg(test)]
@@ -110,6 +105,7 @@ mod tests {
             (0xFFFE_FFFF, 0xFFFE_FFFF),
             (u64::MAX, 0x7FFF_FFFF),
         ];
+
         for (hash, identity) in table {
             assert_eq!(identity_from_hash(hash), Identity(identity), "{hash:#x}");
         }
@@ -129,6 +125,7 @@ mod tests {
     fn digests_are_stable_and_unambiguous() {
         let digest = u128::from_be_bytes(namespace_digest("default").to_bytes());
         assert_eq!(digest, 0x8C9E_166D_8CF1_EE87_1653_505E_2446_8B84);
+
         assert_ne!(name_digest("a", "b"), installation_digest("a", "b"));
         assert_ne!(name_digest("a", "bc"), name_digest("ab", "c"));
         assert_ne!(
@@ -141,6 +138,7 @@ mod tests {
     fn depends_on_all_parts_and_the_salt() {
         let salt = Key { k0: 1, k1: 2 };
         let base = identity_of(salt, "a", "Deployment", "b");
+
         assert_ne!(base, identity_of(salt, "b", "Deployment", "b"));
         assert_ne!(base, identity_of(salt, "a", "StatefulSet", "b"));
         assert_ne!(base, identity_of(salt, "a", "Deployment", "c"));
@@ -152,13 +150,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hashes_the_documented_text(salt: (u64, u64), a in "[a-z0-9-]{1,63}", b in "[a-z0-9-]{1,63}") {
-            let salt = Key { k0: salt.0, k1: salt.1 };
+        fn hashes_the_documented_text(
+            k0: u64,
+            k1: u64,
+            namespace in "[a-z0-9-]{1,63}",
+            name in "[a-z0-9-]{1,63}",
+        ) {
+            let salt = Key { k0, k1 };
             let mut hasher = SipHasher::new(salt);
-            hasher.write(format!("{a}/Deployment/{b}").as_bytes());
-            let identity = identity_of(salt, &a, "Deployment", &b);
+            hasher.write(format!("{namespace}/Deployment/{name}").as_bytes());
+
+            let identity = identity_of(salt, &namespace, "Deployment", &name);
+
             prop_assert_eq!(identity, identity_from_hash(hasher.finish()));
-            prop_assert!(identity > Identity::NODE && identity < Identity::NODE_ON_WIRE);
+            prop_assert!(identity > Identity::NODE);
+            prop_assert!(identity < Identity::NODE_ON_WIRE);
         }
     }
 }

@@ -96,11 +96,12 @@ pub fn kind_of_connection(
     let passive = RuleFlags::GATEWAY
         .with(RuleFlags::MONITOR)
         .with(RuleFlags::PASSIVE);
+
     if sender.may_probe() {
         ConnectionKind::PASSIVE
     } else if arrival_of_connection(sender, port) == Arrival::Visit {
         ConnectionKind::SCRAPE
-    } else if sender.rules.0 & passive.0 != 0 || sender.check == TagCheck::Valid(function) {
+    } else if sender.rules.intersects(passive) || sender.check == TagCheck::Valid(function) {
         ConnectionKind::PASSIVE
     } else {
         ConnectionKind::DIRECT
@@ -121,6 +122,7 @@ pub fn is_redirected(
         && (caller == Identity::NODE || caller == redirect.function);
     let may_be_gateway = caller == Identity::NONE
         || entry.is_some_and(|entry| entry.flags.has(IdentityFlags::GATEWAY));
+
     now < redirect.until && !means_pod && !may_be_gateway
 }
 
@@ -154,6 +156,7 @@ pub fn answer_caller(check: TagCheck, entry: Option<&IdentityEntry>) -> CallerRe
         TagCheck::Valid(identity) | TagCheck::Forged(identity) => identity,
     };
     let verdict = decide_verdict(check, entry).as_u32();
+
     CallerReply {
         identity,
         verdict,
@@ -283,9 +286,11 @@ pub fn decide_guard(
     guard: Option<&GuardEntry>,
     port: PortFlags,
 ) -> GuardOutcome {
+    // The kubelet's probes must pass even before the pod is classified.
     if sender.is_node() && !port.has(PortFlags::PEER) {
         return GuardOutcome::Node;
     }
+
     let Some(guard) = guard else {
         return GuardOutcome::Unclassified;
     };
@@ -294,15 +299,16 @@ pub fn decide_guard(
         TagCheck::Forged(_) => return GuardOutcome::Forged,
         TagCheck::Valid(identity) => identity,
     };
+
     // Neither suffices alone: replicas share the identity, and pods in the host's network share the
     // interface.
     if sender.is_loopback && identity == guard.function {
         return GuardOutcome::SamePod;
     }
-    match (
-        trusted_entry(sender.check, sender.entry),
-        port.has(PortFlags::PEER),
-    ) {
+
+    let entry = trusted_entry(sender.check, sender.entry);
+    let is_peer_port = port.has(PortFlags::PEER);
+    match (entry, is_peer_port) {
         (Some(_), true) if sender.rules.has(RuleFlags::PEER) => GuardOutcome::Gateway,
         (_, true) => GuardOutcome::NotAPeer,
         (Some(entry), false) => decide_workload(sender, entry, guard, port),
@@ -310,6 +316,7 @@ pub fn decide_guard(
     }
 }
 
+/// Decides about a known workload on an ordinary port.
 #[inline(always)]
 fn decide_workload(
     sender: &SynSender<'_>,
@@ -320,6 +327,7 @@ fn decide_workload(
     if sender.rules.has(RuleFlags::GATEWAY) {
         return GuardOutcome::Gateway;
     }
+
     let grant = if sender.rules.has(RuleFlags::ALLOWED) {
         GuardOutcome::Allowed
     } else if sender.scrapes(port) {
@@ -331,6 +339,8 @@ fn decide_workload(
     } else {
         return GuardOutcome::OtherNamespace;
     };
+
+    // Distrust and exclusions override every grant except that of a gateway.
     if entry.flags.has(IdentityFlags::UNTRUSTED) {
         GuardOutcome::Untrusted
     } else if sender.rules.has(RuleFlags::EXCLUDED) {

@@ -17,9 +17,9 @@ macro_rules! integer_field {
             }
 
             fn load(bytes: &[u8]) -> Self {
-                let mut own = [0; size_of::<Self>()];
-                own.copy_from_slice(bytes);
-                Self::from_ne_bytes(own)
+                let mut array = [0; size_of::<Self>()];
+                array.copy_from_slice(bytes);
+                Self::from_ne_bytes(array)
             }
         }
     )*};
@@ -66,12 +66,17 @@ macro_rules! record {
         #[cfg(not(target_arch = "bpf"))]
         impl $crate::record::RecordField for $name {
             fn store(self, out: &mut [u8]) {
-                $($crate::record::RecordField::store(self.$field, &mut out[$offset..$offset + size_of::<$kind>()]);)*
+                $($crate::record::RecordField::store(
+                    self.$field,
+                    &mut out[$offset..$offset + size_of::<$kind>()],
+                );)*
             }
 
             fn load(bytes: &[u8]) -> Self {
                 Self {
-                    $($field: $crate::record::RecordField::load(&bytes[$offset..$offset + size_of::<$kind>()]),)*
+                    $($field: $crate::record::RecordField::load(
+                        &bytes[$offset..$offset + size_of::<$kind>()],
+                    ),)*
                 }
             }
         }
@@ -108,6 +113,12 @@ macro_rules! flags {
             /// Returns whether all of `flags` are set.
             pub const fn has(self, flags: Self) -> bool {
                 self.0 & flags.0 == flags.0
+            }
+
+            /// Returns whether any of `flags` is set.
+            #[inline(always)]
+            pub const fn intersects(self, flags: Self) -> bool {
+                self.0 & flags.0 != 0
             }
 
             /// Returns the union with `flags`.

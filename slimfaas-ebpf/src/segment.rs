@@ -1,7 +1,21 @@
 //! Finds the TCP header of a packet. Packets with unknown headers in front of it are rejected, so
 //! that they cannot bypass the guard.
 
+// IP protocol numbers.
+const HOP_BY_HOP_OPTIONS: u8 = 0;
 const TCP: u8 = 6;
+const ROUTING: u8 = 43;
+const FRAGMENT: u8 = 44;
+const AUTHENTICATION: u8 = 51;
+const DESTINATION_OPTIONS: u8 = 60;
+
+// Offsets of fields in their headers.
+const IPV4_PROTOCOL_AT: u32 = 9;
+const IPV6_NEXT_HEADER_AT: u32 = 6;
+const TCP_SEQUENCE_AT: u32 = 4;
+const TCP_DATA_OFFSET_AT: u32 = 12;
+const TCP_FLAGS_AT: u32 = 13;
+
 const IPV4_HEADER: u32 = 20;
 /// Length of a TCP header without options, in bytes.
 const TCP_HEADER: u32 = 20;
@@ -46,20 +60,24 @@ pub fn read_segment(
     byte: impl Fn(u32) -> Option<u8>,
     word: impl Fn(u32) -> Option<u32>,
 ) -> Option<Segment> {
-    let at = match byte(0)? >> 4 {
+    let ip_version = byte(0)? >> 4;
+    let at = match ip_version {
         4 => tcp_after_ipv4(&byte)?,
         6 => tcp_after_ipv6(&byte)?,
         _ => return None,
     };
-    let sequence = word(at + 4)?;
-    let header_len = u32::from(byte(at + 12)? >> 4) * 4;
+
+    let sequence = word(at + TCP_SEQUENCE_AT)?;
+    // The upper four bits count words of four bytes.
+    let header_len = u32::from(byte(at + TCP_DATA_OFFSET_AT)? >> 4) * 4;
     if header_len < TCP_HEADER {
         return None;
     }
+
     let options_len = header_len - TCP_HEADER;
     Some(Segment {
         sequence,
-        flags: byte(at + 13)?,
+        flags: byte(at + TCP_FLAGS_AT)?,
         options_at: at + TCP_HEADER,
         options_len,
     })
@@ -68,7 +86,7 @@ pub fn read_segment(
 #[inline(always)]
 fn tcp_after_ipv4(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
     let header_len = u32::from(byte(0)? & 0x0F) * 4;
-    if header_len < IPV4_HEADER || byte(9)? != TCP {
+    if header_len < IPV4_HEADER || byte(IPV4_PROTOCOL_AT)? != TCP {
         return None;
     }
     Some(header_len)
@@ -76,26 +94,26 @@ fn tcp_after_ipv4(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
 
 #[inline(always)]
 fn tcp_after_ipv6(byte: &impl Fn(u32) -> Option<u8>) -> Option<u32> {
-    let mut kind = byte(6)?;
+    let mut kind = byte(IPV6_NEXT_HEADER_AT)?;
     let mut at = IPV6_HEADER;
     for _ in 0..IPV6_EXTENSIONS_MAX {
         if kind == TCP {
             return Some(at);
         }
+
         let units = u32::from(byte(at + 1)?);
         let len = match kind {
-            // Hop-by-hop options, routing, destination options: units of 8 bytes, without the
-            // first.
-            0 | 43 | 60 => (units + 1) * 8,
-            // Fragment.
-            44 => 8,
-            // Authentication: units of 4 bytes, without the first two.
-            51 => (units + 2) * 4,
+            // Units of 8 bytes, without the first.
+            HOP_BY_HOP_OPTIONS | ROUTING | DESTINATION_OPTIONS => (units + 1) * 8,
+            FRAGMENT => 8,
+            // Units of 4 bytes, without the first two.
+            AUTHENTICATION => (units + 2) * 4,
             _ => return None,
         };
         kind = byte(at)?;
         at += len;
     }
+
     if kind == TCP { Some(at) } else { None }
 }
 
@@ -111,12 +129,21 @@ mod tests {
     use super::*;
 
     fn read(packet: &[u8]) -> Option<Segment> {
-        let byte = |at: u32| packet.get(at as usize).copied();
-        let word = |at: u32| {
-            let bytes = packet.get(at as usize..at as usize + 4)?;
-            Some(u32::from_be_bytes(bytes.try_into().expect("four bytes")))
-        };
-        read_segment(byte, word)
+        read_segment(
+            |at| packet.get(at as usize).copied(),
+            |at| {
+                let bytes = packet.get(at as usize..)?.first_chunk()?;
+                Some(u32::from_be_bytes(*bytes))
+            },
+        )
+    }
+
+    /// Returns an IPv6 extension header of `len` bytes, whose length field is `units`.
+    fn extension(next: u8, units: u8, len: usize) -> Vec<u8> {
+        let mut header = vec![0; len];
+        header[0] = next;
+        header[1] = units;
+        header
     }
 
     fn ipv4(header_words: u8, protocol: u8) -> Vec<u8> {
@@ -170,27 +197,28 @@ mod tests {
 
     #[test]
     fn skips_extension_headers() {
-        let hop = |next| [next, 0, 0, 0, 0, 0, 0, 0];
-        let long = |next| [&[next, 1][..], &[0; 14]].concat();
-        let authentication = |next| [&[next, 4][..], &[0; 22]].concat();
-        check(&[&ipv6(0), &hop(6), &tcp(16, 2)], Some((68, 16)));
+        check(
+            &[&ipv6(0), &extension(6, 0, 8), &tcp(16, 2)],
+            Some((68, 16)),
+        );
         check(
             &[
                 &ipv6(0),
-                &hop(60),
-                &long(43),
-                &hop(44),
-                &[51, 9, 0, 0, 0, 0, 0, 0],
-                &authentication(60),
-                &hop(6),
+                &extension(60, 0, 8),
+                &extension(43, 1, 16),
+                &extension(44, 0, 8),
+                &extension(51, 9, 8),
+                &extension(60, 4, 24),
+                &extension(6, 0, 8),
                 &tcp(16, 2),
             ],
             Some((40 + 8 + 16 + 8 + 8 + 24 + 8 + 20, 16)),
         );
+
         // One more than allowed.
         let many: Vec<u8> = [60, 60, 60, 60, 60, 60, 6]
             .iter()
-            .flat_map(|next| hop(*next))
+            .flat_map(|next| extension(*next, 0, 8))
             .collect();
         check(&[&ipv6(60), &many, &tcp(16, 2)], None);
     }
@@ -204,6 +232,7 @@ mod tests {
         check(&[&[0x50; 60]], None);
         check(&[&[]], None);
         check(&[&ipv4(5, 6), &tcp(0, 2)[..13]], None);
+
         let mut short = tcp(0, 2);
         short[12] = 4 << 4;
         check(&[&ipv4(5, 6), &short], None);

@@ -205,18 +205,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_the_standard_library(k0: u64, k1: u64, bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        fn matches_the_standard_library(
+            k0: u64,
+            k1: u64,
+            bytes in prop::collection::vec(any::<u8>(), 0..600),
+        ) {
             let key = Key { k0, k1 };
             prop_assert_eq!(siphash(key, &bytes), siphash_of_std(key, &bytes));
         }
 
         #[test]
-        fn chunking_does_not_change_the_hash(bytes in prop::collection::vec(any::<u8>(), 0..80), cut in 0..80_usize) {
+        fn chunking_does_not_change_the_hash(
+            bytes in prop::collection::vec(any::<u8>(), 0..80),
+            cut in 0..80_usize,
+        ) {
             let key = reference_key();
             let (first, second) = bytes.split_at(cut.min(bytes.len()));
+
             let mut hasher = SipHasher::new(key);
             hasher.write(first);
             hasher.write(second);
+
             prop_assert_eq!(hasher.finish(), siphash(key, &bytes));
         }
 

@@ -14,6 +14,8 @@ use crate::siphash::siphash_word;
 const KIND_END: u8 = 0;
 const KIND_PADDING: u8 = 1;
 const EXID: [u8; 2] = OPTION_EXID.to_be_bytes();
+/// Length of an option's kind and length fields.
+const OPTION_HEADER: usize = 2;
 
 /// The content of the option, not yet verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,7 @@ impl Tag {
     pub const fn encode(self) -> [u8; OPTION_LEN] {
         let [i0, i1, i2, i3] = self.identity.0.to_be_bytes();
         let [m0, m1, m2, m3, m4, m5, m6, m7] = self.mac.to_be_bytes();
+
         [
             OPTION_KIND,
             OPTION_LEN as u8,
@@ -62,27 +65,12 @@ impl Tag {
     /// Decodes a TCP option. Returns `None` for another option or a wrong length.
     #[inline(always)]
     pub const fn decode(option: &[u8; OPTION_LEN]) -> Option<Self> {
-        let [
-            kind,
-            length,
-            e0,
-            e1,
-            i0,
-            i1,
-            i2,
-            i3,
-            m0,
-            m1,
-            m2,
-            m3,
-            m4,
-            m5,
-            m6,
-            m7,
-        ] = *option;
+        let [kind, length, e0, e1, content @ ..] = *option;
         if kind != OPTION_KIND || length as usize != OPTION_LEN || e0 != EXID[0] || e1 != EXID[1] {
             return None;
         }
+
+        let [i0, i1, i2, i3, m0, m1, m2, m3, m4, m5, m6, m7] = content;
         Some(Self {
             identity: Identity(u32::from_be_bytes([i0, i1, i2, i3])),
             mac: u64::from_be_bytes([m0, m1, m2, m3, m4, m5, m6, m7]),
@@ -106,7 +94,9 @@ pub fn mac(identity: Identity, isn: u32, key: Key) -> u64 {
 #[inline(always)]
 pub const fn on_wire(identity: Identity, destination: u32) -> Identity {
     let address = u32::from_be(destination);
-    let node = Identity(Identity::NODE_ON_WIRE.0 | (address ^ address >> 16) & 0xFFFF);
+    let hash = (address ^ (address >> 16)) & 0xFFFF;
+    let node = Identity(Identity::NODE_ON_WIRE.0 | hash);
+
     if identity.0 == Identity::NODE.0 {
         node
     } else {
@@ -146,38 +136,43 @@ pub enum TagOption {
 /// malformed options end the search, as in the kernel's own lookup.
 ///
 /// The loop checks every offset instead of jumping from option to option, so the verifier sees the
-/// same offsets on all paths. `forget` returns its argument but hides its value from the verifier.
-/// Otherwise the next offset would differ on each path, and some versions would process more than a
-/// million instructions.
+/// same offsets on all paths. `hide_bounds` returns its argument but hides its value from the
+/// verifier. Otherwise the next offset would differ on each path, and some versions would process
+/// more than a million instructions.
 #[inline(always)]
 pub fn find(
     options: &[u8; OPTIONS_ROOM],
     length: usize,
-    forget: impl Fn(usize) -> usize,
+    hide_bounds: impl Fn(usize) -> usize,
 ) -> TagOption {
     let end = length.min(OPTIONS_LEN_MAX);
-    let mut next = forget(0);
+    let mut next = hide_bounds(0);
+
     for at in 0..OPTIONS_LEN_MAX {
         if at != next {
             continue;
         }
+
         let kind = options[at];
         if at >= end || kind == KIND_END {
             return TagOption::Nothing;
         }
         if kind == KIND_PADDING {
-            next = forget(at + 1);
+            next = hide_bounds(at + 1);
             continue;
         }
+
         let size = options[at + 1] as usize;
-        if at + 1 >= end || size < 2 {
+        if at + 1 >= end || size < OPTION_HEADER {
             return TagOption::Nothing;
         }
-        let is_named = at + 3 < end && options[at + 2] == EXID[0] && options[at + 3] == EXID[1];
-        if kind == OPTION_KIND && size >= 4 && is_named {
+
+        // Experiments share the kind, and differ in the identifier after the header (RFC 6994).
+        let has_exid = at + 3 < end && options[at + 2] == EXID[0] && options[at + 3] == EXID[1];
+        if kind == OPTION_KIND && size >= OPTION_HEADER + EXID.len() && has_exid {
             return copy_option(options, at, end, size);
         }
-        next = forget(at + size);
+        next = hide_bounds(at + size);
     }
     TagOption::Nothing
 }
@@ -187,6 +182,7 @@ fn copy_option(options: &[u8; OPTIONS_ROOM], at: usize, end: usize, size: usize)
     if size != OPTION_LEN || at + OPTION_LEN > end {
         return TagOption::Malformed;
     }
+
     let mut option = [0; OPTION_LEN];
     for (to, from) in option.iter_mut().zip(options.iter().skip(at)) {
         *to = *from;
@@ -209,6 +205,16 @@ impl TagCheck {
     const UNTAGGED: u32 = 0;
     const VALID: u32 = 1;
     const FORGED: u32 = 2;
+
+    /// Returns the identity of a valid tag, and [`Identity::NONE`] otherwise.
+    #[inline(always)]
+    pub const fn verified_identity(self) -> Identity {
+        if let Self::Valid(identity) = self {
+            identity
+        } else {
+            Identity::NONE
+        }
+    }
 
     /// Encodes it for socket storage.
     #[inline(always)]
@@ -251,6 +257,7 @@ pub fn verify(found: TagOption, isn: u32, keys: &TagKeys) -> TagCheck {
     let Some(tag) = Tag::decode(&option) else {
         return TagCheck::Forged(Identity::NONE);
     };
+
     // No node signs `NONE`.
     if tag.identity == Identity::NONE || matching_key(tag, isn, keys).is_none() {
         return TagCheck::Forged(tag.identity);
@@ -266,6 +273,7 @@ pub fn matching_key(tag: Tag, isn: u32, keys: &TagKeys) -> Option<KeySlot> {
         keys.key(slot)
             .is_some_and(|key| mac(tag.identity, isn, key) == tag.mac)
     };
+
     if matches(KeySlot::Current) {
         Some(KeySlot::Current)
     } else if matches(KeySlot::Next) {

@@ -1,3 +1,5 @@
+//! Tests of the verdicts and of the guard's decisions.
+
 extern crate std;
 
 use proptest::prelude::*;
@@ -46,6 +48,7 @@ fn sender(check: TagCheck, entry: Option<&IdentityEntry>, rules: RuleFlags) -> S
 fn only_a_bare_syn_opens_a_connection() {
     let opening = [0x02, 0x42, 0xC2, 0x0A, 0x03, 0x22];
     let others = [0x00, 0x12, 0x10, 0x18, 0x04, 0x06, 0x11, 0x14, 0x16, 0x01];
+
     for flags in opening {
         assert!(opens_connection(flags), "{flags:#x}");
     }
@@ -56,19 +59,22 @@ fn only_a_bare_syn_opens_a_connection() {
 
 #[test]
 fn verdict_depends_on_tag_and_entry() {
-    let check = |check: TagCheck, entry: Option<IdentityEntry>, expected: Verdict| {
+    fn check(check: TagCheck, entry: Option<IdentityEntry>, expected: Verdict) {
         assert_eq!(
             decide_verdict(check, entry.as_ref()),
             expected,
             "{check:?} {entry:?}"
         );
+
         let reply = answer_caller(check, entry.as_ref());
         assert_eq!(reply.verdict, expected.as_u32());
-        let shown = entry
-            .filter(|_| expected == Verdict::Known)
-            .unwrap_or_default();
-        assert_eq!(reply.entry, shown, "{check:?} {entry:?}");
-    };
+        let disclosed = match expected {
+            Verdict::Known => entry.unwrap(),
+            _ => IdentityEntry::default(),
+        };
+        assert_eq!(reply.entry, disclosed, "{check:?} {entry:?}");
+    }
+
     let known = entry(SHOP, IdentityFlags::UNTRUSTED);
     check(TagCheck::Untagged, None, Verdict::Untagged);
     check(TagCheck::Untagged, known, Verdict::Untagged);
@@ -106,160 +112,90 @@ fn is_internal(reply: &CallerReply, function_namespace: NameDigest) -> bool {
         && !reply.entry.flags.has(IdentityFlags::UNTRUSTED)
 }
 
-#[test]
-fn guard_of_a_private_function() {
-    for (namespace, flags, rules, port, expected) in [
-        (SHOP, PLAIN, NO_RULE, ANY_PORT, GuardOutcome::Neighbour),
+/// Asserts the outcome for a valid tag, and that the same caller is dropped without one.
+#[track_caller]
+fn check_private(
+    entry: Option<IdentityEntry>,
+    rules: RuleFlags,
+    port: PortFlags,
+    expected: GuardOutcome,
+) {
+    for (check, guard, outcome) in [
+        (TagCheck::Valid(CALLER), Some(&PRIVATE), expected),
         (
-            SHOP,
-            PLAIN,
-            RuleFlags::EXCLUDED,
-            ANY_PORT,
-            GuardOutcome::Excluded,
+            TagCheck::Forged(CALLER),
+            Some(&PRIVATE),
+            GuardOutcome::Forged,
         ),
-        (
-            SHOP,
-            IdentityFlags::UNTRUSTED,
-            NO_RULE,
-            ANY_PORT,
-            GuardOutcome::Untrusted,
-        ),
-        (
-            OTHER,
-            PLAIN,
-            NO_RULE,
-            PortFlags::SCRAPE,
-            GuardOutcome::OtherNamespace,
-        ),
-        (
-            OTHER,
-            IdentityFlags::AGENT,
-            NO_RULE,
-            ANY_PORT,
-            GuardOutcome::OtherNamespace,
-        ),
-        // Gateways need authority, and cannot be excluded.
-        (
-            OTHER,
-            IdentityFlags::GATEWAY,
-            NO_RULE,
-            ANY_PORT,
-            GuardOutcome::OtherNamespace,
-        ),
-        (
-            OTHER,
-            PLAIN,
-            RuleFlags::GATEWAY.with(RuleFlags::EXCLUDED),
-            ANY_PORT,
-            GuardOutcome::Gateway,
-        ),
-        (
-            OTHER,
-            PLAIN,
-            RuleFlags::ALLOWED,
-            ANY_PORT,
-            GuardOutcome::Allowed,
-        ),
-        (
-            OTHER,
-            IdentityFlags::UNTRUSTED,
-            RuleFlags::ALLOWED,
-            ANY_PORT,
-            GuardOutcome::Untrusted,
-        ),
-        (
-            SHOP,
-            PLAIN,
-            RuleFlags::ALLOWED.with(RuleFlags::EXCLUDED),
-            ANY_PORT,
-            GuardOutcome::Excluded,
-        ),
-        (
-            OTHER,
-            PLAIN,
-            RuleFlags::MONITOR,
-            PortFlags::SCRAPE,
-            GuardOutcome::Monitor,
-        ),
-        (
-            OTHER,
-            PLAIN,
-            RuleFlags::MONITOR,
-            ANY_PORT,
-            GuardOutcome::OtherNamespace,
-        ),
-        (
-            SHOP,
-            IdentityFlags::GATEWAY,
-            RuleFlags::PEER,
-            PortFlags::PEER,
-            GuardOutcome::Gateway,
-        ),
-        (
-            SHOP,
-            IdentityFlags::GATEWAY,
-            RuleFlags::GATEWAY,
-            PortFlags::PEER,
-            GuardOutcome::NotAPeer,
-        ),
+        (TagCheck::Untagged, Some(&PRIVATE), GuardOutcome::Untagged),
+        (TagCheck::Valid(CALLER), None, GuardOutcome::Unclassified),
     ] {
-        let entry = entry(namespace, flags);
-        let decide =
-            |check, guard| decide_guard(&sender(check, entry.as_ref(), rules), guard, port);
-        assert_eq!(
-            decide(TagCheck::Valid(CALLER), Some(&PRIVATE)),
-            expected,
-            "{entry:?} {rules:?} {port:?}"
-        );
-        assert_eq!(
-            decide(TagCheck::Forged(CALLER), Some(&PRIVATE)),
-            GuardOutcome::Forged
-        );
-        assert_eq!(
-            decide(TagCheck::Untagged, Some(&PRIVATE)),
-            GuardOutcome::Untagged
-        );
-        assert_eq!(
-            decide(TagCheck::Valid(CALLER), None),
-            GuardOutcome::Unclassified
-        );
+        let sender = sender(check, entry.as_ref(), rules);
+        assert_eq!(decide_guard(&sender, guard, port), outcome, "{sender:?}");
     }
 }
 
 #[test]
+fn guard_of_a_private_function() {
+    use GuardOutcome::*;
+
+    let neighbour = entry(SHOP, PLAIN);
+    let allowed_and_excluded = RuleFlags::ALLOWED.with(RuleFlags::EXCLUDED);
+    check_private(neighbour, NO_RULE, ANY_PORT, Neighbour);
+    check_private(neighbour, RuleFlags::EXCLUDED, ANY_PORT, Excluded);
+    check_private(neighbour, allowed_and_excluded, ANY_PORT, Excluded);
+
+    let outsider = entry(OTHER, PLAIN);
+    check_private(outsider, NO_RULE, PortFlags::SCRAPE, OtherNamespace);
+    check_private(outsider, RuleFlags::ALLOWED, ANY_PORT, Allowed);
+    check_private(outsider, RuleFlags::MONITOR, PortFlags::SCRAPE, Monitor);
+    check_private(outsider, RuleFlags::MONITOR, ANY_PORT, OtherNamespace);
+
+    let untrusted_neighbour = entry(SHOP, IdentityFlags::UNTRUSTED);
+    let untrusted_outsider = entry(OTHER, IdentityFlags::UNTRUSTED);
+    check_private(untrusted_neighbour, NO_RULE, ANY_PORT, Untrusted);
+    check_private(untrusted_outsider, RuleFlags::ALLOWED, ANY_PORT, Untrusted);
+
+    // A role alone grants nothing. A gateway needs authority, and then cannot be excluded.
+    for role in [IdentityFlags::AGENT, IdentityFlags::GATEWAY] {
+        check_private(entry(OTHER, role), NO_RULE, ANY_PORT, OtherNamespace);
+    }
+    let gateway_and_excluded = RuleFlags::GATEWAY.with(RuleFlags::EXCLUDED);
+    check_private(outsider, gateway_and_excluded, ANY_PORT, Gateway);
+
+    let gateway = entry(SHOP, IdentityFlags::GATEWAY);
+    check_private(gateway, RuleFlags::PEER, PortFlags::PEER, Gateway);
+    check_private(gateway, RuleFlags::GATEWAY, PortFlags::PEER, NotAPeer);
+}
+
+#[test]
 fn node_reaches_all_but_the_peer_port() {
-    let decide = |check, guard, port| decide_guard(&sender(check, None, NO_RULE), guard, port);
-    assert_eq!(
-        decide(TagCheck::Valid(Identity::NODE), None, ANY_PORT),
-        GuardOutcome::Node
-    );
-    assert_eq!(
-        decide(TagCheck::Valid(Identity::NODE), Some(&PRIVATE), ANY_PORT),
-        GuardOutcome::Node
-    );
-    assert_eq!(
-        decide(
-            TagCheck::Valid(Identity::NODE),
+    let node = sender(TagCheck::Valid(Identity::NODE), None, NO_RULE);
+    let forger = sender(TagCheck::Forged(Identity::NODE), None, NO_RULE);
+
+    for (sender, guard, port, expected) in [
+        (node, None, ANY_PORT, GuardOutcome::Node),
+        (node, Some(&PRIVATE), ANY_PORT, GuardOutcome::Node),
+        (
+            node,
             Some(&PRIVATE),
-            PortFlags::PEER
+            PortFlags::PEER,
+            GuardOutcome::NotAPeer,
         ),
-        GuardOutcome::NotAPeer
-    );
-    assert_eq!(
-        decide(TagCheck::Forged(Identity::NODE), None, ANY_PORT),
-        GuardOutcome::Unclassified
-    );
+        (forger, None, ANY_PORT, GuardOutcome::Unclassified),
+    ] {
+        assert_eq!(decide_guard(&sender, guard, port), expected, "{sender:?}");
+    }
 }
 
 #[test]
 fn guard_of_a_function_behind_the_gateway() {
-    let (guard, entry) = (
-        GuardEntry {
-            flags: GuardFlags::GATEWAYS_ONLY,
-            ..PRIVATE
-        },
-        entry(SHOP, PLAIN),
-    );
+    let guard = GuardEntry {
+        flags: GuardFlags::GATEWAYS_ONLY,
+        ..PRIVATE
+    };
+    let entry = entry(SHOP, PLAIN);
+
     for (identity, is_loopback, rules, expected) in [
         (CALLER, false, RuleFlags::GATEWAY, GuardOutcome::Gateway),
         (CALLER, false, RuleFlags::ALLOWED, GuardOutcome::Allowed),
@@ -271,6 +207,7 @@ fn guard_of_a_function_behind_the_gateway() {
             is_loopback,
             ..sender(TagCheck::Valid(identity), entry.as_ref(), rules)
         };
+
         assert_eq!(
             decide_guard(&sender, Some(&guard), ANY_PORT),
             expected,
@@ -282,8 +219,10 @@ fn guard_of_a_function_behind_the_gateway() {
 /// An unfilled map allows only the node.
 #[test]
 fn zeroed_entries_allow_no_workload() {
-    let (entry, guard) = (IdentityEntry::default(), GuardEntry::default());
+    let entry = IdentityEntry::default();
+    let guard = GuardEntry::default();
     assert!(is_guarded(guard.flags, ANY_PORT));
+
     let outcome = decide_guard(
         &sender(TagCheck::Valid(CALLER), Some(&entry), NO_RULE),
         Some(&guard),
@@ -329,15 +268,17 @@ fn probes_and_scrapes_are_visits() {
 #[test]
 fn log_admits_a_burst_and_then_its_rate() {
     let mut due = 0;
-    let mut flood = |millis: u64| {
-        (0..1000)
-            .filter_map(|_| admit_log_line(due, millis * 1_000_000).map(|next| due = next))
-            .count()
-    };
-    assert_eq!(
-        [5000, 5050, 5100, 5600, 60_000].map(&mut flood),
-        [10, 0, 1, 5, 10]
-    );
+
+    for (millis, expected) in [(5000, 10), (5050, 0), (5100, 1), (5600, 5), (60_000, 10)] {
+        let mut admitted = 0;
+        for _ in 0..1000 {
+            if let Some(next) = admit_log_line(due, millis * 1_000_000) {
+                due = next;
+                admitted += 1;
+            }
+        }
+        assert_eq!(admitted, expected, "at {millis} ms");
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ pub(crate) fn identity_of_current_process() -> Identity {
     let Some(pod_levels) = POD_LEVELS.get_ptr_mut(0) else {
         return Identity::NONE;
     };
+
     // SAFETY: the value belongs to this CPU; nothing else writes it while this runs.
     let levels = unsafe { *pod_levels };
     if let Some((identity, _)) = innermost(levels)
@@ -23,6 +24,7 @@ pub(crate) fn identity_of_current_process() -> Identity {
     {
         return identity;
     }
+
     let Some((identity, level)) = innermost(u32::MAX) else {
         return Identity::NONE;
     };
@@ -48,6 +50,7 @@ fn innermost(levels: u32) -> Option<(Identity, u32)> {
         if levels & (1 << level) == 0 {
             continue;
         }
+
         // SAFETY: the helper takes any number.
         let cgroup = unsafe { bpf_get_current_ancestor_cgroup_id(level) };
         if cgroup == 0 {

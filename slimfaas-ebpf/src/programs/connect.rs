@@ -23,6 +23,7 @@ pub(crate) fn tag_connect4(context: SockAddrContext) -> i32 {
     let Some(identity) = remember_identity(call) else {
         return PROCEED;
     };
+
     // SAFETY: the kernel gives the context, and allows this field to be read and written.
     unsafe {
         if let Some(to) = redirect(call, SourceAddress::from_ipv4((*call).user_ip4), identity) {
@@ -38,17 +39,21 @@ pub(crate) fn tag_connect6(context: SockAddrContext) -> i32 {
     let Some(identity) = remember_identity(call) else {
         return PROCEED;
     };
+
     // SAFETY: the kernel gives the context, and allows these fields to be read and written; each
     // word by itself.
     unsafe {
-        let word = |at: usize| read_volatile(&raw const (*call).user_ip6[at]);
-        if let Some(to) = redirect(
-            call,
-            SourceAddress::from_ipv6([word(0), word(1), word(2), word(3)]),
-            identity,
-        ) {
-            let set = |at: usize, word| write_volatile(&raw mut (*call).user_ip6[at], word);
-            let _written = (set(0, to.a), set(1, to.b), set(2, to.c), set(3, to.d));
+        let address = SourceAddress::from_ipv6([
+            read_volatile(&raw const (*call).user_ip6[0]),
+            read_volatile(&raw const (*call).user_ip6[1]),
+            read_volatile(&raw const (*call).user_ip6[2]),
+            read_volatile(&raw const (*call).user_ip6[3]),
+        ]);
+        if let Some(to) = redirect(call, address, identity) {
+            write_volatile(&raw mut (*call).user_ip6[0], to.a);
+            write_volatile(&raw mut (*call).user_ip6[1], to.b);
+            write_volatile(&raw mut (*call).user_ip6[2], to.c);
+            write_volatile(&raw mut (*call).user_ip6[3], to.d);
         }
     }
     PROCEED
@@ -63,18 +68,21 @@ fn remember_identity(call: *mut bpf_sock_addr) -> Option<Identity> {
     if kind != SOCK_STREAM || protocol != IPPROTO_TCP || socket.is_null() {
         return None;
     }
-    let own = cgroup::identity_of_current_process();
+
+    let process = cgroup::identity_of_current_process();
     // SAFETY: the socket is not null, and the kernel allows this field to be read.
-    let identity = if unsafe { (*socket).priority } == ANONYMOUS_PRIORITY {
+    let is_anonymous = unsafe { (*socket).priority } == ANONYMOUS_PRIORITY;
+    let identity = if is_anonymous {
         Identity::NONE
     } else {
-        own
+        process
     };
+
     // Unidentified processes need no storage, unless they use a socket with an identity.
     if identity != Identity::NONE || maps::socket_tag(socket).is_some() {
         maps::keep_socket_tag(socket, TagCheck::Valid(identity).store());
     }
-    Some(own)
+    Some(process)
 }
 
 /// If the connection is redirected, replaces its port and returns its new address, which has the
@@ -86,27 +94,24 @@ fn redirect(
     caller: Identity,
 ) -> Option<&'static SourceAddress> {
     // SAFETY: the kernel gives the context, and allows this field to be read.
-    let port = u16::from_be(unsafe { read_volatile(&raw const (*call).user_port) } as u16).into();
+    let port_field = unsafe { read_volatile(&raw const (*call).user_port) };
+    let port = u16::from_be(port_field as u16).into();
     // SAFETY: the agent replaces the whole element.
     let redirect = unsafe { maps::REDIRECTS.get(Destination { address, port }) }?;
-    if !policy::is_redirected(
-        redirect,
-        maps::now(),
-        caller,
-        maps::known(TagCheck::Valid(caller)),
-    ) {
+
+    let now = maps::now();
+    let entry = maps::known(TagCheck::Valid(caller));
+    if !policy::is_redirected(redirect, now, caller, entry) {
         return None;
     }
+
     if let Some(count) = maps::REDIRECTED.get_ptr_mut(0) {
         // SAFETY: the value belongs to this CPU.
         unsafe { *count += 1 };
     }
+
+    let new_port = (redirect.to.port as u16).to_be();
     // SAFETY: the kernel allows this field to be written.
-    unsafe {
-        write_volatile(
-            &raw mut (*call).user_port,
-            (redirect.to.port as u16).to_be().into(),
-        )
-    };
+    unsafe { write_volatile(&raw mut (*call).user_port, new_port.into()) };
     Some(&redirect.to.address)
 }

@@ -10,11 +10,9 @@ use core::arch::asm;
 use aya_ebpf::bindings::{BPF_NOEXIST, bpf_sock};
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use slimfaas_ebpf::contract::{
-    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, CountedSocket, Identity,
-    PortFlags, SourceAddress,
+    ConnectionKey, ConnectionKind, ConnectionOrigin, Connections, PortFlags, SourceAddress,
 };
 use slimfaas_ebpf::policy::{self, SynSender};
-use slimfaas_ebpf::tag::TagCheck;
 
 use super::maps;
 
@@ -24,10 +22,11 @@ pub(super) fn mark_listener(listener: *mut bpf_sock, pod: u64) -> bool {
     if maps::CONNECTIONS.get_ptr(pod).is_none() {
         return false;
     }
+
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let listener = unsafe { bpf_sk_fullsock(listener) };
     if !listener.is_null()
-        && let Some(stored) = maps::counted_socket(listener, true)
+        && let Some(stored) = maps::get_or_create_counted_socket(listener)
     {
         // SAFETY: the storage lives as long as the socket.
         unsafe { (*stored).origin.pod = pod };
@@ -42,14 +41,12 @@ pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>
     let (Some(counts), Some(guard)) = (maps::CONNECTIONS.get_ptr_mut(pod), maps::guard(pod)) else {
         return;
     };
+
     let kind = policy::kind_of_connection(sender, guard.function, port);
-    let caller = if let TagCheck::Valid(identity) = sender.check {
-        identity
-    } else {
-        Identity::NONE
-    };
-    let _counts_as_direct =
-        maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
+    let caller = sender.check.verified_identity();
+    // If the entry is lost, the connection counts as direct.
+    let _ = maps::HANDSHAKES.insert(connection, ConnectionOrigin { pod, caller, kind }, 0);
+
     if kind == ConnectionKind::DIRECT {
         // SAFETY: map elements stay writable while the program runs.
         unsafe { (*counts).used_at = maps::now() };
@@ -59,7 +56,7 @@ pub(super) fn begin_handshake(connection: &ConnectionKey, sender: &SynSender<'_>
 /// Counts an accepted connection. Returns whether [`closed`] must be called for it.
 #[inline(always)]
 pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -> bool {
-    let Some(stored) = maps::counted_socket(socket, false) else {
+    let Some(stored) = maps::counted_socket(socket) else {
         return false;
     };
     // SAFETY: the storage lives as long as the socket, which is locked.
@@ -68,20 +65,25 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
     if stored.is_open != 0 {
         return false;
     }
+
+    let connection = ConnectionKey {
+        pod: stored.origin.pod,
+        source,
+        ports,
+    };
     // SAFETY: the value is read once.
-    if let Some(origin) = unsafe {
-        maps::HANDSHAKES.get(ConnectionKey {
-            pod: stored.origin.pod,
-            source,
-            ports,
-        })
-    } {
-        (stored.origin.caller, stored.origin.kind) = (origin.caller, origin.kind);
+    if let Some(&ConnectionOrigin { caller, kind, .. }) =
+        unsafe { maps::HANDSHAKES.get(connection) }
+    {
+        stored.origin.caller = caller;
+        stored.origin.kind = kind;
     }
     stored.is_open = 1;
+
     let origin = stored.origin;
     if origin.kind == ConnectionKind::DIRECT && maps::CALLERS.get_ptr(origin).is_none() {
-        let _exists = maps::CALLERS.insert(origin, Connections::default(), BPF_NOEXIST.into());
+        // Fails if another CPU has just added the entry.
+        let _ = maps::CALLERS.insert(origin, Connections::default(), BPF_NOEXIST.into());
     }
     count(origin, 1);
     true
@@ -92,16 +94,20 @@ pub(super) fn opened(socket: *mut bpf_sock, source: SourceAddress, ports: u64) -
 pub(super) fn is_scrape(socket: *mut bpf_sock) -> bool {
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let socket = unsafe { bpf_sk_fullsock(socket) };
-    // SAFETY: the storage lives as long as the socket.
-    let is_scrape =
-        |stored: *mut CountedSocket| unsafe { (*stored).origin.kind } == ConnectionKind::SCRAPE;
-    !socket.is_null() && maps::counted_socket(socket, false).is_some_and(is_scrape)
+    if socket.is_null() {
+        return false;
+    }
+
+    maps::counted_socket(socket).is_some_and(|stored| {
+        // SAFETY: the storage lives as long as the socket.
+        unsafe { (*stored).origin.kind == ConnectionKind::SCRAPE }
+    })
 }
 
 /// Stops counting a connection, however it has ended.
 #[inline(always)]
 pub(super) fn closed(socket: *mut bpf_sock) {
-    let Some(stored) = maps::counted_socket(socket, false) else {
+    let Some(stored) = maps::counted_socket(socket) else {
         return;
     };
     // SAFETY: the storage lives as long as the socket, which is locked.
@@ -117,6 +123,7 @@ fn count(origin: ConnectionOrigin, change: i64) {
     let Some(counts) = maps::CONNECTIONS.get_ptr_mut(origin.pod) else {
         return;
     };
+
     // SAFETY: map elements stay writable while the program runs, and their fields are aligned.
     unsafe {
         match origin.kind {

@@ -18,6 +18,7 @@ const REPLY_LEN: usize = size_of::<CallerReply>();
 #[cgroup_sockopt(getsockopt)]
 pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
     let option = context.sockopt;
+
     // SAFETY: the kernel gives the context, and allows these fields to be read and written. Written
     // one by one: merged into one store of eight bytes, the verifier would reject them.
     unsafe {
@@ -26,14 +27,14 @@ pub(crate) fn answer_caller(context: SockoptContext) -> i32 {
             ptr::write_volatile(&raw mut (*option).optlen, 0);
             return PROCEED;
         }
+
         let socket = (*option).__bindgen_anon_1.sk;
-        let (start, end) = (
-            (*option).__bindgen_anon_2.optval as usize,
-            (*option).__bindgen_anon_3.optval_end as usize,
-        );
+        let start = (*option).__bindgen_anon_2.optval as usize;
+        let end = (*option).__bindgen_anon_3.optval_end as usize;
         if socket.is_null() || start + REPLY_LEN > end {
             return PROCEED;
         }
+
         let check = maps::socket_tag(socket).map_or(TagCheck::Untagged, TagCheck::load);
         *(start as *mut CallerReply) = policy::answer_caller(check, maps::known(check));
         ptr::write_volatile(&raw mut (*option).retval, 0);

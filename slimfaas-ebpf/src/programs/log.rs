@@ -17,6 +17,7 @@ pub(crate) fn dropped(
     if maps::setting(KernelSetting::Logging) == 0 || !admit_line() {
         return;
     }
+
     // SAFETY: the address consists of 16 bytes in network order.
     let source: [u8; 16] = unsafe { core::mem::transmute(source) };
     aya_log_ebpf::info!(
@@ -33,11 +34,14 @@ fn admit_line() -> bool {
     let Some(due) = maps::LOG_DUE.get_ptr_mut(0) else {
         return false;
     };
+
     // SAFETY: map elements stay writable while the program runs. CPUs that race write one line
     // each.
     unsafe {
-        policy::admit_log_line(*due, maps::now())
-            .map(|next| *due = next)
-            .is_some()
+        let Some(next) = policy::admit_log_line(*due, maps::now()) else {
+            return false;
+        };
+        *due = next;
     }
+    true
 }

@@ -118,15 +118,20 @@ struct InheritedStorage {
 // SAFETY: the fields only describe the map, and are never accessed.
 unsafe impl Sync for InheritedStorage {}
 
-/// Returns the storage of a full socket in a counted pod. With `creates`, missing storage is added
-/// as zeroes.
+/// Returns the storage of a full socket in a counted pod.
 #[inline(always)]
-pub(crate) fn counted_socket(socket: *mut bpf_sock, creates: bool) -> Option<*mut CountedSocket> {
-    let flags = if creates {
-        BPF_SK_STORAGE_GET_F_CREATE.into()
-    } else {
-        0
-    };
+pub(crate) fn counted_socket(socket: *mut bpf_sock) -> Option<*mut CountedSocket> {
+    counted_storage(socket, 0)
+}
+
+/// Like [`counted_socket`], but adds missing storage as zeroes.
+#[inline(always)]
+pub(crate) fn get_or_create_counted_socket(socket: *mut bpf_sock) -> Option<*mut CountedSocket> {
+    counted_storage(socket, BPF_SK_STORAGE_GET_F_CREATE.into())
+}
+
+#[inline(always)]
+fn counted_storage(socket: *mut bpf_sock, flags: u64) -> Option<*mut CountedSocket> {
     let map = ptr::from_ref(&COUNTED).cast_mut().cast();
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let stored = unsafe { bpf_sk_storage_get(map, socket.cast(), ptr::null_mut(), flags) };
@@ -169,8 +174,8 @@ pub(crate) fn port(pod: u64, port: u16) -> PortFlags {
 
 #[inline(always)]
 pub(crate) fn rules(pod: u64, entry: &IdentityEntry) -> RuleFlags {
-    // SAFETY: a word of four bytes that is read once.
     policy::matching_rules(entry, |caller| {
+        // SAFETY: a word of four bytes that is read once.
         unsafe { RULES.get(RuleKey { pod, caller }) }
             .copied()
             .unwrap_or_default()
@@ -194,10 +199,10 @@ pub(crate) fn socket_tag(socket: *mut bpf_sock) -> Option<SocketTag> {
     // SAFETY: the socket belongs to the context, and the caller has checked that it is not null.
     let stored = unsafe { bpf_sk_storage_get(sockets(), socket.cast(), ptr::null_mut(), 0) }
         .cast::<SocketTag>();
-    // SAFETY: not null, so it points to the storage, which lives as long as the socket.
     if stored.is_null() {
         None
     } else {
+        // SAFETY: not null, so it points to the storage, which lives as long as the socket.
         Some(unsafe { *stored })
     }
 }
@@ -231,8 +236,8 @@ pub(crate) fn count_outcome(outcome: GuardOutcome) {
 }
 
 #[inline(always)]
-fn add_one(place: u32) {
-    if let Some(counter) = COUNTERS.get_ptr_mut(place) {
+fn add_one(index: u32) {
+    if let Some(counter) = COUNTERS.get_ptr_mut(index) {
         // SAFETY: the value belongs to this CPU.
         unsafe { *counter += 1 };
     }
@@ -246,7 +251,7 @@ pub(crate) fn count_forger(address: SourceAddress) {
         unsafe { *count += 1 };
     } else {
         // Fails if another CPU was faster or the map is full; losing one is harmless.
-        let _lost = FORGERS.insert(address, 1_u64, 0);
+        let _ = FORGERS.insert(address, 1_u64, 0);
     }
 }
 
@@ -258,6 +263,7 @@ pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
         at: now(),
         source,
     };
+
     if let Some(entry) = DENIALS.get_ptr_mut(key) {
         // SAFETY: map elements stay writable while the program runs.
         unsafe {
@@ -267,6 +273,6 @@ pub(crate) fn count_denial(key: DenialKey, source: SourceAddress) {
             }
         };
     } else {
-        let _lost = DENIALS.insert(key, first, 0);
+        let _ = DENIALS.insert(key, first, 0);
     }
 }

@@ -30,18 +30,20 @@ const DONE: u32 = 1;
 const BPF_LOAD_HDR_OPT_TCP_SYN: u64 = 1;
 /// The option is longer than the buffer.
 const NO_SPACE: i64 = -28;
+/// Result of loading an option that has exactly the length of a tag.
+const WHOLE_TAG: i64 = OPTION_LEN as i64;
 
 #[sock_ops]
 pub(crate) fn tag_sock_ops(context: SockOpsContext) -> u32 {
     let ops = context.ops;
     match context.op() {
-        BPF_SOCK_OPS_TCP_CONNECT_CB => ask_for_syn(ops),
-        BPF_SOCK_OPS_HDR_OPT_LEN_CB => reserve(ops),
-        BPF_SOCK_OPS_WRITE_HDR_OPT_CB => write(ops),
-        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => ask_for_nothing(&context),
+        BPF_SOCK_OPS_TCP_CONNECT_CB => enable_header_callbacks(ops),
+        BPF_SOCK_OPS_HDR_OPT_LEN_CB => reserve_tag(ops),
+        BPF_SOCK_OPS_WRITE_HDR_OPT_CB => write_tag(ops),
+        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => disable_header_callbacks(&context),
         BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => {
-            count(ops);
-            check(ops);
+            count_accepted(ops);
+            check_tag(ops);
         }
         BPF_SOCK_OPS_STATE_CB if context.arg(1) == BPF_TCP_CLOSE => {
             if let Some(socket) = socket(ops) {
@@ -62,7 +64,7 @@ fn socket(ops: *mut bpf_sock_ops) -> Option<*mut bpf_sock> {
 
 /// The identity of a connecting socket, as stored by the connect programs.
 #[inline(always)]
-fn own_identity(ops: *mut bpf_sock_ops) -> Option<Identity> {
+fn stored_identity(ops: *mut bpf_sock_ops) -> Option<Identity> {
     match TagCheck::load(maps::socket_tag(socket(ops)?)?) {
         TagCheck::Valid(identity) if identity != Identity::NONE => Some(identity),
         _ => None,
@@ -70,20 +72,25 @@ fn own_identity(ops: *mut bpf_sock_ops) -> Option<Identity> {
 }
 
 #[inline(always)]
-fn ask_for_syn(ops: *mut bpf_sock_ops) {
-    if own_identity(ops).is_some() {
-        // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
-        unsafe {
-            let flags = (*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG;
-            bpf_sock_ops_cb_flags_set(ops, flags as i32);
-        }
+fn enable_callbacks(ops: *mut bpf_sock_ops, flag: u32) {
+    // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
+    unsafe {
+        let flags = (*ops).bpf_sock_ops_cb_flags | flag;
+        bpf_sock_ops_cb_flags_set(ops, flags as i32);
     }
 }
 
 #[inline(always)]
-fn ask_for_nothing(context: &SockOpsContext) {
+fn enable_header_callbacks(ops: *mut bpf_sock_ops) {
+    if stored_identity(ops).is_some() {
+        enable_callbacks(ops, BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG);
+    }
+}
+
+#[inline(always)]
+fn disable_header_callbacks(context: &SockOpsContext) {
     let flags = context.cb_flags();
-    if flags & BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG != 0 && own_identity(context.ops).is_some() {
+    if flags & BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG != 0 && stored_identity(context.ops).is_some() {
         let others = flags & !BPF_SOCK_OPS_WRITE_HDR_OPT_CB_FLAG;
         // SAFETY: the context pointer is valid.
         unsafe { bpf_sock_ops_cb_flags_set(context.ops, others as i32) };
@@ -98,8 +105,8 @@ fn is_syn(ops: *mut bpf_sock_ops) -> bool {
 }
 
 #[inline(always)]
-fn reserve(ops: *mut bpf_sock_ops) {
-    if is_syn(ops) && own_identity(ops).is_some() {
+fn reserve_tag(ops: *mut bpf_sock_ops) {
+    if is_syn(ops) && stored_identity(ops).is_some() {
         // SAFETY: the context pointer is valid.
         if unsafe { bpf_reserve_hdr_opt(ops, OPTION_LEN as u32, 0) } != 0 {
             maps::count(Counter::TagRefused);
@@ -108,70 +115,67 @@ fn reserve(ops: *mut bpf_sock_ops) {
 }
 
 #[inline(always)]
-fn write(ops: *mut bpf_sock_ops) {
+fn write_tag(ops: *mut bpf_sock_ops) {
     if !is_syn(ops) {
         return;
     }
-    let (Some(identity), Some(keys)) = (own_identity(ops), maps::keys()) else {
+    let (Some(identity), Some(keys)) = (stored_identity(ops), maps::keys()) else {
         return;
     };
+
     // The initial sequence number, also for a retransmitted SYN.
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).snd_una };
-    // SAFETY: as above. Both fields are read, since the verifier rejects a read at a computed
-    // offset of the context.
-    let (ipv4, ipv6) = unsafe {
-        (
-            ptr::read_volatile(&raw const (*ops).remote_ip4),
-            ptr::read_volatile(&raw const (*ops).remote_ip6[3]),
-        )
-    };
-    // SAFETY: as above.
-    let identity = tag::on_wire(
-        identity,
-        if unsafe { (*ops).family } == AF_INET6 {
-            ipv6
-        } else {
-            ipv4
-        },
-    );
+    let identity = tag::on_wire(identity, last_word_of_remote_address(ops));
     let Some(option) = tag::option_for(identity, isn, keys) else {
         return;
     };
+
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let stored = unsafe { bpf_store_hdr_opt(ops, option.as_ptr().cast(), OPTION_LEN as u32, 0) };
-    maps::count(if stored == 0 {
+    let counter = if stored == 0 {
         Counter::TagWritten
     } else {
         Counter::TagRefused
-    });
+    };
+    maps::count(counter);
+}
+
+#[inline(always)]
+fn last_word_of_remote_address(ops: *mut bpf_sock_ops) -> u32 {
+    // SAFETY: the kernel gives the context, and allows these fields to be read.
+    unsafe {
+        // Both are read, since the verifier rejects a read at a computed offset of the context.
+        let ipv4 = ptr::read_volatile(&raw const (*ops).remote_ip4);
+        let ipv6 = ptr::read_volatile(&raw const (*ops).remote_ip6[3]);
+        if (*ops).family == AF_INET6 {
+            ipv6
+        } else {
+            ipv4
+        }
+    }
 }
 
 /// Counts an accepted connection if its pod is counted, and asks for its changes of state.
 #[inline(always)]
-fn count(ops: *mut bpf_sock_ops) {
+fn count_accepted(ops: *mut bpf_sock_ops) {
     let Some(socket) = socket(ops) else { return };
-    // SAFETY: the kernel gives the context, and allows these fields to be read. Only the first is
-    // in network byte order.
-    let (remote, local) = unsafe { (u32::from_be((*ops).remote_port), (*ops).local_port) };
-    if connections::opened(
-        socket,
-        remote_address(ops),
-        (remote << 16 | local).to_be().into(),
-    ) {
-        // SAFETY: the context pointer is valid; flags of other programs on this socket stay.
-        unsafe {
-            bpf_sock_ops_cb_flags_set(
-                ops,
-                ((*ops).bpf_sock_ops_cb_flags | BPF_SOCK_OPS_STATE_CB_FLAG) as i32,
-            )
-        };
+
+    // SAFETY: the kernel gives the context, and allows this field to be read.
+    let remote_port = u32::from_be(unsafe { (*ops).remote_port });
+    // SAFETY: as above. This field is in host byte order.
+    let local_port = unsafe { (*ops).local_port };
+    let source = remote_address(ops);
+    let ports = ((remote_port << 16) | local_port).to_be();
+
+    if connections::opened(socket, source, ports.into()) {
+        enable_callbacks(ops, BPF_SOCK_OPS_STATE_CB_FLAG);
     }
 }
 
 /// Finds a tag only on listening sockets that save the SYN (`TCP_SAVE_SYN`), like the gateway's.
 #[inline(always)]
-fn check(ops: *mut bpf_sock_ops) {
+fn check_tag(ops: *mut bpf_sock_ops) {
     let found = load_option(ops);
     if found == TagOption::Nothing {
         return;
@@ -179,6 +183,7 @@ fn check(ops: *mut bpf_sock_ops) {
     let (Some(socket), Some(keys)) = (socket(ops), maps::keys()) else {
         return;
     };
+
     // SAFETY: the kernel gives the context, and allows this field to be read.
     let isn = unsafe { (*ops).rcv_nxt }.wrapping_sub(1);
     let checked = tag::verify(found, isn, keys);
@@ -188,14 +193,10 @@ fn check(ops: *mut bpf_sock_ops) {
     } else {
         maps::count(Counter::TagVerified);
     }
+
     let stored = checked.store();
-    maps::keep_socket_tag(
-        socket,
-        SocketTag {
-            identity: tag::from_wire(stored.identity),
-            ..stored
-        },
-    );
+    let identity = tag::from_wire(stored.identity);
+    maps::keep_socket_tag(socket, SocketTag { identity, ..stored });
 }
 
 #[inline(always)]
@@ -204,6 +205,7 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
     // The search pattern: kind, length of the pattern, and the experiment's identifier.
     let mut option = [0_u8; OPTION_LEN];
     [option[0], option[1], option[2], option[3]] = [OPTION_KIND, 4, high, low];
+
     // SAFETY: the context pointer is valid, and the buffer has the given length.
     let len = unsafe {
         bpf_load_hdr_opt(
@@ -214,7 +216,7 @@ fn load_option(ops: *mut bpf_sock_ops) -> TagOption {
         )
     };
     match len {
-        16 => TagOption::Option(option),
+        WHOLE_TAG => TagOption::Option(option),
         NO_SPACE => TagOption::Malformed,
         // No such option, or no saved SYN: a SYN cookie, or a listener that does not save SYNs.
         ..0 => TagOption::Nothing,
@@ -228,8 +230,12 @@ fn remote_address(ops: *mut bpf_sock_ops) -> SourceAddress {
     // itself.
     unsafe {
         if (*ops).family == AF_INET6 {
-            let word = |at: usize| ptr::read_volatile(&raw const (*ops).remote_ip6[at]);
-            SourceAddress::from_ipv6([word(0), word(1), word(2), word(3)])
+            SourceAddress::from_ipv6([
+                ptr::read_volatile(&raw const (*ops).remote_ip6[0]),
+                ptr::read_volatile(&raw const (*ops).remote_ip6[1]),
+                ptr::read_volatile(&raw const (*ops).remote_ip6[2]),
+                ptr::read_volatile(&raw const (*ops).remote_ip6[3]),
+            ])
         } else {
             SourceAddress::from_ipv4((*ops).remote_ip4)
         }

@@ -1,3 +1,5 @@
+//! Tests of signing, finding and verifying tags.
+
 extern crate std;
 
 use std::vec::Vec;
@@ -41,28 +43,22 @@ fn header(options: &[&[u8]]) -> ([u8; OPTIONS_ROOM], usize) {
 /// The signed bytes are 0, 1, …, 7, whose hash is a published vector.
 #[test]
 fn mac_matches_the_published_vector() {
-    let tag = Tag::sign(Identity(0x0001_0203), 0x0405_0607, KEY);
-    assert_eq!(tag.mac, 0x93f5_f579_9a93_2462);
+    let identity = Identity(0x0001_0203);
+    let isn = 0x0405_0607;
+    let keys = keys(TagKeys::HAS_CURRENT);
     let option = [
         254, 16, 0x5F, 0xA5, 0, 1, 2, 3, 0x93, 0xF5, 0xF5, 0x79, 0x9A, 0x93, 0x24, 0x62,
     ];
+
+    let tag = Tag::sign(identity, isn, KEY);
+
+    assert_eq!(tag.mac, 0x93f5_f579_9a93_2462);
     assert_eq!(tag.encode(), option);
     assert_eq!(Tag::decode(&option), Some(tag));
+    assert_eq!(option_for(identity, isn, &keys), Some(option));
     assert_eq!(
-        option_for(
-            Identity(0x0001_0203),
-            0x0405_0607,
-            &keys(TagKeys::HAS_CURRENT)
-        ),
-        Some(option)
-    );
-    assert_eq!(
-        verify(
-            TagOption::Option(option),
-            0x0405_0607,
-            &keys(TagKeys::HAS_CURRENT)
-        ),
-        TagCheck::Valid(Identity(0x0001_0203))
+        verify(TagOption::Option(option), isn, &keys),
+        TagCheck::Valid(identity)
     );
 }
 
@@ -103,35 +99,40 @@ fn identity_none_is_forged_even_with_a_valid_key() {
     );
 }
 
+#[track_caller]
+fn check_key(signed_with: Key, present: u32, expected: Option<KeySlot>) {
+    let tag = Tag::sign(Identity(77), 1234, signed_with);
+    assert_eq!(
+        matching_key(tag, 1234, &keys(present)),
+        expected,
+        "present {present:#b}"
+    );
+
+    let outcome = match expected {
+        Some(_) => TagCheck::Valid(Identity(77)),
+        None => TagCheck::Forged(Identity(77)),
+    };
+    assert_eq!(
+        verify(TagOption::Option(tag.encode()), 1234, &keys(present)),
+        outcome,
+        "present {present:#b}"
+    );
+}
+
 #[test]
 fn accepts_exactly_the_present_keys() {
-    let check = |signed_with: Key, present: u32, expected: Option<KeySlot>| {
-        let tag = Tag::sign(Identity(77), 1234, signed_with);
-        assert_eq!(
-            matching_key(tag, 1234, &keys(present)),
-            expected,
-            "present {present:#b}"
-        );
-        let outcome = match expected {
-            Some(_) => TagCheck::Valid(Identity(77)),
-            None => TagCheck::Forged(Identity(77)),
-        };
-        assert_eq!(
-            verify(TagOption::Option(tag.encode()), 1234, &keys(present)),
-            outcome,
-            "present {present:#b}"
-        );
-    };
+    let slots = [
+        (KEY, TagKeys::HAS_CURRENT, KeySlot::Current),
+        (NEXT, TagKeys::HAS_NEXT, KeySlot::Next),
+        (PREVIOUS, TagKeys::HAS_PREVIOUS, KeySlot::Previous),
+    ];
+
     for present in 0..8 {
-        let when = |bit, slot| (present & bit != 0).then_some(slot);
-        check(KEY, present, when(TagKeys::HAS_CURRENT, KeySlot::Current));
-        check(NEXT, present, when(TagKeys::HAS_NEXT, KeySlot::Next));
-        check(
-            PREVIOUS,
-            present,
-            when(TagKeys::HAS_PREVIOUS, KeySlot::Previous),
-        );
-        check(UNKNOWN, present, None);
+        for (key, bit, slot) in slots {
+            let is_present = present & bit != 0;
+            check_key(key, present, is_present.then_some(slot));
+        }
+        check_key(UNKNOWN, present, None);
     }
 }
 
@@ -152,6 +153,7 @@ fn rotation_has_no_gap() {
         present: 7,
         generation: 2,
     };
+
     for (sender, receiver) in [
         (before, after),
         (after, before),
@@ -177,6 +179,11 @@ fn zeroed_keys_verify_nothing() {
 
 #[test]
 fn finds_the_option_among_others() {
+    fn check(options: &[&[u8]], expected: TagOption) {
+        let (bytes, length) = header(options);
+        assert_eq!(find(&bytes, length, |next| next), expected, "{options:?}");
+    }
+
     let ours = Tag::sign(Identity(5), 6, KEY).encode();
     let other_ours = Tag::sign(Identity(8), 6, KEY).encode();
     // The options of a SYN from Linux: MSS, SACK permitted, timestamps, padding, window scale.
@@ -185,10 +192,7 @@ fn finds_the_option_among_others() {
     ];
     let mptcp: &[u8] = &[30, 4, 1, 1];
     let other_experiment: &[u8] = &[254, 6, 0xF9, 0x89, 0, 0];
-    let check = |options: &[&[u8]], expected: TagOption| {
-        let (bytes, length) = header(options);
-        assert_eq!(find(&bytes, length, |next| next), expected, "{options:?}");
-    };
+
     check(&[], TagOption::Nothing);
     check(&[linux], TagOption::Nothing);
     check(&[&ours], TagOption::Option(ours));
@@ -197,17 +201,20 @@ fn finds_the_option_among_others() {
     check(&[other_experiment, &ours], TagOption::Option(ours));
     check(&[&[1, 1, 1, 1], linux, &ours], TagOption::Option(ours));
     check(&[&ours, &other_ours], TagOption::Option(ours));
+
     // Nothing follows the end of the list or an invalid length.
     check(&[&[0], &ours], TagOption::Nothing);
     check(&[&[2, 0], &ours], TagOption::Nothing);
     check(&[&[2, 1], &ours], TagOption::Nothing);
     check(&[&[2, 255], &ours], TagOption::Nothing);
     check(&[&[2]], TagOption::Nothing);
+
     // The right identifier with a wrong length.
     check(&[&[254, 4, 0x5F, 0xA5], linux], TagOption::Malformed);
     check(&[&[254, 15], &ours[2..], &[0]], TagOption::Malformed);
     check(&[&[254, 17], &ours[2..], &[0]], TagOption::Malformed);
     check(&[linux, &ours[..15]], TagOption::Malformed);
+
     // The option is too short to include the identifier, although the next bytes match it.
     check(&[&[254, 2, 0x5F, 0xA5]], TagOption::Nothing);
 }
@@ -266,11 +273,17 @@ proptest! {
     fn signed_tags_are_valid(identity in 1..u32::MAX, isn: u32, current in any_key()) {
         let keys = TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() };
         let option = option_for(Identity(identity), isn, &keys).expect("there is a current key");
-        prop_assert_eq!(verify(TagOption::Option(option), isn, &keys), TagCheck::Valid(Identity(identity)));
+        let outcome = verify(TagOption::Option(option), isn, &keys);
+        prop_assert_eq!(outcome, TagCheck::Valid(Identity(identity)));
     }
 
     #[test]
-    fn any_flipped_bit_invalidates(identity in 1..u32::MAX, isn: u32, current in any_key(), bit in 0..128_usize) {
+    fn any_flipped_bit_invalidates(
+        identity in 1..u32::MAX,
+        isn: u32,
+        current in any_key(),
+        bit in 0..128_usize,
+    ) {
         let keys = TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() };
         let mut option = Tag::sign(Identity(identity), isn, current).encode();
         option[bit / 8] ^= 1 << (bit % 8);
@@ -279,25 +292,40 @@ proptest! {
     }
 
     #[test]
-    fn other_sequence_numbers_are_invalid(identity in 1..u32::MAX, isn: u32, other: u32, current in any_key()) {
+    fn other_sequence_numbers_are_invalid(
+        identity in 1..u32::MAX,
+        isn: u32,
+        other: u32,
+        current in any_key(),
+    ) {
         prop_assume!(isn != other);
         let keys = TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() };
         let option = Tag::sign(Identity(identity), isn, current).encode();
-        prop_assert_eq!(verify(TagOption::Option(option), other, &keys), TagCheck::Forged(Identity(identity)));
+        let outcome = verify(TagOption::Option(option), other, &keys);
+        prop_assert_eq!(outcome, TagCheck::Forged(Identity(identity)));
     }
 
     #[test]
-    fn no_other_key_is_valid(identity in 1..u32::MAX, isn: u32, current in any_key(), other in any_key()) {
+    fn no_other_key_is_valid(
+        identity in 1..u32::MAX,
+        isn: u32,
+        current in any_key(),
+        other in any_key(),
+    ) {
         prop_assume!(current != other);
         let keys = TagKeys { current, present: TagKeys::HAS_CURRENT, ..TagKeys::default() };
         let option = Tag::sign(Identity(identity), isn, other).encode();
-        prop_assert_eq!(verify(TagOption::Option(option), isn, &keys), TagCheck::Forged(Identity(identity)));
+        let outcome = verify(TagOption::Option(option), isn, &keys);
+        prop_assert_eq!(outcome, TagCheck::Forged(Identity(identity)));
     }
 
     /// The search terminates on any input, and finds only decodable options.
     #[test]
-    fn searches_any_header(bytes in prop::collection::vec(any::<u8>(), OPTIONS_ROOM), length in 0..60_usize) {
-        let bytes: [u8; OPTIONS_ROOM] = bytes.try_into().expect("the strategy generates this length");
+    fn searches_any_header(
+        bytes in prop::collection::vec(any::<u8>(), OPTIONS_ROOM),
+        length in 0..60_usize,
+    ) {
+        let bytes = bytes.try_into().expect("the strategy generates this length");
         if let TagOption::Option(option) = find(&bytes, length, |next| next) {
             prop_assert!(Tag::decode(&option).is_some());
         }
@@ -306,16 +334,16 @@ proptest! {
 
 #[test]
 fn a_nodes_tag_shows_whether_its_destination_was_translated() {
-    let (pod, service) = (
-        u32::from_ne_bytes([10, 244, 0, 10]),
-        u32::from_ne_bytes([10, 96, 0, 10]),
-    );
+    let pod = u32::from_ne_bytes([10, 244, 0, 10]);
+    let service = u32::from_ne_bytes([10, 96, 0, 10]);
+
     assert_eq!(from_wire(on_wire(Identity::NODE, service)), Identity::NODE);
     assert!(is_translated(on_wire(Identity::NODE, service), pod));
     assert!(!is_translated(on_wire(Identity::NODE, pod), pod));
-    assert_eq!(
-        (on_wire(Identity(7), service), from_wire(Identity(7))),
-        (Identity(7), Identity(7))
-    );
-    assert!(!is_translated(Identity(7), pod) && !is_translated(Identity::NODE, pod));
+    assert!(!is_translated(Identity::NODE, pod));
+
+    let workload = Identity(7);
+    assert_eq!(on_wire(workload, service), workload);
+    assert_eq!(from_wire(workload), workload);
+    assert!(!is_translated(workload, pod));
 }

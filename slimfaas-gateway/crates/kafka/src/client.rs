@@ -47,6 +47,14 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("socket.keepalive.enable", "true"),
 ];
 
+/// Properties that no file overrides. Offsets are stored once the gateway has their records. The
+/// client commits stored offsets periodically, and before it gives a partition away.
+const COMMIT_PROPERTIES: &[(&str, &str)] = &[
+    ("enable.auto.commit", "true"),
+    ("auto.commit.interval.ms", "200"),
+    ("enable.auto.offset.store", "false"),
+];
+
 /// The Kafka client settings of one binding.
 #[derive(Clone)]
 pub(crate) struct ClientSettings {
@@ -59,35 +67,17 @@ pub(crate) struct ClientSettings {
 
 impl ClientSettings {
     pub(crate) fn new(options: &KafkaOptions, binding: &Arc<Binding>) -> Self {
-        let start = if binding.starts_at_end {
-            "latest"
-        } else {
-            "earliest"
-        };
-        let own = [
-            ("group.id", &*binding.group),
-            ("auto.offset.reset", start),
-            // Offsets are stored once the gateway has their records. The client commits stored
-            // offsets, also before it gives a partition away.
-            ("enable.auto.commit", "true"),
-            ("auto.commit.interval.ms", "200"),
-            ("enable.auto.offset.store", "false"),
-        ];
-        let text = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-        let mut properties: BTreeMap<String, String> = DEFAULTS.iter().map(text).collect();
-        properties.extend(options.properties.clone());
-        properties.extend(own.iter().map(text));
-        let error_log = Arc::new(ErrorLog {
+        let error_log = ErrorLog {
             binding: Arc::clone(binding),
             errors: Mutex::default(),
-        });
-        let (timeout, check_interval) = (options.kafka_timeout, options.check_interval);
+        };
+
         Self {
             binding: Arc::clone(binding),
-            timeout,
-            check_interval,
-            properties,
-            error_log,
+            timeout: options.kafka_timeout,
+            check_interval: options.check_interval,
+            properties: client_properties(options, binding),
+            error_log: Arc::new(error_log),
         }
     }
 
@@ -124,33 +114,57 @@ impl ClientSettings {
     }
 }
 
+/// Merges the properties of a binding's client; later ones take precedence.
+fn client_properties(options: &KafkaOptions, binding: &Binding) -> BTreeMap<String, String> {
+    let start = if binding.starts_at_end {
+        "latest"
+    } else {
+        "earliest"
+    };
+    let configured = options
+        .properties
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()));
+
+    DEFAULTS
+        .iter()
+        .copied()
+        .chain(configured)
+        .chain(COMMIT_PROPERTIES.iter().copied())
+        .chain([("group.id", &*binding.group), ("auto.offset.reset", start)])
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
 /// Validates the client properties, first individually and then in combination.
 pub(crate) fn check(options: &KafkaOptions) -> Vec<Problem> {
-    let rejected = |(name, value): (&String, &String)| {
-        let error = ClientConfig::new()
-            .set(name, value)
-            .create_native_config()
-            .err()?;
-        let reason = match error {
-            KafkaError::ClientConfig(_, reason, ..) => reason,
-            other => other.to_string(),
-        };
-        Some(Problem::new(name, reason.trim_end_matches('\0')))
-    };
-    let problems: Vec<Problem> = options.properties.iter().filter_map(rejected).collect();
+    let problems: Vec<Problem> = options
+        .properties
+        .iter()
+        .filter_map(|(name, value)| check_property(name, value).err())
+        .collect();
     if !problems.is_empty() {
         return problems;
     }
+
     // A combination may be invalid too, such as a mechanism without a password.
-    let binding = options
-        .bindings
-        .first()
-        .map(|binding| ClientSettings::new(options, &Arc::new(binding.clone())));
-    let failure = binding.and_then(|settings| settings.connect::<BaseConsumer<_>>(None).err());
-    failure
-        .map(|error| Problem::new("Kafka", error.to_string()))
-        .into_iter()
-        .collect()
+    let Some(binding) = options.bindings.first() else {
+        return Vec::new();
+    };
+    let settings = ClientSettings::new(options, &Arc::new(binding.clone()));
+    match settings.connect::<BaseConsumer<_>>(None) {
+        Ok(_consumer) => Vec::new(),
+        Err(error) => vec![Problem::new("Kafka", error.to_string())],
+    }
+}
+
+fn check_property(name: &str, value: &str) -> Result<(), Problem> {
+    let reason = match ClientConfig::new().set(name, value).create_native_config() {
+        Ok(_config) => return Ok(()),
+        Err(KafkaError::ClientConfig(_, reason, ..)) => reason,
+        Err(error) => error.to_string(),
+    };
+    Err(Problem::new(name, reason.trim_end_matches('\0')))
 }
 
 /// Receives the client's log, error and rebalance callbacks.
@@ -178,8 +192,8 @@ impl ConsumerContext for ConnectorContext {
                 .iter()
                 .map(|element| element.partition())
                 .collect();
-            // Without a receiver the consumer ends.
-            let _ended = revoked.send(partitions).is_err();
+            // Fails only while the consumer is ending.
+            let _ = revoked.send(partitions);
         }
     }
 }
@@ -196,25 +210,33 @@ impl ErrorLog {
         if code.is_some_and(|code| EXPECTED.contains(&code)) {
             return;
         }
+
         let key = code.map_or_else(|| error.to_string(), |code| format!("{code:?}"));
+        if self.may_log(key) {
+            let Binding { topic, group, .. } = &*self.binding;
+            tracing::warn!(topic, group, %error, reason, "{}; will retry", describe(code));
+        }
+    }
+
+    /// Limits each kind of error to one line per [`ERROR_LOG_INTERVAL`].
+    fn may_log(&self, key: String) -> bool {
         let now = clock::now();
         let mut errors = self.errors.lock();
-        if errors
-            .get(&key)
-            .is_some_and(|last| now.duration_since(*last) < ERROR_LOG_INTERVAL)
+        if let Some(last) = errors.get(&key)
+            && now.duration_since(*last) < ERROR_LOG_INTERVAL
         {
-            return;
+            return false;
         }
+
         errors.insert(key, now);
-        drop(errors);
-        let Binding { topic, group, .. } = &*self.binding;
-        tracing::warn!(topic, group, %error, reason, "{}; will retry", describe(code));
+        true
     }
 }
 
 /// Explains an error code and what to check.
 fn describe(code: Option<RDKafkaErrorCode>) -> &'static str {
     use RDKafkaErrorCode as Code;
+
     match code {
         Some(Code::BrokerTransportFailure | Code::Resolve | Code::OperationTimedOut) => {
             "failed to connect to Kafka: check Kafka__BootstrapServers and Kafka__SecurityProtocol"

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::consumer::Consumer as _;
-use rdkafka::message::Message as _;
 use rdkafka::topic_partition_list::TopicPartitionList;
 use slimfaas_platform::drain::Watch;
 use slimfaas_platform::workers::unless_panicked;
@@ -40,15 +39,8 @@ pub(crate) async fn run(
     consumer
         .subscribe(&[&settings.binding.topic])
         .map_err(io::Error::other)?;
-    let budget = Arc::new(Semaphore::new(BUDGET_KIB as usize));
-    let (partitions, tasks) = (BTreeMap::new(), JoinSet::new());
-    let mut assigned = Assigned {
-        consumer: Arc::clone(&consumer),
-        gateway,
-        budget,
-        partitions,
-        tasks,
-    };
+
+    let mut assigned = Assigned::new(Arc::clone(&consumer), gateway);
     let mut resume = interval(RESUME_INTERVAL);
     loop {
         tokio::select! {
@@ -57,19 +49,23 @@ pub(crate) async fn run(
             biased;
             Some(partitions) = revoked.recv() => assigned.revoke(&partitions),
             () = stop.signaled() => break,
-            Some(ended) = assigned.tasks.join_next() => unless_panicked(ended).unwrap_or_default(),
+            Some(ended) = assigned.tasks.join_next() => {
+                unless_panicked(ended);
+            }
             _ = resume.tick() => assigned.resume()?,
             received = consumer.recv() => {
                 // Errors are reported by the client's context.
                 let Ok(message) = received else { continue };
                 settings.recovered();
+
                 let request = RecordRequest::new(&message, &settings.binding);
-                let (partition, offset) = (message.partition(), message.offset());
+                // Frees librdkafka's buffer before the wait for permits.
                 drop(message);
-                assigned.accept(partition, offset, request).await?;
+                assigned.accept(request).await?;
             }
         }
     }
+
     assigned.finish(&mut stop).await;
     Ok(())
 }
@@ -84,13 +80,43 @@ struct Assigned {
 }
 
 impl Assigned {
+    fn new(consumer: Arc<KafkaConsumer>, gateway: Arc<GatewayClient>) -> Self {
+        Self {
+            consumer,
+            gateway,
+            budget: Arc::new(Semaphore::new(BUDGET_KIB as usize)),
+            partitions: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+
     /// Sends a record to its partition's task, and pauses the partition if the record gets no
     /// permits in time.
-    async fn accept(&mut self, number: i32, offset: i64, request: RecordRequest) -> io::Result<()> {
-        if self
-            .partitions
-            .get(&number)
-            .is_some_and(|partition| offset < partition.next)
+    async fn accept(&mut self, request: RecordRequest) -> io::Result<()> {
+        let number = request.partition;
+        self.restart_if_rewound(number, request.offset);
+        let partition = self.partitions.entry(number).or_insert_with(|| {
+            Partition::spawn(number, &self.consumer, &self.gateway, &mut self.tasks)
+        });
+
+        let acquiring = partition.acquire_permits(&self.budget, request.kib().min(BUDGET_KIB));
+        let permits = timeout(FULL_TIMEOUT, acquiring).await.ok();
+        let must_pause = permits.is_none() && !partition.is_paused;
+        partition.send(request, permits)?;
+
+        if must_pause {
+            partition.is_paused = true;
+            let list = partition_list(&self.gateway.binding, number);
+            self.consumer.pause(&list).map_err(io::Error::other)?;
+            self.count_paused();
+        }
+        Ok(())
+    }
+
+    /// Discards the state of a partition whose offsets went backwards.
+    fn restart_if_rewound(&mut self, number: i32, offset: i64) {
+        if let Some(partition) = self.partitions.get(&number)
+            && offset < partition.next_offset
         {
             tracing::warn!(
                 partition = number,
@@ -99,65 +125,25 @@ impl Assigned {
             );
             self.revoke(&[number]);
         }
-        let partition = self.partitions.entry(number).or_insert_with(|| {
-            let window = Arc::new(Semaphore::new(WINDOW));
-            let (records, received) = mpsc::unbounded_channel();
-            let task = crate::partition::run(
-                number,
-                Arc::clone(&self.consumer),
-                Arc::clone(&self.gateway),
-                received,
-            );
-            Partition {
-                window,
-                records,
-                next: 0,
-                is_paused: false,
-                task: self.tasks.spawn(task),
-            }
-        });
-        let window = Arc::clone(&partition.window).acquire_owned();
-        let budget = Arc::clone(&self.budget).acquire_many_owned(request.kib().min(BUDGET_KIB));
-        let permits = timeout(FULL_TIMEOUT, async {
-            (window.await.ok(), budget.await.ok())
-        })
-        .await
-        .ok();
-        partition.next = offset + 1;
-        if permits.is_none() && !partition.is_paused {
-            partition.is_paused = true;
-            self.consumer
-                .pause(&list(&self.gateway.binding, number))
-                .map_err(io::Error::other)?;
-            self.count_paused();
-        }
-        // The task runs until its sender is dropped.
-        let partition = self.partitions.get(&number).expect("it was inserted above");
-        partition
-            .records
-            .send((offset, request, permits))
-            .map_err(|_closed| io::Error::other("a partition's task ended"))
     }
 
-    /// Resumes paused partitions that have capacity again.
+    /// Resumes paused partitions once half of the budget and of their window is free.
     fn resume(&mut self) -> io::Result<()> {
-        let has_budget = self.budget.available_permits() >= BUDGET_KIB as usize / 2;
-        let has_capacity = |partition: &Partition| {
-            has_budget && partition.window.available_permits() >= WINDOW / 2
-        };
-        let paused = self
-            .partitions
-            .iter_mut()
-            .filter(|(_, partition)| partition.is_paused && has_capacity(partition));
-        let mut resumed = false;
-        for (number, partition) in paused {
-            partition.is_paused = false;
-            resumed = true;
-            self.consumer
-                .resume(&list(&self.gateway.binding, *number))
-                .map_err(io::Error::other)?;
+        if self.budget.available_permits() < BUDGET_KIB as usize / 2 {
+            return Ok(());
         }
-        if resumed {
+
+        let mut has_resumed = false;
+        for (number, partition) in &mut self.partitions {
+            if partition.is_paused && partition.window.available_permits() >= WINDOW / 2 {
+                let list = partition_list(&self.gateway.binding, *number);
+                self.consumer.resume(&list).map_err(io::Error::other)?;
+                partition.is_paused = false;
+                has_resumed = true;
+            }
+        }
+
+        if has_resumed {
             self.count_paused();
         }
         Ok(())
@@ -169,16 +155,16 @@ impl Assigned {
             let Some(partition) = self.partitions.remove(number) else {
                 continue;
             };
+
             partition.task.abort();
             if partition.is_paused {
                 // It would still be paused when it is assigned again. Fails if the client has
                 // forgotten it already.
-                let _forgotten = self
-                    .consumer
-                    .resume(&list(&self.gateway.binding, *number))
-                    .is_err();
+                let list = partition_list(&self.gateway.binding, *number);
+                let _ = self.consumer.resume(&list);
             }
         }
+
         self.count_paused();
     }
 
@@ -188,11 +174,9 @@ impl Assigned {
             .values()
             .filter(|partition| partition.is_paused)
             .count();
-        let gauge = self
-            .gateway
-            .metrics
-            .paused
-            .with_label_values(&labels(&self.gateway.binding));
+
+        let labels = labels(&self.gateway.binding);
+        let gauge = self.gateway.metrics.paused.with_label_values(&labels);
         gauge.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
@@ -208,7 +192,7 @@ impl Assigned {
     }
 }
 
-fn list(binding: &Binding, partition: i32) -> TopicPartitionList {
+fn partition_list(binding: &Binding, partition: i32) -> TopicPartitionList {
     let mut list = TopicPartitionList::with_capacity(1);
     list.add_partition(&binding.topic, partition);
     list

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use slimfaas_model::delivery::{self, RETRY_AFTER_IN_MEMORY_MAX};
 use slimfaas_platform::clock::{self, Instant};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::metrics::{self, ConnectorMetrics};
@@ -27,6 +27,7 @@ use crate::verdict::{DeliveryVerdict, RETRY_SECONDS, RouteKind, backoff, classif
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// TCP keepalive interval; detects a dead gateway within a minute.
 const KEEPALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_PROBES: u32 = 3;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Retention of a record's idempotency key. Uncommitted records are sent again after a restart,
@@ -38,6 +39,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Bytes of a response body that are kept, to recognize a rejection by the gateway.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Bytes of a response that a log line shows.
+const DETAIL_BYTES_MAX: usize = 200;
 
 /// The HTTP client that delivers the records of one binding to the gateway.
 pub(crate) struct GatewayClient {
@@ -47,6 +50,7 @@ pub(crate) struct GatewayClient {
     /// Scheme and authority of the gateway's URL.
     base: String,
     route: String,
+    /// The route that queues a record whose synchronous delivery failed.
     queue_route: Option<String>,
     wake_route: String,
     http_timeout: Duration,
@@ -54,7 +58,7 @@ pub(crate) struct GatewayClient {
     permits: Semaphore,
     /// Lock that lets only one record retry while the gateway accepts none.
     retry_lock: tokio::sync::Mutex<()>,
-    warned: Mutex<Option<Instant>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 /// A request body that hyper drops once it is written, or its connection has closed.
@@ -69,61 +73,113 @@ impl AsRef<[u8]> for TrackedBody {
     }
 }
 
+/// The fate of a record, as a metric label.
+#[derive(Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+enum RecordOutcome {
+    Delivered,
+    /// The function failed, and the record was moved to its queue.
+    SetAside,
+    /// The gateway rejected the record permanently.
+    Skipped,
+}
+
 /// The result of one delivery attempt.
 struct GatewayResult {
     verdict: DeliveryVerdict,
-    /// The HTTP status, or `none` if there was no complete response.
-    cause: String,
+    /// `None` if there was no complete response.
+    status: Option<StatusCode>,
+    /// The redirect target, the start of the body, or the error.
     detail: String,
     /// Minimum delay before the next attempt.
     retry_after: Duration,
 }
 
 impl GatewayResult {
-    /// Reads a response to its end, since closing the connection would cancel the function's
-    /// handler.
     async fn read(kind: RouteKind, response: Response<Incoming>) -> Self {
-        let (head, mut body) = response.into_parts();
-        let mut start = Vec::new();
-        while let Some(frame) = body.frame().await {
-            let data = match frame {
-                Ok(frame) => frame.into_data().unwrap_or_default(),
-                Err(error) if kind == RouteKind::Sync => {
-                    return Self::incomplete(DeliveryVerdict::Failed, error.into());
-                }
-                Err(error) => return Self::incomplete(DeliveryVerdict::Wait, error.into()),
-            };
-            start.extend_from_slice(&data[..data.len().min(RESPONSE_BYTES_MAX - start.len())]);
-        }
-        let retry_after = match kind {
-            RouteKind::Sync => delivery::retry_after(&head.headers, clock::utc().into())
-                .min(RETRY_AFTER_IN_MEMORY_MAX),
-            // The gateway's own value is a constant, during which a short queue would run empty.
-            RouteKind::Async => Duration::ZERO,
+        let (head, body) = response.into_parts();
+        let body_start = match (drain_body(body).await, kind) {
+            (Ok(body_start), _) => body_start,
+            (Err(error), RouteKind::Sync) => {
+                return Self::incomplete(DeliveryVerdict::Failed, error.into());
+            }
+            (Err(error), RouteKind::Async) => {
+                return Self::incomplete(DeliveryVerdict::Wait, error.into());
+            }
         };
-        let status = head.status.as_u16();
-        let detail = head
-            .headers
-            .get(header::LOCATION)
-            .map_or(start.as_slice(), |location| location.as_bytes());
-        let detail = String::from_utf8_lossy(&detail[..detail.len().min(200)]).into_owned();
-        let verdict = classify(kind, status, problem(&start).as_deref());
+
         Self {
-            verdict,
-            cause: status.to_string(),
-            detail,
-            retry_after,
+            verdict: classify(kind, head.status.as_u16(), problem(&body_start).as_deref()),
+            status: Some(head.status),
+            detail: response_detail(&head.headers, &body_start),
+            retry_after: retry_after(kind, &head.headers),
         }
     }
 
     fn incomplete(verdict: DeliveryVerdict, error: anyhow::Error) -> Self {
         Self {
             verdict,
-            cause: "none".to_owned(),
+            status: None,
             detail: format!("{error:#}"),
             retry_after: Duration::ZERO,
         }
     }
+
+    /// Returns the status for logs and metrics.
+    fn status_label(&self) -> &str {
+        self.status.as_ref().map_or("none", StatusCode::as_str)
+    }
+
+    /// Returns whether the idempotency key belongs to another request, or the gateway has no room
+    /// for keys.
+    fn is_key_rejected(&self) -> bool {
+        self.status == Some(StatusCode::UNPROCESSABLE_ENTITY)
+            || self.detail.contains("function_retained_bytes")
+    }
+}
+
+/// Reads a body to its end, since closing the connection would cancel the function's handler.
+/// Returns the first [`RESPONSE_BYTES_MAX`] bytes.
+async fn drain_body(mut body: Incoming) -> hyper::Result<Vec<u8>> {
+    let mut start = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let mut data = frame?.into_data().unwrap_or_default();
+        data.truncate(RESPONSE_BYTES_MAX - start.len());
+        start.extend_from_slice(&data);
+    }
+    Ok(start)
+}
+
+fn response_detail(headers: &HeaderMap, body: &[u8]) -> String {
+    let detail = headers
+        .get(header::LOCATION)
+        .map_or(body, HeaderValue::as_bytes);
+    let len = detail.len().min(DETAIL_BYTES_MAX);
+    String::from_utf8_lossy(&detail[..len]).into_owned()
+}
+
+fn retry_after(kind: RouteKind, headers: &HeaderMap) -> Duration {
+    match kind {
+        RouteKind::Sync => {
+            delivery::retry_after(headers, clock::utc().into()).min(RETRY_AFTER_IN_MEMORY_MAX)
+        }
+        // The gateway's own value is a constant, during which a short queue would run empty.
+        RouteKind::Async => Duration::ZERO,
+    }
+}
+
+fn http_client(connect_timeout: Duration) -> Client<HttpConnector, Full<Bytes>> {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(connect_timeout));
+    connector.set_keepalive(Some(KEEPALIVE));
+    connector.set_keepalive_interval(Some(KEEPALIVE));
+    connector.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+
+    Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .build(connector)
 }
 
 impl GatewayClient {
@@ -132,20 +188,10 @@ impl GatewayClient {
         binding: &Arc<Binding>,
         metrics: &Arc<ConnectorMetrics>,
     ) -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(options.http_timeout));
-        connector.set_keepalive(Some(KEEPALIVE));
-        connector.set_keepalive_interval(Some(KEEPALIVE));
-        connector.set_keepalive_retries(Some(3));
-        let mut client = Client::builder(TokioExecutor::new());
-        client
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT);
         Self {
             binding: Arc::clone(binding),
             metrics: Arc::clone(metrics),
-            client: client.build(connector),
+            client: http_client(options.http_timeout),
             base: options.gateway.to_string().trim_end_matches('/').to_owned(),
             route: binding.route(),
             queue_route: binding.queue_route(),
@@ -153,163 +199,219 @@ impl GatewayClient {
             http_timeout: options.http_timeout,
             permits: Semaphore::new(binding.concurrency),
             retry_lock: tokio::sync::Mutex::default(),
-            warned: Mutex::default(),
+            last_warning: Mutex::default(),
         }
     }
 
     /// Delivers a record; returns once the gateway has accepted it or rejected it permanently.
-    pub(crate) async fn deliver(&self, partition: i32, offset: i64, record: &RecordRequest) {
-        let outcome = self.outcome(partition, offset, record).await;
-        metrics::count(&self.metrics.records, &self.binding, outcome);
+    pub(crate) async fn deliver(&self, record: &RecordRequest) {
+        let outcome = match &self.queue_route {
+            Some(queue_route) => self.call_function(record, queue_route).await,
+            None => self.enqueue_or_publish(record).await,
+        };
+        metrics::count(&self.metrics.records, &self.binding, outcome.into());
     }
 
-    async fn outcome(&self, partition: i32, offset: i64, record: &RecordRequest) -> &'static str {
-        let topic = &*self.binding.topic;
-        let (mut waits, mut failures) = (0, 0);
-        let (mut permit, mut retry_lock) = (None, None);
+    /// Delivers a record as an asynchronous call or an event.
+    async fn enqueue_or_publish(&self, record: &RecordRequest) -> RecordOutcome {
+        // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's
+        // permit.
+        let _permit = self.acquire_permit().await;
+        let mut retry_lock = None;
+        let mut waits = 0;
+
         loop {
-            // Kept during backoff: the holder of `retry_lock` must not wait for a blocked record's
-            // permit.
-            if permit.is_none() {
-                permit = Some(self.permits.acquire().await.expect("it is never closed"));
-            }
-            let kind = if self.queue_route.is_some() {
-                RouteKind::Sync
-            } else {
-                RouteKind::Async
-            };
-            let mut result = self.send(&self.route, kind, record).await;
-            if result.verdict == DeliveryVerdict::Failed && failures < RETRY_SECONDS.len() {
-                (permit, retry_lock) = (None, None);
-                metrics::count(&self.metrics.waits, &self.binding, &result.cause);
-                sleep(Duration::from_secs(RETRY_SECONDS[failures]).max(result.retry_after)).await;
-                failures += 1;
-                continue;
-            }
-            let is_over = matches!(
-                result.verdict,
-                DeliveryVerdict::Failed | DeliveryVerdict::Rejected
-            );
-            if let Some(queue) = self.queue_route.as_ref().filter(|_| is_over) {
-                // The queue retries the record, and finally keeps it as a dead letter.
-                let (status, detail) = (result.cause, result.detail);
-                result = self.send(queue, RouteKind::Async, record).await;
-                if result.verdict == DeliveryVerdict::Delivered {
-                    tracing::warn!(
-                        topic,
-                        partition,
-                        offset,
-                        status,
-                        detail,
-                        "the function failed; queued the record"
-                    );
-                    return "set_aside";
-                }
-            }
+            let result = self.send(&self.route, RouteKind::Async, record).await;
             match result.verdict {
-                DeliveryVerdict::Delivered => return "delivered",
+                DeliveryVerdict::Delivered => return RecordOutcome::Delivered,
                 DeliveryVerdict::Rejected | DeliveryVerdict::Failed => {
-                    let (status, detail) = (result.cause, result.detail);
-                    tracing::error!(
-                        topic,
-                        partition,
-                        offset,
-                        status,
-                        detail,
-                        "skipped a record that the gateway rejects"
-                    );
-                    return "skipped";
+                    return self.skip(record, &result);
                 }
-                DeliveryVerdict::Wait => {
-                    if self.may_warn() {
-                        let (status, detail) = (&result.cause, result.detail);
-                        tracing::warn!(
-                            topic,
-                            partition,
-                            offset,
-                            status,
-                            detail,
-                            "the gateway is not accepting records; will retry"
-                        );
-                    }
-                    metrics::count(&self.metrics.waits, &self.binding, &result.cause);
-                    // The queue would reject all other records too, so only one retries. Functions
-                    // and subscribers may respond differently to each record.
-                    if is_queued(&self.route) && retry_lock.is_none() {
-                        // No backoff here: the previous holder of the lock may have succeeded.
-                        retry_lock = Some(self.retry_lock.lock().await);
-                    } else {
-                        sleep(backoff(waits).max(result.retry_after)).await;
-                        waits += 1;
-                    }
-                }
+                DeliveryVerdict::Wait => self.report_wait(record, &result),
+            }
+
+            // The queue would reject all other records too, so only one retries. Subscribers may
+            // respond differently to each record.
+            if is_queued(&self.route) && retry_lock.is_none() {
+                // No backoff here: the previous holder of the lock may have succeeded.
+                retry_lock = Some(self.retry_lock.lock().await);
+            } else {
+                sleep(backoff(waits)).await;
+                waits += 1;
             }
         }
+    }
+
+    /// Delivers a record as a synchronous call. If the function rejects it or keeps failing, the
+    /// record is set aside.
+    async fn call_function(&self, record: &RecordRequest, queue_route: &str) -> RecordOutcome {
+        let mut permit = self.acquire_permit().await;
+        let mut failures = 0;
+        let mut waits = 0;
+
+        loop {
+            let result = self.send(&self.route, RouteKind::Sync, record).await;
+            let unavailable = match result.verdict {
+                DeliveryVerdict::Delivered => return RecordOutcome::Delivered,
+                DeliveryVerdict::Wait => result,
+                DeliveryVerdict::Failed if failures < RETRY_SECONDS.len() => {
+                    // The failure may be specific to this record, so others proceed meanwhile.
+                    drop(permit);
+                    self.count_wait(&result);
+                    let delay = Duration::from_secs(RETRY_SECONDS[failures]);
+                    sleep(delay.max(result.retry_after)).await;
+                    failures += 1;
+                    permit = self.acquire_permit().await;
+                    continue;
+                }
+                DeliveryVerdict::Failed | DeliveryVerdict::Rejected => {
+                    match self.set_aside(record, queue_route, &result).await {
+                        Ok(outcome) => return outcome,
+                        Err(queue_result) => queue_result,
+                    }
+                }
+            };
+
+            self.report_wait(record, &unavailable);
+            sleep(backoff(waits).max(unavailable.retry_after)).await;
+            waits += 1;
+        }
+    }
+
+    /// Moves a record to the function's queue, which retries it and finally keeps it as a dead
+    /// letter. Fails with the queue's response while the queue accepts no records.
+    async fn set_aside(
+        &self,
+        record: &RecordRequest,
+        queue_route: &str,
+        failure: &GatewayResult,
+    ) -> Result<RecordOutcome, GatewayResult> {
+        let result = self.send(queue_route, RouteKind::Async, record).await;
+
+        match result.verdict {
+            DeliveryVerdict::Delivered => {
+                tracing::warn!(
+                    topic = self.binding.topic,
+                    partition = record.partition,
+                    offset = record.offset,
+                    status = failure.status_label(),
+                    detail = failure.detail,
+                    "the function failed; queued the record"
+                );
+                Ok(RecordOutcome::SetAside)
+            }
+            DeliveryVerdict::Rejected | DeliveryVerdict::Failed => Ok(self.skip(record, &result)),
+            DeliveryVerdict::Wait => Err(result),
+        }
+    }
+
+    async fn acquire_permit(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("it is never closed")
+    }
+
+    fn skip(&self, record: &RecordRequest, rejection: &GatewayResult) -> RecordOutcome {
+        tracing::error!(
+            topic = self.binding.topic,
+            partition = record.partition,
+            offset = record.offset,
+            status = rejection.status_label(),
+            detail = rejection.detail,
+            "skipped a record that the gateway rejects"
+        );
+        RecordOutcome::Skipped
+    }
+
+    fn report_wait(&self, record: &RecordRequest, result: &GatewayResult) {
+        if self.may_warn() {
+            tracing::warn!(
+                topic = self.binding.topic,
+                partition = record.partition,
+                offset = record.offset,
+                status = result.status_label(),
+                detail = result.detail,
+                "the gateway is not accepting records; will retry"
+            );
+        }
+        self.count_wait(result);
+    }
+
+    fn count_wait(&self, result: &GatewayResult) {
+        metrics::count(&self.metrics.waits, &self.binding, result.status_label());
     }
 
     /// Limits warnings to one per minute, since many records wait for the same reason.
     fn may_warn(&self) -> bool {
-        let mut warned = self.warned.lock();
+        let mut last_warning = self.last_warning.lock();
         let now = clock::now();
-        let may = warned.is_none_or(|last| now.duration_since(last) >= WARNING_INTERVAL);
-        if may {
-            *warned = Some(now);
+        if last_warning.is_some_and(|last| now.duration_since(last) < WARNING_INTERVAL) {
+            return false;
         }
-        may
+
+        *last_warning = Some(now);
+        true
     }
 
+    /// Sends a record, with its idempotency key if the route leads to the queue.
     async fn send(&self, route: &str, kind: RouteKind, record: &RecordRequest) -> GatewayResult {
-        let result = self.send_once(route, kind, record, is_queued(route)).await;
-        // The key belongs to another request, or the gateway has no room for keys. The record must
-        // not suffer for it.
-        let is_key_rejected =
-            result.cause == "422" || result.detail.contains("function_retained_bytes");
-        if is_queued(route) && is_key_rejected {
-            self.send_once(route, kind, record, false).await
-        } else {
-            result
+        if is_queued(route) {
+            let mut headers = record.headers.clone();
+            headers.insert("idempotency-key", record.key.clone());
+            headers.insert("slimfaas-idempotency-ttl", KEY_RETENTION_SECS.into());
+
+            let result = self.send_once(route, kind, headers, &record.body).await;
+            // A possible duplicate is better than a record that is skipped because of its key.
+            if !result.is_key_rejected() {
+                return result;
+            }
         }
+
+        let headers = record.headers.clone();
+        self.send_once(route, kind, headers, &record.body).await
     }
 
     async fn send_once(
         &self,
         route: &str,
         kind: RouteKind,
-        record: &RecordRequest,
-        is_keyed: bool,
+        headers: HeaderMap,
+        body: &Bytes,
     ) -> GatewayResult {
         let limit = if is_queued(route) {
             self.http_timeout
         } else {
             CALL_TIMEOUT
         };
-        let sent = timeout(limit, async {
-            let (in_use, released) = oneshot::channel();
-            let body = Bytes::from_owner(TrackedBody {
-                bytes: record.body.clone(),
-                _in_use: in_use,
-            });
-            let mut headers = record.headers.clone();
-            if is_keyed {
-                headers.insert("idempotency-key", record.key.clone());
-                headers.insert(
-                    "slimfaas-idempotency-ttl",
-                    HeaderValue::from(KEY_RETENTION_SECS),
-                );
-            }
-            let response = self.post(route, headers, body).await?;
-            let result = GatewayResult::read(kind, response).await;
-            if result.verdict == DeliveryVerdict::Delivered {
-                // A function may respond before it reads the record, whose offset must not be
-                // committed yet.
-                let _closed = released.await;
-            }
-            anyhow::Ok(result)
+
+        let error = match timeout(limit, self.exchange(route, kind, headers, body)).await {
+            Ok(Ok(result)) => return result,
+            Ok(Err(error)) => error,
+            Err(_elapsed) => anyhow::anyhow!("no response within {limit:?}"),
+        };
+        GatewayResult::incomplete(DeliveryVerdict::Wait, error)
+    }
+
+    async fn exchange(
+        &self,
+        route: &str,
+        kind: RouteKind,
+        headers: HeaderMap,
+        body: &Bytes,
+    ) -> anyhow::Result<GatewayResult> {
+        let (in_use, released) = oneshot::channel();
+        let tracked = Bytes::from_owner(TrackedBody {
+            bytes: body.clone(),
+            _in_use: in_use,
         });
-        let result = sent
-            .await
-            .unwrap_or_else(|_elapsed| Err(anyhow::anyhow!("no response within {limit:?}")));
-        result.unwrap_or_else(|error| GatewayResult::incomplete(DeliveryVerdict::Wait, error))
+
+        let response = self.post(route, headers, tracked).await?;
+        let result = GatewayResult::read(kind, response).await;
+
+        if result.verdict == DeliveryVerdict::Delivered {
+            // A function may respond before it reads the record, whose offset must not be
+            // committed yet.
+            let _ = released.await;
+        }
+        Ok(result)
     }
 
     async fn post(
@@ -329,14 +431,15 @@ impl GatewayClient {
     /// Wakes the binding's function.
     pub(crate) async fn wake(&self) -> anyhow::Result<()> {
         let request = self.post(&self.wake_route, HeaderMap::new(), Bytes::new());
-        let status = timeout(self.http_timeout, request)
+        let response = timeout(self.http_timeout, request)
             .await
-            .context("no response")??
-            .status()
-            .as_u16();
+            .context("no response")??;
+
+        let status = response.status();
         anyhow::ensure!(
-            (200..300).contains(&status),
-            "the gateway responded with {status}"
+            status.is_success(),
+            "the gateway responded with {}",
+            status.as_u16()
         );
         Ok(())
     }

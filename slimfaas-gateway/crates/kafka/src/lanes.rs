@@ -48,15 +48,12 @@ mod tests {
         assert_eq!(lanes.enter(b"a", 2), None);
         assert_eq!(lanes.enter(b"b", 3), Some(3));
         assert_eq!(lanes.enter(b"a", 4), None);
-        assert_eq!(
-            [
-                lanes.leave(b"a"),
-                lanes.leave(b"a"),
-                lanes.leave(b"a"),
-                lanes.leave(b"b")
-            ],
-            [Some(2), Some(4), None, None]
-        );
+
+        assert_eq!(lanes.leave(b"a"), Some(2));
+        assert_eq!(lanes.leave(b"a"), Some(4));
+        assert_eq!(lanes.leave(b"a"), None);
+        assert_eq!(lanes.leave(b"b"), None);
+
         assert!(lanes.waiting.is_empty());
         assert_eq!(lanes.enter(b"a", 5), Some(5));
     }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use slimfaas_config::{Log, LogFormat, env};
+use slimfaas_kafka::KafkaOptions;
 use slimfaas_model::problem::Problem;
 use slimfaas_telemetry::log;
 
@@ -28,37 +29,43 @@ struct KafkaCli {
 }
 
 fn main() -> ExitCode {
-    let KafkaCli { log: filter } = KafkaCli::parse();
-    let format = if io::stderr().is_terminal() {
-        LogFormat::Text
-    } else {
-        LogFormat::Json
-    };
+    let cli = KafkaCli::parse();
     let options = match slimfaas_kafka::load_options(&env::process_variables()) {
         Ok(options) => options,
         Err(problems) => return report_invalid(&problems),
     };
-    let started = log::start(&Log {
-        filter,
-        format,
-        no_color: false,
-    })
-    .map_err(anyhow::Error::from);
-    match started.and_then(|()| slimfaas_kafka::run(&options)) {
+
+    match run(cli, &options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // A closed stderr does not change the exit status.
-            let _closed = writeln!(io::stderr(), "slimfaas-kafka: {error:#}");
+            let _ = writeln!(io::stderr(), "slimfaas-kafka: {error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
 }
 
+fn run(cli: KafkaCli, options: &KafkaOptions) -> anyhow::Result<()> {
+    let format = if io::stderr().is_terminal() {
+        LogFormat::Text
+    } else {
+        LogFormat::Json
+    };
+    log::start(&Log {
+        filter: cli.log,
+        format,
+        no_color: false,
+    })?;
+
+    slimfaas_kafka::run(options)
+}
+
 fn report_invalid(problems: &[Problem]) -> ExitCode {
     let mut text = "slimfaas-kafka: the environment has invalid options\n".to_owned();
-    problems
-        .iter()
-        .for_each(|problem| text += &format!("  {problem}\n"));
-    let _closed = io::stderr().write_all(text.as_bytes());
+    for problem in problems {
+        text += &format!("  {problem}\n");
+    }
+
+    let _ = io::stderr().write_all(text.as_bytes());
     ExitCode::from(EXIT_CONFIG)
 }

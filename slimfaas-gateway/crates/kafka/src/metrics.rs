@@ -8,6 +8,8 @@ use prometheus::{
 
 use crate::options::Binding;
 
+const VALID: &str = "names and labels are valid constants";
+
 /// The metrics. Their labels are those of [`labels`], and counters have one more.
 pub(crate) struct ConnectorMetrics {
     pub(crate) pending: IntGaugeVec,
@@ -21,48 +23,55 @@ pub(crate) struct ConnectorMetrics {
 
 impl Default for ConnectorMetrics {
     fn default() -> Self {
-        const VALID: &str = "names and labels are valid constants";
         let registry = Registry::new_custom(Some("slimfaaskafka".to_owned()), None).expect(VALID);
-        let gauge = |name: &str, help: &str| {
-            register_int_gauge_vec_with_registry!(
-                name,
-                help,
-                &["topic", "group", "function"],
-                registry
-            )
-            .expect(VALID)
-        };
-        let counter = |name: &str, label, help: &str| {
-            let labels = ["topic", "group", "function", label];
-            register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(VALID)
-        };
+
         Self {
             pending: gauge(
+                &registry,
                 "pending_messages",
                 "Records of the topic that the group has not committed.",
             ),
             paused: gauge(
+                &registry,
                 "paused_partitions",
                 "Partitions that are paused until the gateway accepts more records.",
             ),
             last_activity: gauge(
+                &registry,
                 "last_activity_timestamp_seconds",
                 "When the group last committed an offset.",
             ),
             records: counter(
+                &registry,
                 "records_total",
                 "outcome",
                 "Records by outcome: delivered, set_aside or skipped.",
             ),
             waits: counter(
+                &registry,
                 "waits_total",
                 "status",
                 "Responses after which a record was retried, by status.",
             ),
-            wakeups: counter("wakeups_total", "reason", "Wake requests, by reason."),
+            wakeups: counter(
+                &registry,
+                "wakeups_total",
+                "reason",
+                "Wake requests, by reason.",
+            ),
             registry,
         }
     }
+}
+
+fn gauge(registry: &Registry, name: &str, help: &str) -> IntGaugeVec {
+    let labels = ["topic", "group", "function"];
+    register_int_gauge_vec_with_registry!(name, help, &labels, registry).expect(VALID)
+}
+
+fn counter(registry: &Registry, name: &str, extra_label: &str, help: &str) -> IntCounterVec {
+    let labels = ["topic", "group", "function", extra_label];
+    register_int_counter_vec_with_registry!(name, help, &labels, registry).expect(VALID)
 }
 
 impl ConnectorMetrics {
@@ -103,15 +112,21 @@ mod tests {
             starts_at_end: false,
         };
         let metrics = ConnectorMetrics::default();
+
         metrics.pending.with_label_values(&labels(&binding)).set(7);
         count(&metrics.records, &binding, "delivered");
         count(&metrics.records, &binding, "delivered");
-        let text = "# HELP slimfaaskafka_pending_messages Records of the topic that the group has not committed.\n\
+
+        let text = "\
+            # HELP slimfaaskafka_pending_messages \
+                Records of the topic that the group has not committed.\n\
             # TYPE slimfaaskafka_pending_messages gauge\n\
             slimfaaskafka_pending_messages{function=\"f\",group=\"a\\\"b\",topic=\"t\"} 7\n\
-            # HELP slimfaaskafka_records_total Records by outcome: delivered, set_aside or skipped.\n\
+            # HELP slimfaaskafka_records_total \
+                Records by outcome: delivered, set_aside or skipped.\n\
             # TYPE slimfaaskafka_records_total counter\n\
-            slimfaaskafka_records_total{function=\"f\",group=\"a\\\"b\",outcome=\"delivered\",topic=\"t\"} 2\n";
+            slimfaaskafka_records_total\
+                {function=\"f\",group=\"a\\\"b\",outcome=\"delivered\",topic=\"t\"} 2\n";
         assert_eq!(metrics.text(), text);
     }
 }

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain::Watch;
+use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::{ClientSettings, ConnectorContext};
@@ -22,77 +24,110 @@ struct Lag {
     committed: i64,
 }
 
+/// Checks the lag of a binding periodically, until the drain.
 pub(crate) async fn run(
     settings: ClientSettings,
     gateway: Arc<GatewayClient>,
     mut stop: Watch,
 ) -> io::Result<()> {
-    let consumer: Arc<BaseConsumer<ConnectorContext>> = Arc::new(settings.connect(None)?);
     let mut checks = interval(settings.check_interval);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut seen = WakeState::default();
-    let mut last_committed = None;
+    let mut monitor = LagMonitor::connect(settings, gateway)?;
+
     loop {
         tokio::select! {
             () = stop.signaled() => return Ok(()),
             _ = checks.tick() => {}
         }
-        let (client, to_measure) = (Arc::clone(&consumer), settings.clone());
-        let measured = tokio::task::spawn_blocking(move || measure(&client, &to_measure));
         let measured = tokio::select! {
             () = stop.signaled() => return Ok(()),
-            measured = measured => measured.map_err(io::Error::other)?,
+            measured = monitor.spawn_measurement() => measured.map_err(io::Error::other)?,
         };
-        let lag = match measured {
-            Ok(lag) => lag,
-            Err(error) => {
-                settings.report(&error, "failed to read the group's offsets");
-                // The value is unknown, and zero would be misleading.
-                gateway
-                    .metrics
-                    .pending
-                    .remove_label_values(&labels(&settings.binding))
-                    .ok();
-                continue;
+
+        match measured {
+            Ok(lag) => {
+                monitor.record(&lag);
+                monitor.wake_if_needed(&lag).await;
             }
-        };
-        gateway
-            .metrics
-            .pending
-            .with_label_values(&labels(&settings.binding))
-            .set(lag.pending);
-        if last_committed
-            .replace(lag.committed)
-            .is_some_and(|last| last != lag.committed)
-        {
-            let seconds = i64::try_from(clock::unix_millis() / 1000).unwrap_or(i64::MAX);
-            gateway
-                .metrics
-                .last_activity
-                .with_label_values(&labels(&settings.binding))
-                .set(seconds);
+            Err(error) => monitor.record_failure(&error),
         }
-        if let DeliveryMode::Wake(rule) = &settings.binding.delivery {
-            settings.recovered();
-            let Some(reason) = seen.check(rule, lag.pending, lag.committed, Tick::of(clock::now()))
-            else {
-                continue;
-            };
-            let function = &settings.binding.target;
-            match gateway.wake().await {
-                Ok(()) => {
-                    tracing::info!(function, reason, pending = lag.pending, "woke the function");
-                    metrics::count(&gateway.metrics.wakeups, &settings.binding, reason);
-                }
-                Err(error) => {
-                    tracing::warn!(
-                        function,
-                        reason,
-                        error = format!("{error:#}"),
-                        "failed to wake the function; will retry"
-                    );
-                    seen.forget_wake();
-                }
+    }
+}
+
+struct LagMonitor {
+    consumer: Arc<BaseConsumer<ConnectorContext>>,
+    settings: ClientSettings,
+    gateway: Arc<GatewayClient>,
+    wake_state: WakeState,
+    last_committed: Option<i64>,
+}
+
+impl LagMonitor {
+    fn connect(settings: ClientSettings, gateway: Arc<GatewayClient>) -> io::Result<Self> {
+        Ok(Self {
+            consumer: Arc::new(settings.connect(None)?),
+            settings,
+            gateway,
+            wake_state: WakeState::default(),
+            last_committed: None,
+        })
+    }
+
+    fn spawn_measurement(&self) -> JoinHandle<Result<Lag, KafkaError>> {
+        let consumer = Arc::clone(&self.consumer);
+        let settings = self.settings.clone();
+        tokio::task::spawn_blocking(move || measure(&consumer, &settings))
+    }
+
+    fn record(&mut self, lag: &Lag) {
+        let metrics = &self.gateway.metrics;
+        let labels = labels(&self.settings.binding);
+        metrics.pending.with_label_values(&labels).set(lag.pending);
+
+        let previous = self.last_committed.replace(lag.committed);
+        if previous.is_some_and(|previous| previous != lag.committed) {
+            let now = clock::utc().timestamp();
+            metrics.last_activity.with_label_values(&labels).set(now);
+        }
+    }
+
+    fn record_failure(&self, error: &KafkaError) {
+        self.settings
+            .report(error, "failed to read the group's offsets");
+
+        // The lag is unknown, and zero would be misleading. The series may be absent already.
+        let labels = labels(&self.settings.binding);
+        let _ = self.gateway.metrics.pending.remove_label_values(&labels);
+    }
+
+    async fn wake_if_needed(&mut self, lag: &Lag) {
+        let binding = &self.settings.binding;
+        let DeliveryMode::Wake(rule) = &binding.delivery else {
+            return;
+        };
+        // This binding has no consumer that would notice the end of an outage.
+        self.settings.recovered();
+
+        let now = Tick::of(clock::now());
+        let Some(reason) = self.wake_state.check(rule, lag.pending, lag.committed, now) else {
+            return;
+        };
+
+        let function = &binding.target;
+        let reason: &str = reason.into();
+        match self.gateway.wake().await {
+            Ok(()) => {
+                tracing::info!(function, reason, pending = lag.pending, "woke the function");
+                metrics::count(&self.gateway.metrics.wakeups, binding, reason);
+            }
+            Err(error) => {
+                tracing::warn!(
+                    function,
+                    reason,
+                    error = format!("{error:#}"),
+                    "failed to wake the function; will retry"
+                );
+                self.wake_state.forget_wake();
             }
         }
     }
@@ -103,20 +138,14 @@ fn measure(
     consumer: &BaseConsumer<ConnectorContext>,
     settings: &ClientSettings,
 ) -> Result<Lag, KafkaError> {
-    let (topic, timeout) = (&*settings.binding.topic, settings.timeout);
+    let topic = &settings.binding.topic;
+    let timeout = settings.timeout;
+
     // Runs the client's callbacks, for example for a failed authentication.
-    let _nothing = consumer.poll(std::time::Duration::ZERO);
-    let metadata = consumer.fetch_metadata(Some(topic), timeout)?;
-    let mut partitions = TopicPartitionList::new();
-    for found in metadata.topics() {
-        if let Some(error) = found.error() {
-            return Err(KafkaError::MetadataFetch(error.into()));
-        }
-        found.partitions().iter().for_each(|partition| {
-            partitions.add_partition(topic, partition.id());
-        });
-    }
+    let _ = consumer.poll(Duration::ZERO);
+    let partitions = fetch_partitions(consumer, topic, timeout)?;
     let committed = consumer.committed_offsets(partitions, timeout)?;
+
     let mut lag = Lag {
         pending: 0,
         committed: 0,
@@ -134,4 +163,23 @@ fn measure(
         lag.committed += next;
     }
     Ok(lag)
+}
+
+fn fetch_partitions(
+    consumer: &BaseConsumer<ConnectorContext>,
+    topic: &str,
+    timeout: Duration,
+) -> Result<TopicPartitionList, KafkaError> {
+    let metadata = consumer.fetch_metadata(Some(topic), timeout)?;
+
+    let mut partitions = TopicPartitionList::new();
+    for topic_metadata in metadata.topics() {
+        if let Some(error) = topic_metadata.error() {
+            return Err(KafkaError::MetadataFetch(error.into()));
+        }
+        for partition in topic_metadata.partitions() {
+            partitions.add_partition(topic, partition.id());
+        }
+    }
+    Ok(partitions)
 }

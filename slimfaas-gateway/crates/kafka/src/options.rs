@@ -2,6 +2,7 @@
 //! meaning; as there, a binding without `Deliver` only wakes its function.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::Duration;
 
 use http::Uri;
@@ -34,8 +35,17 @@ const WAKE_PATH: &str = "SlimFaas__WakeUpPathTemplate";
 const HTTP_TIMEOUT: &str = "SlimFaas__HttpTimeoutSeconds";
 const PORT: &str = "SlimFaasKafka__Port";
 
+const DEFAULT_BROKERS: &str = "kafka:9092";
+const DEFAULT_GATEWAY: &str = "http://slimfaas:5000";
+const DEFAULT_EVENT_TYPE: &str = "org.apache.kafka.record";
+const DEFAULT_PORT: u16 = 9090;
+const DEFAULT_CONCURRENCY: usize = 64;
+const CONCURRENCY_MAX: usize = 1000;
+/// Upper bound of all intervals and timeouts: one day.
+const SECONDS_MAX: u64 = 86_400;
+
 /// Properties that at-least-once delivery depends on.
-const OWN_PROPERTIES: &[&str] = &[
+const RESERVED_PROPERTIES: &[&str] = &[
     "group.id",
     "enable.auto.commit",
     "enable.auto.offset.store",
@@ -146,95 +156,58 @@ impl Binding {
 /// Returns all invalid, missing and unknown options at once.
 pub(crate) fn load(
     variables: &BTreeMap<String, String>,
-    read_file: impl FnOnce(&str) -> Result<String, String>,
+    read_file: impl FnOnce(&str) -> io::Result<String>,
 ) -> Result<KafkaOptions, Vec<Problem>> {
     let mut reader = OptionReader::new(variables);
-    let mut properties = BTreeMap::new();
-    if let Some(file) = reader.text(PROPERTIES_FILE) {
-        match read_file(&file) {
-            Ok(text) => reader.properties(&text, &mut properties),
-            Err(reason) => reader.problem(
-                PROPERTIES_FILE,
-                format!("failed to read {file:?}: {reason}"),
-            ),
-        }
+    let options = KafkaOptions {
+        properties: reader.properties(read_file),
+        gateway: reader.gateway(),
+        wake_path: reader.wake_path(),
+        http_timeout: reader.seconds_or(HTTP_TIMEOUT, 10),
+        check_interval: reader.seconds_or(CHECK_INTERVAL, 5),
+        kafka_timeout: reader.seconds_or(KAFKA_TIMEOUT, 5),
+        port: reader.number(PORT, 1..=u16::MAX, DEFAULT_PORT),
+        bindings: reader.bindings(),
+    };
+    reader.report_unknown_names();
+
+    if reader.problems.is_empty() {
+        Ok(options)
+    } else {
+        Err(reader.problems)
     }
-    for (option, property) in PROPERTIES {
-        properties.extend(
-            reader
-                .text(option)
-                .map(|value| ((*property).to_owned(), value)),
-        );
-    }
-    properties
-        .entry("bootstrap.servers".to_owned())
-        .or_insert_with(|| "kafka:9092".to_owned());
-    let default = || Uri::from_static("http://slimfaas:5000");
-    let gateway = reader.text(GATEWAY).map_or_else(default, |text| {
-        let uri = text
-            .trim_end_matches('/')
-            .parse::<Uri>()
-            .ok()
-            .filter(|uri| {
-                matches!(uri.scheme_str(), Some("http" | "https"))
-                    && uri.host().is_some()
-                    && uri.path().len() <= 1
-            });
-        uri.unwrap_or_else(|| {
-            reader.problem(
-                GATEWAY,
-                format!("found {text:?}; expected the gateway's address, as http://slimfaas:5000"),
-            );
-            default()
-        })
-    });
-    let wake_path = reader
-        .text(WAKE_PATH)
-        .unwrap_or_else(|| "/wake-function/{functionName}".to_owned());
-    if !wake_path.starts_with('/') || !wake_path.contains("{functionName}") {
-        reader.problem(
-            WAKE_PATH,
-            format!("found {wake_path:?}; expected a path with {{functionName}}"),
-        );
-    }
-    let http_timeout = reader.seconds(HTTP_TIMEOUT, 10);
-    let check_interval = reader.seconds(CHECK_INTERVAL, 5);
-    let kafka_timeout = reader.seconds(KAFKA_TIMEOUT, 5);
-    let port = reader.number(PORT, 1..=u16::MAX, 9090);
-    let bindings = reader.bindings();
-    reader.unknown_names();
-    if !reader.problems.is_empty() {
-        return Err(reader.problems);
-    }
-    Ok(KafkaOptions {
-        gateway,
-        wake_path,
-        http_timeout,
-        check_interval,
-        kafka_timeout,
-        port,
-        properties,
-        bindings,
-    })
 }
 
+/// An environment variable, with its name as the user wrote it.
+struct Variable<'v> {
+    name: &'v str,
+    value: &'v str,
+}
+
+/// Reads options and collects their problems. An invalid option yields a placeholder, so that the
+/// remaining ones are checked too.
 struct OptionReader<'v> {
     /// Variables by upper-case name, since .NET options are case-insensitive. Empty values count as
     /// absent.
-    variables: BTreeMap<String, (&'v str, &'v str)>,
-    known: BTreeSet<String>,
+    variables: BTreeMap<String, Variable<'v>>,
+    /// Upper-case names of the options that have been read.
+    read_names: BTreeSet<String>,
     problems: Vec<Problem>,
 }
 
 impl<'v> OptionReader<'v> {
-    fn new(variables: &'v BTreeMap<String, String>) -> Self {
-        let given = variables
-            .iter()
-            .map(|(name, value)| (name.to_ascii_uppercase(), (&**name, value.trim())));
-        let variables = given.filter(|(_, (_, value))| !value.is_empty()).collect();
+    fn new(environment: &'v BTreeMap<String, String>) -> Self {
+        let mut variables = BTreeMap::new();
+        for (name, value) in environment {
+            let value = value.trim();
+            if !value.is_empty() {
+                variables.insert(name.to_ascii_uppercase(), Variable { name, value });
+            }
+        }
+
         Self {
             variables,
-            known: BTreeSet::new(),
+            read_names: BTreeSet::new(),
             problems: Vec::new(),
         }
     }
@@ -243,14 +216,28 @@ impl<'v> OptionReader<'v> {
         self.problems.push(Problem::new(key, message));
     }
 
-    fn text(&mut self, name: &str) -> Option<String> {
+    fn invalid(&mut self, key: &str, found: &str, expected: &str) {
+        self.problem(key, format!("found {found:?}; expected {expected}"));
+    }
+
+    fn text(&mut self, name: &str) -> Option<&'v str> {
         let upper = name.to_ascii_uppercase();
-        let value = self
-            .variables
-            .get(&upper)
-            .map(|(_, value)| (*value).to_owned());
-        self.known.insert(upper);
+        let value = self.variables.get(&upper).map(|variable| variable.value);
+        self.read_names.insert(upper);
         value
+    }
+
+    fn required(&mut self, name: &str) -> &'v str {
+        let text = self.text(name);
+        if text.is_none() {
+            self.problem(name, "is required");
+        }
+        text.unwrap_or_default()
+    }
+
+    /// Reads a case-insensitive value, in lower case.
+    fn keyword_or(&mut self, name: &str, default: &str) -> String {
+        self.text(name).unwrap_or(default).to_ascii_lowercase()
     }
 
     fn number<N>(&mut self, name: &str, range: std::ops::RangeInclusive<N>, default: N) -> N
@@ -260,195 +247,241 @@ impl<'v> OptionReader<'v> {
         let Some(text) = self.text(name) else {
             return default;
         };
-        let number = text.parse().ok().filter(|number| range.contains(number));
-        number.unwrap_or_else(|| {
-            let (first, last) = (range.start(), range.end());
-            self.problem(
-                name,
-                format!("found {text:?}; expected a whole number from {first} to {last}"),
-            );
-            default
-        })
+        if let Ok(number) = text.parse()
+            && range.contains(&number)
+        {
+            return number;
+        }
+
+        let expected = format!("a whole number from {} to {}", range.start(), range.end());
+        self.invalid(name, text, &expected);
+        default
     }
 
-    fn seconds(&mut self, name: &str, default: u64) -> Duration {
-        Duration::from_secs(self.number(name, 1..=86_400, default))
+    fn seconds_or(&mut self, name: &str, default: u64) -> Duration {
+        Duration::from_secs(self.number(name, 1..=SECONDS_MAX, default))
+    }
+
+    /// Reads the client's properties. Variables take precedence over the file.
+    fn properties(
+        &mut self,
+        read_file: impl FnOnce(&str) -> io::Result<String>,
+    ) -> BTreeMap<String, String> {
+        let mut properties = BTreeMap::new();
+        properties.insert("bootstrap.servers".to_owned(), DEFAULT_BROKERS.to_owned());
+
+        if let Some(file) = self.text(PROPERTIES_FILE) {
+            match read_file(file) {
+                Ok(text) => self.parse_properties(&text, &mut properties),
+                Err(error) => {
+                    self.problem(PROPERTIES_FILE, format!("failed to read {file:?}: {error}"))
+                }
+            }
+        }
+
+        for &(option, property) in PROPERTIES {
+            if let Some(value) = self.text(option) {
+                properties.insert(property.to_owned(), value.to_owned());
+            }
+        }
+        properties
     }
 
     /// Parses `name=value` lines with librdkafka property names; `#` starts a comment.
-    fn properties(&mut self, text: &str, properties: &mut BTreeMap<String, String>) {
-        let lines = text
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.is_empty() && !line.starts_with('#'));
-        for line in lines {
-            match line
-                .split_once('=')
-                .map(|(name, value)| (name.trim(), value.trim()))
-            {
-                Some((name, _)) if OWN_PROPERTIES.contains(&name) => {
-                    self.problem(
-                        PROPERTIES_FILE,
-                        format!("{name} cannot be set: bindings decide it"),
-                    );
-                }
-                Some((name, value)) => {
-                    properties.insert(name.to_owned(), value.to_owned());
-                }
-                // The line may contain a password.
-                None => self.problem(
-                    PROPERTIES_FILE,
-                    "has a line without `=`; expected lines as sasl.username=shop",
-                ),
+    fn parse_properties(&mut self, text: &str, properties: &mut BTreeMap<String, String>) {
+        for line in text.lines().map(str::trim) {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let Some((name, value)) = line.split_once('=') else {
+                // The line is not quoted, since it may contain a password.
+                let message = "has a line without `=`; expected lines as sasl.username=shop";
+                self.problem(PROPERTIES_FILE, message);
+                continue;
+            };
+
+            let name = name.trim();
+            if RESERVED_PROPERTIES.contains(&name) {
+                let message = format!("{name} cannot be set: bindings decide it");
+                self.problem(PROPERTIES_FILE, message);
+            } else {
+                properties.insert(name.to_owned(), value.trim().to_owned());
             }
         }
+    }
+
+    fn gateway(&mut self) -> Uri {
+        let text = self.text(GATEWAY).unwrap_or(DEFAULT_GATEWAY);
+        if let Ok(uri) = text.trim_end_matches('/').parse()
+            && is_http_origin(&uri)
+        {
+            return uri;
+        }
+
+        let expected = format!("the gateway's address, as {DEFAULT_GATEWAY}");
+        self.invalid(GATEWAY, text, &expected);
+        Uri::default()
+    }
+
+    fn wake_path(&mut self) -> String {
+        let path = self
+            .text(WAKE_PATH)
+            .unwrap_or("/wake-function/{functionName}");
+        if !path.starts_with('/') || !path.contains("{functionName}") {
+            self.invalid(WAKE_PATH, path, "a path with {functionName}");
+        }
+        path.to_owned()
     }
 
     fn bindings(&mut self) -> Vec<Binding> {
-        let prefix = BINDINGS.to_ascii_uppercase();
-        let numbers = self
+        let numbers: BTreeSet<u32> = self
             .variables
             .keys()
-            .filter_map(|name| name.strip_prefix(&prefix)?.split_once("__"));
-        let numbers: BTreeSet<u32> = numbers
-            .filter_map(|(number, _)| number.parse().ok())
+            .filter_map(|name| binding_number(name))
             .collect();
         if numbers.is_empty() {
-            self.problem(
-                &format!("{BINDINGS}0__{TOPIC}"),
-                "is required: there is no binding",
-            );
+            self.problem(&field_name(0, TOPIC), "is required: there is no binding");
         }
+
         numbers
             .into_iter()
-            .filter_map(|number| self.binding(number))
+            .map(|number| self.binding(number))
             .collect()
     }
 
-    fn binding(&mut self, number: u32) -> Option<Binding> {
-        let name = |field: &str| format!("{BINDINGS}{number}__{field}");
-        let deliver = self
-            .text(&name(DELIVER))
-            .unwrap_or_else(|| "Wake".to_owned())
-            .to_ascii_lowercase();
-        let is_event = deliver == "event";
-        let target_field = if is_event { EVENT } else { FUNCTION };
-        let [topic, group, target] = [TOPIC, GROUP, target_field].map(|field| {
-            let text = self.text(&name(field));
-            if text.is_none() {
-                self.problem(&name(field), "is required");
-            }
-            text
-        });
-        let path = self.text(&name(PATH)).unwrap_or_else(|| "/".to_owned());
+    fn binding(&mut self, number: u32) -> Binding {
+        let mode = self.keyword_or(&field_name(number, DELIVER), "wake");
+        let is_event = mode == "event";
+        let target_option = field_name(number, if is_event { EVENT } else { FUNCTION });
+
+        let topic = self.required(&field_name(number, TOPIC));
+        let group = self.required(&field_name(number, GROUP));
+        let target = self.required(&target_option);
+        let path = self.path(&field_name(number, PATH));
+        // The target becomes a segment of the gateway's URL.
+        if target.contains(['/', '?', '#', ' ', '%']) {
+            self.invalid(&target_option, target, "a name without / ? # % and blanks");
+        }
+
+        let default_event_type = if is_event { target } else { DEFAULT_EVENT_TYPE };
+        let event_type = self.text(&field_name(number, EVENT_TYPE));
+        Binding {
+            topic: topic.to_owned(),
+            group: group.to_owned(),
+            target: target.to_owned(),
+            delivery: self.delivery(number, &mode, path),
+            concurrency: self.concurrency(&field_name(number, PARALLEL)),
+            event_type: event_type.unwrap_or(default_event_type).to_owned(),
+            starts_at_end: self.starts_at_end(&field_name(number, START)),
+        }
+    }
+
+    fn path(&mut self, name: &str) -> String {
+        let path = self.text(name).unwrap_or("/");
         if !path.starts_with('/') || path.parse::<Uri>().is_err() {
-            self.problem(
-                &name(PATH),
-                format!("found {path:?}; expected a path, as /orders"),
-            );
+            self.invalid(name, path, "a path, as /orders");
         }
-        if let Some(target) = target
-            .as_ref()
-            .filter(|target| target.contains(['/', '?', '#', ' ', '%']))
-        {
-            self.problem(
-                &name(target_field),
-                format!("found {target:?}; expected a name without / ? # % and blanks"),
-            );
-        }
+        path.to_owned()
+    }
+
+    fn delivery(&mut self, number: u32, mode: &str, path: String) -> DeliveryMode {
+        // Read in every mode, so that these options are never reported as unknown.
         let rule = WakeRule {
-            min_pending: self.number(&name(MIN_PENDING), 1..=i64::MAX, 1),
-            min_consumed: self.number(&name(MIN_CONSUMED), 1..=i64::MAX, 1),
-            keep_alive: self.seconds(&name(KEEP_ALIVE), 60),
-            cooldown: self.seconds(&name(COOLDOWN), 30),
+            min_pending: self.number(&field_name(number, MIN_PENDING), 1..=i64::MAX, 1),
+            min_consumed: self.number(&field_name(number, MIN_CONSUMED), 1..=i64::MAX, 1),
+            keep_alive: self.seconds_or(&field_name(number, KEEP_ALIVE), 60),
+            cooldown: self.seconds_or(&field_name(number, COOLDOWN), 30),
         };
-        let delivery = match &*deliver {
-            "wake" => Some(DeliveryMode::Wake(rule)),
-            "async" => Some(DeliveryMode::Async { path }),
-            "inorder" => Some(DeliveryMode::InOrder { path }),
-            "event" => Some(DeliveryMode::Event),
+
+        match mode {
+            "wake" => DeliveryMode::Wake(rule),
+            "async" => DeliveryMode::Async { path },
+            "inorder" => DeliveryMode::InOrder { path },
+            "event" => DeliveryMode::Event,
             _ => {
-                self.problem(
-                    &name(DELIVER),
-                    format!("found {deliver:?}; expected Wake, Async, InOrder or Event"),
-                );
-                None
+                let name = field_name(number, DELIVER);
+                self.invalid(&name, mode, "Wake, Async, InOrder or Event");
+                DeliveryMode::Wake(rule)
             }
-        };
-        let concurrency = self.number(&name(PARALLEL), 1..=1000, 64);
-        let event_type = self.text(&name(EVENT_TYPE));
-        let start = self
-            .text(&name(START))
-            .unwrap_or_else(|| "earliest".to_owned())
-            .to_ascii_lowercase();
-        if !["earliest", "latest"].contains(&&*start) {
-            self.problem(
-                &name(START),
-                format!("found {start:?}; expected earliest or latest"),
-            );
         }
-        let target = target?;
-        let default_type = || {
-            if is_event {
-                target.clone()
-            } else {
-                "org.apache.kafka.record".to_owned()
-            }
-        };
-        let event_type = event_type.unwrap_or_else(default_type);
-        let starts_at_end = start == "latest";
-        Some(Binding {
-            topic: topic?,
-            group: group?,
-            target,
-            delivery: delivery?,
-            concurrency,
-            event_type,
-            starts_at_end,
-        })
+    }
+
+    fn concurrency(&mut self, name: &str) -> usize {
+        self.number(name, 1..=CONCURRENCY_MAX, DEFAULT_CONCURRENCY)
+    }
+
+    fn starts_at_end(&mut self, name: &str) -> bool {
+        let start = self.keyword_or(name, "earliest");
+        if start != "earliest" && start != "latest" {
+            self.invalid(name, &start, "earliest or latest");
+        }
+        start == "latest"
     }
 
     /// Reports unknown options, since a mistyped name would silently have no effect.
-    fn unknown_names(&mut self) {
-        let is_option = |name: &str| PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        let unknown = self
-            .variables
-            .iter()
-            .filter(|(name, _)| is_option(name) && !self.known.contains(*name));
-        let options = PROPERTIES.iter().map(|(option, _)| *option);
-        let options: Vec<&str> = options
-            .chain([PROPERTIES_FILE, CHECK_INTERVAL, KAFKA_TIMEOUT, PORT])
-            .collect();
-        let problems = unknown.map(|(_, (name, _))| {
-            let field = name
-                .get(BINDINGS.len()..)
-                .and_then(|rest| rest.split_once("__"));
-            let suggestion = match field {
-                Some((_, field)) => suggest::did_you_mean(field, FIELDS.iter().copied()),
-                None => suggest::did_you_mean(name, options.iter().copied()),
-            };
-            Problem::new(*name, format!("is not an option{suggestion}"))
-        });
-        let problems: Vec<Problem> = problems.collect();
-        self.problems.extend(problems);
+    fn report_unknown_names(&mut self) {
+        for (upper, variable) in &self.variables {
+            let has_prefix = PREFIXES.iter().any(|prefix| upper.starts_with(prefix));
+            if has_prefix && !self.read_names.contains(upper) {
+                let message = format!("is not an option{}", suggestion(variable.name));
+                self.problems.push(Problem::new(variable.name, message));
+            }
+        }
     }
+}
+
+/// Returns the name of the variable for a field of the binding `number`.
+fn field_name(number: u32, field: &str) -> String {
+    format!("{BINDINGS}{number}__{field}")
+}
+
+/// Returns the number of the binding that an upper-case name belongs to.
+fn binding_number(name: &str) -> Option<u32> {
+    let rest = name.strip_prefix(&BINDINGS.to_ascii_uppercase())?;
+    let (number, _field) = rest.split_once("__")?;
+    number.parse().ok()
+}
+
+fn is_http_origin(uri: &Uri) -> bool {
+    let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+    let has_path = uri.path().len() > 1;
+    is_http && uri.host().is_some() && !has_path
+}
+
+fn suggestion(unknown_name: &str) -> String {
+    if let Some(rest) = unknown_name.get(BINDINGS.len()..)
+        && let Some((_number, field)) = rest.split_once("__")
+    {
+        return suggest::did_you_mean(field, FIELDS.iter().copied());
+    }
+
+    let options = PROPERTIES.iter().map(|(option, _)| *option).chain([
+        PROPERTIES_FILE,
+        CHECK_INTERVAL,
+        KAFKA_TIMEOUT,
+        PORT,
+    ]);
+    suggest::did_you_mean(unknown_name, options)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn read_file(file: &str) -> io::Result<String> {
+        match file {
+            "client" => Ok("# ours\nsasl.username = shop\nsasl.password=a=b\n".to_owned()),
+            "bad" => Ok("group.id=x\nsecret\n".to_owned()),
+            _ => Err(io::Error::other("no such file")),
+        }
+    }
+
     fn load_text(text: &str) -> Result<KafkaOptions, Vec<String>> {
         let lines = text.lines().filter_map(|line| line.trim().split_once('='));
         let variables = lines
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
-        let read = |file: &str| match file {
-            "client" => Ok("# ours\nsasl.username = shop\nsasl.password=a=b\n".to_owned()),
-            "bad" => Ok("group.id=x\nsecret\n".to_owned()),
-            _ => Err("no such file".to_owned()),
-        };
-        load(&variables, read)
+        load(&variables, read_file)
             .map_err(|problems| problems.iter().map(ToString::to_string).collect())
     }
 
@@ -462,39 +495,37 @@ mod tests {
              SLIMFAASKAFKA__BINDINGS__0__COOLDOWNSECONDS=5",
         )
         .expect("valid");
+
         let [binding] = &*options.bindings else {
             panic!("{options:?}")
         };
         let DeliveryMode::Wake(rule) = &binding.delivery else {
             panic!("{binding:?}")
         };
-        assert_eq!(
-            (rule.min_pending, rule.cooldown, rule.keep_alive.as_secs()),
-            (1, Duration::from_secs(5), 60)
-        );
-        assert_eq!(
-            (options.gateway.to_string(), options.port),
-            ("http://slimfaas:5000/".to_owned(), 9090)
-        );
+        assert_eq!(rule.min_pending, 1);
+        assert_eq!(rule.cooldown, Duration::from_secs(5));
+        assert_eq!(rule.keep_alive, Duration::from_secs(60));
+        assert_eq!(options.gateway.to_string(), "http://slimfaas:5000/");
+        assert_eq!(options.port, 9090);
+    }
+
+    /// Asserts the routes of a binding with these space-separated `fields`.
+    #[track_caller]
+    fn check(fields: &str, route: &str, queue_route: Option<&str>) {
+        let mut text = "Kafka__BootstrapServers=k\nKafka__PropertiesFile=client\n".to_owned();
+        for field in fields.split(' ').chain(["Topic=t", "ConsumerGroupId=g"]) {
+            text += &format!("SlimFaasKafka__Bindings__3__{field}\n");
+        }
+
+        let options = load_text(&text).expect("valid");
+
+        assert_eq!(options.bindings[0].route(), route);
+        assert_eq!(options.bindings[0].queue_route().as_deref(), queue_route);
+        assert_eq!(options.properties["sasl.password"], "a=b");
     }
 
     #[test]
     fn deliveries_have_routes() {
-        let check = |more: &str, route: &str, queue: Option<&str>| {
-            let base = "Kafka__BootstrapServers=k\nKafka__PropertiesFile=client\nSlimFaasKafka__Bindings__3__Topic=t\n\
-                        SlimFaasKafka__Bindings__3__ConsumerGroupId=g\n";
-            let more: String = more
-                .split(' ')
-                .map(|part| format!("SlimFaasKafka__Bindings__3__{part}\n"))
-                .collect();
-            let options = load_text(&format!("{base}{more}")).expect("valid");
-            let found = (
-                options.bindings[0].route(),
-                options.bindings[0].queue_route(),
-            );
-            assert_eq!(found, (route.to_owned(), queue.map(str::to_owned)));
-            assert_eq!(options.properties["sasl.password"], "a=b");
-        };
         check(
             "FunctionName=f Deliver=Async Path=/in?x=1",
             "/async-function/f/in?x=1",
@@ -521,18 +552,23 @@ mod tests {
              SlimFaasKafka__Bindings__0__Deliver=later",
         )
         .expect_err("invalid");
+
         let expected = [
             "Kafka__PropertiesFile: group.id cannot be set: bindings decide it",
             "Kafka__PropertiesFile: has a line without `=`; expected lines as sasl.username=shop",
-            "SlimFaas__BaseUrl: found \"slimfaas\"; expected the gateway's address, as http://slimfaas:5000",
+            "SlimFaas__BaseUrl: found \"slimfaas\"; expected the gateway's address, as \
+             http://slimfaas:5000",
             "SlimFaasKafka__Port: found \"0\"; expected a whole number from 1 to 65535",
             "SlimFaasKafka__Bindings__0__Topic: is required",
-            "SlimFaasKafka__Bindings__0__FunctionName: found \"a/b\"; expected a name without / ? # % and blanks",
-            "SlimFaasKafka__Bindings__0__Deliver: found \"later\"; expected Wake, Async, InOrder or Event",
+            "SlimFaasKafka__Bindings__0__FunctionName: found \"a/b\"; expected a name without / \
+             ? # % and blanks",
+            "SlimFaasKafka__Bindings__0__Deliver: found \"later\"; expected Wake, Async, InOrder \
+             or Event",
             "Kafka__BootstrapServer: is not an option; did you mean Kafka__BootstrapServers?",
             "SlimFaasKafka__Bindings__0__Topik: is not an option; did you mean Topic?",
         ];
         assert_eq!(problems, expected);
+
         let problems = load_text("Kafka__PropertiesFile=gone").expect_err("invalid");
         assert_eq!(problems.len(), 2, "{problems:?}");
     }

@@ -45,13 +45,11 @@ impl<G> Progress<G> {
             .binary_search_by_key(&offset, |record| record.offset)
             .ok()?;
         self.records[index].is_finished = true;
+
         let mut committable = None;
         while let Some(first) = self.records.pop_front_if(|first| first.is_finished) {
-            committable = Some(
-                self.records
-                    .front()
-                    .map_or(first.offset + 1, |next| next.offset),
-            );
+            let next = self.records.front();
+            committable = Some(next.map_or(first.offset + 1, |next| next.offset));
         }
         committable
     }
@@ -73,6 +71,7 @@ mod tests {
         for offset in [3, 4, 7, 8] {
             progress.receive(offset, Rc::clone(&guard));
         }
+
         let finished = [(4, None), (3, Some(7)), (8, None), (8, None), (5, None)];
         for (offset, committable) in finished {
             assert_eq!(progress.finish(offset), committable, "{offset}");
@@ -82,16 +81,22 @@ mod tests {
             3,
             "records 7 and 8 keep their guards"
         );
+
         assert_eq!(progress.finish(7), Some(9));
         assert!(progress.records.is_empty());
     }
 
     proptest! {
         #[test]
-        fn no_unfinished_record_is_committed(order in Just((0..40_i64).collect::<Vec<_>>()).prop_shuffle()) {
+        fn no_unfinished_record_is_committed(
+            order in Just((0..40_i64).collect::<Vec<_>>()).prop_shuffle(),
+        ) {
             let mut progress = Progress::default();
-            (0..40).for_each(|offset| progress.receive(offset, ()));
+            for offset in 0..40 {
+                progress.receive(offset, ());
+            }
             let mut unfinished: BTreeSet<i64> = (0..40).collect();
+
             for offset in order {
                 let committable = progress.finish(offset);
                 let was_first = unfinished.first() == Some(&offset);

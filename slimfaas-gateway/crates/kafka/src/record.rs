@@ -23,34 +23,50 @@ pub(crate) struct RecordHead<'a> {
 /// prefixes them with `ce-` and percent-encodes the values.
 pub(crate) fn headers(record: &RecordHead<'_>, event_type: &str) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    let mut is_event = false;
     for (name, value) in &record.headers {
-        let name = name.to_ascii_lowercase();
-        if let Some(attribute) = name.strip_prefix("ce_") {
-            is_event = true;
-            insert(&mut headers, &format!("ce-{attribute}"), value);
-        } else if name == "content-type" {
-            let value = HeaderValue::from_bytes(value).ok();
-            is_event |= value
-                .as_ref()
-                .is_some_and(|value| value.as_bytes().starts_with(b"application/cloudevents"));
-            headers.extend(value.map(|value| (header::CONTENT_TYPE, value)));
-        } else if ["traceparent", "tracestate"].contains(&&*name) {
-            insert(&mut headers, &name, value);
-        } else {
-            insert(&mut headers, &format!("kafka-header-{name}"), value);
-        }
+        copy_header(&mut headers, &name.to_ascii_lowercase(), value);
     }
+
     insert(&mut headers, "kafka-topic", record.topic.as_bytes());
     headers.insert("kafka-partition", HeaderValue::from(record.partition));
     headers.insert("kafka-offset", HeaderValue::from(record.offset));
     if let Some(key) = record.key {
         insert(&mut headers, "kafka-key", key);
     }
+
+    let is_event = record
+        .headers
+        .iter()
+        .any(|(name, value)| marks_cloud_event(name, value));
     if !is_event {
         add_event(&mut headers, record, event_type);
     }
     headers
+}
+
+/// Adds a header of a record under its HTTP name. `name` is in lower case.
+fn copy_header(headers: &mut HeaderMap, name: &str, value: &[u8]) {
+    if let Some(attribute) = name.strip_prefix("ce_") {
+        insert(headers, &format!("ce-{attribute}"), value);
+    } else if name == "content-type" {
+        if let Ok(value) = HeaderValue::from_bytes(value) {
+            headers.append(header::CONTENT_TYPE, value);
+        }
+    } else if name == "traceparent" || name == "tracestate" {
+        insert(headers, name, value);
+    } else {
+        insert(headers, &format!("kafka-header-{name}"), value);
+    }
+}
+
+/// Returns whether a header shows that its record is a CloudEvent, in structured or binary mode.
+fn marks_cloud_event(name: &str, value: &[u8]) -> bool {
+    if name.eq_ignore_ascii_case("content-type") {
+        return value.starts_with(b"application/cloudevents")
+            && HeaderValue::from_bytes(value).is_ok();
+    }
+    name.split_once('_')
+        .is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("ce"))
 }
 
 /// Returns the idempotency key of a record for a consumer group. It covers the content, so that no
@@ -64,19 +80,16 @@ pub(crate) fn idempotency_key(record: &RecordHead<'_>, value: &[u8], group: &str
         key,
         ..
     } = record;
-    let mut digest = Context::new(&SHA256);
-    digest.update(
-        format!("{group:?} {topic:?} {partition} {offset} {millis:?} {key:?}\n").as_bytes(),
-    );
-    digest.update(value);
-    let start = u128::from_be_bytes(
-        *digest
-            .finish()
-            .as_ref()
-            .first_chunk()
-            .expect("SHA-256 has 32 bytes"),
-    );
-    HeaderValue::try_from(format!("kafka-{start:032x}")).expect("hexadecimal digits are printable")
+    let head = format!("{group:?} {topic:?} {partition} {offset} {millis:?} {key:?}\n");
+
+    let mut context = Context::new(&SHA256);
+    context.update(head.as_bytes());
+    context.update(value);
+    let digest = context.finish();
+
+    let prefix = digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+    let text = format!("kafka-{:032x}", u128::from_be_bytes(*prefix));
+    HeaderValue::try_from(text).expect("hexadecimal digits are printable")
 }
 
 fn add_event(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str) {
@@ -86,31 +99,24 @@ fn add_event(headers: &mut HeaderMap, record: &RecordHead<'_>, event_type: &str)
         offset,
         ..
     } = record;
+    // The same on each delivery, so that functions can recognize a record that they have seen.
+    let id = format!("{topic}/{partition}/{offset}");
+    let subject = format!("partition:{partition}#{offset}");
+
     headers.insert("ce-specversion", HeaderValue::from_static("1.0"));
     insert(headers, "ce-type", event_type.as_bytes());
     insert(headers, "ce-source", format!("/kafka/{topic}").as_bytes());
-    // The same on each delivery, so that functions can recognize a record that they have seen.
-    insert(
-        headers,
-        "ce-id",
-        format!("{topic}/{partition}/{offset}").as_bytes(),
-    );
-    insert(
-        headers,
-        "ce-subject",
-        format!("partition:{partition}#{offset}").as_bytes(),
-    );
+    insert(headers, "ce-id", id.as_bytes());
+    insert(headers, "ce-subject", subject.as_bytes());
+
     if let Some(time) = record.millis.and_then(DateTime::from_timestamp_millis) {
-        insert(
-            headers,
-            "ce-time",
-            time.to_rfc3339_opts(SecondsFormat::Millis, true).as_bytes(),
-        );
+        let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+        insert(headers, "ce-time", time.as_bytes());
     }
-    // An attribute is text; other keys are only in `Kafka-Key`.
-    if let Some(key) = record
-        .key
-        .filter(|key| !key.is_empty() && std::str::from_utf8(key).is_ok())
+    // Attributes must be text, so binary keys appear only in `Kafka-Key`.
+    if let Some(key) = record.key
+        && !key.is_empty()
+        && std::str::from_utf8(key).is_ok()
     {
         insert(headers, "ce-partitionkey", key);
     }
@@ -147,16 +153,17 @@ mod tests {
             ("shop id", b"1"),
             ("Shop", "é".as_bytes()),
         ];
-        let (key, millis) = (Some(&b"a b"[..]), Some(1_700_000_000_123));
+        let record = RecordHead {
+            topic: "orders",
+            partition: 2,
+            offset: 5,
+            millis: Some(1_700_000_000_123),
+            key: Some(b"a b"),
+            headers,
+        };
+
         check(
-            &RecordHead {
-                topic: "orders",
-                partition: 2,
-                offset: 5,
-                millis,
-                key,
-                headers,
-            },
+            &record,
             &[
                 ("ce-id", "orders/2/5"),
                 ("ce-partitionkey", "a%20b"),
@@ -182,6 +189,7 @@ mod tests {
             ("kafka-partition", "0"),
             ("kafka-topic", "t"),
         ];
+
         let binary: Vec<(&str, &[u8])> = vec![
             ("ce_id", b"7"),
             ("ce_source", b"/s"),
@@ -201,6 +209,7 @@ mod tests {
             ("ce-type", "paid"),
         ];
         check(&record, &[&attributes[..], &position].concat());
+
         let structured: Vec<(&str, &[u8])> = vec![(
             "content-type",
             b"application/cloudevents+json; charset=utf-8",
@@ -223,6 +232,7 @@ mod tests {
             key: Some(&[0xff, 0]),
             ..RecordHead::default()
         };
+
         let headers = headers(&record, "x");
         assert_eq!(headers["kafka-key"], "%FF%00");
         assert!(!headers.contains_key("ce-partitionkey"));

@@ -7,8 +7,13 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use crate::options::{Binding, DeliveryMode};
 use crate::record::{self, RecordHead};
 
+/// Estimated memory of a header besides its name and value.
+const HEADER_OVERHEAD_BYTES: usize = 64;
+
 /// The HTTP request that delivers one record.
 pub(crate) struct RecordRequest {
+    pub(crate) partition: i32,
+    pub(crate) offset: i64,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     /// Idempotency key for the gateway's queue.
@@ -19,30 +24,20 @@ pub(crate) struct RecordRequest {
 
 impl RecordRequest {
     pub(crate) fn new(message: &BorrowedMessage<'_>, binding: &Binding) -> Self {
-        let headers = message
-            .headers()
-            .into_iter()
-            .flat_map(|headers| headers.iter());
-        let head = RecordHead {
-            topic: message.topic(),
-            partition: message.partition(),
-            offset: message.offset(),
-            millis: message.timestamp().to_millis(),
-            key: message.key(),
-            headers: headers
-                .map(|header| (header.key, header.value.unwrap_or_default()))
-                .collect(),
+        let head = head_of(message);
+        let payload = message.payload().unwrap_or_default();
+        let lane = match binding.delivery {
+            DeliveryMode::InOrder { .. } => head.key.map(<[u8]>::to_vec),
+            _ => None,
         };
-        let has_order = matches!(binding.delivery, DeliveryMode::InOrder { .. });
+
         Self {
-            key: record::idempotency_key(
-                &head,
-                message.payload().unwrap_or_default(),
-                &binding.group,
-            ),
+            partition: head.partition,
+            offset: head.offset,
+            key: record::idempotency_key(&head, payload, &binding.group),
             headers: record::headers(&head, &binding.event_type),
-            body: Bytes::copy_from_slice(message.payload().unwrap_or_default()),
-            lane: message.key().filter(|_| has_order).map(<[u8]>::to_vec),
+            body: Bytes::copy_from_slice(payload),
+            lane,
         }
     }
 
@@ -51,8 +46,26 @@ impl RecordRequest {
         let headers: usize = self
             .headers
             .iter()
-            .map(|(name, value)| name.as_str().len() + value.len() + 64)
+            .map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES)
             .sum();
         u32::try_from((headers + self.body.len()) / 1024 + 1).unwrap_or(u32::MAX)
+    }
+}
+
+fn head_of<'a>(message: &'a BorrowedMessage<'_>) -> RecordHead<'a> {
+    let headers = message
+        .headers()
+        .into_iter()
+        .flat_map(|headers| headers.iter())
+        .map(|header| (header.key, header.value.unwrap_or_default()))
+        .collect();
+
+    RecordHead {
+        topic: message.topic(),
+        partition: message.partition(),
+        offset: message.offset(),
+        millis: message.timestamp().to_millis(),
+        key: message.key(),
+        headers,
     }
 }

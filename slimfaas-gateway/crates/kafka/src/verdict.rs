@@ -59,6 +59,7 @@ pub(crate) fn problem(body: &[u8]) -> Option<String> {
     struct ProblemType {
         r#type: String,
     }
+
     let ProblemType { r#type } = serde_json::from_slice(body).ok()?;
     r#type
         .strip_prefix("urn:slimfaas:problem:")
@@ -76,17 +77,16 @@ pub(crate) fn backoff(waits: u32) -> Duration {
 mod tests {
     use super::*;
 
+    #[track_caller]
+    fn check(route: RouteKind, status: u16, problem: Option<&str>, expected: DeliveryVerdict) {
+        assert_eq!(classify(route, status, problem), expected);
+    }
+
     #[test]
     fn classifies_responses_by_route_and_status() {
         use DeliveryVerdict::{Delivered, Failed, Rejected, Wait};
         use RouteKind::{Async, Sync};
-        let check = |route, status, problem, expected| {
-            assert_eq!(
-                classify(route, status, problem),
-                expected,
-                "{route:?} {status} {problem:?}"
-            );
-        };
+
         check(Async, 202, None, Delivered);
         check(Async, 204, None, Delivered);
         check(Async, 429, Some("queue-full"), Wait);
@@ -94,6 +94,7 @@ mod tests {
         check(Async, 404, None, Wait);
         check(Async, 403, Some("unknown-host"), Wait);
         check(Async, 413, Some("body-too-large"), Rejected);
+
         check(Sync, 200, None, Delivered);
         check(Sync, 303, None, Delivered);
         check(Sync, 302, None, Rejected);

@@ -13,6 +13,15 @@ pub(crate) struct WakeRule {
     pub(crate) cooldown: Duration,
 }
 
+/// The reason for a wake, as a metric label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum TopicWakeReason {
+    Pending,
+    Activity,
+    PendingAndActivity,
+}
+
 /// The last observed activity of a consumer group, and the time of the last wake.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WakeState {
@@ -29,24 +38,25 @@ impl WakeState {
         pending: i64,
         committed: i64,
         now: Tick,
-    ) -> Option<&'static str> {
-        let consumed = committed - self.committed.replace(committed).unwrap_or(committed);
+    ) -> Option<TopicWakeReason> {
+        let consumed = self.committed.map_or(0, |previous| committed - previous);
+        self.committed = Some(committed);
         if consumed >= rule.min_consumed {
             self.active = Some(now);
         }
-        let is_within = |tick: Option<Tick>, time| tick.is_some_and(|tick| tick.until(now) < time);
-        let reason = match (
-            pending >= rule.min_pending,
-            is_within(self.active, rule.keep_alive),
-        ) {
-            (true, true) => "pending_and_activity",
-            (true, false) => "pending",
-            (false, true) => "activity",
-            (false, false) => return None,
-        };
-        if is_within(self.woken, rule.cooldown) {
+
+        if is_recent(self.woken, rule.cooldown, now) {
             return None;
         }
+
+        let has_pending = pending >= rule.min_pending;
+        let is_active = is_recent(self.active, rule.keep_alive, now);
+        let reason = match (has_pending, is_active) {
+            (true, true) => TopicWakeReason::PendingAndActivity,
+            (true, false) => TopicWakeReason::Pending,
+            (false, true) => TopicWakeReason::Activity,
+            (false, false) => return None,
+        };
         self.woken = Some(now);
         Some(reason)
     }
@@ -57,27 +67,36 @@ impl WakeState {
     }
 }
 
+fn is_recent(event: Option<Tick>, period: Duration, now: Tick) -> bool {
+    event.is_some_and(|event| event.until(now) < period)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn wakes_for_pending_records_and_for_activity() {
-        let seconds = Duration::from_secs;
         let rule = WakeRule {
             min_pending: 1,
             min_consumed: 1,
-            keep_alive: seconds(60),
-            cooldown: seconds(30),
+            keep_alive: Duration::from_secs(60),
+            cooldown: Duration::from_secs(30),
         };
-        let mut seen = WakeState::default();
-        let mut check =
-            |at: u64, pending, committed| seen.check(&rule, pending, committed, Tick(1000 * at));
-        assert_eq!(check(1, 0, 100), None);
-        assert_eq!(check(6, 5, 100), Some("pending"));
-        assert_eq!(check(11, 5, 100), None, "within the cooldown");
-        assert_eq!(check(36, 5, 103), Some("pending_and_activity"));
-        assert_eq!(check(66, 0, 103), Some("activity"));
-        assert_eq!(check(97, 0, 103), None, "no activity for a minute");
+        let mut state = WakeState::default();
+
+        for (second, pending, committed, expected) in [
+            (1, 0, 100, None),
+            (6, 5, 100, Some("pending")),
+            // Within the cooldown.
+            (11, 5, 100, None),
+            (36, 5, 103, Some("pending_and_activity")),
+            (66, 0, 103, Some("activity")),
+            // No activity for a minute.
+            (97, 0, 103, None),
+        ] {
+            let reason = state.check(&rule, pending, committed, Tick(1000 * second));
+            assert_eq!(reason.map(<&str>::from), expected, "at {second} s");
+        }
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use slimfaas_store::{StoreAdmin, private};
+use slimfaas_store::{StoreAdmin, filesystem};
 use tokio::sync::Semaphore;
 
 pub use self::status::{StoreStatusView, format_bytes};
@@ -92,7 +92,7 @@ pub fn receive<T: DeserializeOwned>(stream: impl BufRead) -> io::Result<T> {
 pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
     match with_address(dir, |address| UnixStream::connect(address)) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
-        connected => private::if_exists(connected),
+        connected => filesystem::if_exists(connected),
     }
 }
 
@@ -147,7 +147,7 @@ async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> 
 
 /// Replaces the socket of a former process: this one has the lock on the directory.
 fn bind(address: &str) -> io::Result<UnixListener> {
-    private::if_exists(std::fs::remove_file(address))?;
+    filesystem::if_exists(std::fs::remove_file(address))?;
     let listener = UnixListener::bind(address)?;
     std::fs::set_permissions(address, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;

@@ -470,10 +470,10 @@ fn failure(queued: &QueuedRequest) -> (&'static str, Option<u16>) {
             )
         }
         Some(AttemptEnd::Failed(_) | AttemptEnd::PeerLost) => ("TransportError", None),
-        Some(AttemptEnd::NoCallback) => ("CallbackTimeout", None),
-        Some(AttemptEnd::CallbackFailed) => ("CallbackError", None),
+        Some(AttemptEnd::ReportTimedOut) => ("CallbackTimeout", None),
+        Some(AttemptEnd::ReportedFailure) => ("CallbackError", None),
         // Includes requests that expired in the queue.
-        Some(AttemptEnd::TimedOut | AttemptEnd::Returned | AttemptEnd::CalledBack) | None => {
+        Some(AttemptEnd::TimedOut | AttemptEnd::Returned | AttemptEnd::ReportedSuccess) | None => {
             ("DeliveryTimeout", None)
         }
     }

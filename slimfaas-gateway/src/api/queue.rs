@@ -586,9 +586,9 @@ pub(super) fn outcome_name(end: &AttemptEnd) -> &'static str {
         AttemptEnd::Failed(_) => "Failed",
         AttemptEnd::Returned => "Returned",
         AttemptEnd::PeerLost => "GatewayLost",
-        AttemptEnd::NoCallback => "NoCallback",
-        AttemptEnd::CallbackFailed => "CallbackFailed",
-        AttemptEnd::CalledBack => "CalledBack",
+        AttemptEnd::ReportTimedOut => "NoCallback",
+        AttemptEnd::ReportedFailure => "CallbackFailed",
+        AttemptEnd::ReportedSuccess => "CalledBack",
     }
 }
 

@@ -19,7 +19,7 @@ use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, BodiesOptions, BodiesWorker};
 use slimfaas_store::state::version::VERSION_MAX;
 use slimfaas_store::volume::Volume;
-use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, private};
+use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, filesystem};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -283,10 +283,10 @@ pub async fn open_offline_store(
 /// the start.
 async fn prepare_directory(dir: &Path) -> io::Result<()> {
     if !dir.is_dir() {
-        return private::create_dir(dir);
+        return filesystem::create_private_dir(dir);
     }
     let path = dir.to_owned();
-    let restricted = tokio::task::spawn_blocking(move || private::create_dir(&path));
+    let restricted = tokio::task::spawn_blocking(move || filesystem::create_private_dir(&path));
     if let Ok(Ok(Err(error))) = tokio::time::timeout(RESTRICT_TIMEOUT, restricted).await {
         tracing::warn!(%error, "failed to restrict the store's directory; other users may list its files");
     }

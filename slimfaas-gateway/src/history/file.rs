@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use slimfaas_model::function::FunctionId;
-use slimfaas_store::private;
+use slimfaas_store::filesystem;
 
 use super::record::FunctionRecord;
 
@@ -31,7 +31,7 @@ struct StoredFunction {
 
 /// Reads the saved history. Returns `None` if there is no file yet.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<(FunctionId, FunctionRecord)>>> {
-    let Some(file) = private::if_exists(File::open(path))? else {
+    let Some(file) = filesystem::if_exists(File::open(path))? else {
         return Ok(None);
     };
     let read: HistoryFile = serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))?;

@@ -423,7 +423,7 @@ impl IntakeShared {
 
         if found.is_some_and(|found| found.function == *function) {
             self.store
-                .propose(Command::Callback { id, succeeded }, STORE_TIMEOUT)
+                .propose(Command::CompletionReport { id, succeeded }, STORE_TIMEOUT)
                 .await?;
         }
         Ok(())

@@ -176,7 +176,7 @@ impl Workload {
         self.about(
             request_id,
             OperationKind::Callback { succeeded },
-            Command::Callback {
+            Command::CompletionReport {
                 id: request_id,
                 succeeded,
             },

@@ -19,7 +19,7 @@ pub mod backup;
 pub mod bodies;
 pub mod budget;
 pub mod metrics;
-pub mod private;
+pub mod filesystem;
 mod raft;
 pub mod state;
 pub mod status;

@@ -71,7 +71,7 @@ use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::PeerRun;
 use crate::state::tables::TableError;
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET, survives_on};
-use crate::{Effects, RequestRecord, Role, Store, StoreError, StoreOptions, private};
+use crate::{Effects, RequestRecord, Role, Store, StoreError, StoreOptions, filesystem};
 
 /// Maximum number of threads that [`Store::read_async`] blocks.
 const READERS_MAX: usize = 4;
@@ -140,7 +140,7 @@ impl Store {
         });
         let _lock = inner
             .volume()
-            .map(|volume| private::lock_dir(&volume.dir))
+            .map(|volume| filesystem::lock_dir(&volume.dir))
             .transpose()?;
         let worker = StoreWorker {
             inner: Arc::clone(&inner),

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::private;
+use crate::filesystem;
 
 /// Unit of `st_blocks` in bytes (`stat(2)`).
 const BLOCK_BYTES: u64 = 512;
@@ -71,7 +71,7 @@ fn disk_usage(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let Some(metadata) = private::if_exists(entry.metadata())? else {
+        let Some(metadata) = filesystem::if_exists(entry.metadata())? else {
             continue;
         };
         bytes += metadata.blocks() * BLOCK_BYTES;

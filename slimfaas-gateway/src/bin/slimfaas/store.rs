@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use slimfaas_gateway::store_admin::{AdminOperation, StoreStatusView, format_bytes};
 use slimfaas_platform::clock;
 use slimfaas_store::backup::{BackupError, BackupHeader, BackupSummary, verify};
-use slimfaas_store::private;
+use slimfaas_store::filesystem;
 use tokio::runtime::Runtime;
 
 use self::target::{LocalTarget, StoreTarget, pause, reply};
@@ -210,7 +210,7 @@ fn backup(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<Backup
 /// Describes the backup in `file`; `None` if it is missing, empty or unusable. Fails for any other
 /// content.
 fn former_backup(file: &Path) -> Result<Option<BackupSummary>> {
-    let Some(input) = private::if_exists(File::open(file))? else {
+    let Some(input) = filesystem::if_exists(File::open(file))? else {
         return Ok(None);
     };
     match verify(input, |_| {}) {

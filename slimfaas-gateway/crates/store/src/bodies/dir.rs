@@ -18,7 +18,7 @@ use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 use tokio::sync::Notify;
 
-use crate::private;
+use crate::filesystem;
 pub(super) use crate::volume::is_full;
 
 /// Bytes written to an incomplete file between two syncs. Bounds the duration of the last sync.
@@ -107,7 +107,7 @@ impl Directory {
         }
         let abandoned = std::mem::take(&mut *self.abandoned.lock());
         for (path, bytes) in abandoned {
-            if let Err(error) = private::if_exists(std::fs::remove_file(&path)) {
+            if let Err(error) = filesystem::if_exists(std::fs::remove_file(&path)) {
                 tracing::warn!(?path, %error, "failed to remove an incomplete body; it is removed at the next start");
             }
             self.usage.lock().partial_bytes -= bytes;
@@ -117,9 +117,9 @@ impl Directory {
 
     /// Creates the directory, and removes incomplete files of a former process.
     fn prepare(&self) -> io::Result<()> {
-        private::create_dir(&self.path)?;
+        filesystem::create_private_dir(&self.path)?;
         if let Some(parent) = self.path.parent() {
-            private::sync_dir(parent)?;
+            filesystem::sync_dir(parent)?;
         }
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
@@ -127,9 +127,9 @@ impl Directory {
                 .iter()
                 .any(|suffix| path.extension().is_some_and(|found| found == *suffix))
             {
-                private::if_exists(std::fs::remove_file(path))?;
+                filesystem::if_exists(std::fs::remove_file(path))?;
             } else {
-                private::restrict(&path)?;
+                filesystem::restrict(&path)?;
             }
         }
         self.recount().map(drop)
@@ -180,19 +180,19 @@ impl Directory {
             };
             // Without metadata it was just removed.
             found
-                .extend(private::if_exists(entry.metadata())?.map(|metadata| (id, metadata.len())));
+                .extend(filesystem::if_exists(entry.metadata())?.map(|metadata| (id, metadata.len())));
         }
         Ok(found)
     }
 
     pub(super) fn has(&self, id: RequestId, file: BodyFile) -> io::Result<bool> {
-        Ok(private::if_exists(std::fs::metadata(self.whole(id)))?
+        Ok(filesystem::if_exists(std::fs::metadata(self.whole(id)))?
             .is_some_and(|metadata| metadata.len() == file.bytes))
     }
 
     /// Reads the whole file and compares its digest.
     pub(super) fn verify(&self, id: RequestId, expected: BodyFile) -> io::Result<FileCheck> {
-        let Some(mut file) = private::if_exists(File::open(self.whole(id)))? else {
+        let Some(mut file) = filesystem::if_exists(File::open(self.whole(id)))? else {
             return Ok(FileCheck::Absent);
         };
         let (mut hash, mut bytes, mut buffer) = (Context::new(&SHA256), 0_u64, vec![0; READ_BYTES]);
@@ -224,7 +224,7 @@ impl Directory {
     pub(super) fn set_aside(&self, id: RequestId) -> io::Result<()> {
         let _names = self.lock_clean()?;
         // Another task may have done it already.
-        private::if_exists(std::fs::rename(self.whole(id), self.named(id, CORRUPT)))?;
+        filesystem::if_exists(std::fs::rename(self.whole(id), self.named(id, CORRUPT)))?;
         self.recount().map(drop)
     }
 
@@ -235,7 +235,7 @@ impl Directory {
         offset: u64,
         max: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = private::if_exists(File::open(self.whole(id)))? else {
+        let Some(file) = filesystem::if_exists(File::open(self.whole(id)))? else {
             return Ok(None);
         };
         let left =
@@ -248,13 +248,13 @@ impl Directory {
     /// Removes a body, if it is there.
     pub(super) fn remove(&self, id: RequestId) -> io::Result<()> {
         let _names = self.lock_clean()?;
-        private::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
+        filesystem::if_exists(std::fs::remove_file(self.named(id, CORRUPT)))?;
         let path = self.whole(id);
         let removed = std::fs::metadata(&path).and_then(|metadata| {
             std::fs::remove_file(&path)?;
             Ok(metadata.len())
         });
-        if let Some(bytes) = private::if_exists(removed)? {
+        if let Some(bytes) = filesystem::if_exists(removed)? {
             self.discount(bytes);
         }
         Ok(())
@@ -269,9 +269,9 @@ impl Directory {
     ) -> io::Result<()> {
         let _names = self.lock_clean()?;
         let rename = |id: RequestId| std::fs::rename(from.join(id.to_string()), self.whole(id));
-        let moved = ids.try_for_each(|id| private::if_exists(rename(id)).map(drop));
+        let moved = ids.try_for_each(|id| filesystem::if_exists(rename(id)).map(drop));
         self.recount().and(moved)?;
-        private::sync_dir(&self.path)
+        filesystem::sync_dir(&self.path)
     }
 
     fn whole(&self, id: RequestId) -> PathBuf {
@@ -400,7 +400,7 @@ impl PartialBody {
         self.file.sync_all()?;
         self.dir.complete(self.id, &self.path, self.written)?;
         self.is_finished = true;
-        private::sync_dir(&self.dir.path)?;
+        filesystem::sync_dir(&self.dir.path)?;
         Ok(content)
     }
 }

@@ -35,7 +35,7 @@ use crate::state::ReplicatedState;
 use crate::state::tables::{self, TableError};
 use crate::status::{MemberStatus, ProblemKind, StoreProblem, UNSET};
 use crate::volume::Volume;
-use crate::{Store, StoreOptions, private};
+use crate::{Store, StoreOptions, filesystem};
 
 /// Maximum wait for a leader to confirm that it has a majority; several elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,7 +91,7 @@ impl StoreAdmin {
             .ok_or(io::ErrorKind::Unsupported)?
             .clone();
         if let Err(error) =
-            private::if_exists(std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR)))
+            filesystem::if_exists(std::fs::remove_dir_all(volume.dir.join(files::STAGING_DIR)))
         {
             tracing::warn!(%error, "failed to remove the rest of an interrupted restore");
         }
@@ -184,7 +184,7 @@ impl StoreAdmin {
         self.change(approval, move |admin| {
             bootstrap_successor(&admin.open_files()?, &admin.options().name, replaced)?;
             files::unmark(&admin.volume.dir)?;
-            Ok(private::sync_dir(&admin.volume.dir)?)
+            Ok(filesystem::sync_dir(&admin.volume.dir)?)
         })?;
         tracing::warn!(force, "recovered the store as a new cluster");
         Ok(())

@@ -17,7 +17,7 @@ use redb::{
 };
 use slimfaas_model::codec::{self, Reader};
 
-use crate::private;
+use crate::filesystem;
 use crate::state::tables::{Result, StateTable, TableError};
 
 const CHECKSUM_BYTES: usize = 4;
@@ -72,14 +72,14 @@ impl Database {
         if !path.try_exists()? {
             // redb cannot open a partly created file.
             let unfinished = path.with_extension("new");
-            private::if_exists(std::fs::remove_file(&unfinished))?;
+            filesystem::if_exists(std::fs::remove_file(&unfinished))?;
             Builder::new()
-                .create_with_backend(FileBackend::new(private::open(&unfinished)?)?)?
+                .create_with_backend(FileBackend::new(filesystem::open_private(&unfinished)?)?)?
                 .close()?;
             std::fs::rename(&unfinished, path)?;
-            path.parent().map_or(Ok(()), private::sync_dir)?;
+            path.parent().map_or(Ok(()), filesystem::sync_dir)?;
         }
-        private::restrict(path)?;
+        filesystem::restrict(path)?;
         Self::open_with(|builder| builder.open(path), cache_bytes)
     }
 

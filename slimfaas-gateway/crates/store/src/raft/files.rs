@@ -17,7 +17,7 @@ use super::log_database::{LogDatabase, NodeIdentity};
 use super::state_database::{StateGeneration, StateImage};
 use super::types::Entropy;
 use crate::budget::StoreBudget;
-use crate::private;
+use crate::filesystem;
 use crate::state::entry::has_client_request;
 use crate::state::jobs::plan as jobs_plan;
 use crate::state::tables::{Result, StateTable, TableError, TableReader};
@@ -188,7 +188,7 @@ pub(super) fn marked(dir: &Path) -> io::Result<Option<StoreProblem>> {
         unmark(dir)?;
     }
     for (kind, file) in MARKS {
-        if let Some(message) = private::if_exists(std::fs::read_to_string(dir.join(file)))? {
+        if let Some(message) = filesystem::if_exists(std::fs::read_to_string(dir.join(file)))? {
             return Ok(Some(StoreProblem { kind, message }));
         }
     }
@@ -201,7 +201,7 @@ pub(super) fn unmark(dir: &Path) -> io::Result<()> {
 
 pub(super) fn set_aside(dir: &Path) -> io::Result<()> {
     for (file, aside) in ASIDE {
-        private::if_exists(std::fs::rename(dir.join(file), dir.join(aside)))?;
+        filesystem::if_exists(std::fs::rename(dir.join(file), dir.join(aside)))?;
     }
     unmark(dir)
 }
@@ -226,7 +226,7 @@ pub(super) fn reset(dir: &Path) -> io::Result<()> {
     remove(dir, [LOG_FILE, STATE_FILE, FORMAT_2_LOG_FILE])?;
     delete_aside(dir)?;
     unmark(dir)?;
-    private::sync_dir(dir)
+    filesystem::sync_dir(dir)
 }
 
 /// Replaces the closed store by the staged one. After the first rename, a crash only delays that
@@ -242,15 +242,15 @@ pub(super) fn finish_restore(dir: &Path) -> io::Result<()> {
     if !restored.try_exists()? {
         return Ok(());
     }
-    private::sync_dir(dir)?;
+    filesystem::sync_dir(dir)?;
     for file in [LOG_FILE, STATE_FILE] {
-        private::if_exists(std::fs::rename(restored.join(file), dir.join(file)))?;
+        filesystem::if_exists(std::fs::rename(restored.join(file), dir.join(file)))?;
     }
     remove(dir, [FORMAT_2_LOG_FILE])?;
     unmark(dir)?;
-    private::sync_dir(dir)?;
+    filesystem::sync_dir(dir)?;
     std::fs::remove_dir_all(restored)?;
-    private::sync_dir(dir)
+    filesystem::sync_dir(dir)
 }
 
 fn remove<const N: usize>(dir: &Path, names: [&str; N]) -> io::Result<()> {

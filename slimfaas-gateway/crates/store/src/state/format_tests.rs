@@ -225,7 +225,7 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
         (
             3400,
             vec![
-                Command::Callback {
+                Command::CompletionReport {
                     id: id(9),
                     succeeded: true,
                 },

@@ -25,7 +25,7 @@ impl Command {
         match self {
             Self::Enqueue(_)
             | Self::Complete { .. }
-            | Self::Callback { .. }
+            | Self::CompletionReport { .. }
             | Self::Due
             | Self::PeerUp(_)
             | Self::PeerDraining(_)

@@ -26,7 +26,7 @@ use crate::state::version::VERSION_MAX;
 use crate::state::{ReplicatedState, settle_requests};
 use crate::status::UNSET;
 use crate::volume::Volume;
-use crate::{StoreOptions, private};
+use crate::{StoreOptions, filesystem};
 
 /// A complete and synced store that has no members yet.
 pub(super) struct StagedStore {
@@ -68,7 +68,7 @@ pub(super) fn stage(
         .prefix(STAGING_DIR)
         .rand_bytes(0)
         .tempdir_in(&volume.dir)?;
-    private::restrict(dir.path())?;
+    filesystem::restrict(dir.path())?;
     let files = StoreFiles::open(dir.path(), &options.name, &options.budget)?;
     let generation = files.image()?.generation()?;
     // A term of its own, since no leader of the former cluster had this state.
@@ -92,7 +92,7 @@ pub(super) fn stage(
             }
             BackupRecord::Entry(content) => builder.apply(&content)?,
             BackupRecord::Body { id, part, is_last } => {
-                let mut file = private::open(&dir.path().join(id.to_string()))?;
+                let mut file = filesystem::open_private(&dir.path().join(id.to_string()))?;
                 file.seek(SeekFrom::End(0))?;
                 file.write_all(&part)?;
                 if is_last {

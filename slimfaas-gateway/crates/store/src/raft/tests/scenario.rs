@@ -302,9 +302,9 @@ fn attempts(log: &mut ScenarioLog) {
     ]);
     ends.extend([
         AttemptEnd::PeerLost,
-        AttemptEnd::NoCallback,
-        AttemptEnd::CallbackFailed,
-        AttemptEnd::CalledBack,
+        AttemptEnd::ReportTimedOut,
+        AttemptEnd::ReportedFailure,
+        AttemptEnd::ReportedSuccess,
     ]);
     log.entry([budget("ends", u32::MAX)]);
     for end in ends {
@@ -335,11 +335,11 @@ fn phases(log: &mut ScenarioLog) {
         |id| Command::Enqueue(request(id, "duplicate", &[])),
         |id| complete(id, 1, 200),
         |id| complete(id, 2, 200),
-        |id| Command::Callback {
+        |id| Command::CompletionReport {
             id,
             succeeded: true,
         },
-        |id| Command::Callback {
+        |id| Command::CompletionReport {
             id,
             succeeded: false,
         },
@@ -698,7 +698,7 @@ fn durable(log: &mut ScenarioLog) {
             log.each([
                 Command::Due,
                 Command::Replay(ids[0]),
-                Command::Callback {
+                Command::CompletionReport {
                     id: ids[1],
                     succeeded: true,
                 },

@@ -28,7 +28,7 @@ tagged! {
             end: AttemptEnd,
         } = 2,
         /// The function reports the outcome of a request that it had accepted with 202.
-        Callback {
+        CompletionReport {
             /// Id of the queued request.
             id: RequestId,
             /// True if the function reported success.

@@ -131,7 +131,7 @@ impl Queue {
                 response,
             } => self.finish(txn, id, attempt, end, &response),
             Command::Cancel(id) => self.cancel(txn, id),
-            Command::Callback { id, succeeded } => self.callback(txn, id, succeeded),
+            Command::CompletionReport { id, succeeded } => self.callback(txn, id, succeeded),
             Command::Due => self.due(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),
             Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
@@ -363,7 +363,7 @@ impl Queue {
                     self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
                 }
                 RequestPhase::Accepted { .. } => {
-                    self.end_attempt(txn, id, queued, AttemptEnd::NoCallback, None)?
+                    self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)?
                 }
                 RequestPhase::Dead { .. } => self.remove(txn, id, queued)?,
                 RequestPhase::Ready | RequestPhase::Blocked => {

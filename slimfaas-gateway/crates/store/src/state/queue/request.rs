@@ -57,11 +57,11 @@ tagged! {
         /// The peer that made the attempt is gone.
         PeerLost = 4,
         /// The callback after a 202 timed out.
-        NoCallback = 5,
+        ReportTimedOut = 5,
         /// The callback reported a failure.
-        CallbackFailed = 6,
+        ReportedFailure = 6,
         /// The callback reported success.
-        CalledBack = 7,
+        ReportedSuccess = 7,
         /// The function sent a complete response with `Retry-After`.
         RetryAfter {
             /// HTTP status code.

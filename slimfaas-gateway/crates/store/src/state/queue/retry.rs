@@ -17,7 +17,7 @@ pub(crate) enum NextAction {
     /// The request is done.
     Done,
     /// The function responded with 202: wait for its callback.
-    AwaitCallback,
+    AwaitReport,
     /// Retry after this many milliseconds.
     Retry(u64),
     /// Repeat the attempt after this many milliseconds, without using up a retry.
@@ -36,15 +36,15 @@ pub(crate) fn decide(policy: &Policy, tries: u32, losses: u32, end: &AttemptEnd)
         AttemptEnd::RetryAfter { status, delay_ms } => {
             after_response(policy, tries, *status, *delay_ms)
         }
-        AttemptEnd::CalledBack => NextAction::Done,
+        AttemptEnd::ReportedSuccess => NextAction::Done,
         AttemptEnd::Returned => NextAction::Repeat(RETURNED_DELAY_MS),
         AttemptEnd::PeerLost if losses <= LOSSES_FREE => NextAction::Repeat(0),
         // The function may not have finished: delivery is at least once, whatever `retry_statuses`
         // lists.
         AttemptEnd::PeerLost
         | AttemptEnd::TimedOut
-        | AttemptEnd::NoCallback
-        | AttemptEnd::CallbackFailed
+        | AttemptEnd::ReportTimedOut
+        | AttemptEnd::ReportedFailure
         | AttemptEnd::Failed(_) => retry(policy, tries, 0),
     }
 }
@@ -56,7 +56,7 @@ pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
 
 fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {
     if status == 202 {
-        return NextAction::AwaitCallback;
+        return NextAction::AwaitReport;
     }
     match delivery::classify(status, &policy.retry_statuses) {
         ResponseClass::Success => NextAction::Done,
@@ -102,7 +102,7 @@ mod tests {
             },
             NextAction::Dead,
         );
-        check(1, AttemptEnd::Status(202), NextAction::AwaitCallback);
+        check(1, AttemptEnd::Status(202), NextAction::AwaitReport);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
         check(1, AttemptEnd::Status(404), NextAction::Retry(20));
@@ -110,14 +110,14 @@ mod tests {
         check(2, AttemptEnd::Status(500), NextAction::Retry(40));
         check(3, AttemptEnd::Status(500), NextAction::Dead);
         check(1, AttemptEnd::TimedOut, NextAction::Retry(20));
-        check(1, AttemptEnd::NoCallback, NextAction::Retry(20));
-        check(1, AttemptEnd::CallbackFailed, NextAction::Retry(20));
+        check(1, AttemptEnd::ReportTimedOut, NextAction::Retry(20));
+        check(1, AttemptEnd::ReportedFailure, NextAction::Retry(20));
         check(
             3,
             AttemptEnd::Failed("refused".to_owned()),
             NextAction::Dead,
         );
-        check(3, AttemptEnd::CalledBack, NextAction::Done);
+        check(3, AttemptEnd::ReportedSuccess, NextAction::Done);
         check(
             3,
             AttemptEnd::Returned,
@@ -134,7 +134,7 @@ mod tests {
         check(3, end(500, 7000), NextAction::Dead);
         check(1, end(400, 7000), NextAction::Dead);
         check(1, end(200, 7000), NextAction::Done);
-        check(1, end(202, 7000), NextAction::AwaitCallback);
+        check(1, end(202, 7000), NextAction::AwaitReport);
     }
 
     #[test]

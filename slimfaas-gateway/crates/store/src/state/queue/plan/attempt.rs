@@ -94,9 +94,9 @@ impl Queue {
         let is_reported_by_peer = !matches!(
             end,
             AttemptEnd::PeerLost
-                | AttemptEnd::NoCallback
-                | AttemptEnd::CallbackFailed
-                | AttemptEnd::CalledBack
+                | AttemptEnd::ReportTimedOut
+                | AttemptEnd::ReportedFailure
+                | AttemptEnd::ReportedSuccess
         );
         if !is_reported_by_peer
             || queued.attempts != attempt
@@ -123,7 +123,7 @@ impl Queue {
         let was_accepted = queued
             .history
             .iter()
-            .any(|attempt| attempt.end == AttemptEnd::NoCallback);
+            .any(|attempt| attempt.end == AttemptEnd::ReportTimedOut);
         if let (RequestPhase::Running { .. }, Some(extras)) = (queued.phase, &mut queued.extras) {
             extras.early_report = Some(succeeded);
             return txn
@@ -155,9 +155,9 @@ impl Queue {
             _ => return Ok(Reply::Stale),
         }
         let end = if succeeded {
-            AttemptEnd::CalledBack
+            AttemptEnd::ReportedSuccess
         } else {
-            AttemptEnd::CallbackFailed
+            AttemptEnd::ReportedFailure
         };
         self.end_attempt(txn, id, queued, end, None)?;
         Ok(Reply::Done)
@@ -185,15 +185,15 @@ impl Queue {
                 .and_then(|extras| extras.early_report.take()),
             end,
         ) {
-            (Some(true), AttemptEnd::Status(202)) => (AttemptEnd::CalledBack, None),
-            (Some(false), AttemptEnd::Status(202)) => (AttemptEnd::CallbackFailed, None),
+            (Some(true), AttemptEnd::Status(202)) => (AttemptEnd::ReportedSuccess, None),
+            (Some(false), AttemptEnd::Status(202)) => (AttemptEnd::ReportedFailure, None),
             (_, end) => (end, response),
         };
         queued.losses += u32::from(end == AttemptEnd::PeerLost);
         let queue = self.function_mut(queued.function)?;
         let next = match retry::decide(&queued.policy, queued.tries, queued.losses, &end) {
             // Other servers answer 202 without calling back.
-            NextAction::AwaitCallback if queue.id.is_part(StoredPart::Callbacks) => {
+            NextAction::AwaitReport if queue.id.is_part(StoredPart::Callbacks) => {
                 NextAction::Done
             }
             next => next,
@@ -205,9 +205,9 @@ impl Queue {
             NextAction::Repeat(_) => {
                 totals.failed_attempts += u64::from(end == AttemptEnd::PeerLost)
             }
-            NextAction::AwaitCallback => {}
+            NextAction::AwaitReport => {}
         }
-        if next != NextAction::AwaitCallback && end != AttemptEnd::Returned {
+        if next != NextAction::AwaitReport && end != AttemptEnd::Returned {
             let try_number = queued.tries;
             queued.remember(AttemptRecord {
                 try_number,
@@ -224,7 +224,7 @@ impl Queue {
                 self.ended.push((id, queued));
                 return self.dispatch(txn, function);
             }
-            NextAction::AwaitCallback => {
+            NextAction::AwaitReport => {
                 // Not from the start of the attempt, which may have waited for a slot.
                 let deadline = self.meta.clock_ms.saturating_add(queued.policy.timeout_ms);
                 self.enter(

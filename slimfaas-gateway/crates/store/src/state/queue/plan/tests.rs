@@ -165,7 +165,7 @@ fn accepted_requests_hold_their_slot_until_the_callback() {
         ),
         (1, 0, 2)
     );
-    let called_back = Command::Callback {
+    let called_back = Command::CompletionReport {
         id: id(1),
         succeeded: true,
     };
@@ -229,7 +229,7 @@ fn callbacks_may_be_early_or_late() {
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
     machine.apply(0, enqueue(1, "a"));
-    let called_back = |number, succeeded| Command::Callback {
+    let called_back = |number, succeeded| Command::CompletionReport {
         id: id(number),
         succeeded,
     };

@@ -220,7 +220,7 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
         machine.apply(0, submit(number, kept()));
         machine.apply(
             0,
-            Command::Callback {
+            Command::CompletionReport {
                 id: id(number),
                 succeeded: true,
             },
@@ -228,7 +228,7 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
         machine.apply(0, complete(number, 1, status));
         machine.apply(
             0,
-            Command::Callback {
+            Command::CompletionReport {
                 id: id(number),
                 succeeded: true,
             },
@@ -365,7 +365,7 @@ fn step() -> impl Strategy<Value = Command> {
         2 => Just(Command::Due),
         2 => (0..40_u8).prop_map(|number| Command::Cancel(id(number))),
         1 => (0..40_u8).prop_map(|number| Command::Delete(id(number))),
-        1 => (0..40_u8, any::<bool>()).prop_map(|(number, succeeded)| Command::Callback { id: id(number), succeeded }),
+        1 => (0..40_u8, any::<bool>()).prop_map(|(number, succeeded)| Command::CompletionReport { id: id(number), succeeded }),
         1 => Just(Command::ReplayAll { function: function("a"), max: 2 }),
         1 => Just(Command::Purge { function: function("a"), max: 2 }),
         1 => Just(Command::Expire { function: function("a"), max: 2 }),

@@ -27,7 +27,7 @@ pub(super) enum Step {
         wrong_attempt: bool,
         end: AttemptEnd,
     },
-    Callback {
+    CompletionReport {
         number: u8,
         succeeded: bool,
     },
@@ -104,7 +104,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(number, function, retries, delay)| Step::Enqueue { number, function, retries, delay }),
         10 => (any::<usize>(), prop::bool::weighted(0.1), end)
             .prop_map(|(pick, wrong_attempt, end)| Step::Complete { pick, wrong_attempt, end }),
-        2 => (0..30_u8, any::<bool>()).prop_map(|(number, succeeded)| Step::Callback { number, succeeded }),
+        2 => (0..30_u8, any::<bool>()).prop_map(|(number, succeeded)| Step::CompletionReport { number, succeeded }),
         4 => (0..2000_u64).prop_map(|after| Step::Due { after }),
         1 => (0..400_000_u64).prop_map(|after| Step::Due { after }),
         3 => (1..4_u64, 1..3_u64).prop_map(|(node, incarnation)| Step::Up { node, incarnation }),
@@ -217,7 +217,7 @@ impl Model {
                     end,
                 }
             }
-            Step::Callback { number, succeeded } => Command::Callback {
+            Step::CompletionReport { number, succeeded } => Command::CompletionReport {
                 id: id(number),
                 succeeded,
             },
@@ -322,7 +322,7 @@ impl Model {
                 }
                 self.end(at, end);
             }
-            Command::Callback { id, succeeded } => return self.callback(*id, *succeeded),
+            Command::CompletionReport { id, succeeded } => return self.callback(*id, *succeeded),
             Command::Due => return self.due(),
             Command::PeerUp(run) => {
                 if self.peers.get(&run.node).map(|peer| peer.0) != Some(run.incarnation) {
@@ -524,9 +524,9 @@ impl Model {
                 self.end(
                     at,
                     if succeeded {
-                        &AttemptEnd::CalledBack
+                        &AttemptEnd::ReportedSuccess
                     } else {
-                        &AttemptEnd::CallbackFailed
+                        &AttemptEnd::ReportedFailure
                     },
                 );
             }
@@ -571,7 +571,7 @@ impl Model {
                     self.revoke(at);
                     self.end(at, &AttemptEnd::TimedOut);
                 }
-                Phase::Accepted(_) => self.end(at, &AttemptEnd::NoCallback),
+                Phase::Accepted(_) => self.end(at, &AttemptEnd::ReportTimedOut),
                 Phase::Dead(_) => {
                     self.items.remove(at);
                 }
@@ -591,7 +591,7 @@ impl Model {
         item.losses += u32::from(*end == AttemptEnd::PeerLost);
         let uncounted = *end == AttemptEnd::Returned
             || *end == AttemptEnd::PeerLost && item.losses <= LOSSES_FREE;
-        let is_done = matches!(end, AttemptEnd::Status(200) | AttemptEnd::CalledBack);
+        let is_done = matches!(end, AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess);
         let delay = item
             .policy
             .retry_delays_ms

@@ -1,4 +1,5 @@
-//! Files that only the gateway's user can read, because queued requests contain credentials.
+//! File system operations. Only the gateway's user can read the files and directories created here,
+//! because queued requests contain credentials.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io;
@@ -14,7 +15,7 @@ const OTHERS: u32 = 0o077;
 ///
 /// Fails if the directory cannot be created or restricted. Lacking the permission to change its
 /// mode is not an error.
-pub fn create_dir(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     restrict(path)
 }
@@ -31,7 +32,7 @@ pub(crate) fn lock_dir(path: &Path) -> io::Result<File> {
 }
 
 /// Opens or creates a file for reading and writing.
-pub(crate) fn open(path: &Path) -> io::Result<File> {
+pub(crate) fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -67,6 +68,6 @@ pub(crate) fn restrict(path: &Path) -> io::Result<()> {
     match std::fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS)) {
         // The root of a volume often has another owner. Files created in it do not.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        done => done,
+        result => result,
     }
 }

@@ -1,6 +1,6 @@
 //! Enforces concurrency limits across all gateways by transferring permits between them.
 //!
-//! Each gateway owns a share of every limit ([`slimfaas_registry::permits`]) and uses it without
+//! Each gateway owns a share of every limit ([`slimfaas_permits`]) and uses it without
 //! coordination. It borrows from its peers only while requests wait for a permit. Four rules keep
 //! the total within the limit:
 //!
@@ -35,11 +35,11 @@ use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_peer::{
     CallError, CallKind, NotDone, PeerClient, PeerService, ServiceError, ServiceFuture,
 };
+use slimfaas_permits::{Gateways, PermitScope, Reservation, Shortage};
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers;
 use slimfaas_registry::Registry;
-use slimfaas_registry::permits::{Gateways, PermitScope, Shortage};
 use slimfaas_registry::view::Function;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
@@ -97,19 +97,17 @@ impl PermitTransport for PeerPermitTransport {
             .borrow()
             .iter()
             .find(|peer| *peer.name == *gateway)
-            .map(|peer| peer.address);
-        match address.filter(|address| *address != NOWHERE) {
-            Some(address) => Box::pin(self.client.call(
-                address,
-                CallKind::Permits,
-                request,
-                clock::now() + timeout,
-            )),
-            None => {
-                let why = NotDone::Unreachable("its address is unknown".into());
-                Box::pin(std::future::ready(Err(CallError::NotDone(why))))
-            }
+            .map_or(NOWHERE, |peer| peer.address);
+        if address == NOWHERE {
+            let reason = NotDone::Unreachable("its address is unknown".into());
+            return Box::pin(std::future::ready(Err(CallError::NotDone(reason))));
         }
+
+        let deadline = clock::now() + timeout;
+        Box::pin(
+            self.client
+                .call(address, CallKind::Permits, request, deadline),
+        )
     }
 }
 
@@ -133,18 +131,41 @@ struct PendingBorrow {
     gateway: Arc<str>,
     function: FunctionId,
     /// Cancels the request when dropped.
-    #[expect(dead_code, reason = "it is held, not read")]
-    valid: oneshot::Sender<()>,
+    _cancel: oneshot::Sender<()>,
+}
+
+/// The way in which borrowers are asked for permits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReclaimMode {
+    /// Borrowers answer at once, and keep the permits that they need.
+    UnusedOnly,
+    /// Borrowers give up all permits, and answer when their requests have finished.
+    Revoke,
+}
+
+enum BorrowOutcome {
+    Granted,
+    Refused,
+    /// The peer reclaimed its permits before the reply arrived.
+    Canceled,
+}
+
+/// A permit that this gateway has stopped using, in order to transfer it.
+struct ReservedPermit {
+    scope: PermitScope,
+    /// The function's number of reclaims at the time. Another reclaim cancels the transfer.
+    reclaim_count: u64,
 }
 
 impl ConcurrencyLimiter {
     /// Creates the limiter and suspends all permits until it runs, because a previous process of
     /// this gateway may have transferred them.
-    pub fn new(registry: Arc<Registry>, own: &Arc<str>, peers: impl PermitTransport) -> Self {
-        registry.lease_permits(Tick::NEVER);
+    pub fn new(registry: Arc<Registry>, name: &Arc<str>, peers: impl PermitTransport) -> Self {
+        registry.permits.lease_until(Tick::NEVER);
+
         let broker = PermitBroker {
             registry,
-            mesh: Mesh::new(own, peers),
+            mesh: Mesh::new(name, peers),
             pending_borrows: Mutex::default(),
             next_number: AtomicU64::new(0),
             unanswered: Mutex::default(),
@@ -179,6 +200,7 @@ impl ConcurrencyLimiter {
     }
 }
 
+/// The lease and the set of gateways (rules 3 and 4).
 impl PermitBroker {
     /// Divides the limits among the running gateways, while this one reaches a majority; never
     /// returns.
@@ -190,16 +212,8 @@ impl PermitBroker {
                 workers::changed_or_pending(&mut decided).await;
                 continue;
             };
-            if !self.registry.has_lease() {
-                self.registry.share_limits(gateways.clone());
-                self.registry
-                    .view()
-                    .iter()
-                    .for_each(|function| function.suspend());
-                self.registry.lease_permits(Tick::of(clock::now() + LEASE));
-            } else if gateways != self.registry.gateways() {
-                self.registry.share_limits(gateways.clone());
-            }
+
+            self.divide_limits(&gateways);
             tokio::select! {
                 biased; // sharing depends on the gateways and on the lease
                 () = workers::changed_or_pending(&mut decided) => {}
@@ -209,68 +223,89 @@ impl PermitBroker {
         }
     }
 
+    /// Applies a set of gateways. Without a lease, this gateway starts again without permits.
+    fn divide_limits(&self, gateways: &Gateways) {
+        let registry = &self.registry;
+        if !registry.permits.has_lease() {
+            registry.share_limits(gateways.clone());
+            for function in registry.view().iter() {
+                function.limits().lock().suspend();
+            }
+            registry.permits.lease_until(Tick::of(clock::now() + LEASE));
+        } else if *gateways != registry.gateways() {
+            registry.share_limits(gateways.clone());
+        }
+    }
+
     /// Keeps renewing the lease. Returns if it has expired, because the process was paused.
     async fn renew_lease(&self) {
         loop {
             // Read first, so that a pause after the check does not extend the lease.
             let now = clock::now();
-            if !self.registry.has_lease() {
+            if !self.registry.permits.has_lease() {
                 return;
             }
-            self.registry.lease_permits(Tick::of(now + LEASE));
+            self.registry.permits.lease_until(Tick::of(now + LEASE));
             tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
         }
     }
 
     /// Shares limits with these gateways; never returns.
     async fn share(self: &Arc<Self>, gateways: Gateways) {
-        // All peers must have shrunk their shares first.
-        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let peers: Vec<Arc<str>> = gateways.others().cloned().collect();
-        for peer in &peers {
-            while self
-                .in_use(&gateways, peer, Vec::new(), false)
-                .await
-                .is_none()
-            {
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-        }
+        self.wait_for_agreement(&gateways).await;
         self.registry.agree(&gateways);
-        let limited = |function: &&Arc<Function>| function.is_limited();
-        *self.moved.lock() = self
-            .registry
-            .view()
-            .iter()
-            .filter(limited)
-            .map(|function| function.id.clone())
-            .collect();
+
+        // Any peer may still hold a part of the new shares.
+        *self.moved.lock() = self.limited_functions();
         self.rebalance(&gateways).await;
+
         if gateways.others().next().is_none() {
             return std::future::pending().await;
         }
-        self.registry
-            .view()
-            .iter()
-            .filter(limited)
-            .for_each(|function| self.note_if_awaited(function));
-        let (mut acquisitions, mut acquiring) = (JoinSet::new(), BTreeSet::new());
+        for id in self.limited_functions() {
+            self.note_if_awaited(&id);
+        }
+        self.resolve_shortages(&gateways).await;
+    }
+
+    /// Waits until every peer uses the same set of gateways, and so has shrunk its shares.
+    async fn wait_for_agreement(&self, gateways: &Gateways) {
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        for peer in gateways.others() {
+            while !self.peer_agrees(gateways, peer).await {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        }
+    }
+
+    async fn peer_agrees(&self, gateways: &Gateways, peer: &Arc<str>) -> bool {
+        let reply = self.request_return(gateways, peer, Vec::new(), ReclaimMode::UnusedOnly);
+        reply.await.is_some()
+    }
+
+    /// Runs one acquisition for each function that lacks permits, and rebalances when idle; never
+    /// returns.
+    async fn resolve_shortages(self: &Arc<Self>, gateways: &Gateways) {
+        let mut tasks = JoinSet::new();
+        let mut acquiring = BTreeSet::new();
+
         loop {
             tokio::select! {
                 biased; // waiting calls first
-                short = self.registry.shortages() => {
-                    for id in short.into_iter().filter(|id| acquiring.insert(id.clone())) {
-                        acquisitions.spawn(Arc::clone(self).acquire(gateways.clone(), id));
+                functions = self.registry.permits.shortages() => {
+                    for id in functions.difference(&acquiring) {
+                        tasks.spawn(Arc::clone(self).acquire(gateways.clone(), id.clone()));
                     }
+                    acquiring.extend(functions);
                 }
-                Some(ended) = acquisitions.join_next() => {
+                Some(ended) = tasks.join_next() => {
                     if let Some(id) = workers::unless_panicked(ended) {
                         acquiring.remove(&id);
-                        // A call may have begun to wait just then.
-                        self.function(&id).iter().for_each(|function| self.note_if_awaited(function));
+                        // A call may have begun to wait while the task ended.
+                        self.note_if_awaited(&id);
                     }
                 }
-                () = tokio::time::sleep(REBALANCE_INTERVAL) => self.rebalance(&gateways).await,
+                () = tokio::time::sleep(REBALANCE_INTERVAL) => self.rebalance(gateways).await,
             }
         }
     }
@@ -279,33 +314,37 @@ impl PermitBroker {
         self.registry.view().function(id).cloned()
     }
 
-    fn note_if_awaited(&self, function: &Function) {
-        if function.awaits_permit() {
-            self.registry.note_shortage(function);
-        }
+    fn limited_functions(&self) -> BTreeSet<FunctionId> {
+        let view = self.registry.view();
+        view.iter()
+            .filter(|function| function.is_limited())
+            .map(|function| function.id.clone())
+            .collect()
     }
 
+    fn note_if_awaited(&self, id: &FunctionId) {
+        if let Some(function) = self.function(id)
+            && function.limits().has_waiters()
+        {
+            self.registry.note_shortage(&function);
+        }
+    }
+}
+
+/// This gateway's requests to borrow and reclaim permits.
+impl PermitBroker {
     /// Acquires permits for a function while its requests are waiting. Returns the function's id.
     async fn acquire(self: Arc<Self>, gateways: Gateways, id: FunctionId) -> FunctionId {
         let Ok(_permit) = self.acquisitions.acquire().await else {
             return id;
         };
-        let served = async {
-            while self
-                .function(&id)
-                .is_some_and(|function| function.awaits_permit())
-            {
-                tokio::time::sleep(WAITER_POLL).await;
-            }
-        };
-        let borrowing = join_all(
-            gateways
-                .others()
-                .map(|peer| self.borrow_from(&gateways, peer, &id)),
-        );
+
+        let borrows = gateways
+            .others()
+            .map(|peer| self.borrow_from(&gateways, peer, &id));
         tokio::select! {
-            () = served => {}
-            _ = borrowing => {}
+            () = self.waiters_served(&id) => {}
+            _ = join_all(borrows) => {}
             () = self.reclaim(&gateways, &id) => {}
             // Yield to other functions.
             () = tokio::time::sleep(LONG_POLL_TIMEOUT) => {}
@@ -313,105 +352,136 @@ impl PermitBroker {
         id
     }
 
+    /// Waits until no request of the function waits for a permit.
+    async fn waiters_served(&self, id: &FunctionId) {
+        while let Some(function) = self.function(id)
+            && function.limits().has_waiters()
+        {
+            tokio::time::sleep(WAITER_POLL).await;
+        }
+    }
+
     /// Borrows permits from one peer, one at a time; never returns.
     async fn borrow_from(&self, gateways: &Gateways, peer: &Arc<str>, id: &FunctionId) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            let function = self.function(id);
-            let Some((function, shortage)) = function
-                .as_ref()
-                .and_then(|function| Some((function, function.shortage()?)))
-            else {
+            let Some(request) = self.borrow_request(gateways, id) else {
                 tokio::time::sleep(IN_FLIGHT_POLL).await;
                 continue;
             };
-            let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-            let request = PermitsRequest::Borrow(BorrowRequest {
-                gateways: list(gateways),
-                number,
-                function: id.clone(),
-                per_function: shortage.per_function,
-                per_pod: shortage.per_pod,
-                pod: shortage.pod.map(str::to_owned),
-                is_starved: function.is_starved(&shortage),
-            });
-            let (valid, canceled) = oneshot::channel();
-            let pending = PendingBorrow {
-                gateway: Arc::clone(peer),
-                function: id.clone(),
-                valid,
-            };
-            self.pending_borrows.lock().insert(number, pending);
-            let _pending = OnDrop(|| drop(self.pending_borrows.lock().remove(&number)));
-            let reply = tokio::select! {
-                reply = self.mesh.call(peer, &request, LONG_POLL_TIMEOUT) => reply,
-                _ = canceled => continue,
-            };
-            if let PermitsReply::Transferred { pod } = reply {
-                // Locked until the permit is counted: a concurrent reclaim either sees it or
-                // cancels this request.
-                if let Some(_valid) = self.pending_borrows.lock().get(&number) {
-                    self.receive(gateways, peer, id, shortage.per_function, pod.as_deref());
-                }
-                backoff.reset();
-            } else {
-                tokio::time::sleep(backoff.next_delay()).await;
+
+            match self.borrow_once(gateways, peer, request).await {
+                BorrowOutcome::Granted => backoff.reset(),
+                BorrowOutcome::Refused => tokio::time::sleep(backoff.next_delay()).await,
+                BorrowOutcome::Canceled => {}
             }
         }
     }
 
+    /// Describes the permit that the function's next waiting request lacks, if there is one.
+    fn borrow_request(&self, gateways: &Gateways, id: &FunctionId) -> Option<BorrowRequest> {
+        let function = self.function(id)?;
+        let limits = function.limits();
+        let shortage = limits.shortage()?;
+
+        Some(BorrowRequest {
+            gateways: joined_names(gateways),
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            function: id.clone(),
+            per_function: shortage.per_function,
+            per_pod: shortage.per_pod,
+            pod: shortage.pod.map(str::to_owned),
+            is_starved: limits.is_starved(&shortage),
+        })
+    }
+
+    /// Asks a peer for one permit, and adds the permit to the function.
+    async fn borrow_once(
+        &self,
+        gateways: &Gateways,
+        peer: &Arc<str>,
+        request: BorrowRequest,
+    ) -> BorrowOutcome {
+        let (cancel, canceled) = oneshot::channel();
+        let pending = PendingBorrow {
+            gateway: Arc::clone(peer),
+            function: request.function.clone(),
+            _cancel: cancel,
+        };
+        self.pending_borrows.lock().insert(request.number, pending);
+        let _unregister = OnDrop(|| {
+            self.pending_borrows.lock().remove(&request.number);
+        });
+
+        let message = PermitsRequest::Borrow(request.clone());
+        let reply = tokio::select! {
+            reply = self.mesh.call(peer, &message, LONG_POLL_TIMEOUT) => reply,
+            _ = canceled => return BorrowOutcome::Canceled,
+        };
+        let PermitsReply::Transferred { pod } = reply else {
+            return BorrowOutcome::Refused;
+        };
+
+        // Locked until the permit is counted: a concurrent reclaim either sees it or
+        // cancels this request.
+        let pending_borrows = self.pending_borrows.lock();
+        if pending_borrows.contains_key(&request.number) {
+            self.receive(gateways, peer, &request, pod.as_deref());
+        }
+        BorrowOutcome::Granted
+    }
+
+    /// Adds the permit that a peer has granted. One that is dropped here is reclaimed by its owner.
     fn receive(
         &self,
         gateways: &Gateways,
         from: &Arc<str>,
-        id: &FunctionId,
-        per_function: bool,
+        request: &BorrowRequest,
         pod: Option<&str>,
     ) {
-        let Some(function) = self.function(id) else {
+        let Some(function) = self.function(&request.function) else {
             return;
         };
-        let endpoint = pod.map(|pod| {
-            function
-                .endpoints
-                .iter()
-                .find(|endpoint| *endpoint.pod == *pod)
-                .map(|at| at.id)
-        });
-        // The pod may have left this gateway's view.
-        let Some(endpoint) = endpoint.map_or(Some(None), |found| found.map(Some)) else {
+        let endpoint = function
+            .endpoints
+            .iter()
+            .find(|endpoint| Some(&*endpoint.pod) == pod);
+        if pod.is_some() && endpoint.is_none() {
+            // The pod has left this gateway's view.
             return;
+        }
+        let scope = PermitScope {
+            per_function: request.per_function,
+            endpoint: endpoint.map(|endpoint| endpoint.id),
         };
-        self.moved.lock().insert(id.clone());
-        let borrow = || {
-            function.borrow(
-                &mut function.live.ledger.lock(),
-                from,
-                PermitScope {
-                    per_function,
-                    endpoint,
-                },
-            )
-        };
-        if self.registry.while_shared_by(gateways, borrow).is_some() {
-            function.notify_permit_waiters();
+
+        self.moved.lock().insert(function.id.clone());
+        let limits = function.limits();
+        let added = self
+            .registry
+            .while_shared_by(gateways, || limits.lock().add_borrowed(from, scope));
+        if added.is_some() {
+            limits.notify_waiters();
         }
     }
 
     /// Keeps reclaiming a function's transferred permits; never returns.
     async fn reclaim(&self, gateways: &Gateways, id: &FunctionId) {
         loop {
-            // An overcommitted function is about to transfer a permit. Cancelling that would starve
-            // the peer.
-            let is_due = |function: &Arc<Function>| {
-                function.has_transferred(&function.live.ledger.lock())
-                    && !function.is_overcommitted()
+            let is_confirmed = match self.function(id) {
+                Some(function) if should_reclaim(&function) => {
+                    self.reclaim_all(gateways, &[function], ReclaimMode::Revoke)
+                        .await
+                }
+                _ => true,
             };
-            let reclaimed = match self.function(id).filter(is_due) {
-                Some(function) => self.reclaim_all(gateways, &[function], true).await,
-                None => true,
+
+            let pause = if is_confirmed {
+                WAITER_POLL
+            } else {
+                BACKOFF_MIN
             };
-            tokio::time::sleep(if reclaimed { WAITER_POLL } else { BACKOFF_MIN }).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -420,259 +490,139 @@ impl PermitBroker {
         &self,
         gateways: &Gateways,
         functions: &[Arc<Function>],
-        waits: bool,
+        mode: ReclaimMode,
     ) -> bool {
-        let (mut transferred, mut lent) =
-            (Vec::new(), BTreeMap::<Arc<str>, Vec<FunctionId>>::new());
+        let mut transfer_counts = Vec::new();
+        let mut by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>> = BTreeMap::new();
         for function in functions {
-            let ledger = function.live.ledger.lock();
-            transferred.push((&function.id, ledger.transferred));
-            for peer in &ledger.borrowers {
-                lent.entry(Arc::clone(peer))
-                    .or_default()
-                    .push(function.id.clone());
+            let ledger = function.limits().lock();
+            transfer_counts.push((&function.id, ledger.transfer_count()));
+            for peer in ledger.borrowers() {
+                let lent = by_borrower.entry(Arc::clone(peer)).or_default();
+                lent.push(function.id.clone());
             }
         }
-        let replies = join_all(
-            lent.iter()
-                .map(|(peer, ids)| self.in_use(gateways, peer, ids.clone(), waits)),
-        )
-        .await;
-        let used: BTreeSet<FunctionId> = replies
-            .into_iter()
-            .zip(lent.into_values())
-            .flat_map(|(used, asked)| used.unwrap_or(asked))
-            .collect();
-        for (id, transferred) in transferred
-            .into_iter()
-            .filter(|(id, _)| !used.contains(*id))
-        {
-            // Read the function again, since pods may have been added.
-            let Some(function) = self.function(id) else {
-                continue;
-            };
-            let reclaim = || {
-                let mut ledger = function.live.ledger.lock();
-                if ledger.transferred == transferred {
-                    function.reclaim(&mut ledger);
-                }
-            };
-            self.registry.while_shared_by(gateways, reclaim);
-            function.notify_permit_waiters();
+
+        let in_use = self.ask_borrowers(gateways, by_borrower, mode).await;
+
+        for (id, transfer_count) in transfer_counts {
+            if !in_use.contains(id) {
+                self.finish_reclaim(gateways, id, transfer_count);
+            }
         }
-        used.is_empty()
+        in_use.is_empty()
+    }
+
+    /// Returns the functions whose permits some borrower may still use.
+    async fn ask_borrowers(
+        &self,
+        gateways: &Gateways,
+        by_borrower: BTreeMap<Arc<str>, Vec<FunctionId>>,
+        mode: ReclaimMode,
+    ) -> BTreeSet<FunctionId> {
+        let requests = by_borrower
+            .iter()
+            .map(|(peer, lent)| self.request_return(gateways, peer, lent.clone(), mode));
+        let replies = join_all(requests).await;
+
+        // A borrower that did not reply may use everything that it was lent.
+        replies
+            .into_iter()
+            .zip(by_borrower.into_values())
+            .flat_map(|(in_use, lent)| in_use.unwrap_or(lent))
+            .collect()
+    }
+
+    /// Makes a function's permits usable again, unless one was transferred since the borrowers were
+    /// asked.
+    fn finish_reclaim(&self, gateways: &Gateways, id: &FunctionId, transfer_count: u64) {
+        // Read the function again, since pods may have been added.
+        let Some(function) = self.function(id) else {
+            return;
+        };
+
+        self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            if ledger.transfer_count() == transfer_count {
+                ledger.reclaim();
+            }
+        });
+        function.limits().notify_waiters();
     }
 
     /// Returns the `functions` for which a peer uses this gateway's permits, or `None` if it did
     /// not reply or disagrees on the set of gateways.
-    async fn in_use(
+    async fn request_return(
         &self,
         gateways: &Gateways,
         peer: &Arc<str>,
         functions: Vec<FunctionId>,
-        waits: bool,
+        mode: ReclaimMode,
     ) -> Option<Vec<FunctionId>> {
-        let unanswered = self
-            .unanswered
-            .lock()
-            .iter()
-            .filter(|(from, _)| from == peer)
-            .map(|(_, n)| *n)
-            .collect();
         let request = PermitsRequest::Return(ReturnRequest {
-            gateways: list(gateways),
+            gateways: joined_names(gateways),
             functions,
-            unanswered,
-            waits,
+            unanswered: self.unanswered_borrows(peer),
+            waits: mode == ReclaimMode::Revoke,
         });
-        match self
-            .mesh
-            .call(
-                peer,
-                &request,
-                if waits {
-                    LONG_POLL_TIMEOUT
-                } else {
-                    RPC_TIMEOUT
-                },
-            )
-            .await
-        {
+        let timeout = match mode {
+            ReclaimMode::UnusedOnly => RPC_TIMEOUT,
+            ReclaimMode::Revoke => LONG_POLL_TIMEOUT,
+        };
+
+        match self.mesh.call(peer, &request, timeout).await {
             PermitsReply::Returned { used } => Some(used),
             _ => None,
         }
     }
 
+    /// Returns the numbers of a peer's borrow requests for which no permit is in transit yet.
+    fn unanswered_borrows(&self, peer: &Arc<str>) -> Vec<u64> {
+        let unanswered = self.unanswered.lock();
+        unanswered
+            .iter()
+            .filter(|(from, _)| from == peer)
+            .map(|(_, number)| *number)
+            .collect()
+    }
+
     /// Returns unused permits to their owners.
     async fn rebalance(&self, gateways: &Gateways) {
-        let (moved, mut transferred) = (std::mem::take(&mut *self.moved.lock()), Vec::new());
+        let moved = std::mem::take(&mut *self.moved.lock());
+        let mut to_reclaim = Vec::new();
         for function in moved.iter().filter_map(|id| self.function(id)) {
-            let mut ledger = function.live.ledger.lock();
-            if !function.awaits_permit() && !function.needs_borrowed(&ledger) {
-                function.release_borrowed(&mut ledger, None);
+            let mut ledger = function.limits().lock();
+            if !function.limits().has_waiters() && !ledger.needs_borrowed() {
+                ledger.release_all_borrowed();
             }
-            let has_transferred = function.has_transferred(&ledger);
-            if has_transferred || ledger.has_borrowed(None) {
+
+            let has_transferred = ledger.has_transferred();
+            if has_transferred || ledger.has_borrowed() {
+                // The next rebalance checks the function again.
                 self.moved.lock().insert(function.id.clone());
             }
-            drop(ledger);
-            transferred.extend(has_transferred.then_some(function));
+            if has_transferred {
+                to_reclaim.push(Arc::clone(&function));
+            }
         }
-        for functions in transferred.chunks(FUNCTIONS_MAX) {
-            self.reclaim_all(gateways, functions, false).await;
-        }
-    }
 
-    async fn transfer(
-        &self,
-        to: &Arc<str>,
-        gateways: &Gateways,
-        request: BorrowRequest,
-    ) -> PermitsReply {
-        let Some(function) = self.function(&request.function) else {
-            return PermitsReply::Refused;
-        };
-        let BorrowRequest {
-            per_function,
-            per_pod,
-            is_starved,
-            ..
-        } = request;
-        let wanted = Shortage {
-            per_function,
-            per_pod,
-            pod: request.pod.as_deref(),
-        };
-        // Local requests have priority, unless the peer would starve.
-        if function.awaits_permit() && !is_starved {
-            return PermitsReply::Refused;
-        }
-        let key = (Arc::clone(to), request.number);
-        self.unanswered.lock().insert(key.clone());
-        let unanswered = OnDrop(|| {
-            self.unanswered.lock().remove(&key);
-        });
-        self.finish_time_slice(&function).await;
-        let reserve = || {
-            let ledger = function.live.ledger.lock();
-            function
-                .reserve(&ledger, &wanted, !is_starved)
-                .map(|scope| (scope, ledger.reclaimed))
-        };
-        let reserve = || self.registry.while_shared_by(gateways, reserve).flatten();
-        let mut permit = reserve();
-        if permit.is_none() && is_starved && function.has_transferred(&function.live.ledger.lock())
-        {
-            // A third gateway holds the permit.
-            self.reclaim_all(gateways, std::slice::from_ref(&function), true)
+        for functions in to_reclaim.chunks(FUNCTIONS_MAX) {
+            self.reclaim_all(gateways, functions, ReclaimMode::UnusedOnly)
                 .await;
-            permit = reserve();
-        }
-        let Some((scope, reclaimed)) = permit else {
-            return PermitsReply::Refused;
-        };
-        self.moved.lock().insert(function.id.clone());
-        self.calls_ended(&function.id).await;
-        let transfer = || {
-            let mut ledger = function.live.ledger.lock();
-            ledger.transferred += 1;
-            ledger.borrowers.insert(Arc::clone(to));
-            // From here on, the permit is in transit.
-            drop(unanswered);
-            ledger.reclaimed == reclaimed
-        };
-        let is_transferred = self.registry.while_shared_by(gateways, transfer) == Some(true);
-        self.moved.lock().insert(function.id.clone());
-        if !is_transferred {
-            return PermitsReply::Refused;
-        }
-        let endpoint = function
-            .endpoints
-            .iter()
-            .find(|endpoint| Some(endpoint.id) == scope.endpoint);
-        PermitsReply::Transferred {
-            pod: endpoint.map(|endpoint| endpoint.pod.to_string()),
         }
     }
+}
 
-    /// Waits out the time slice while local requests are waiting too, since a permit is idle during
-    /// each transfer.
-    async fn finish_time_slice(&self, function: &Function) {
-        let received = function
-            .live
-            .ledger
-            .lock()
-            .received
-            .filter(|_| function.awaits_permit());
-        if let Some(received) = received {
-            tokio::time::sleep_until(received + TIME_SLICE).await;
-        }
-    }
-
-    /// Waits until the in-flight requests fit the remaining permits.
-    async fn calls_ended(&self, id: &FunctionId) {
-        while self
-            .function(id)
-            .is_some_and(|function| function.is_overcommitted())
-        {
-            tokio::time::sleep(IN_FLIGHT_POLL).await;
-        }
-    }
-
-    /// Releases the permits borrowed from `to`, and waits until no request uses them.
-    async fn release_borrowed(&self, to: &str, id: &FunctionId) {
-        let has_borrowed =
-            |function: &Arc<Function>| function.live.ledger.lock().has_borrowed(Some(to));
-        if let Some(function) = self.function(id).filter(has_borrowed) {
-            self.finish_time_slice(&function).await;
-        }
-        if let Some(function) = self.function(id) {
-            function.release_borrowed(&mut function.live.ledger.lock(), Some(to));
-        }
-        self.calls_ended(id).await;
-    }
-
-    async fn confirm(&self, to: &Arc<str>, request: ReturnRequest) -> PermitsReply {
-        if request.waits {
-            join_all(
-                request
-                    .functions
-                    .iter()
-                    .map(|id| self.release_borrowed(to, id)),
-            )
-            .await;
-        }
-        self.pending_borrows.lock().retain(|number, pending| {
-            pending.gateway != *to
-                || !request.functions.contains(&pending.function)
-                || request.unanswered.contains(number)
-        });
-        let is_used = |id: &FunctionId| {
-            self.function(id).is_some_and(|function| {
-                function.live.ledger.lock().has_borrowed(Some(to)) || function.is_overcommitted()
-            })
-        };
-        PermitsReply::Returned {
-            used: request
-                .functions
-                .iter()
-                .filter(|id| is_used(id))
-                .cloned()
-                .collect(),
-        }
-    }
-
+/// The answers to the requests of peers.
+impl PermitBroker {
     async fn answer(&self, from: Arc<str>, request: Bytes) -> Result<PermitsReply, ServiceError> {
-        let decode = |request| {
-            PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))
-        };
         let (from, request) = match decode(request)? {
             PermitsRequest::Relayed { from, request } => (Arc::<str>::from(from), decode(request)?),
             request => (from, request),
         };
         self.mesh.note_heard(&from);
+
         let gateways = self.registry.gateways();
-        let agrees = |theirs: &str| self.registry.has_lease() && theirs == list(&gateways);
         let reply = match request {
             PermitsRequest::Ping => PermitsReply::Pong,
             PermitsRequest::Relay { to, request } => {
@@ -680,11 +630,11 @@ impl PermitBroker {
                     .relay(&from, &to, request, LONG_POLL_TIMEOUT)
                     .await
             }
-            PermitsRequest::Borrow(request) if agrees(&request.gateways) => {
-                self.transfer(&from, &gateways, request).await
+            PermitsRequest::Borrow(request) if self.agrees(&gateways, &request.gateways) => {
+                self.lend(&from, &gateways, request).await
             }
-            PermitsRequest::Return(request) if agrees(&request.gateways) => {
-                self.confirm(&from, request).await
+            PermitsRequest::Return(request) if self.agrees(&gateways, &request.gateways) => {
+                self.confirm_return(&from, request).await
             }
             PermitsRequest::Borrow(_) | PermitsRequest::Return(_) => {
                 // The peer may have newer information on which gateways are running.
@@ -696,6 +646,159 @@ impl PermitBroker {
         };
         Ok(reply)
     }
+
+    /// Returns whether this gateway holds its lease, and divides the limits as a peer does.
+    fn agrees(&self, gateways: &Gateways, peer_gateways: &str) -> bool {
+        self.registry.permits.has_lease() && peer_gateways == joined_names(gateways)
+    }
+
+    /// Transfers one permit to a peer, once no local request uses it (rule 1).
+    async fn lend(
+        &self,
+        to: &Arc<str>,
+        gateways: &Gateways,
+        request: BorrowRequest,
+    ) -> PermitsReply {
+        let Some(function) = self.function(&request.function) else {
+            return PermitsReply::Refused;
+        };
+        // Local requests have priority, unless the peer would starve.
+        if function.limits().has_waiters() && !request.is_starved {
+            return PermitsReply::Refused;
+        }
+
+        let key = (Arc::clone(to), request.number);
+        self.unanswered.lock().insert(key.clone());
+        let unanswered = OnDrop(|| {
+            self.unanswered.lock().remove(&key);
+        });
+
+        finish_time_slice(&function).await;
+        let Some(permit) = self.reserve(gateways, &function, &request).await else {
+            return PermitsReply::Refused;
+        };
+        self.moved.lock().insert(function.id.clone());
+        self.calls_ended(&function.id).await;
+
+        let is_still_reserved = self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            ledger.record_transfer(to);
+            // From here on, the permit is in transit.
+            drop(unanswered);
+            ledger.reclaim_count() == permit.reclaim_count
+        });
+        // A rebalance may have removed the function during the wait.
+        self.moved.lock().insert(function.id.clone());
+
+        match is_still_reserved {
+            Some(true) => PermitsReply::Transferred {
+                pod: pod_name(&function, permit.scope),
+            },
+            Some(false) | None => PermitsReply::Refused,
+        }
+    }
+
+    /// Reserves a permit. For a starved peer, it is reclaimed from a third gateway if necessary.
+    async fn reserve(
+        &self,
+        gateways: &Gateways,
+        function: &Arc<Function>,
+        request: &BorrowRequest,
+    ) -> Option<ReservedPermit> {
+        if let Some(permit) = self.try_reserve(gateways, function, request) {
+            return Some(permit);
+        }
+        if !request.is_starved || !function.limits().lock().has_transferred() {
+            return None;
+        }
+
+        let functions = std::slice::from_ref(function);
+        self.reclaim_all(gateways, functions, ReclaimMode::Revoke)
+            .await;
+        self.try_reserve(gateways, function, request)
+    }
+
+    fn try_reserve(
+        &self,
+        gateways: &Gateways,
+        function: &Function,
+        request: &BorrowRequest,
+    ) -> Option<ReservedPermit> {
+        let wanted = Shortage {
+            per_function: request.per_function,
+            per_pod: request.per_pod,
+            pod: request.pod.as_deref(),
+        };
+        let mode = if request.is_starved {
+            Reservation::IncludingUsed
+        } else {
+            Reservation::FreeOnly
+        };
+
+        self.registry.while_shared_by(gateways, || {
+            let mut ledger = function.limits().lock();
+            let scope = ledger.reserve(&wanted, mode)?;
+            Some(ReservedPermit {
+                scope,
+                reclaim_count: ledger.reclaim_count(),
+            })
+        })?
+    }
+
+    /// Waits until the in-flight requests fit the remaining permits.
+    async fn calls_ended(&self, id: &FunctionId) {
+        while let Some(function) = self.function(id)
+            && function.limits().is_overcommitted()
+        {
+            tokio::time::sleep(IN_FLIGHT_POLL).await;
+        }
+    }
+
+    /// Reports the functions for which this gateway still uses permits of `owner` (rule 2).
+    async fn confirm_return(&self, owner: &Arc<str>, request: ReturnRequest) -> PermitsReply {
+        if request.waits {
+            let releases = request
+                .functions
+                .iter()
+                .map(|id| self.release_borrowed(owner, id));
+            join_all(releases).await;
+        }
+
+        // The owner is about to reclaim the permits that are in transit, so they must be discarded.
+        self.pending_borrows.lock().retain(|number, pending| {
+            let is_reclaimed =
+                pending.gateway == *owner && request.functions.contains(&pending.function);
+            !is_reclaimed || request.unanswered.contains(number)
+        });
+
+        let mut used = request.functions;
+        used.retain(|id| self.uses_permits_of(owner, id));
+        PermitsReply::Returned { used }
+    }
+
+    /// Releases the permits borrowed from `owner`, and waits until no request uses them.
+    async fn release_borrowed(&self, owner: &str, id: &FunctionId) {
+        if let Some(function) = self.function(id) {
+            let has_borrowed = function.limits().lock().has_borrowed_from(owner);
+            if has_borrowed {
+                finish_time_slice(&function).await;
+            }
+        }
+
+        // Read the function again, since pods may have been added.
+        if let Some(function) = self.function(id) {
+            function.limits().lock().release_borrowed_from(owner);
+        }
+        self.calls_ended(id).await;
+    }
+
+    fn uses_permits_of(&self, owner: &str, id: &FunctionId) -> bool {
+        let Some(function) = self.function(id) else {
+            return false;
+        };
+        let limits = function.limits();
+        limits.lock().has_borrowed_from(owner) || limits.is_overcommitted()
+    }
 }
 
 impl PeerService for PermitBroker {
@@ -704,7 +807,40 @@ impl PeerService for PermitBroker {
     }
 }
 
-fn list(gateways: &Gateways) -> String {
+fn should_reclaim(function: &Function) -> bool {
+    // An overcommitted function is about to transfer a permit. Cancelling that would starve
+    // the peer.
+    let limits = function.limits();
+    limits.lock().has_transferred() && !limits.is_overcommitted()
+}
+
+/// Waits out the time slice while local requests are waiting too, since a permit is idle during
+/// each transfer.
+async fn finish_time_slice(function: &Function) {
+    let received_at = function.limits().lock().received_at();
+    if let Some(received_at) = received_at
+        && function.limits().has_waiters()
+    {
+        tokio::time::sleep_until(received_at + TIME_SLICE).await;
+    }
+}
+
+/// Returns the pod whose limit a permit counts against.
+fn pod_name(function: &Function, scope: PermitScope) -> Option<String> {
+    let id = scope.endpoint?;
+    let endpoint = function
+        .endpoints
+        .iter()
+        .find(|endpoint| endpoint.id == id)?;
+    Some(endpoint.pod.to_string())
+}
+
+fn decode(request: Bytes) -> Result<PermitsRequest, ServiceError> {
+    PermitsRequest::from_row(request).map_err(|error| ServiceError(error.to_string()))
+}
+
+/// Formats a set of gateways as requests carry it.
+fn joined_names(gateways: &Gateways) -> String {
     gateways.names().join(",")
 }
 

@@ -64,8 +64,9 @@ impl History {
     pub(crate) fn verdict(&self, function: &Function) -> Explanation {
         let now = clock::now();
         let live = &function.live;
-        let last_call = live.last_call();
+        let last_call = live.calls.total().last_call;
         let last_caller = live
+            .stats
             .callers
             .caller_at(last_call)
             .map(|caller| caller.to_string());
@@ -107,10 +108,10 @@ impl History {
                 by: last_caller.as_deref(),
             }),
             frozen: function.spec.freeze_for.map(|_| function.frozen_pods()),
-            in_flight: live.in_flight(),
+            in_flight: live.calls.total().in_flight,
             direct,
             service_obstacle: function.services.obstacle.as_deref(),
-            waiting: live.waiting(),
+            waiting: live.calls.total().waiting,
             queue: record.map(FunctionRecord::queue).unwrap_or_default(),
         });
         if verdict.state == FunctionState::Asleep && function.replicas_requested == 0 {
@@ -126,7 +127,7 @@ impl History {
                     " Callers of its own Services are refused; see SlimFaas/WakeOnService.";
             }
         }
-        if live.protection.lock().is_unprotected() {
+        if live.protection.is_unprotected() {
             verdict.state = FunctionState::Attention;
             verdict
                 .text

@@ -9,7 +9,6 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -352,7 +351,7 @@ async fn drains_requests_before_stopping_a_replica() {
     running.scale(1).await;
     let function = running.until_ready(1).await;
     let endpoint = Arc::clone(&function.endpoints[0]);
-    endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
+    endpoint.in_flight.enter();
     running.scale(0).await;
     assert_eq!(
         running.states(),
@@ -374,7 +373,7 @@ async fn drains_requests_before_stopping_a_replica() {
         running.states(),
         [("fib-0".to_owned(), "Terminating".to_owned())]
     );
-    endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
+    endpoint.in_flight.leave();
     running.until(|function| function.pods.is_empty()).await;
     assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
     running.end().await;
@@ -385,13 +384,13 @@ async fn new_replica_does_not_wait_for_a_draining_one() {
     let running = run(5, 3, &example(""));
     running.scale(1).await;
     let first = running.until_ready(1).await;
-    first.endpoints[0].in_flight.fetch_add(1, Ordering::SeqCst);
+    first.endpoints[0].in_flight.enter();
     running.scale(0).await;
     running.scale(1).await;
     running
         .until_states(&[("fib-0", "Terminating"), ("fib-1", "Running")])
         .await;
-    first.endpoints[0].in_flight.fetch_sub(1, Ordering::SeqCst);
+    first.endpoints[0].in_flight.leave();
     running.until_states(&[("fib-1", "Running")]).await;
     running.end().await;
 }

@@ -37,7 +37,7 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Regis
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
     for function in (0..used).filter_map(|number| registry.view().function(&id(number)).cloned()) {
-        function.live.note_call(Tick(1));
+        function.live.calls.note_call(Tick(1));
         stats.started_cold(
             &function,
             &function.live.start.receipt(clock::now(), clock::now()),

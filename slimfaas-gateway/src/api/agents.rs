@@ -56,7 +56,7 @@ pub(super) async fn serve(
     } in report.guards
     {
         if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
-            function.live.protection.lock().report(&pod, problem, now);
+            function.live.protection.report(&pod, problem, now);
         }
     }
     for Denial {
@@ -69,7 +69,7 @@ pub(super) async fn serve(
     {
         if let Some(function) = view.function(&FunctionId::new(&namespace, &function)) {
             let reason = format!("direct connection dropped: {reason}");
-            function.live.protection.lock().deny(DeniedCaller {
+            function.live.protection.deny(DeniedCaller {
                 caller,
                 reason,
                 count,
@@ -105,7 +105,7 @@ fn record_freezable(api: &Api, report: PodReport, now: Tick) -> Option<bool> {
         api.scaler.notify(function);
     }
     function.live.freezing.report_working_set(&pod, working_set);
-    Some(match function.live.freezing.may_freeze() {
+    Some(match function.live.decision().may_freeze {
         MayFreeze::No => false,
         MayFreeze::Keep => is_frozen,
         MayFreeze::Yes => true,

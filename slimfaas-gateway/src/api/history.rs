@@ -58,8 +58,8 @@ pub(super) fn answer(
         until,
         ..
     } = history.verdict(&function);
-    let protection = function.live.protection.lock().status();
-    let denied = function.live.protection.lock().denied(clock::unix_millis());
+    let protection = function.live.protection.status();
+    let denied = function.live.protection.denied(clock::unix_millis());
     Ok(json(&HistoryView {
         name: &id.name,
         namespace: &id.namespace,
@@ -68,7 +68,7 @@ pub(super) fn answer(
         since,
         until,
         demand: history.demand(id).map(|demand| explain::demanded(&demand)),
-        triggers: function.live.triggers.lock().triggers.clone(),
+        triggers: function.live.triggers().triggers.clone(),
         protection,
         denied,
         steps: shown::last_hour(&history.steps(id), clock::unix_millis()),

@@ -1,7 +1,5 @@
 //! Serves `/status-functions` and `/status-function/{name}`.
 
-use std::sync::atomic::Ordering;
-
 use http::Response;
 use serde::Serialize;
 use slimfaas_model::function::FunctionId;
@@ -71,7 +69,7 @@ impl<'a> Status<'a> {
             wanted_replicas: function
                 .spec
                 .scales_by_demand()
-                .map(|_| function.live.wanted.load(Ordering::Relaxed)),
+                .map(|_| function.live.decision().demanded_replicas()),
             number_frozen: function
                 .spec
                 .freeze_for

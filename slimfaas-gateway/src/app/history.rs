@@ -20,13 +20,7 @@ pub(super) struct ScaleLog {
 impl ScaleObserver for ScaleLog {
     fn decided(&self, function: &FunctionId, from: u32, to: u32, reason: &Reason) {
         if let Some(function) = self.registry.view().function(function) {
-            let direction = if to > from { "up" } else { "down" };
-            *function
-                .live
-                .scale_decisions
-                .lock()
-                .entry((direction, reason.as_str()))
-                .or_default() += 1;
+            function.live.stats.count_scaling(from, to, reason);
         }
     }
 

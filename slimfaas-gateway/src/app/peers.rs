@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::activity::{Activity, PeerSilence};
 use slimfaas_config::Config;
 use slimfaas_model::peer::{DesiredNodes, Peer};
-use slimfaas_peer::activity::{Activity, PeerSilence};
 use slimfaas_peer::{BindError, CallKind, PeerNetwork, PeerNetworkOptions};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;

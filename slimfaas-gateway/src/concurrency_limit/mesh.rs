@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_peer::{CallError, NotDone};
+use slimfaas_permits::Gateways;
 use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
-use slimfaas_registry::permits::Gateways;
 use tokio::sync::{Notify, watch};
 
 use super::wire::{PermitsReply, PermitsRequest};

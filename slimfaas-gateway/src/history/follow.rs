@@ -119,7 +119,7 @@ impl History {
         let sends_events = self.records.lock().leads || agents == AgentPresence::Unauthenticated;
         for function in view.iter() {
             let pods = function.spec.is_guarded().then_some(&function.pods[..]);
-            let change = function.live.protection.lock().update(pods, agents, now);
+            let change = function.live.protection.update(pods, agents, now);
             let Some(ProtectionStatus { state, message }) = change else {
                 continue;
             };

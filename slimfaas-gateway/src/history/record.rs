@@ -283,7 +283,7 @@ impl FunctionRecord {
     /// Records new 5xx responses. Called once a minute, so that a broken function does not flood
     /// its history.
     pub(super) fn count_errors(&mut self, function: &Function, now: u64) {
-        let [.., errors] = function.live.statuses.read();
+        let [.., errors] = function.live.stats.statuses.read();
         // A function that was removed and came back counts from zero.
         let new = errors
             .checked_sub(std::mem::replace(&mut self.errors, errors))
@@ -402,7 +402,7 @@ impl FunctionRecord {
 
     /// Imports the last cold start that a request has recorded.
     pub(super) fn import_cold_start(&mut self, function: &Function) {
-        let Some(receipt) = function.live.last_start.read() else {
+        let Some(receipt) = function.live.start.last_receipt() else {
             return;
         };
         if self.cold_start == Some(receipt) {

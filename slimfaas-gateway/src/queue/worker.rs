@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -19,6 +18,7 @@ use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::headers::{ELEMENT_ID, TRY_NUMBER};
 use slimfaas_proxy::queued::{Content, Delivered, Delivery, ResponsePart};
 use slimfaas_registry::Registry;
+use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use slimfaas_store::bodies::{Bodies, Missing};
@@ -525,21 +525,14 @@ impl QueueWorker {
 
     fn update_demand(&self, function: &Function, queue: Option<&FunctionQueue>) {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let counts = &function.live.queue;
-        counts.ready.store(
-            narrow(queue.map_or(0, |queue| queue.ready)),
-            Ordering::Relaxed,
-        );
-        counts.running.store(
-            narrow(queue.map_or(0, |queue| queue.running)),
-            Ordering::Relaxed,
-        );
-        counts.waiting.store(
-            narrow(queue.map_or(0, |queue| queue.waiting)),
-            Ordering::Relaxed,
-        );
-        let pending = narrow(queue.map_or(0, FunctionQueue::pending));
-        let former = function.live.queued.swap(pending, Ordering::SeqCst);
+        let counts = queue.map_or_else(QueueCounts::default, |queue| QueueCounts {
+            pending: narrow(queue.pending()),
+            ready: narrow(queue.ready),
+            running: narrow(queue.running),
+            waiting: narrow(queue.waiting),
+        });
+        let pending = counts.pending;
+        let former = function.live.publish_queue(counts).pending;
         if pending > 0 && (former == 0 || !function.is_serving) {
             self.wake.wake(function, Tick::of(clock::now()));
         } else if pending > 0 {
@@ -797,7 +790,7 @@ mod tests {
 
         let later = Tick::of(clock::now() + 2 * KEEP_AWAKE_EVERY);
         let called = async {
-            while live.last_local_call() < later {
+            while live.calls.last_local_call() < later {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };

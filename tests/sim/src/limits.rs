@@ -522,8 +522,8 @@ async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Re
     tokio::time::sleep(QUIET).await;
     let is_settled = |gateway: &Gateway| {
         gateway.registry.view().iter().all(|function| {
-            let ledger = function.live.ledger.lock();
-            !ledger.has_borrowed(None) && !function.has_transferred(&ledger)
+            let ledger = function.limits().lock();
+            !ledger.has_borrowed() && !ledger.has_transferred()
         })
     };
     ensure!(
@@ -539,18 +539,14 @@ fn describe(gateways: &[Option<Gateway>]) -> String {
     for gateway in gateways.iter().flatten() {
         let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.registry.gateways());
         for function in gateway.registry.view().functions() {
-            let (ledger, live) = (function.live.ledger.lock(), &function.live);
+            let live = &function.live;
             let pods: Vec<_> = function
                 .endpoints
                 .iter()
                 .map(|at| (&at.permits, at.in_flight()))
                 .collect();
-            let (permits, in_flight) = (&live.permits, live.local_in_flight());
-            let _written = writeln!(
-                text,
-                "  {}: {permits:?} {in_flight}, {pods:?}, {ledger:?}",
-                function.id
-            );
+            let (permits, in_flight) = (&live.permits, live.calls.in_flight.get());
+            let _written = writeln!(text, "  {}: {permits:?} {in_flight}, {pods:?}", function.id);
         }
     }
     text

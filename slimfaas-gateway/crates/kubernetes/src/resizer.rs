@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -294,8 +293,7 @@ fn can_spare(function: &Function, pod: &str) -> bool {
         .iter()
         .filter(|endpoint| *endpoint.pod != *pod)
         .count();
-    function.live.freezing.has_surge.load(Ordering::Relaxed)
-        && others + 1 >= function.replicas_requested as usize
+    function.live.decision().has_surge && others + 1 >= function.replicas_requested as usize
 }
 
 /// Resizes a pod, or without a patch evicts it, which respects PodDisruptionBudgets.

@@ -72,7 +72,7 @@ impl KubeOrchestrator {
                 return Err(ScaleError::Denied(status.message));
             }
             Ok(Err(kube::Error::Api(status))) if is_outdated(status.code) => {
-                return Err(ScaleError::Outdated);
+                return Err(ScaleError::ReplicasChanged);
             }
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => {
                 return Err(ScaleError::Unknown(function.clone()));

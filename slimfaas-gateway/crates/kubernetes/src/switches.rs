@@ -1,12 +1,11 @@
 //! Lets Services wake their functions; `docs/services.md` describes the behaviour.
 //!
-//! Every gateway follows the EndpointSlices, and publishes their ports and states in the registry. The
-//! leader also writes them, as each function's [`Switch`] decides, and lets the scaler stop the
+//! Every gateway follows the EndpointSlices, and publishes their ports and states in the registry.
+//! The leader also writes them, as each function's [`Switch`] decides, and lets the scaler stop the
 //! last pod only after a closing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::stream::{self, FuturesUnordered, StreamExt};
@@ -103,7 +102,7 @@ impl SwitchInbox {
         self.changed([function.clone()]);
         answered
             .await
-            .unwrap_or(Err(ScaleError::Outdated))
+            .unwrap_or(Err(ScaleError::NotLeader))
             .map(|()| permit)
     }
 
@@ -275,17 +274,12 @@ impl SwitchWorker {
         let Some(range) = &self.cluster.options.service_ports else {
             return;
         };
-        self.cluster
-            .registry
-            .service_ports
-            .send_if_modified(|known| {
-                let ports = slice::ports(
-                    self.slices()
-                        .filter(|slice| range.contains(&slice.gateway_port)),
-                    known,
-                );
-                std::mem::replace(known, ports) != *known
-            });
+        let registry = &self.cluster.registry;
+        let slices = self
+            .slices()
+            .filter(|slice| range.contains(&slice.gateway_port));
+        let ports = slice::ports(slices, &registry.service_ports().borrow());
+        registry.set_service_ports(ports);
     }
 
     fn wrote(&mut self, id: FunctionId, result: kube::Result<()>) {
@@ -376,7 +370,12 @@ impl SwitchWorker {
         }
         if !leads || function.is_none() {
             tracked.switch = None;
-            cluster.switches.answer(id, Err(ScaleError::Outdated));
+            let error = if leads {
+                ScaleError::FunctionRemoved
+            } else {
+                ScaleError::NotLeader
+            };
+            cluster.switches.answer(id, Err(error));
         }
         self.functions.extend(
             state
@@ -390,7 +389,8 @@ impl SwitchWorker {
     /// meanwhile.
     fn port_for(&self, id: &FunctionId, state: &SwitchedFunction) -> Option<u16> {
         let range = self.cluster.options.service_ports.clone()?;
-        let recorded = self.cluster.registry.service_ports.borrow();
+        let ports = self.cluster.registry.service_ports();
+        let recorded = ports.borrow();
         let chosen = state
             .port
             .filter(|port| recorded.get(port).is_none_or(|owner| owner == id));
@@ -553,7 +553,9 @@ impl SwitchedFunction {
         let (id, live, tick) = (&function.id, &function.live, Tick::of(clock::now()));
         let time = |tick: Tick| Duration::from_millis(tick.0);
         if services.obstacle.is_some() {
-            cluster.switches.answer(id, Err(ScaleError::Outdated));
+            cluster
+                .switches
+                .answer(id, Err(ScaleError::CannotSwitchServices));
         } else if !services.is_switched() {
             cluster.switches.answer(id, Ok(()));
         }
@@ -586,10 +588,10 @@ impl SwitchedFunction {
             has_ready_pod: cluster.index().has_service_endpoint(id),
             stop,
             used_at: time(
-                if live.is_busy() || live.is_needed.load(Ordering::Relaxed) {
+                if function.usage(tick).has_requests() || live.decision().wants_replicas() {
                     tick
                 } else {
-                    live.last_call()
+                    live.calls.total().last_call
                 },
             ),
             reported_at: reported_at.clone().and_then(Result::ok).map(time),
@@ -604,7 +606,7 @@ impl SwitchedFunction {
         else {
             return;
         };
-        live.direct.closings[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        live.direct.count_closing(outcome);
         let missing = || {
             reported_at
                 .and_then(Result::err)
@@ -612,7 +614,7 @@ impl SwitchedFunction {
         };
         let answer = match outcome {
             ClosingOutcome::Done => Ok(()),
-            ClosingOutcome::Called => Err(ScaleError::Outdated),
+            ClosingOutcome::Called => Err(ScaleError::CalledMeanwhile),
             ClosingOutcome::AgentMissing => Err(ScaleError::Refused(missing())),
         };
         cluster.switches.answer(id, answer);

@@ -86,7 +86,7 @@ async fn used(cluster: &LocalOrchestrator, replica: &Replica, port: u16) {
     {
         let mut changed = pin!(function.live.freezing.changed());
         changed.as_mut().enable();
-        if function.live.freezing.may_freeze() == MayFreeze::No || is_connected(port, &mut counted)
+        if function.live.decision().may_freeze == MayFreeze::No || is_connected(port, &mut counted)
         {
             return;
         }
@@ -112,7 +112,7 @@ fn may_freeze(cluster: &LocalOrchestrator, replica: &Replica) -> bool {
         .registry()
         .view()
         .function(&replica.function)
-        .is_some_and(|function| function.live.freezing.may_freeze() == MayFreeze::Yes)
+        .is_some_and(|function| function.live.decision().may_freeze == MayFreeze::Yes)
 }
 
 fn report(cluster: &LocalOrchestrator, replica: &Replica, state: FreezeState) {

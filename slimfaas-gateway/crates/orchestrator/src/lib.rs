@@ -1,5 +1,5 @@
-//! The interface to an orchestrator, which discovers functions, writes them to the registry and scales
-//! them.
+//! The interface to an orchestrator, which discovers functions, writes them to the registry and
+//! scales them.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod jobs;
@@ -20,8 +20,8 @@ pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
 
 /// A source of functions that can also scale them.
 pub trait Orchestrator: Send + Sync + 'static {
-    /// Requests a number of replicas. Returns once the cluster has accepted it and the registry shows
-    /// it, not once they run.
+    /// Requests a number of replicas. Returns once the cluster has accepted it and the registry
+    /// shows it, not once they run.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>>;
 
     /// Returns whether a dependency that is not a function (a helper process, a plain workload) is
@@ -97,7 +97,20 @@ pub enum ScaleError {
     Unknown(FunctionId),
     /// Another client changed the replicas after the decision; the registry will reflect that.
     #[error("the replica count changed after the scaling decision")]
-    Outdated,
+    ReplicasChanged,
+    /// This gateway stopped leading before the last replica could stop.
+    #[error("this gateway is no longer the leader")]
+    NotLeader,
+    /// The function was removed before its last replica could stop.
+    #[error("the function was removed after the scaling decision")]
+    FunctionRemoved,
+    /// The function was called before its last replica could stop.
+    #[error("the function was called after the scaling decision")]
+    CalledMeanwhile,
+    /// The function's Services could not wake it, for example because a node agent is missing. The
+    /// registry will reflect that.
+    #[error("the function's Services cannot be switched to the gateways")]
+    CannotSwitchServices,
     /// The scale request failed, for this reason.
     #[error("scaling refused: {0}")]
     Refused(String),

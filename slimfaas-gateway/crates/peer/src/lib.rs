@@ -7,14 +7,11 @@
 //! every connection.
 //!
 //! Start with [`PeerNetwork`] and `service`. Then follow an outgoing call through `client`, `link`
-//! and `dial`, and an incoming one through `server` and `serving`. [`activity`] is a service on
-//! top, with its wire format in `digest`.
+//! and `dial`, and an incoming one through `server` and `serving`.
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-pub mod activity;
 mod client;
 mod dial;
-mod digest;
 mod handshake;
 pub mod key;
 mod limits;

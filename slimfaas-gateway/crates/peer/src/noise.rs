@@ -200,11 +200,6 @@ fn random() -> Box<dyn Random> {
         .expect("ring has a random source")
 }
 
-/// A random number that identifies this process among its restarts.
-pub(crate) fn run_number() -> u64 {
-    u64::from_be_bytes(secret())
-}
-
 pub(crate) fn secret<const LENGTH: usize>() -> [u8; LENGTH] {
     let mut bytes = [0; LENGTH];
     random()

@@ -76,6 +76,23 @@ impl PeerStats {
             );
     }
 
+    /// Returns the number of outgoing calls of one kind that have succeeded.
+    pub fn calls_done(&self, kind: CallKind) -> u64 {
+        let [done, ..] = &self.calls[kind.index()];
+        done.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of ready peers without recent activity data.
+    pub fn silent_peers(&self) -> i64 {
+        self.silent.load(Ordering::Relaxed)
+    }
+
+    /// Sets the number of ready peers without recent activity data.
+    pub fn set_silent_peers(&self, count: usize) {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        self.silent.store(count, Ordering::Relaxed);
+    }
+
     pub(crate) fn called<T>(&self, kind: CallKind, result: &Result<T, CallError>) {
         let outcome = match result {
             Ok(_) => 0,

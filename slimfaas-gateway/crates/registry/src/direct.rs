@@ -2,12 +2,13 @@
 //! its pods that node agents count, and the calls that its Services send to the gateway.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use slimfaas_model::agent::PodConnections;
 use slimfaas_model::service::DirectConnections;
+use slimfaas_model::switch::ClosingOutcome;
 use slimfaas_platform::clock::Tick;
 
 use crate::agents::NODE_TTL;
@@ -22,17 +23,47 @@ const CALLERS_MAX: usize = 4;
 #[derive(Default)]
 pub struct DirectTraffic {
     /// Calls by a Service that had to wait for the function.
-    pub held: AtomicU64,
+    held: AtomicU64,
     /// Calls by a Service that found the function awake.
-    pub passed: AtomicU64,
-    /// Closings that this gateway has led, by their
-    /// [`ClosingOutcome`](slimfaas_model::switch::ClosingOutcome).
-    pub closings: [AtomicU64; 3],
+    passed: AtomicU64,
+    /// Closings that this gateway has led, by their outcome.
+    closings: [AtomicU64; ClosingOutcome::ALL.len()],
     /// The latest report on each pod, with the time of its arrival.
     pods: Mutex<BTreeMap<String, (Tick, PodConnections)>>,
 }
 
 impl DirectTraffic {
+    /// Counts a call by a Service that has to wait for the function.
+    pub fn count_held(&self) {
+        self.held.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a call by a Service that found the function awake.
+    pub fn count_passed(&self) {
+        self.passed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a closing that this gateway has led.
+    pub fn count_closing(&self, outcome: ClosingOutcome) {
+        self.closings[outcome as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the numbers of calls by a Service, each with its metric label.
+    pub(crate) fn call_counts(&self) -> [(&'static str, u64); 2] {
+        [
+            ("held", self.held.load(Ordering::Relaxed)),
+            ("passed", self.passed.load(Ordering::Relaxed)),
+        ]
+    }
+
+    /// Returns the numbers of closings, each with its metric label.
+    pub(crate) fn closing_counts(&self) -> [(&'static str, u64); ClosingOutcome::ALL.len()] {
+        ClosingOutcome::ALL.map(|outcome| {
+            let count = self.closings[outcome as usize].load(Ordering::Relaxed);
+            (outcome.as_str(), count)
+        })
+    }
+
     /// Records a report on one of `pods`, and returns the time of the pod's latest use if that is
     /// new.
     pub fn report(&self, report: PodConnections, pods: &[Pod], now: Tick) -> Option<Tick> {

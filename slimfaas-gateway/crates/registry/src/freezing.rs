@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,19 +17,12 @@ use crate::pod::Pod;
 /// this.
 const REPORT_TTL: Duration = Duration::from_secs(60);
 
-const KEEP: u8 = MayFreeze::Keep as u8;
-const NO: u8 = MayFreeze::No as u8;
-
-/// The freezing decision for one function, and the reported states of its pods.
+/// The reported freezer states of one function's pods.
 #[derive(Default)]
 pub struct Freezing {
-    /// The function has an extra replica, so that a pod without its requests can be replaced. Only
-    /// the scaler changes it.
-    pub has_surge: AtomicBool,
-    /// A [`MayFreeze`]. Only the scaler changes it.
-    may_freeze: AtomicU8,
-    /// The [`Tick`] at which `may_freeze` last changed.
-    decided_at: AtomicU64,
+    /// The [`Tick`] since which the scaler forbids freezing; [`Tick::NEVER`] while it does not. It
+    /// spares the data path the locks.
+    forbidden_since: AtomicU64,
     changed: Notify,
     pods: Mutex<BTreeMap<Arc<str>, FreezeReport>>,
     /// Pods without a report, and since when.
@@ -45,43 +38,40 @@ struct FreezeReport {
 }
 
 impl FreezeReport {
+    fn is_current(&self, now: Tick) -> bool {
+        self.at.until(now) < REPORT_TTL
+    }
+
     fn set(&mut self, state: FreezeState, now: Tick) {
-        if std::mem::replace(&mut self.state, state).is_frozen() && !self.state.is_frozen() {
+        if self.state.is_frozen() && !state.is_frozen() {
             self.thawed_at = now;
         }
+        self.state = state;
     }
 }
 
 impl Freezing {
-    /// Returns the scaler's current decision.
-    pub fn may_freeze(&self) -> MayFreeze {
-        match self.may_freeze.load(Ordering::Acquire) {
-            KEEP => MayFreeze::Keep,
-            NO => MayFreeze::No,
-            _ => MayFreeze::Yes,
-        }
-    }
-
-    /// Sets the scaler's decision, and notifies waiters if it changed.
-    pub fn allow(&self, may_freeze: MayFreeze) {
-        if self.may_freeze() == may_freeze {
-            return;
-        }
+    /// Follows a change of the scaler's permission to freeze, and notifies waiters.
+    pub(crate) fn permission_changed(&self, may_freeze: MayFreeze) {
         let now = Tick::of(clock::now());
-        self.decided_at.store(now.0, Ordering::Relaxed);
-        self.may_freeze.store(may_freeze as u8, Ordering::Release);
+        let forbidden_since = match may_freeze {
+            MayFreeze::No => now,
+            MayFreeze::Keep | MayFreeze::Yes => Tick::NEVER,
+        };
+        self.forbidden_since
+            .store(forbidden_since.0, Ordering::Release);
         self.changed.notify_waiters();
+
         if may_freeze == MayFreeze::No {
             // The pods are being thawed; their agents confirm that shortly.
-            self.pods
-                .lock()
-                .values_mut()
-                .filter(|pod| pod.state.is_frozen())
-                .for_each(|pod| pod.set(FreezeState::Awake, now));
+            let mut pods = self.pods.lock();
+            for report in pods.values_mut().filter(|report| report.state.is_frozen()) {
+                report.set(FreezeState::Awake, now);
+            }
         }
     }
 
-    /// Resolves at the next change of [`Self::may_freeze`]; enable it before reading that.
+    /// Resolves at the next change of the decision's `may_freeze`; enable it before reading that.
     pub fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
@@ -89,8 +79,9 @@ impl Freezing {
     /// Records an agent's report, and returns whether the pod's state changed.
     pub fn report(&self, pod: &str, state: FreezeState, now: Tick) -> bool {
         let mut pods = self.pods.lock();
-        pods.retain(|_, reported| reported.at.until(now) < REPORT_TTL);
-        let is_new = pods.get(pod).is_none_or(|known| known.state != state);
+        pods.retain(|_, report| report.is_current(now));
+        let is_new = pods.get(pod).is_none_or(|previous| previous.state != state);
+
         let first = FreezeReport {
             at: now,
             state: FreezeState::Awake,
@@ -114,27 +105,28 @@ impl Freezing {
     /// current report.
     pub fn of_pod(&self, pod: &str, now: Tick) -> Option<(FreezeState, Option<u64>)> {
         let reports = self.pods.lock();
-        let reported = reports
-            .get(pod)
-            .filter(|reported| reported.at.until(now) < REPORT_TTL)?;
-        Some((
-            reported.state.clone(),
-            reported
-                .working_set
-                .filter(|_| reported.state == FreezeState::PagedOut),
-        ))
+        let report = reports.get(pod).filter(|report| report.is_current(now))?;
+        let working_set = match report.state {
+            FreezeState::PagedOut => report.working_set,
+            _ => None,
+        };
+        Some((report.state.clone(), working_set))
     }
 
     /// Returns whether a call that arrived `at` found this pod frozen, even if the scaler has
     /// reacted to the call already. Takes no lock while the function is in use.
     pub fn is_frozen(&self, pod: &str, at: Tick) -> bool {
-        let holds = |reported: &FreezeReport| {
-            reported.state.is_frozen() && reported.at.until(at) < REPORT_TTL
-                || reported.thawed_at >= at
+        let forbidden_since = Tick(self.forbidden_since.load(Ordering::Acquire));
+        if forbidden_since != Tick::NEVER && forbidden_since < at {
+            return false;
+        }
+
+        let reports = self.pods.lock();
+        let Some(report) = reports.get(pod) else {
+            return false;
         };
-        let was_allowed =
-            self.may_freeze() != MayFreeze::No || self.decided_at.load(Ordering::Relaxed) >= at.0;
-        was_allowed && self.pods.lock().get(pod).is_some_and(holds)
+        let is_still_frozen = report.state.is_frozen() && report.is_current(at);
+        is_still_frozen || report.thawed_at >= at
     }
 
     /// Marks a pod that has responded as thawed, ahead of its agent's report.
@@ -194,9 +186,9 @@ mod tests {
     #[test]
     fn a_call_finds_its_pod_frozen_although_the_scaler_reacts_first() {
         let (freezing, arrived) = (Freezing::default(), Tick::of(clock::now()));
-        freezing.allow(MayFreeze::Yes);
+        freezing.permission_changed(MayFreeze::Yes);
         freezing.report("a", FreezeState::Frozen, arrived);
-        freezing.allow(MayFreeze::No);
+        freezing.permission_changed(MayFreeze::No);
         assert!(freezing.is_frozen("a", arrived));
         assert!(
             !freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)),
@@ -239,7 +231,7 @@ mod tests {
         assert!(report("b", FreezeState::PagedOut, 2000));
         assert!(!report("b", FreezeState::PagedOut, 3000));
         assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 2);
-        freezing.allow(MayFreeze::Yes);
+        freezing.permission_changed(MayFreeze::Yes);
         assert!(freezing.is_frozen("a", Tick(3000)) && !freezing.is_frozen("a", Tick(70_000)));
         freezing.thawed("b");
         assert!(!freezing.is_frozen("b", Tick(3000)));

@@ -4,26 +4,33 @@
 //! scrape follows their number and not that of all functions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use slimfaas_model::switch::ClosingOutcome;
-use slimfaas_model::trigger::TriggerStatus;
+use slimfaas_model::resources::Resources;
+use slimfaas_model::trigger::{TriggerResult, TriggerStatus};
 use slimfaas_platform::metrics::{
     Instruments, KeyValue, Measurement, Reader, Series, function_labels,
 };
 
-use crate::Registry;
 use crate::direct::DirectTraffic;
+use crate::registry::Registry;
 use crate::view::Function;
 
 /// Declares the metrics of calls, replicas and scaling triggers.
 pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments.observe(Arc::clone(registry)).value(
         "slimfaas_functions",
-        "Functions in the cluster. Other metrics have series only for those that were used since the start.",
+        "Functions in the cluster. Other metrics have series only for those that were used since \
+         the start.",
         |registry| registry.view().iter().count(),
     );
+
     let instruments = instruments.per_workload();
+    register_calls(&instruments, registry);
+    register_scaling(&instruments, registry);
+    register_triggers(&instruments, registry);
+}
+
+fn register_calls(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments
         .observe(Arc::clone(registry))
         .counter(
@@ -34,101 +41,87 @@ pub fn register(instruments: &Instruments, registry: &Arc<Registry>) {
         .counter(
             "faas.coldstarts",
             "Calls that found no ready replica.",
-            each(|function| {
-                Some(function.live.cold_starts.load(Ordering::Relaxed)).filter(|count| *count > 0)
-            }),
+            each_function(cold_starts),
         )
         .amount(
             "slimfaas_function_requests_in_flight",
             "Calls that a replica works on.",
-            used(|function| function.live.local_in_flight()),
+            each_used_function(|function| function.live.calls.in_flight.get()),
         )
         .amount(
             "slimfaas_function_requests_waiting",
             "Calls that wait for a replica or for a free slot.",
-            used(|function| function.live.local_waiting()),
+            each_used_function(|function| function.live.calls.waiting.get()),
         )
         .amount(
             "slimfaas_function_problems",
             "Annotations of the function that could not be used as they are.",
-            each(|function| {
-                Some(function.problems.len()).filter(|count| *count > 0 || function.live.was_used())
-            }),
+            each_function(problem_count),
         );
-    register_scaling(&instruments, registry);
 }
 
 fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
-    let triggers = |function: &Function| {
-        Some(Arc::clone(&function.live.triggers.lock())).filter(|all| !all.triggers.is_empty())
-    };
     instruments
         .observe(Arc::clone(registry))
         .amount(
             "slimfaas_autoscaler_desired_replicas",
             "Replicas that the workload asks for.",
-            used(|it| it.replicas_requested),
+            each_used_function(|function| function.replicas_requested),
         )
         .amount(
             "slimfaas_autoscaler_current_replicas",
             "Replicas that exist.",
-            used(|it| it.pods.len()),
+            each_used_function(|function| function.pods.len()),
         )
         .amount(
             "slimfaas_autoscaler_ready_replicas",
             "Replicas that take requests.",
-            used(Function::replicas_ready),
+            each_used_function(Function::replicas_ready),
         )
         .amount(
             "slimfaas_function_wanted_replicas",
             "Replicas that the function needs for its calls, if it scales by demand.",
-            each(|function| {
-                function
-                    .spec
-                    .scales_by_demand()
-                    .map(|_| function.live.wanted.load(Ordering::Relaxed))
-            }),
+            each_function(demanded_replicas),
         )
         .amount(
             "slimfaas_function_replica_conflict",
             "1 while another client keeps reverting the function's replica count.",
-            each(|function| {
-                function
-                    .live
-                    .has_replica_conflict
-                    .load(Ordering::Relaxed)
-                    .then_some(true)
-            }),
+            each_function_with(|function| function.live.decision().conflict.is_some()),
         )
         .counter(
             "slimfaas_scale_decisions_total",
             "Changes of a function's replicas that were asked for, by reason.",
             scale_decisions,
-        )
+        );
+}
+
+fn register_triggers(instruments: &Instruments, registry: &Arc<Registry>) {
+    instruments
+        .observe(Arc::clone(registry))
         .amount(
             "slimfaas_scaler_trigger_valid",
             "1: the trigger has a value.",
-            each_trigger(|it| it.value.is_some()),
+            each_trigger(|trigger| trigger.value.is_some()),
         )
         .gauge(
             "slimfaas_scaler_trigger_value",
             "The result of the trigger's query.",
-            each_trigger(|it| it.value),
+            each_trigger(|trigger| trigger.value),
         )
         .amount(
             "slimfaas_scaler_trigger_desired_replicas",
             "Replicas that the function's triggers ask for, within the limits of their policies.",
-            each(|function| function.live.triggers.lock().replicas),
+            each_function(|function| function.live.triggers().replicas),
         )
         .amount(
             "slimfaas_scaler_trigger_sample_bytes",
             "Memory of the stored samples.",
-            each(move |function| triggers(function).map(|result| result.sample_bytes)),
+            each_function(|function| Some(evaluated_triggers(function)?.sample_bytes)),
         )
         .amount(
             "slimfaas_scaler_trigger_over_budget",
             "1: the function's triggers exceed their budget of memory or work.",
-            each(move |function| triggers(function).map(|result| result.is_over_budget)),
+            each_function(|function| Some(evaluated_triggers(function)?.is_over_budget)),
         );
 }
 
@@ -136,59 +129,109 @@ fn register_scaling(instruments: &Instruments, registry: &Arc<Registry>) {
 pub fn register_identity(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments.observe(Arc::clone(registry)).value(
         "slimfaas_caller_kernel",
-        "1 if the kernel identifies callers; 0 if this node has no agent and they are identified by address.",
+        "1 if the kernel identifies callers; 0 if this node has no agent and they are identified \
+         by address.",
         |registry| registry.agents.kernel_identifies_callers() == Some(true),
     );
-    instruments.per_workload().observe(Arc::clone(registry)).amount(
+
+    let instruments = instruments.per_workload();
+    instruments.observe(Arc::clone(registry)).amount(
         "slimfaas_function_unprotected",
-        "1 while node agents are installed, but the guard of a function's pod is missing or unconfirmed.",
-        each(|function| function.live.protection.lock().is_unprotected().then_some(true)),
+        "1 while node agents are installed, but the guard of a function's pod is missing or \
+         unconfirmed.",
+        each_function_with(|function| function.live.protection.is_unprotected()),
     );
-    (instruments.per_workload().observe(Arc::clone(registry)))
+    register_services(&instruments, registry);
+    register_released_requests(&instruments, registry);
+}
+
+fn register_services(instruments: &Instruments, registry: &Arc<Registry>) {
+    instruments
+        .observe(Arc::clone(registry))
         .amount(
             "slimfaas_service_connections",
-            "Open connections to the function's pods that bypass the gateways, without probes and scrapes.",
-            each(|function| function.live.direct.last_use().map(|_| function.direct_connections().open)),
-        )
-        .amount(
-            "slimfaas_released_cpu_millicores",
-            "CPU requests that the function's frozen pods have released.",
-            each(|function| function.spec.releases_requests.then_some(function.resources.released.cpu_millis)),
-        )
-        .amount(
-            "slimfaas_released_memory_bytes",
-            "Memory requests that the function's frozen pods have released.",
-            each(|function| function.spec.releases_requests.then_some(function.resources.released.memory_bytes)),
+            "Open connections to the function's pods that bypass the gateways, without probes and \
+             scrapes.",
+            each_function(open_direct_connections),
         )
         .counter(
             "slimfaas_service_calls_total",
             "Requests and TCP connections that a Service sent to this gateway.",
-            by_label("how", |it| vec![("held", &it.held), ("passed", &it.passed)]),
+            by_label("how", DirectTraffic::call_counts),
         )
         .counter(
             "slimfaas_service_switches_total",
             "Attempts to switch the function's Services to the gateways before a scale-down.",
-            by_label("outcome", |it| {
-                ClosingOutcome::ALL.map(ClosingOutcome::as_str).into_iter().zip(&it.closings).collect()
-            }),
+            by_label("outcome", DirectTraffic::closing_counts),
         );
+}
+
+fn register_released_requests(instruments: &Instruments, registry: &Arc<Registry>) {
+    instruments
+        .observe(Arc::clone(registry))
+        .amount(
+            "slimfaas_released_cpu_millicores",
+            "CPU requests that the function's frozen pods have released.",
+            each_function(|function| Some(released_requests(function)?.cpu_millis)),
+        )
+        .amount(
+            "slimfaas_released_memory_bytes",
+            "Memory requests that the function's frozen pods have released.",
+            each_function(|function| Some(released_requests(function)?.memory_bytes)),
+        );
+}
+
+fn cold_starts(function: &Function) -> Option<u64> {
+    let count = function.live.stats.cold_starts();
+    (count > 0).then_some(count)
+}
+
+fn problem_count(function: &Function) -> Option<usize> {
+    match function.problems.len() {
+        0 if !function.live.was_used() => None,
+        count => Some(count),
+    }
+}
+
+fn demanded_replicas(function: &Function) -> Option<u32> {
+    function.spec.scales_by_demand()?;
+    Some(function.live.decision().demanded_replicas())
+}
+
+fn evaluated_triggers(function: &Function) -> Option<Arc<TriggerResult>> {
+    let result = function.live.triggers();
+    if result.triggers.is_empty() {
+        return None;
+    }
+    Some(result)
+}
+
+/// Counts the open direct connections of a function that has ever had one.
+fn open_direct_connections(function: &Function) -> Option<u32> {
+    function.live.direct.last_use()?;
+    Some(function.direct_connections().open)
+}
+
+fn released_requests(function: &Function) -> Option<Resources> {
+    if !function.spec.releases_requests {
+        return None;
+    }
+    Some(function.resources.released)
 }
 
 /// Reports the counters of each function's direct traffic that are not zero, by their value of
 /// `label`.
-fn by_label(
+fn by_label<const N: usize>(
     label: &'static str,
-    read: fn(&DirectTraffic) -> Vec<(&'static str, &AtomicU64)>,
+    read: fn(&DirectTraffic) -> [(&'static str, u64); N],
 ) -> impl Reader<Arc<Registry>> {
     move |registry: &Arc<Registry>, series: &Series<'_>| {
-        for function in registry
-            .view()
-            .iter()
-            .filter(|function| !function.services.all.is_empty())
-        {
-            let counts = read(&function.live.direct)
-                .into_iter()
-                .map(|(value, count)| (value, count.load(Ordering::Relaxed)));
+        for function in registry.view().iter() {
+            if function.services.all.is_empty() {
+                continue;
+            }
+
+            let counts = read(&function.live.direct).into_iter();
             for (value, count) in counts.filter(|(_, count)| *count > 0) {
                 let [name, namespace] = function_labels(&function.id);
                 series.observe(&[name, namespace, KeyValue::new(label, value)], count);
@@ -198,7 +241,7 @@ fn by_label(
 }
 
 /// Reports a series for each function that has a value.
-fn each<V: Measurement>(
+fn each_function<V: Measurement>(
     read: impl Fn(&Function) -> Option<V> + Send + Sync + 'static,
 ) -> impl Reader<Arc<Registry>> {
     move |registry: &Arc<Registry>, series: &Series<'_>| {
@@ -210,8 +253,16 @@ fn each<V: Measurement>(
     }
 }
 
-fn used<V: Measurement + 'static>(read: fn(&Function) -> V) -> impl Reader<Arc<Registry>> {
-    each(move |function| function.live.was_used().then(|| read(function)))
+/// Reports the value 1 for each function that meets `condition`.
+fn each_function_with(condition: fn(&Function) -> bool) -> impl Reader<Arc<Registry>> {
+    each_function(move |function| condition(function).then_some(true))
+}
+
+/// Reports a series for each function that was used since the gateway started.
+fn each_used_function<V: Measurement + 'static>(
+    read: fn(&Function) -> V,
+) -> impl Reader<Arc<Registry>> {
+    each_function(move |function| function.live.was_used().then(|| read(function)))
 }
 
 fn each_trigger<V: Measurement + 'static>(
@@ -219,28 +270,19 @@ fn each_trigger<V: Measurement + 'static>(
 ) -> impl Reader<Arc<Registry>> {
     move |registry: &Arc<Registry>, series: &Series<'_>| {
         for function in registry.view().iter() {
-            for trigger in &function.live.triggers.lock().triggers {
+            for trigger in &function.live.triggers().triggers {
                 let [name, namespace] = function_labels(&function.id);
-                series.observe(
-                    &[
-                        name,
-                        KeyValue::new("metric", trigger.name.to_string()),
-                        namespace,
-                    ],
-                    read(trigger),
-                );
+                let metric = KeyValue::new("metric", trigger.name.to_string());
+                series.observe(&[name, metric, namespace], read(trigger));
             }
         }
     }
 }
 
 fn requests(registry: &Arc<Registry>, series: &Series<'_>) {
-    for function in registry
-        .view()
-        .iter()
-        .filter(|function| function.live.was_used())
-    {
-        for (code, count) in function.live.statuses.occurred() {
+    let view = registry.view();
+    for function in view.iter().filter(|function| function.live.was_used()) {
+        for (code, count) in function.live.stats.statuses.occurred() {
             let [name, namespace] = function_labels(&function.id);
             series.observe(&[KeyValue::new("code", code), name, namespace], count);
         }
@@ -249,15 +291,11 @@ fn requests(registry: &Arc<Registry>, series: &Series<'_>) {
 
 fn scale_decisions(registry: &Arc<Registry>, series: &Series<'_>) {
     for function in registry.view().iter() {
-        for (&(direction, reason), &count) in &*function.live.scale_decisions.lock() {
+        for (labels, count) in function.live.stats.scalings() {
             let [name, namespace] = function_labels(&function.id);
-            let labels = [
-                KeyValue::new("direction", direction),
-                name,
-                namespace,
-                KeyValue::new("reason", reason),
-            ];
-            series.observe(&labels, count);
+            let direction = KeyValue::new("direction", labels.direction);
+            let reason = KeyValue::new("reason", labels.reason);
+            series.observe(&[direction, name, namespace, reason], count);
         }
     }
 }

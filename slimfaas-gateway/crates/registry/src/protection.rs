@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 pub use slimfaas_model::status::{DeniedCaller, ProtectionState, ProtectionStatus};
 use slimfaas_platform::clock::Tick;
 
@@ -16,15 +18,21 @@ const DENIED_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 const NO_AGENTS: &str =
     "Only the gateway checks callers. Install the node agent to guard direct connections to pods.";
-const NO_REPORT: &str = "its node does not report a guard. Check that the node's agent runs with the current keys and \
-    version and can reach the gateway, that the gateway has a RoleBinding in the function's namespace, and that the \
-    pod has the function's annotations";
-const UNAUTHENTICATED: &str = "This gateway cannot authenticate the node agents, so guards are unconfirmed and may \
-    drop its calls. Check that the gateway's node runs an agent with the current keys and version.";
+const NO_REPORT: &str = "its node does not report a guard. Check that the node's agent runs with \
+    the current keys and version and can reach the gateway, that the gateway has a RoleBinding in \
+    the function's namespace, and that the pod has the function's annotations";
+const UNAUTHENTICATED: &str = "This gateway cannot authenticate the node agents, so guards are \
+    unconfirmed and may drop its calls. Check that the gateway's node runs an agent with the \
+    current keys and version.";
+const PENDING: &str = "Node agents confirm the guard of each pod once it runs.";
+const GUARDED: &str = "The kernel guards all ready pods.";
 
 /// The reported guards and the denied callers of one function.
 #[derive(Default)]
-pub struct Protection {
+pub struct Protection(Mutex<ProtectionRecord>);
+
+#[derive(Default)]
+struct ProtectionRecord {
     /// Each pod's guard, with the time at which it was reported or first awaited.
     pods: BTreeMap<Arc<str>, (PodGuard, Tick)>,
     status: Option<ProtectionStatus>,
@@ -43,128 +51,156 @@ enum PodGuard {
 
 impl Protection {
     /// Records an agent's report on a pod. `problem` is the reason why its guard is not in force.
-    pub fn report(&mut self, pod: &str, problem: Option<String>, now: Tick) {
-        self.pods.insert(
-            pod.into(),
-            (problem.map_or(PodGuard::InForce, PodGuard::Failed), now),
-        );
+    pub fn report(&self, pod: &str, problem: Option<String>, now: Tick) {
+        let guard = problem.map_or(PodGuard::InForce, PodGuard::Failed);
+        self.0.lock().pods.insert(pod.into(), (guard, now));
     }
 
     /// Updates the status; `pods` is `None` if the function wants no guard. Returns the status if
     /// protection was lost or restored.
     pub fn update(
-        &mut self,
+        &self,
         pods: Option<&[Pod]>,
         agents: AgentPresence,
         now: Tick,
     ) -> Option<ProtectionStatus> {
-        use ProtectionState::{GatewayOnly, Guarded, Pending, Unprotected};
-        let tracked = pods
-            .filter(|_| agents != AgentPresence::Absent)
-            .unwrap_or_default();
-        self.pods
-            .retain(|name, _| tracked.iter().any(|pod| pod.name == *name));
-        let status = pods.map(|pods| self.assess(pods, agents, now));
-        self.generation += u64::from(status != self.status);
-        self.status = status;
-        let status = self
-            .status
-            .as_ref()
-            .filter(|status| status.state != Pending)?;
-        match (self.settled.replace(status.state), status.state) {
-            (Some(Unprotected), Unprotected) => None,
-            (_, Unprotected) | (Some(Guarded), GatewayOnly) | (Some(Unprotected), Guarded) => {
-                Some(status.clone())
-            }
-            _ => None,
-        }
-    }
+        let mut record = self.0.lock();
 
-    fn assess(&mut self, pods: &[Pod], agents: AgentPresence, now: Tick) -> ProtectionStatus {
-        let status = |state, message: &str| ProtectionStatus {
-            state,
-            message: message.to_owned(),
+        let tracked = match pods {
+            Some(pods) if agents != AgentPresence::Absent => pods,
+            _ => &[],
         };
-        if agents == AgentPresence::Absent {
-            return status(ProtectionState::GatewayOnly, NO_AGENTS);
+        record
+            .pods
+            .retain(|name, _| tracked.iter().any(|pod| pod.name == *name));
+
+        let status = pods.map(|pods| record.assess(pods, agents, now));
+        if status != record.status {
+            record.generation += 1;
+            record.status = status;
         }
-        let mut is_pending = !pods.iter().any(Pod::is_ready);
-        for pod in pods.iter().filter(|pod| pod.is_ready()) {
-            let (guard, at) = &*self
-                .pods
-                .entry(Arc::clone(&pod.name))
-                .or_insert((PodGuard::Awaited, now));
-            is_pending |= matches!(guard, PodGuard::Awaited);
-            let message = match guard {
-                PodGuard::Failed(problem) => format!("Pod {} is not guarded: {problem}.", pod.name),
-                _ if at.until(now) < AGENT_TIMEOUT => continue,
-                _ if agents == AgentPresence::Unauthenticated => UNAUTHENTICATED.to_owned(),
-                _ => format!("Pod {} may be unguarded: {NO_REPORT}.", pod.name),
-            };
-            return ProtectionStatus {
-                state: ProtectionState::Unprotected,
-                message,
-            };
-        }
-        match is_pending {
-            true => status(
-                ProtectionState::Pending,
-                "Node agents confirm the guard of each pod once it runs.",
-            ),
-            false => status(
-                ProtectionState::Guarded,
-                "The kernel guards all ready pods.",
-            ),
-        }
+
+        record.settle()
     }
 
-    /// Returns the status of the last update; `None` if the function wants no guard, or the cluster
-    /// has no guards.
+    /// Returns the status of the last update; `None` if the function wants no guard, or the
+    /// orchestrator has no guards.
     pub fn status(&self) -> Option<ProtectionStatus> {
-        self.status.clone()
+        self.0.lock().status.clone()
     }
 
     /// Returns whether the state is [`ProtectionState::Unprotected`].
     pub fn is_unprotected(&self) -> bool {
-        self.status
-            .as_ref()
-            .is_some_and(|status| status.state == ProtectionState::Unprotected)
+        let state = self.0.lock().status.as_ref().map(|status| status.state);
+        state == Some(ProtectionState::Unprotected)
     }
 
     /// Records denied attempts. Addresses are evicted before workloads, so that a scan cannot hide
     /// a workload.
-    pub fn deny(&mut self, mut new: DeniedCaller) {
-        self.generation += 1;
-        self.denied
-            .retain(|old| new.at.saturating_sub(old.at) < DENIED_TTL_MS);
-        if let Some(same) = self
-            .denied
+    pub fn deny(&self, mut new: DeniedCaller) {
+        let mut record = self.0.lock();
+        record.generation += 1;
+        let denied = &mut record.denied;
+        denied.retain(|old| is_recent(old, new.at));
+
+        let repeated = denied
             .iter()
-            .position(|old| old.caller == new.caller && old.reason == new.reason)
-        {
-            new.count = new.count.saturating_add(self.denied.remove(same).count);
+            .position(|old| old.caller == new.caller && old.reason == new.reason);
+        if let Some(index) = repeated {
+            let old = denied.remove(index);
+            new.count = new.count.saturating_add(old.count);
         }
-        self.denied.push(new);
-        if self.denied.len() > DENIED_MAX {
-            let address = self.denied.iter().position(|old| !old.caller.contains('/'));
-            self.denied.remove(address.unwrap_or(0));
+        denied.push(new);
+
+        if denied.len() > DENIED_MAX {
+            let oldest_address = denied.iter().position(|old| !is_workload(old));
+            denied.remove(oldest_address.unwrap_or(0));
         }
     }
 
     /// Returns the callers denied in the day before `now` (Unix milliseconds), newest first.
     pub fn denied(&self, now: u64) -> Vec<DeniedCaller> {
-        self.denied
-            .iter()
-            .rev()
-            .filter(|old| now.saturating_sub(old.at) < DENIED_TTL_MS)
-            .cloned()
-            .collect()
+        let record = self.0.lock();
+        let recent = record.denied.iter().filter(|caller| is_recent(caller, now));
+        recent.rev().cloned().collect()
     }
 
     /// Returns a number that changes with the status and with each denial.
     pub fn generation(&self) -> u64 {
-        self.generation
+        self.0.lock().generation
     }
+}
+
+impl ProtectionRecord {
+    /// Returns the status of the least protected pod, and starts the wait for reports on new pods.
+    fn assess(&mut self, pods: &[Pod], agents: AgentPresence, now: Tick) -> ProtectionStatus {
+        if agents == AgentPresence::Absent {
+            return status(ProtectionState::GatewayOnly, NO_AGENTS);
+        }
+
+        let mut is_pending = !pods.iter().any(Pod::is_ready);
+        for pod in pods.iter().filter(|pod| pod.is_ready()) {
+            let entry = self.pods.entry(Arc::clone(&pod.name));
+            let (guard, since) = entry.or_insert((PodGuard::Awaited, now));
+
+            if let Some(message) = guard.problem(&pod.name, since.until(now), agents) {
+                return status(ProtectionState::Unprotected, &message);
+            }
+            if matches!(guard, PodGuard::Awaited) {
+                is_pending = true;
+            }
+        }
+
+        if is_pending {
+            status(ProtectionState::Pending, PENDING)
+        } else {
+            status(ProtectionState::Guarded, GUARDED)
+        }
+    }
+
+    /// Returns the current status if protection was lost or restored since the last settled one.
+    fn settle(&mut self) -> Option<ProtectionStatus> {
+        let status = self.status.as_ref()?;
+        let is_news = match status.state {
+            ProtectionState::Pending => return None,
+            ProtectionState::Unprotected => self.settled != Some(ProtectionState::Unprotected),
+            ProtectionState::GatewayOnly => self.settled == Some(ProtectionState::Guarded),
+            ProtectionState::Guarded => self.settled == Some(ProtectionState::Unprotected),
+        };
+
+        self.settled = Some(status.state);
+        is_news.then(|| status.clone())
+    }
+}
+
+impl PodGuard {
+    /// Explains why the pod counts as unprotected, if it does when this state is `age` old.
+    fn problem(&self, pod: &str, age: Duration, agents: AgentPresence) -> Option<String> {
+        if let Self::Failed(problem) = self {
+            Some(format!("Pod {pod} is not guarded: {problem}."))
+        } else if age < AGENT_TIMEOUT {
+            None
+        } else if agents == AgentPresence::Unauthenticated {
+            Some(UNAUTHENTICATED.to_owned())
+        } else {
+            Some(format!("Pod {pod} may be unguarded: {NO_REPORT}."))
+        }
+    }
+}
+
+fn status(state: ProtectionState, message: &str) -> ProtectionStatus {
+    ProtectionStatus {
+        state,
+        message: message.to_owned(),
+    }
+}
+
+fn is_recent(denied: &DeniedCaller, now: u64) -> bool {
+    now.saturating_sub(denied.at) < DENIED_TTL_MS
+}
+
+fn is_workload(denied: &DeniedCaller) -> bool {
+    denied.caller.contains('/')
 }
 
 #[cfg(test)]
@@ -183,7 +219,7 @@ mod tests {
             state: PodState::Ready,
             message: None,
         }];
-        let mut protection = Protection::default();
+        let protection = Protection::default();
         for (second, agents, report, state, is_announced, text) in [
             (0, Absent, None, GatewayOnly, false, "Install"),
             (100, Unauthenticated, None, Pending, false, "confirm"),
@@ -249,7 +285,7 @@ mod tests {
             count,
             at: 0,
         };
-        let mut protection = Protection::default();
+        let protection = Protection::default();
         protection.deny(denied("bank/web", 1));
         protection.deny(denied("bank/web", 2));
         (0..100).for_each(|host| protection.deny(denied(&format!("192.0.2.{host}"), 1)));

@@ -8,9 +8,18 @@ use slimfaas_platform::clock::Tick;
 /// answers for 30 seconds.
 const SERVICE_LAG_MAX: Duration = Duration::from_secs(45);
 
+/// A connection failure that may be caused by the URL instead of the pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UrlFailure {
+    /// The TLS handshake failed.
+    Tls,
+    /// A Service did not accept the connection.
+    Service,
+}
+
 /// The state of connections to an endpoint's URL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Reachability {
+pub(crate) enum Reachability {
     /// No failure points to the URL.
     #[default]
     Reachable,
@@ -25,7 +34,7 @@ pub enum Reachability {
 
 impl Reachability {
     /// Returns the state after a failed connection attempt to a Service.
-    pub fn after_service_failure(self, now: Tick) -> Self {
+    pub(crate) fn after_service_failure(self, now: Tick) -> Self {
         match self {
             Self::Reachable => Self::Lagging { since: now },
             Self::Lagging { since } if now < since + SERVICE_LAG_MAX => self,

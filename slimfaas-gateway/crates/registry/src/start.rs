@@ -5,10 +5,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use slimfaas_model::duration;
 use slimfaas_platform::clock::Instant;
+use strum::VariantArray;
 
 /// The phases from a scaling decision to a serving replica, in order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum StartPhase {
     /// The cluster is asked for replicas.
     Requested,
@@ -22,31 +24,41 @@ pub enum StartPhase {
     Listening,
 }
 
-const PHASES: usize = 5;
+const PHASES: usize = StartPhase::VARIANTS.len();
 
 /// Number of periods of waiting for dependencies that are kept. One start rarely has more than one.
 const BLOCKED_PERIODS_MAX: usize = 4;
 
-/// The times at which a function's current or latest cold start reached each phase.
+/// The timing of a function's current and latest cold start.
 #[derive(Default)]
 pub struct StartTrace {
+    /// The time at which each phase was reached.
     marks: Mutex<[Option<Instant>; PHASES]>,
-    /// Beginnings and ends of the latest periods in which a dependency kept requests waiting.
-    blocked: Mutex<VecDeque<(Instant, Option<Instant>)>>,
+    /// The latest periods in which a dependency kept requests waiting.
+    blocked: Mutex<VecDeque<BlockedPeriod>>,
+    progress: Mutex<StartProgress>,
+    last_receipt: Mutex<Option<StartReceipt>>,
+}
+
+struct BlockedPeriod {
+    begin: Instant,
+    end: Option<Instant>,
 }
 
 impl StartTrace {
     /// Records whether requests wait for a dependency from `now` on.
     pub fn set_blocked(&self, is_blocked: bool, now: Instant) {
         let mut periods = self.blocked.lock();
-        match (
-            periods.back_mut().filter(|(_, end)| end.is_none()),
-            is_blocked,
-        ) {
-            (Some((_, end)), false) => *end = Some(now),
-            (None, true) => periods.push_back((now, None)),
+        let open_period = periods.back_mut().filter(|period| period.end.is_none());
+        match open_period {
+            Some(period) if !is_blocked => period.end = Some(now),
+            None if is_blocked => periods.push_back(BlockedPeriod {
+                begin: now,
+                end: None,
+            }),
             _ => {}
         }
+
         if periods.len() > BLOCKED_PERIODS_MAX {
             periods.pop_front();
         }
@@ -72,22 +84,12 @@ impl StartTrace {
 
     /// Returns the latest phase that the current start has reached.
     pub fn reached(&self) -> Option<StartPhase> {
-        const ALL: [StartPhase; PHASES] = [
-            StartPhase::Requested,
-            StartPhase::Accepted,
-            StartPhase::Scheduled,
-            StartPhase::Started,
-            StartPhase::Listening,
-        ];
-        let marks = self.marks.lock();
-        ALL.into_iter()
-            .zip(*marks)
-            .rfind(|(_, mark)| mark.is_some())
-            .map(|(phase, _)| phase)
+        let index = self.marks.lock().iter().rposition(Option::is_some)?;
+        Some(StartPhase::VARIANTS[index])
     }
 
     /// Resets the trace after the last replica is gone.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         *self.marks.lock() = [None; PHASES];
     }
 
@@ -95,38 +97,89 @@ impl StartTrace {
     /// that ended before `began` count as zero.
     pub fn receipt(&self, began: Instant, now: Instant) -> ColdStart {
         let marks = *self.marks.lock();
+        let mut phases = [Duration::ZERO; PHASES];
         let mut reached = began;
-        let [decision, scale, scheduled, started, listening, forwarded] =
-            std::array::from_fn(|phase| {
-                let at = marks
-                    .get(phase)
-                    .map_or(now, |mark| mark.unwrap_or(reached))
-                    .clamp(reached, now.max(reached));
-                at.duration_since(std::mem::replace(&mut reached, at))
-            });
+        for (phase, mark) in phases.iter_mut().zip(marks) {
+            // The time of a phase that was not observed is attributed to the next one.
+            let end = mark.unwrap_or(reached).min(now).max(reached);
+            *phase = end.duration_since(reached);
+            reached = end;
+        }
+        let [decision, scale, scheduled, started, listening] = phases;
+        let forwarded = now.saturating_duration_since(reached);
+
         // A dependency delays either the scale request or the forwarding.
-        let periods = self.blocked.lock();
-        let blocked = |from: Instant, time: Duration| {
-            let overlap = |&(begin, end): &(Instant, Option<Instant>)| {
-                end.unwrap_or(now)
-                    .min(from + time)
-                    .saturating_duration_since(begin.max(from))
-            };
-            periods.iter().map(overlap).sum::<Duration>().min(time)
-        };
-        let (before, after) = (
-            blocked(began, decision),
-            blocked(reached - forwarded, forwarded),
-        );
+        let blocked_before = self.blocked_within(began, decision);
+        let blocked_after = self.blocked_within(reached, forwarded);
+
         ColdStart([
-            decision - before,
-            before + after,
+            decision - blocked_before,
+            blocked_before + blocked_after,
             scale,
             scheduled,
             started,
             listening,
-            forwarded - after,
+            forwarded - blocked_after,
         ])
+    }
+
+    /// Returns for how much of a past interval requests waited for a dependency.
+    fn blocked_within(&self, from: Instant, length: Duration) -> Duration {
+        let until = from + length;
+        let mut blocked = Duration::ZERO;
+        for period in self.blocked.lock().iter() {
+            let begin = period.begin.max(from);
+            let end = period.end.unwrap_or(until).min(until);
+            blocked += end.saturating_duration_since(begin);
+        }
+        blocked.min(length)
+    }
+
+    /// Records a cold start. If several requests waited for the same start, the longest wait is
+    /// kept.
+    pub fn record_receipt(&self, receipt: StartReceipt) {
+        let mut last = self.last_receipt.lock();
+        if last.is_none_or(|last| receipt.supersedes(&last)) {
+            *last = Some(receipt);
+        }
+    }
+
+    /// Returns the latest cold start that a request waited for.
+    pub fn last_receipt(&self) -> Option<StartReceipt> {
+        *self.last_receipt.lock()
+    }
+
+    /// Returns the progress of the current start, whether or not a request waits for it.
+    pub fn progress(&self) -> StartProgress {
+        *self.progress.lock()
+    }
+
+    /// Follows a change of the function's replicas.
+    pub(crate) fn follow_replicas(&self, requested: u32, ready: usize, now: Instant) {
+        let mut progress = self.progress.lock();
+        let since = progress.since.take();
+        if ready > 0 {
+            progress.has_failed = false;
+            if let Some(since) = since {
+                progress.previous = Some(now.duration_since(since));
+            }
+        } else if requested > 0 {
+            progress.since = since.or(Some(now));
+        }
+    }
+
+    /// Sets [`StartProgress::is_broken`], and returns whether that changed it.
+    pub(crate) fn set_broken(&self, is_broken: bool) -> bool {
+        let mut progress = self.progress.lock();
+        if progress.is_broken == is_broken {
+            return false;
+        }
+
+        progress.is_broken = is_broken;
+        if is_broken {
+            progress.has_failed = true;
+        }
+        true
     }
 }
 
@@ -137,28 +190,11 @@ pub struct StartProgress {
     pub since: Option<Instant>,
     /// Duration of the last successful start that this gateway has seen.
     pub previous: Option<Duration>,
+    /// No replica serves, and none is expected to start without a repair.
+    pub is_broken: bool,
     /// A start was known to be broken, and no replica has become ready since.
     pub has_failed: bool,
 }
-
-impl StartProgress {
-    /// Follows a change of the function's replicas.
-    pub(crate) fn observe(&mut self, is_requested: bool, is_ready: bool, now: Instant) {
-        let since = self.since.take();
-        if is_ready {
-            self.previous = since
-                .map(|since| now.duration_since(since))
-                .or(self.previous);
-            self.has_failed = false;
-        } else if is_requested {
-            self.since = since.or(Some(now));
-        }
-    }
-}
-
-/// The latest cold start that a request waited for.
-#[derive(Default)]
-pub struct LastStart(Mutex<Option<StartReceipt>>);
 
 /// The timing of a completed cold start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -169,27 +205,12 @@ pub struct StartReceipt {
     pub waited: ColdStart,
 }
 
-impl LastStart {
-    /// Records a cold start. If several requests waited for the same start, the longest wait is
-    /// kept.
-    pub fn record(&self, receipt: StartReceipt) {
-        let mut last = self.0.lock();
-        let is_same_start = last.is_some_and(|last| receipt.began() < last.at);
-        if !is_same_start || last.is_some_and(|last| receipt.waited.total() > last.waited.total()) {
-            *last = Some(receipt);
-        }
-    }
-
-    /// Returns the latest cold start, if there was one.
-    pub fn read(&self) -> Option<StartReceipt> {
-        *self.0.lock()
-    }
-}
-
 impl StartReceipt {
-    fn began(&self) -> u64 {
-        self.at
-            .saturating_sub(u64::try_from(self.waited.total().as_millis()).unwrap_or(u64::MAX))
+    fn supersedes(&self, previous: &Self) -> bool {
+        let waited = self.waited.total();
+        let began = self.at.saturating_sub(duration::millis(waited));
+        let is_later_start = began >= previous.at;
+        is_later_start || waited > previous.waited.total()
     }
 }
 
@@ -235,7 +256,8 @@ impl ColdStart {
     /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the
     /// function.
     pub fn own(&self) -> Duration {
-        self.0[0] + self.0[PHASES + 1]
+        let [decision, .., forwarded] = self.0;
+        decision + forwarded
     }
 
     /// Formats the phases as a `Server-Timing` header value (W3C Server Timing), in milliseconds.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use http::HeaderValue;
@@ -17,13 +17,15 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::resources::{FunctionResources, Resources};
 use slimfaas_model::service::{DirectConnections, FunctionServices};
 use slimfaas_model::spec::{FunctionSpec, UpstreamProtocol};
+use slimfaas_permits::{FunctionLimits, LimitedPod, Permits};
 use slimfaas_platform::clock::{self, Tick};
 
-use crate::activity::Live;
+use crate::calls::RequestGauge;
 use crate::deliveries::DeliveryLimiter;
-use crate::permits::Permits;
+use crate::live::Live;
 use crate::pod::Pod;
-use crate::reachability::Reachability;
+use crate::reachability::{Reachability, UrlFailure};
+use crate::usage::Usage;
 
 /// Number of shards per view. A change copies one shard and the list of shards, so its cost hardly
 /// depends on the number of functions.
@@ -55,29 +57,32 @@ impl View {
         }
     }
 
-    /// Returns a copy of this view with `functions` inserted or replaced, and then `removed`
-    /// deleted.
-    pub(crate) fn with(&self, functions: Vec<Arc<Function>>, removed: &[FunctionId]) -> Self {
-        let mut shards = self.shards.clone();
-        for function in functions {
-            let hash = hash(&function.id.namespace, &function.id.name);
-            let shard = Arc::make_mut(&mut shards[shard_of(hash)]);
-            match shard.iter_mut().find(|(_, known)| known.id == function.id) {
-                Some((_, known)) => *known = function,
-                None => shard.push((hash, function)),
-            }
-        }
-        for id in removed {
-            let shard = &mut shards[shard_of(hash(&id.namespace, &id.name))];
-            Arc::make_mut(shard).retain(|(_, function)| function.id != *id);
-        }
+    /// Returns a copy to apply changes to. Both views share the shards that stay unchanged.
+    pub(crate) fn successor(&self) -> Self {
         Self {
             own_namespace: Arc::clone(&self.own_namespace),
             host_rules: Arc::clone(&self.host_rules),
             host_owners: Arc::clone(&self.host_owners),
-            shards,
+            shards: self.shards.clone(),
             sorted: OnceLock::new(),
         }
+    }
+
+    /// Inserts or replaces a function, before the view is published.
+    pub(crate) fn insert(&mut self, function: &Arc<Function>) {
+        let hash = hash(&function.id.namespace, &function.id.name);
+        let shard = Arc::make_mut(&mut self.shards[shard_of(hash)]);
+        match shard.iter_mut().find(|(_, other)| other.id == function.id) {
+            Some((_, existing)) => *existing = Arc::clone(function),
+            None => shard.push((hash, Arc::clone(function))),
+        }
+    }
+
+    /// Removes a function, before the view is published.
+    pub(crate) fn remove(&mut self, id: &FunctionId) {
+        let hash = hash(&id.namespace, &id.name);
+        let shard = Arc::make_mut(&mut self.shards[shard_of(hash)]);
+        shard.retain(|(_, function)| function.id != *id);
     }
 
     /// Resolves the case-sensitive name after `/function/`: `name` in the gateway's own namespace,
@@ -92,10 +97,11 @@ impl View {
 
     /// Resolves a normalized host name: an automatic one, or else one that `SlimFaas/Hosts` lists.
     pub fn route_host(&self, host: &str) -> Option<&Arc<Function>> {
-        let labels = self
-            .host_rules
-            .function_labels(host)
-            .filter(|_| !self.host_rules.resembles_service(host))?;
+        let labels = self.host_rules.function_labels(host)?;
+        if self.host_rules.resembles_service(host) {
+            return None;
+        }
+
         self.find_by_labels(labels)
             .or_else(|| self.function(self.host_owners.get(host)?))
     }
@@ -130,13 +136,11 @@ impl View {
 
     fn find(&self, namespace: &str, name: &str) -> Option<&Arc<Function>> {
         let wanted = hash(namespace, name);
-        let is_wanted = |(hash, function): &&(u64, Arc<Function>)| {
+        let shard = &self.shards[shard_of(wanted)];
+        let (_, function) = shard.iter().find(|(hash, function)| {
             *hash == wanted && *function.id.name == *name && *function.id.namespace == *namespace
-        };
-        self.shards[shard_of(wanted)]
-            .iter()
-            .find(is_wanted)
-            .map(|(_, function)| function)
+        })?;
+        Some(function)
     }
 
     /// Iterates over all functions in unspecified order.
@@ -216,6 +220,25 @@ impl Function {
         u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX)
     }
 
+    /// Reads everything that uses the function at this moment.
+    pub fn usage(&self, now: Tick) -> Usage {
+        Usage {
+            queue: self.live.queue(),
+            calls: self.live.calls.total(),
+            direct: self.live.direct.read(&self.pods, now),
+        }
+    }
+
+    /// Returns whether the function has a concurrency limit that needs permits.
+    pub fn is_limited(&self) -> bool {
+        self.spec.concurrency.needing_permits().is_set()
+    }
+
+    /// Returns the concurrency limits of the function and its endpoints, for permit transfers.
+    pub fn limits(&self) -> FunctionLimits<'_, Endpoint> {
+        FunctionLimits::new(self.spec.concurrency, &self.live.permits, &self.endpoints)
+    }
+
     /// Summarizes the connections to the pods that bypass the gateways.
     pub fn direct_connections(&self) -> DirectConnections {
         self.live.direct.read(&self.pods, Tick::of(clock::now()))
@@ -247,17 +270,17 @@ pub struct Endpoint {
     /// Base URL of requests.
     pub url: BaseUrl,
     /// The endpoint for the pod's direct URL; see [`Self::direct`].
-    pub(crate) direct: Option<Arc<Endpoint>>,
+    direct: Option<Arc<Endpoint>>,
     /// Outcome of the latest connection attempts.
-    pub reachability: Mutex<Reachability>,
+    reachability: Mutex<Reachability>,
     /// HTTP version that the pod speaks.
     pub protocol: UpstreamProtocol,
     /// HTTP/1.1 connections are not reused after a request with a body.
     pub closes_after_body: bool,
     /// The `Host` header of requests to it.
     pub authority: HeaderValue,
-    /// Requests that hold a slot; only the proxy changes it.
-    pub in_flight: AtomicU32,
+    /// Requests that hold a slot.
+    pub in_flight: RequestGauge,
     /// This gateway's permits under the per-pod concurrency limit.
     pub permits: Permits,
     /// Limiter for event deliveries to this endpoint.
@@ -286,12 +309,34 @@ impl Endpoint {
             protocol,
             closes_after_body: false,
             authority,
-            in_flight: AtomicU32::new(0),
+            in_flight: RequestGauge::default(),
             permits: Permits::default(),
             deliveries: DeliveryLimiter::default(),
             retired: AtomicBool::new(false),
             avoided_until: AtomicU64::new(0),
         }
+    }
+
+    /// Creates the endpoint of a ready pod, whose calls go to `url`.
+    pub(crate) fn for_pod(pod: &Pod, url: &BaseUrl, spec: &FunctionSpec) -> Self {
+        let mut endpoint = Self::new(&pod.name, url.clone(), spec.protocol);
+        endpoint.closes_after_body = spec.closes_after_body;
+
+        if let Some(direct_url) = &pod.direct_url {
+            let mut direct = Self::new(&pod.name, direct_url.clone(), spec.protocol);
+            direct.closes_after_body = spec.closes_after_body;
+            endpoint.direct = Some(Arc::new(direct));
+        }
+        endpoint
+    }
+
+    /// Returns whether [`Self::for_pod`] would reach the pod in the same way as this endpoint.
+    pub(crate) fn reaches(self: &Arc<Self>, pod: &Pod, url: &BaseUrl, spec: &FunctionSpec) -> bool {
+        let direct_url = pod.direct_url.as_ref().unwrap_or(url);
+        self.url == *url
+            && self.direct().url == *direct_url
+            && self.protocol == spec.protocol
+            && self.closes_after_body == spec.closes_after_body
     }
 
     /// Returns the endpoint to connect to for requests that must reach this pod, and not any pod of
@@ -300,14 +345,35 @@ impl Endpoint {
         self.direct.as_ref().unwrap_or(self)
     }
 
+    /// Records a successful connection attempt.
+    pub fn record_connected(&self) {
+        *self.reachability.lock() = Reachability::Reachable;
+    }
+
+    /// Records a failed connection attempt. Returns true if the URL has just turned out to be
+    /// misconfigured.
+    pub fn record_failure(&self, failure: UrlFailure, now: Tick) -> bool {
+        let mut state = self.reachability.lock();
+        if *state == Reachability::Misconfigured {
+            return false;
+        }
+
+        *state = match failure {
+            UrlFailure::Tls => Reachability::Misconfigured,
+            UrlFailure::Service => state.after_service_failure(now),
+        };
+        *state == Reachability::Misconfigured
+    }
+
     /// Returns whether connections fail, but its Service may merely not route to the pod yet.
     pub fn is_lagging(&self) -> bool {
         matches!(*self.reachability.lock(), Reachability::Lagging { .. })
     }
 
     /// Returns the number of requests in flight from this gateway.
+    #[inline]
     pub fn in_flight(&self) -> u32 {
-        self.in_flight.load(Ordering::SeqCst)
+        self.in_flight.get()
     }
 
     /// Returns whether the endpoint has left the view and must not receive new requests.
@@ -327,5 +393,27 @@ impl Endpoint {
     /// Returns the tick until which other endpoints are preferred.
     pub fn avoided_until(&self) -> Tick {
         Tick(self.avoided_until.load(Ordering::Relaxed))
+    }
+}
+
+impl LimitedPod for Endpoint {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn name(&self) -> &str {
+        &self.pod
+    }
+
+    fn permits(&self) -> &Permits {
+        &self.permits
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.deliveries.is_slot_awaited()
+    }
+
+    fn notify_waiters(&self) {
+        self.deliveries.slot_freed();
     }
 }

@@ -6,8 +6,6 @@
 //! are only ever added once what the function depends on is ready. Replicas in their grace period
 //! (see `changes`) are not removed.
 
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::autoscaler::Autoscaler;
@@ -15,9 +13,11 @@ use slimfaas_model::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::schedule::ScheduleOverrides;
 use slimfaas_model::spec::FunctionSpec;
+use slimfaas_registry::decision::Blocker;
+pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
 
 use crate::demand::{DemandSummary, Needed};
-use crate::depends::{Blocker, OwnActivity};
+use crate::depends::{self, OwnActivity};
 use crate::forecast::ExpectedCall;
 
 /// The end of a request is not reported to the scaler, so a busy function is checked again after
@@ -87,17 +87,6 @@ pub(crate) struct GracePeriod {
     pub replicas: u32,
 }
 
-/// Another client repeatedly reverts the gateway's replica count.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaConflict {
-    /// The client's field manager, if the cluster has recorded one.
-    pub manager: Option<Arc<str>>,
-    /// The count that the client last set.
-    pub replicas: u32,
-    /// Time until the gateway may act on its decision; `None`: at once.
-    pub backoff: Option<Duration>,
-}
-
 /// The [`crate::schedule::ScheduleOutcome`], as durations from or to this moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScheduleAges {
@@ -113,133 +102,6 @@ pub(crate) struct Dependents {
     pub waiting: Option<FunctionId>,
     /// The most recently used dependent, with the time since that use.
     pub called: Option<(Duration, FunctionId)>,
-}
-
-/// Wanted replicas of one function.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Decision {
-    /// Desired number of replicas.
-    pub replicas: u32,
-    /// The reason for that number.
-    pub reason: Reason,
-    /// Time until the decision may change without any event; `None`: never.
-    pub next: Option<Duration>,
-    /// A call to the function or to a dependent would change this decision or those for its
-    /// dependencies.
-    pub awaits_call: bool,
-    /// Time for which the function stays needed without further calls; `None`: it is not needed.
-    pub needed_for: Option<Duration>,
-    /// Time for which unneeded replicas are kept frozen.
-    pub frozen_for: Option<Duration>,
-    /// Permission to freeze the function's pods.
-    pub may_freeze: MayFreeze,
-    /// A replica can be spared for the replacement of a pod without its requests.
-    pub has_surge: bool,
-    /// The inactivity timeout that applied.
-    pub idle_timeout: Duration,
-    /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
-    pub demand: Option<(u32, DemandSummary)>,
-    /// The schedule's replacement for `ReplicasMin`, if one applied.
-    pub scheduled_min: Option<u32>,
-    /// Requests must wait for a dependency, even if replicas are ready.
-    pub holds_requests: bool,
-    /// The conflict with another writer of the replica count, if there is one.
-    pub conflict: Option<ReplicaConflict>,
-}
-
-/// The reason for a function's number of replicas.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Reason {
-    /// Requests wait for the function.
-    WaitingRequests,
-    /// Requests are being answered.
-    Busy,
-    /// Connections that bypass the gateways are open.
-    DirectConnections,
-    /// The function is not needed, but its Services could not be switched to the gateways safely.
-    ServiceObstacle,
-    /// The function was called within its inactivity timeout.
-    Call,
-    /// A scheduled wake-up occurred within the inactivity timeout.
-    Schedule,
-    /// A function that depends on it has requests, or waits to start.
-    DependentWaiting(FunctionId),
-    /// A function that depends on it was used within this one's inactivity timeout.
-    DependentCalled(FunctionId),
-    /// Some function was called, and this one wakes with any.
-    AnyCalled,
-    /// The function was never called, and the operator wants such functions awake at first.
-    NeverCalled,
-    /// The function was running when first seen. Its last call is unknown, so it gets one
-    /// inactivity timeout.
-    FoundRunning,
-    /// The function is still starting, or its new replicas became ready within its inactivity
-    /// timeout.
-    RecentStart,
-    /// The function is not needed.
-    #[default]
-    Idle,
-    /// The function is not needed, but has a minimum number of replicas.
-    ReplicasMin,
-    /// The function is not needed, and is kept frozen for a time.
-    Frozen,
-    /// The function is needed, but a dependency is not ready.
-    BlockedByDependency(Blocker),
-    /// More replicas are wanted, but the cluster cannot schedule those already requested.
-    Unschedulable,
-    /// The load needs more or fewer replicas than the function has.
-    Demand(DemandSummary),
-    /// An external autoscaler sets the replicas.
-    Autoscaler(Autoscaler),
-    /// The triggers of `SlimFaas/Scale` set the replicas.
-    Triggers,
-    /// Calls are periodic, and the next one is due.
-    ExpectedCall,
-    /// An extra replica replaces a pod that does not get its requests back, or has done so.
-    Replacement,
-}
-
-impl Reason {
-    /// Returns the stable value of the metric label `reason`.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::WaitingRequests => "waiting_requests",
-            Self::Busy => "busy",
-            Self::DirectConnections => "direct_connections",
-            Self::ServiceObstacle => "service_obstacle",
-            Self::Call => "call",
-            Self::Schedule => "schedule",
-            Self::DependentWaiting(_) => "dependent_waiting",
-            Self::DependentCalled(_) => "dependent_called",
-            Self::AnyCalled => "any_called",
-            Self::NeverCalled => "never_called",
-            Self::FoundRunning => "found_running",
-            Self::RecentStart => "recent_start",
-            Self::Idle => "idle",
-            Self::ReplicasMin => "replicas_min",
-            Self::Frozen => "frozen",
-            Self::BlockedByDependency(_) => "blocked_by_dependency",
-            Self::Unschedulable => "unschedulable",
-            Self::Demand(_) => "demand",
-            Self::Autoscaler(_) => "autoscaler",
-            Self::Triggers => "triggers",
-            Self::ExpectedCall => "expected_call",
-            Self::Replacement => "replacement",
-        }
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())?;
-        match self {
-            Self::DependentWaiting(function) | Self::DependentCalled(function) => {
-                write!(f, " {function}")
-            }
-            Self::BlockedByDependency(blocker) => write!(f, " {blocker}"),
-            _ => Ok(()),
-        }
-    }
 }
 
 /// Decides for one function.
@@ -402,7 +264,7 @@ fn by_use(
 fn unless_blocked(reading: &ScaleInput<'_>, decision: Decision) -> Decision {
     let requested = reading.replicas_requested;
     if let Some(blocker) = &reading.blocked_by {
-        let next = [decision.next, blocker.recheck()]
+        let next = [decision.next, depends::recheck_interval(blocker)]
             .into_iter()
             .flatten()
             .min();

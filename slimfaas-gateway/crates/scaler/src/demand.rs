@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+pub use slimfaas_registry::decision::{DemandReason, DemandSummary};
+
 /// Window over which calls are counted.
 const STABLE_WINDOW: Duration = Duration::from_secs(60);
 /// Window that is used instead if fewer than [`CALLS_MIN`] calls ended.
@@ -95,34 +97,6 @@ pub struct Needed {
     pub because: DemandSummary,
     /// Time until the next evaluation; `None`: not before the next call.
     pub next: Option<Duration>,
-}
-
-/// The measurements that a recommendation follows from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DemandSummary {
-    /// The factor that determined the number of replicas.
-    pub reason: DemandReason,
-    /// Estimated arrival rate, in calls per minute.
-    pub calls_per_minute: u32,
-    /// Estimated duration of a call, in milliseconds.
-    pub call_millis: u32,
-    /// Effective concurrency of one replica.
-    pub slots_per_replica: u32,
-}
-
-/// The factor that determined the number of replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DemandReason {
-    /// The rate of calls and their duration.
-    Load,
-    /// A backlog needs more replicas than the load alone.
-    Waiting,
-    /// More replicas are needed, but the limit of concurrent starts is reached.
-    Starting,
-    /// Fewer replicas are needed, but scale-down stabilization keeps them.
-    Hold,
-    /// The configured minimum, maximum or concurrency limit applies.
-    Bounds,
 }
 
 /// Decides for one function, once a second while it has calls, and at once when calls begin to

@@ -7,13 +7,13 @@
 use std::cell::LazyCell;
 use std::collections::btree_map::{self, BTreeMap};
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::Dependency;
+pub(crate) use slimfaas_registry::decision::{Blocker, BlockerKind};
 
 /// Poll interval for a dependency that is not a function, while a needed function waits for it:
 /// nothing reports that it became ready.
@@ -42,44 +42,12 @@ struct Edge {
     workload: Option<FunctionId>,
 }
 
-/// A dependency that is not ready.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocker {
-    pub dependency: Dependency,
-    pub kind: BlockerKind,
-}
-
-/// The kind of a dependency that is not ready.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BlockerKind {
-    /// Another function.
-    Function,
-    /// A helper process or a plain workload.
-    Other,
-    /// No workload or process has that name.
-    Unknown,
-}
-
-impl Blocker {
-    /// Returns the time until the next check; `None`: the registry reports the change.
-    pub(crate) fn recheck(&self) -> Option<Duration> {
-        match self.kind {
-            BlockerKind::Function => None,
-            BlockerKind::Other => Some(RECHECK_OTHER),
-            BlockerKind::Unknown => Some(RECHECK_UNKNOWN),
-        }
-    }
-}
-
-impl fmt::Display for Blocker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(name(&self.dependency))
-    }
-}
-
-fn name(dependency: &Dependency) -> &str {
-    match dependency {
-        Dependency::Workload(name) | Dependency::Process(name) => name,
+/// Returns the time until the next check of a blocker; `None`: the registry reports the change.
+pub(crate) fn recheck_interval(blocker: &Blocker) -> Option<Duration> {
+    match blocker.kind {
+        BlockerKind::Function => None,
+        BlockerKind::Other => Some(RECHECK_OTHER),
+        BlockerKind::Unknown => Some(RECHECK_UNKNOWN),
     }
 }
 
@@ -354,6 +322,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    fn name(dependency: &Dependency) -> &str {
+        let (Dependency::Workload(name) | Dependency::Process(name)) = dependency;
+        name
+    }
 
     fn id(name: &str) -> FunctionId {
         FunctionId::new("default", name)

@@ -206,7 +206,7 @@ impl ExplainInput<'_> {
         {
             return Some((
                 Concern::ReplicaConflict,
-                conflict.describe() + &self.and_waiting(),
+                describe_conflict(conflict) + &self.and_waiting(),
             ));
         }
         let refused = self.refused?;
@@ -530,20 +530,18 @@ impl Failure<'_> {
     }
 }
 
-impl ReplicaConflict {
-    /// Describes the conflict and its remedy.
-    fn describe(&self) -> String {
-        let manager = self
-            .manager
-            .as_ref()
-            .map_or(String::new(), |name| format!(" (field manager {name})"));
-        format!(
-            "Another client{manager} keeps resetting its replicas to {}, so the gateway backs off. With Flux or Helm, \
-             remove spec.replicas from the manifest. With Argo CD, do the same, or add /spec/replicas to \
-             ignoreDifferences and set RespectIgnoreDifferences=true.",
-            self.replicas
-        )
-    }
+/// Describes a conflict and its remedy.
+fn describe_conflict(conflict: &ReplicaConflict) -> String {
+    let manager = match &conflict.manager {
+        Some(name) => format!(" (field manager {name})"),
+        None => String::new(),
+    };
+    format!(
+        "Another client{manager} keeps resetting its replicas to {}, so the gateway backs off. \
+         With Flux or Helm, remove spec.replicas from the manifest. With Argo CD, do the same, or \
+         add /spec/replicas to ignoreDifferences and set RespectIgnoreDifferences=true.",
+        conflict.replicas
+    )
 }
 
 /// Describes `reason` as a clause that can follow "because".

@@ -1,8 +1,8 @@
 //! Decides how many replicas each function needs, and scales it.
 //!
-//! The worker sleeps until a decision may have changed: the registry changes, a call needs a function
-//! that sleeps, or a deadline passes. There is no period, and a pass costs time in proportion to
-//! the functions concerned.
+//! The worker sleeps until a decision may have changed: the registry changes, a call needs a
+//! function that sleeps, or a deadline passes. There is no period, and a pass costs time in
+//! proportion to the functions concerned.
 //!
 //! Start with [`decide`], the rule for one function. Its inputs come from `depends`, `schedule`,
 //! `forecast`, `changes`, [`demand`] (fed by `tracker`) and [`triggers`] (fed by [`scraper`]).
@@ -33,13 +33,13 @@ use std::time::Duration;
 
 pub use authority::Authority;
 use chrono::{DateTime, Utc};
-pub use depends::BlockerKind;
 use parking_lot::Mutex;
 pub use plan::dependency_problems;
 use slimfaas_model::function::FunctionId;
 use slimfaas_orchestrator::{Orchestrator, ScaleError, Scaling};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
+pub use slimfaas_registry::decision::BlockerKind;
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
 use tokio::sync::Notify;
@@ -84,23 +84,23 @@ pub struct WakeHandle(Arc<WakeInbox>);
 #[derive(Default)]
 struct WakeInbox {
     notify: Notify,
-    /// Called functions, deduplicated by `Live::is_announced`.
+    /// Called functions, deduplicated by their `ScalerSignal`.
     called: Mutex<Vec<FunctionId>>,
     dependencies_changed: AtomicBool,
 }
 
 impl Wake for WakeHandle {
     fn called(&self, function: &Function, at: Tick) {
-        function.live.note_call(at);
+        function.live.calls.note_call(at);
         // The scaler awaits calls that wake something: this function, a dependency, or one that
         // wakes with any.
-        if function.live.take_call_awaited() {
+        if function.live.calls.scaler.take_call_awaited() {
             self.notify(function);
         }
     }
 
     fn wake(&self, function: &Function, at: Tick) {
-        function.live.note_call(at);
+        function.live.calls.note_call(at);
         self.notify(function);
     }
 }
@@ -115,7 +115,7 @@ impl WakeHandle {
     /// Has the scaler decide for the function, whose counters have changed.
     pub fn notify(&self, function: &Function) {
         // The scaler clears the flag before it reads the counters, so it sees this call either way.
-        if !function.live.is_announced.swap(true, Ordering::SeqCst) {
+        if function.live.calls.scaler.announce() {
             self.0.called.lock().push(function.id.clone());
             self.0.notify.notify_one();
         }
@@ -148,7 +148,8 @@ enum AttemptState {
     Running(task::Id, u32),
     /// The request was refused this many times in a row, and is not retried before the instant.
     Refused(u32, Instant),
-    /// The request was accepted, and is not repeated before the instant, whatever the registry shows.
+    /// The request was accepted, and is not repeated before the instant, whatever the registry
+    /// shows.
     Accepted(Instant),
 }
 
@@ -259,10 +260,6 @@ impl Scaler {
             for (function, decision) in &mut decisions {
                 self.plan
                     .decided(function, decision, self.authority.leads(), Tick::of(now));
-                function
-                    .live
-                    .has_replica_conflict
-                    .store(decision.conflict.is_some(), Ordering::Relaxed);
                 let is_blocked = matches!(decision.reason, Reason::BlockedByDependency(_));
                 function
                     .live
@@ -270,19 +267,7 @@ impl Scaler {
                     .set_blocked(is_blocked || decision.holds_requests, now);
                 self.registry
                     .hold_requests(&function.id, decision.holds_requests);
-                if let Some((wanted, _)) = decision.demand {
-                    function.live.wanted.store(wanted, Ordering::Relaxed);
-                }
-                function
-                    .live
-                    .is_needed
-                    .store(decision.replicas > 0, Ordering::Relaxed);
-                function.live.freezing.allow(decision.may_freeze);
-                function
-                    .live
-                    .freezing
-                    .has_surge
-                    .store(decision.has_surge, Ordering::Relaxed);
+                function.live.publish_decision(decision.clone());
                 let next = decision.next.and_then(|after| now.checked_add(after));
                 self.log_blocked(&function.id, decision, now);
                 let retry = match self.next_step(
@@ -356,7 +341,7 @@ impl Scaler {
         let called = std::mem::take(&mut *self.wake.0.called.lock());
         let view = self.registry.view();
         for function in called.iter().filter_map(|id| view.function(id)) {
-            function.live.is_announced.swap(false, Ordering::SeqCst);
+            function.live.calls.scaler.acknowledge();
             self.plan.called(&function.id);
         }
     }
@@ -475,7 +460,13 @@ impl Scaler {
                 self.observer.refused(&function, &refusal);
                 return ControlFlow::Break(());
             }
-            Err(ScaleError::Outdated) => {
+            Err(
+                ScaleError::ReplicasChanged
+                | ScaleError::NotLeader
+                | ScaleError::FunctionRemoved
+                | ScaleError::CalledMeanwhile
+                | ScaleError::CannotSwitchServices,
+            ) => {
                 debug!(%function, from, to, "replicas were changed meanwhile; not scaled");
                 // Repeated only if the registry does not show the change by then.
                 self.set_attempt(

@@ -362,7 +362,7 @@ impl ScalePlan {
             let blocker = dependencies
                 .chain([id])
                 .find_map(|id| self.blocker(id, cluster))?;
-            let recheck = blocker.recheck();
+            let recheck = depends::recheck_interval(&blocker);
             return Some((blocker, recheck));
         }
         let is_circular = self.graph.circular_with(id);
@@ -446,7 +446,7 @@ impl ScalePlan {
             self.functions
                 .known
                 .get(*id)
-                .is_some_and(|memory| memory.function.live.await_call())
+                .is_some_and(|memory| memory.function.live.calls.scaler.await_call())
         };
         let newly: Vec<FunctionId> = concerned.into_iter().filter(await_call).cloned().collect();
         let newly_any = match (had_any, !self.asleep_until_any.is_empty()) {
@@ -481,7 +481,8 @@ impl TrackedFunctions {
     fn read<'a>(&mut self, function: &'a Function, now: Moment) -> ScaleInput<'a> {
         let tick = Tick::of(now.at);
         let memory = self.known.get_mut(&function.id);
-        let last_call = function.live.last_call();
+        let usage = function.usage(tick);
+        let last_call = usage.calls.last_call;
         let (first_seen, schedule, expected) =
             memory.map_or((tick, ScheduleAges::default(), None), |memory| {
                 (
@@ -494,12 +495,9 @@ impl TrackedFunctions {
             spec: &function.spec,
             replicas_requested: function.replicas_requested,
             replicas_ready: function.replicas_ready(),
-            waiting: function
-                .live
-                .waiting()
-                .saturating_add(function.live.queued()),
-            in_flight: function.live.in_flight(),
-            is_connected: function.live.direct.read(&function.pods, tick).is_in_use(),
+            waiting: usage.waiting(),
+            in_flight: usage.calls.in_flight,
+            is_connected: usage.direct.is_in_use(),
             must_stay_up: function.services.needs_replica(function.replicas_requested),
             since_call: (last_call != Tick::NEVER).then(|| last_call.until(tick)),
             since_seen: first_seen.until(tick),
@@ -552,11 +550,11 @@ impl TrackedFunctions {
     fn since_any_call(&mut self, now: Tick) -> Option<Duration> {
         *self.since_any_call.get_or_insert_with(|| {
             let last = |memory: &TrackedFunction| {
-                let live = &memory.function.live;
-                if live.is_busy() {
+                let usage = memory.function.usage(now);
+                if usage.has_requests() {
                     now
                 } else {
-                    live.last_call()
+                    usage.calls.last_call
                 }
             };
             let last = self
@@ -643,8 +641,7 @@ fn by_triggers(function: &Function) -> Option<u32> {
     function.spec.has_triggers().then(|| {
         function
             .live
-            .triggers
-            .lock()
+            .triggers()
             .replicas
             .unwrap_or(function.replicas_requested)
     })
@@ -803,12 +800,16 @@ mod tests {
                 return;
             };
             let live = &function.live;
-            live.in_flight.store(
-                in_flight(live.local_in_flight()),
-                std::sync::atomic::Ordering::SeqCst,
-            );
-            live.note_call(Tick::of(self.now));
-            if live.take_call_awaited() {
+            let gauge = &live.calls.in_flight;
+            let wanted = in_flight(gauge.get());
+            if wanted > gauge.get() {
+                gauge.enter();
+            }
+            if wanted < gauge.get() {
+                gauge.leave();
+            }
+            live.calls.note_call(Tick::of(self.now));
+            if live.calls.scaler.take_call_awaited() {
                 self.incremental.called(&function.id);
             }
         }

@@ -152,7 +152,7 @@ impl Scraper {
                     .keys()
                     .filter_map(|id| view.function(id))
                 {
-                    *function.live.triggers.lock() = Arc::default();
+                    function.live.publish_triggers(TriggerResult::default());
                 }
                 generation = 0;
             }
@@ -202,7 +202,7 @@ impl Scraper {
             let began = clock::now();
             if function.replicas_requested == 0 && !(scale.from_zero && memory.lock().has_sources())
             {
-                *function.live.triggers.lock() = Arc::default();
+                function.live.publish_triggers(TriggerResult::default());
                 memory.lock().set_limit(0);
                 changed.await;
                 continue;
@@ -226,9 +226,9 @@ impl Scraper {
         let differs = result
             .replicas
             .is_some_and(|replicas| replicas != function.replicas_requested);
-        let result = Arc::new(result);
-        let former = std::mem::replace(&mut *function.live.triggers.lock(), Arc::clone(&result));
-        if differs || former.replicas != result.replicas {
+        let replicas = result.replicas;
+        let former = function.live.publish_triggers(result);
+        if differs || former.replicas != replicas {
             self.wake.notify(function);
         }
     }

@@ -245,8 +245,9 @@ impl Running {
         self.cluster
             .function(name)
             .live
-            .has_replica_conflict
-            .load(Ordering::Relaxed)
+            .decision()
+            .conflict
+            .is_some()
     }
 
     fn passes(&self) -> usize {
@@ -270,7 +271,7 @@ async fn fifty_calls_at_once_scale_once() {
     at(&running, 100).await;
     let function = running.cluster.function("a");
     for _call in 0..50 {
-        function.live.waiting.fetch_add(1, Ordering::Relaxed);
+        function.live.calls.waiting.enter();
         running.wake.wake(&function, Tick::of(clock::now()));
         task::yield_now().await;
     }
@@ -313,11 +314,11 @@ async fn never_scales_down_during_a_long_request() {
     at(&running, 1_000).await;
     running.call("a");
     let live = Arc::clone(&running.cluster.function("a").live);
-    live.in_flight.fetch_add(1, Ordering::Relaxed);
+    live.calls.in_flight.enter();
     at(&running, 1_001).await;
     running.cluster.put("a", 1, 1);
     at(&running, 500_123).await;
-    live.in_flight.fetch_sub(1, Ordering::Relaxed);
+    live.calls.in_flight.leave();
     running.call("a");
     at(&running, 700_000).await;
     running
@@ -500,7 +501,7 @@ async fn retries_refusals_with_backoff() {
     let running = start(&[("a", spec("")), ("b", spec(""))]);
     running.cluster.refusals.store(7, Ordering::SeqCst);
     let live = Arc::clone(&running.cluster.function("a").live);
-    live.waiting.fetch_add(1, Ordering::Relaxed);
+    live.calls.waiting.enter();
     running.call("a");
     at(&running, 200_000).await;
     let expected = [0, 1, 3, 7, 15, 31, 61, 91].map(|secs| (secs * 1_000, "a", 1));

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_model::stats::Work;
@@ -38,14 +37,14 @@ impl DemandTracker {
         replicas_max: u32,
         now: Tick,
     ) -> Needed {
-        let live = &function.live;
-        let (own, remote) = (live.work.read(), live.remote_work());
+        let usage = function.usage(now);
+        let (own, remote) = (usage.calls.local_work, usage.calls.peer_work);
         let sum = Work {
             ended: own.ended + remote.ended,
             busy_millis: own.busy_millis + remote.busy_millis,
         };
         let work = sum.since(*self.before.get_or_insert(sum));
-        let in_flight = live.in_flight();
+        let in_flight = usage.calls.in_flight;
         let limits = function.spec.concurrency;
         // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
         // need. Instead, the requests that it holds back are no demand.
@@ -53,10 +52,11 @@ impl DemandTracker {
             .per_function
             .filter(|_| !limits.includes_synchronous)
             .unwrap_or(u32::MAX);
-        let admissible = queue_limit.saturating_sub(live.queue.running.load(Ordering::Relaxed));
-        let waiting = live
-            .waiting()
-            .saturating_add(live.queue.ready.load(Ordering::Relaxed).min(admissible));
+        let admissible = queue_limit.saturating_sub(usage.queue.running);
+        let waiting = usage
+            .calls
+            .waiting
+            .saturating_add(usage.queue.ready.min(admissible));
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived: work.ended + u64::from(in_flight) + u64::from(waiting),

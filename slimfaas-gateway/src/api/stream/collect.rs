@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::activity::PeerSilence;
 use arc_swap::Guard;
 use slimfaas_model::function::{FunctionId, StoredPart};
 use slimfaas_model::peer::Peer;
 use slimfaas_model::problem::Problem;
 use slimfaas_orchestrator::Orchestrator;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
-use slimfaas_peer::activity::PeerSilence;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_registry::Registry;
 use slimfaas_registry::edges::{CallSource, Calls};
@@ -162,17 +162,16 @@ impl StatusCollector {
         {
             let live = &function.live;
             let mut recent = requests.remove(&function.id).unwrap_or_default();
-            let [.., errors] = live.statuses.read();
-            self.part.requests += recent.follow(&live.durations.read(), errors, self.covered);
-            self.part.cold_starts +=
-                recent.follow_starts(live.cold_starts.load(std::sync::atomic::Ordering::Relaxed));
+            let [.., errors] = live.stats.statuses.read();
+            self.part.requests += recent.follow(&live.stats.durations.read(), errors, self.covered);
+            self.part.cold_starts += recent.follow_starts(live.stats.cold_starts());
             self.requests.insert(function.id.clone(), recent);
             for Calls {
                 source,
                 calls: total,
                 errors,
                 ..
-            } in live.callers.read()
+            } in live.stats.callers.read()
             {
                 let key = (function.id.clone(), source);
                 let mut recent = calls.remove(&key).unwrap_or_default();
@@ -224,14 +223,14 @@ impl StatusCollector {
     fn function(&self, function: &Arc<Function>, queue: Option<QueueRow>) -> FunctionRow {
         let (id, live) = (&function.id, &function.live);
         let unmet = self.unmet.value.iter().filter(|(of, _)| of == id);
-        let protection = live.protection.lock().generation();
+        let protection = live.protection.generation();
         FunctionRow {
             now: clock::unix_millis(),
             verdict: self.sources.history.verdict(function),
             unmet: unmet.map(|(_, problem)| problem.clone()).collect(),
             protection,
-            in_flight: live.in_flight(),
-            waiting: live.waiting(),
+            in_flight: live.calls.total().in_flight,
+            waiting: live.calls.total().waiting,
             rates: self
                 .requests
                 .get(id)
@@ -293,7 +292,7 @@ impl StatusCollector {
         };
         let mut edges = Vec::new();
         for function in view.iter().filter(|function| function.live.was_used()) {
-            for calls in function.live.callers.read() {
+            for calls in function.live.stats.callers.read() {
                 let source = match &calls.source {
                     CallSource::Outside => "outside".to_owned(),
                     CallSource::Workload(workload) => workload.to_string(),

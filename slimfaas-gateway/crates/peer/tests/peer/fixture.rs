@@ -23,7 +23,6 @@ pub(crate) const KEY: &str = "correct horse battery staple, twice over";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Running {
-    pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) client: PeerClient,
     pub(crate) stats: Arc<PeerStats>,
@@ -52,12 +51,11 @@ pub(crate) fn run(gateway: PeerNetwork) -> Running {
 
 pub(crate) fn run_with(gateway: PeerNetwork, members: watch::Sender<Arc<[Peer]>>) -> Running {
     let (drain, watch) = drain::channel();
-    let (name, membership) = (gateway.name().to_owned(), members.subscribe());
+    let membership = members.subscribe();
     let (address, client, stats) = (gateway.address(), gateway.client(), gateway.stats());
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { gateway.run(membership, watch).await.expect("runs") });
     Running {
-        name,
         address,
         client,
         stats,

@@ -1,7 +1,6 @@
-//! The peer port over real sockets: calls, limits, authentication and activity digests.
+//! The peer port over real sockets: calls, limits and authentication.
 
 mod authentication;
 mod calls;
-mod digests;
 mod fixture;
 mod paused;

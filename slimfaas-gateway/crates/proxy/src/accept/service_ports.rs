@@ -167,12 +167,11 @@ fn is_selected(selector: &CallerSelector, caller: &Caller, entry: Option<&Identi
 /// Counts a request or a TCP connection that came by a Service.
 pub(crate) fn count(function: &Function) {
     let direct = &function.live.direct;
-    (if function.is_serving {
-        &direct.passed
+    if function.is_serving {
+        direct.count_passed();
     } else {
-        &direct.held
-    })
-    .fetch_add(1, Ordering::Relaxed);
+        direct.count_held();
+    }
 }
 
 /// Listens on this core's share of the registry's ports until the drain.
@@ -182,7 +181,7 @@ pub(crate) async fn listen(
     servers: Servers,
     mut drain: drain::Watch,
 ) {
-    let mut ports = core.gateway.registry.service_ports.subscribe();
+    let mut ports = core.gateway.registry.service_ports();
     let (mut tasks, mut open) = (
         JoinSet::new(),
         BTreeMap::<u16, (FunctionId, AbortHandle)>::new(),

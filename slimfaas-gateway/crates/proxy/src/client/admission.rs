@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use slimfaas_model::stats::BudgetState;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::resources::CONNECTION_BYTES;
-use slimfaas_registry::activity::Live;
+use slimfaas_registry::live::Live;
 use tokio::task::AbortHandle;
 
 use super::timeouts::ConnectionActivity;
@@ -154,9 +154,7 @@ impl Admission {
             .open
             .limit()
             .saturating_sub(requests + self.large_heads.load(Ordering::Relaxed));
-        let calls = function.local_in_flight()
-            + function.local_waiting()
-            + function.passive.load(Ordering::Relaxed);
+        let calls = function.calls.local_requests();
         free >= self.open.limit() / 8
             || u64::from(calls) + (events() as u64) < free.max(CALLS_MIN)
             || !self.open.is_among_largest(client)

@@ -17,8 +17,8 @@ use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::net::TcpStream;
 use slimfaas_platform::net::socket_options::kernel_caller;
-use slimfaas_registry::activity::Live;
 use slimfaas_registry::edges::CallCounts;
+use slimfaas_registry::live::Live;
 use slimfaas_registry::protection::DeniedCaller;
 use slimfaas_registry::view::Function;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
@@ -293,7 +293,7 @@ impl Connection {
             _ => self.peer.ip().to_string(),
         };
         let reason = format!("rejected by the gateway: {rule}");
-        function.live.protection.lock().deny(DeniedCaller {
+        function.live.protection.deny(DeniedCaller {
             caller,
             reason,
             count: 1,
@@ -317,7 +317,7 @@ impl Connection {
         {
             return by
                 .as_deref()
-                .unwrap_or(&live.callers.outside)
+                .unwrap_or(&live.stats.callers.outside)
                 .count(status, at);
         }
         let by = match self.known_caller() {
@@ -326,7 +326,7 @@ impl Connection {
                     workload: caller, ..
                 }
                 | Caller::Job { job: caller },
-            ) => Some(function.live.callers.workload(&caller, at)),
+            ) => Some(function.live.stats.callers.workload(&caller, at)),
             Some(Caller::Outside | Caller::Page | Caller::Gateway) | None => None,
         };
         let Counted { live, by } = counted.insert(Counted {
@@ -334,7 +334,7 @@ impl Connection {
             by,
         });
         by.as_deref()
-            .unwrap_or(&live.callers.outside)
+            .unwrap_or(&live.stats.callers.outside)
             .count(status, at);
     }
 }

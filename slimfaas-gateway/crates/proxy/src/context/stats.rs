@@ -176,17 +176,17 @@ impl TrafficStats {
         let seconds = took.as_secs_f64();
         self.durations.record(seconds);
         if let Some(Function { id, live, .. }) = function {
-            live.statuses.count(status);
-            live.durations.record(took);
-            live.duration_series
-                .get_or_init(|| self.function_durations.bind(&function_labels(id)))
+            live.stats.statuses.count(status);
+            live.stats.durations.record(took);
+            live.stats
+                .duration_series(|| self.function_durations.bind(&function_labels(id)))
                 .record(seconds);
         }
     }
 
     /// Records a cold start that a call waited for.
     pub fn started_cold(&self, function: &Function, receipt: &ColdStart) {
-        function.live.cold_starts.fetch_add(1, Ordering::Relaxed);
+        function.live.stats.count_cold_start();
         let waited: Duration = receipt.parts().map(|(_, time)| time).sum();
         self.function_cold_starts
             .record(waited.as_secs_f64(), &function_labels(&function.id));

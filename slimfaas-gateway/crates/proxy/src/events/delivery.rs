@@ -358,7 +358,7 @@ async fn attempt(
     };
     trace::end_delivery(gateway, trace, Some(result));
     if let Some(function) = function {
-        function.live.note_call(Tick::of(clock::now()));
+        function.live.calls.note_call(Tick::of(clock::now()));
     }
     ended
 }
@@ -375,7 +375,7 @@ async fn slot(
     match slot {
         Ok(Some(slot)) => {
             let now = Tick::of(clock::now());
-            function.live.note_call(now);
+            function.live.calls.note_call(now);
             gateway.wake.called(function, now);
             Ok(slot)
         }

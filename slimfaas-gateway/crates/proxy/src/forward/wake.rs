@@ -2,11 +2,11 @@
 //! polling.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
+use slimfaas_registry::calls::RequestGauge;
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
 use slimfaas_registry::wake::Wake;
@@ -16,12 +16,12 @@ use crate::context::trace::{self, Trace};
 use crate::rejection::Rejection;
 
 /// Counts a waiting request until dropped.
-pub(crate) struct WaitingRequest<'a>(&'a AtomicU32);
+pub(crate) struct WaitingRequest<'a>(&'a RequestGauge);
 
 impl<'a> WaitingRequest<'a> {
     pub(crate) fn enter(function: &'a Function, limit: u32) -> Result<Self, Rejection> {
-        let waiting = Self(&function.live.waiting);
-        if waiting.0.fetch_add(1, Ordering::Relaxed) >= limit {
+        let waiting = Self(&function.live.calls.waiting);
+        if waiting.0.enter() >= limit {
             return Err(Rejection::TooManyWaiting { limit });
         }
         Ok(waiting)
@@ -30,7 +30,7 @@ impl<'a> WaitingRequest<'a> {
 
 impl Drop for WaitingRequest<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.leave();
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
     }
     let now = clock::now();
     let waited = function.live.start.receipt(started, now);
-    function.live.last_start.record(StartReceipt {
+    function.live.start.record_receipt(StartReceipt {
         at: clock::unix_millis(),
         waited,
     });
@@ -105,7 +105,9 @@ async fn endpoint(
         match registry.view().function(&function.id) {
             None => return Err(Rejection::FunctionRemoved),
             Some(now) if now.is_serving => return Ok(Arc::clone(now)),
-            Some(now) if fail_fast && now.live.is_broken() => return Err(Rejection::StartFailed),
+            Some(now) if fail_fast && now.live.start.progress().is_broken => {
+                return Err(Rejection::StartFailed);
+            }
             Some(_) => {}
         }
         changed.await;

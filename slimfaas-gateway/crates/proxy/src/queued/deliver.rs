@@ -222,7 +222,7 @@ async fn attempt(
             return Delivered::Unsent;
         }
         let now = Tick::of(clock::now());
-        function.live.note_call(now);
+        function.live.calls.note_call(now);
         let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
         let slot = placement
             .acquire(&core.gateway, &function, now, attempt > 0, slot_timeout)
@@ -249,7 +249,7 @@ async fn attempt(
         .await
         {
             Ok(response) => {
-                function.live.note_call(Tick::of(clock::now()));
+                function.live.calls.note_call(Tick::of(clock::now()));
                 return Delivered::Response(response);
             }
             Err(ForwardFailure::Unsent(_)) => {}

@@ -165,7 +165,7 @@ impl RequestOutcome {
         stats.ended(self.function.as_deref(), &self.method, self.status, took);
         if let Some(function) = &self.function {
             if !self.is_passive {
-                function.live.note_call(Tick::of(now));
+                function.live.calls.note_call(Tick::of(now));
             }
             self.connection
                 .count_call(function, self.status, Tick::of(now));

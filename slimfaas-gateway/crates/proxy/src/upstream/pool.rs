@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::client::conn::http2::SendRequest;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::net::upstream::{UpstreamConnectError, UpstreamConnector, UpstreamStream};
-use slimfaas_registry::reachability::Reachability;
+use slimfaas_registry::UrlFailure;
 use slimfaas_registry::view::Endpoint;
 
 use crate::client::admission::{Admission, GaugeGuard, SMALL_HEAD_BYTES};
@@ -194,7 +194,7 @@ impl Pool {
             )
             .await;
         match &connected {
-            Ok(_) => *endpoint.reachability.lock() = Reachability::Reachable,
+            Ok(_) => endpoint.record_connected(),
             Err(error) => record_failure(endpoint, error),
         }
         connected
@@ -304,21 +304,19 @@ fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
     tracing::debug!(%pod, address = %url.address, %error, "failed to connect");
     let now = Tick::of(clock::now());
     endpoint.avoid_until(now + AVOIDED_AFTER_REFUSAL);
-    let mut state = endpoint.reachability.lock();
-    let (next, remedy) = match error {
+    let (failure, remedy) = match error {
         UpstreamConnectError::Tls(_) => (
-            Reachability::Misconfigured,
+            UrlFailure::Tls,
             "check that the port serves TLS for this host, and the CA in SSL_CERT_FILE",
         ),
         UpstreamConnectError::Tcp(_) if url.is_service => (
-            state.after_service_failure(now),
+            UrlFailure::Service,
             "check that the Service exists, has this port and selects the pod",
         ),
         UpstreamConnectError::Tcp(_) => return,
     };
-    let former = std::mem::replace(&mut *state, next);
-    drop(state);
-    if next == Reachability::Misconfigured && former != next {
+    let is_newly_misconfigured = endpoint.record_failure(failure, now);
+    if is_newly_misconfigured {
         tracing::warn!(%pod, url = url.origin(), %error, "failed to connect; {remedy}");
     }
 }

@@ -1,14 +1,14 @@
 //! Slots: permission to have one request in flight, for a function and for one of its endpoints.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
+use slimfaas_permits::ExhaustedLimit;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::Registry;
-use slimfaas_registry::activity::Live;
-use slimfaas_registry::permits::Permits;
+use slimfaas_registry::calls::RequestGauge;
+use slimfaas_registry::live::Live;
 use slimfaas_registry::view::{Endpoint, Function};
 
 use crate::forward::wake::WaitingRequest;
@@ -33,11 +33,11 @@ impl SlotUse {
     }
 
     /// Returns the function's counter of such requests.
-    fn counter(self, live: &Live) -> &AtomicU32 {
+    fn counter(self, live: &Live) -> &RequestGauge {
         if self == Self::Passive {
-            &live.passive
+            &live.calls.passive
         } else {
-            &live.in_flight
+            &live.calls.in_flight
         }
     }
 }
@@ -59,14 +59,12 @@ pub struct Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         if self.is_measured {
-            self.live.work.end();
+            self.live.calls.work.end();
         }
-        self.endpoint.in_flight.fetch_sub(1, Ordering::SeqCst);
-        self.kind.counter(&self.live).fetch_sub(1, Ordering::SeqCst);
+        self.endpoint.in_flight.leave();
+        self.kind.counter(&self.live).leave();
         if self.has_permits {
-            self.endpoint.permits.used.fetch_sub(1, Ordering::SeqCst);
-            self.live.permits.used.fetch_sub(1, Ordering::SeqCst);
-            self.live.slot_queue.notify_head();
+            self.live.permits.release(&self.endpoint.permits);
             self.endpoint.deliveries.slot_freed();
         }
     }
@@ -105,7 +103,7 @@ pub(crate) async fn acquire_at(
         let Some(function) = registry.view().function(id).cloned() else {
             return Err(Rejection::FunctionRemoved);
         };
-        if !kind.needs_permit(&function) || function.live.slot_queue.is_empty() {
+        if !kind.needs_permit(&function) || function.live.permits.queue.is_empty() {
             match take_now()? {
                 Ok(slot) => return Ok(Some(slot)),
                 Err(NoSlot::Gone) => return Ok(None),
@@ -113,7 +111,7 @@ pub(crate) async fn acquire_at(
             }
         }
         loop {
-            let waiter = function.live.slot_queue.join();
+            let waiter = function.live.permits.queue.join();
             let (freed, _awaiting) = endpoint.deliveries.await_slot();
             registry.note_shortage(&function);
             tokio::pin!(freed);
@@ -152,7 +150,7 @@ pub async fn acquire(
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
     let is_limited = kind.needs_permit(function);
-    if !is_limited || function.live.slot_queue.is_empty() {
+    if !is_limited || function.live.permits.queue.is_empty() {
         match take(
             registry,
             function,
@@ -167,7 +165,7 @@ pub async fn acquire(
         }
     }
     let _waiting = WaitingRequest::enter(function, waiting_max)?;
-    let waiter = function.live.slot_queue.join();
+    let waiter = function.live.permits.queue.join();
     registry.note_shortage(function);
     let queued = async {
         loop {
@@ -211,11 +209,11 @@ fn take(
         take_permits(registry, function, endpoint)?;
     }
     let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
-    kind.counter(&live).fetch_add(1, Ordering::SeqCst);
-    endpoint.in_flight.fetch_add(1, Ordering::SeqCst);
+    kind.counter(&live).enter();
+    endpoint.in_flight.enter();
     let is_measured = function.spec.scales_by_demand().is_some() && kind != SlotUse::Passive;
     if is_measured {
-        live.work.begin();
+        live.calls.work.begin();
     }
     let slot = Slot {
         endpoint,
@@ -240,35 +238,15 @@ fn take_permits(
     function: &Function,
     endpoint: &Endpoint,
 ) -> Result<(), NoSlot> {
-    let (limits, live) = (function.spec.concurrency.needing_permits(), &function.live);
-    if !registry.has_lease() || !raise(&live.permits, limits.per_function.is_some(), live) {
+    if !registry.permits.has_lease() {
         return Err(NoSlot::FunctionBusy);
     }
-    if !raise(&endpoint.permits, limits.per_pod.is_some(), live) {
-        live.permits.used.fetch_sub(1, Ordering::SeqCst);
-        return Err(NoSlot::EndpointBusy);
-    }
-    Ok(())
-}
 
-/// Counts one more permit as used, unless the limit `is_set` and this gateway has no free permit.
-fn raise(permits: &Permits, is_set: bool, live: &Live) -> bool {
-    let counter = &permits.used;
-    if !is_set {
-        counter.fetch_add(1, Ordering::SeqCst);
-        return true;
-    }
-    let below = |count| (count < permits.usable()).then_some(count + 1);
-    match counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, below) {
-        Ok(former) if former < permits.usable() => true,
-        // The permit was transferred after it was read. Concurrent requests saw a count that was
-        // one too high.
-        Ok(_) => {
-            counter.fetch_sub(1, Ordering::SeqCst);
-            live.slot_queue.notify_head();
-            false
-        }
-        Err(_) => false,
+    let permits = &function.live.permits;
+    match permits.try_acquire(&endpoint.permits, function.spec.concurrency) {
+        Ok(()) => Ok(()),
+        Err(ExhaustedLimit::Function) => Err(NoSlot::FunctionBusy),
+        Err(ExhaustedLimit::Pod) => Err(NoSlot::EndpointBusy),
     }
 }
 
@@ -279,10 +257,10 @@ fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc
     if let [only] = &**endpoints {
         return Some(only);
     }
-    let start = function.live.rotation.fetch_add(1, Ordering::Relaxed) as usize;
+    let start = function.live.calls.next_rotation() as usize;
     let is_limited = is_limited && function.spec.concurrency.per_pod.is_some();
     let load = |endpoint: &Endpoint| {
-        let in_flight = endpoint.in_flight.load(Ordering::Relaxed);
+        let in_flight = endpoint.in_flight();
         let is_full = is_limited && endpoint.permits.is_exhausted();
         (
             endpoint.is_retired(),

@@ -1,7 +1,6 @@
 //! The state of one function's triggers: queries, samples, and the scaling history. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use slimfaas_model::function::FunctionId;
@@ -277,11 +276,11 @@ impl TriggerMemory {
         let Some(own) = self.sources.get_mut(&None) else {
             return;
         };
-        let queue = &function.live.queue;
+        let queue = function.live.queue();
         let gauges = [
-            (READY, &queue.ready),
-            (IN_FLIGHT, &queue.running),
-            (RETRY_PENDING, &queue.waiting),
+            (READY, queue.ready),
+            (IN_FLIGHT, queue.running),
+            (RETRY_PENDING, queue.waiting),
         ];
         let wanted = gauges
             .into_iter()
@@ -294,7 +293,7 @@ impl TriggerMemory {
         let values = wanted.map(|(metric, count)| MetricValue {
             metric: metric.to_owned(),
             labels: labels.clone(),
-            value: f64::from(count.load(Ordering::Relaxed)),
+            value: f64::from(count),
         });
         let values: Vec<MetricValue> = values.collect();
         if !values.is_empty() && own.samples.record(now, None, values).is_ok() {

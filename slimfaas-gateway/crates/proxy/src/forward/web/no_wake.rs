@@ -44,10 +44,10 @@ pub(crate) fn answer(
 ) -> Option<Result<Response<Body>, Rejection>> {
     // A connection would thaw a pod, or keep it from being frozen.
     let is_frozen = || {
-        function.live.freezing.may_freeze() == MayFreeze::Yes || function.frozen_pods().frozen > 0
+        function.live.decision().may_freeze == MayFreeze::Yes || function.frozen_pods().frozen > 0
     };
     let state = match function.endpoints.is_empty() {
-        true if function.live.start_progress.lock().has_failed => {
+        true if function.live.start.progress().has_failed => {
             return Some(Err(Rejection::StartFailed));
         }
         true if function.replicas_requested > 0 => "starting",

@@ -55,7 +55,7 @@ pub(crate) async fn wait(
 fn page(function: &Function, has_failed: bool) -> Response<Body> {
     let StartProgress {
         since, previous, ..
-    } = *function.live.start_progress.lock();
+    } = function.live.start.progress();
     let elapsed = since
         .map(|since| clock::now().duration_since(since))
         .unwrap_or_default();

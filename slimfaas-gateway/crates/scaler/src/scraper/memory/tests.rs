@@ -112,7 +112,11 @@ fn the_queue_counts_without_a_request() {
     );
     let (mut memory, scale) = memory(&cart);
     assert!(memory.metrics(None).is_empty());
-    cart.live.queue.ready.store(11, Ordering::Relaxed);
+    cart.live
+        .publish_queue(slimfaas_registry::usage::QueueCounts {
+            ready: 11,
+            ..Default::default()
+        });
     assert_eq!(
         memory
             .evaluate(&cart, &scale, Tick(1_000), &mut 100_000)

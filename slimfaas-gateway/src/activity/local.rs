@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::Tick;
-use slimfaas_registry::activity::Live;
+use slimfaas_registry::live::Live;
 use slimfaas_registry::view::View;
 
-use crate::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
+use crate::activity::digest::{FUNCTIONS_MAX, FunctionActivity, Scope};
 
 #[derive(Default)]
 pub(super) struct LocalActivity {
@@ -39,7 +39,7 @@ impl LocalActivity {
             let mut activity = read(&function.id, &function.live);
             let known = self.functions.get(&function.id);
             if known.is_none() && activity.called == Tick::NEVER && !is_busy(&activity) {
-                function.live.await_first_call();
+                function.live.calls.await_first_call();
                 activity = read(&function.id, &function.live);
                 if activity.called == Tick::NEVER && !is_busy(&activity) {
                     continue;
@@ -58,7 +58,7 @@ impl LocalActivity {
             } else if is_busy(&activity) {
                 idle = false;
             } else {
-                function.live.await_first_call();
+                function.live.calls.await_first_call();
                 idle &= read(&function.id, &function.live) == activity;
             }
         }
@@ -104,10 +104,10 @@ impl LocalActivity {
 fn read(id: &FunctionId, live: &Live) -> FunctionActivity {
     FunctionActivity {
         id: id.clone(),
-        called: live.last_local_call(),
-        in_flight: live.local_in_flight(),
-        waiting: live.local_waiting(),
-        work: live.work.read(),
+        called: live.calls.last_local_call(),
+        in_flight: live.calls.in_flight.get(),
+        waiting: live.calls.waiting.get(),
+        work: live.calls.work.read(),
     }
 }
 
@@ -118,9 +118,9 @@ fn is_busy(activity: &FunctionActivity) -> bool {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::Ordering;
 
     use slimfaas_model::function::WorkloadKind;
+    use slimfaas_registry::calls::PeerCalls;
     use slimfaas_registry::{FunctionReport, Registry};
 
     use super::*;
@@ -181,8 +181,8 @@ mod tests {
             )]
         );
 
-        live("a").note_call(Tick(5));
-        live("a").in_flight.store(1, Ordering::Relaxed);
+        live("a").calls.note_call(Tick(5));
+        live("a").calls.in_flight.enter();
         assert_eq!(
             local.scan(&registry.view()),
             ActivityScan {
@@ -200,8 +200,8 @@ mod tests {
         assert_eq!(names(&local, Some(0)), ["a"]);
         assert_eq!(names(&local, Some(1)), [""; 0]);
 
-        live("a").in_flight.store(0, Ordering::Relaxed);
-        live("b").note_call(Tick(6));
+        live("a").calls.in_flight.leave();
+        live("b").calls.note_call(Tick(6));
         assert_eq!(
             local.scan(&registry.view()),
             ActivityScan {
@@ -220,8 +220,12 @@ mod tests {
             (names(&local, Some(1)), names(&local, None)),
             (vec!["a".into(), "b".into()], vec!["a".into(), "b".into()])
         );
-        live("b").note_remote_call(Tick(9));
-        live("b").set_remote(3, 3);
+        live("b").calls.report_peers(PeerCalls {
+            last_call: Tick(9),
+            in_flight: 3,
+            waiting: 3,
+            ..PeerCalls::default()
+        });
         assert_eq!(
             local.scan(&registry.view()),
             ActivityScan {
@@ -255,7 +259,7 @@ mod tests {
             .view()
             .functions()
             .iter()
-            .for_each(|function| function.live.note_call(Tick(1)));
+            .for_each(|function| function.live.calls.note_call(Tick(1)));
         let mut local = LocalActivity::default();
         local.scan(&registry.view());
         let scopes: Vec<_> = local

@@ -4,6 +4,7 @@
 //! The first call after an idle period is reported at once, other changes within 250 ms, and the
 //! full state every 5 seconds.
 
+mod digest;
 mod local;
 mod remote;
 
@@ -17,19 +18,22 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::Peer;
+use slimfaas_peer::stats::PeerStats;
+use slimfaas_peer::{
+    CallError, CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture,
+};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::workers;
 use slimfaas_registry::Registry;
+use slimfaas_registry::calls::PeerCalls;
 use slimfaas_registry::view::Function;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::activity::digest::Digest;
 use crate::activity::local::LocalActivity;
 use crate::activity::remote::{DigestRejected, RemoteActivity};
-use crate::digest::Digest;
-use crate::stats::PeerStats;
-use crate::{CallKind, PeerClient, PeerNetwork, PeerService, ServiceError, ServiceFuture, noise};
 
 /// The longest delay of a change that is not a call.
 const SCAN_PERIOD: Duration = Duration::from_millis(250);
@@ -46,19 +50,19 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The worker that exchanges activity digests with all peers.
-pub struct Activity {
+pub(crate) struct Activity {
     state: Arc<ActivityState>,
     client: PeerClient,
     membership: watch::Receiver<Arc<[Peer]>>,
 }
 
 /// A handle that reports how long peers have been silent.
-pub struct PeerSilence(Arc<ActivityState>);
+pub(crate) struct PeerSilence(Arc<ActivityState>);
 
 impl PeerSilence {
     /// Returns the time since the last digest of `peer`: zero while digests are on time, `None` for
     /// an unknown peer.
-    pub fn of(&self, peer: &str) -> Option<Duration> {
+    pub(crate) fn of(&self, peer: &str) -> Option<Duration> {
         self.0.remote.lock().silence(peer, clock::now())
     }
 }
@@ -73,14 +77,23 @@ struct ActivityState {
     received: Notify,
     complete: watch::Sender<bool>,
     unreached: watch::Sender<Arc<[Arc<str>]>>,
+    /// A random number that identifies this process among its restarts.
     run: u64,
     sequence: AtomicU64,
+}
+
+/// The reports that one peer has accepted.
+#[derive(Clone, Copy)]
+struct Delivered {
+    /// The version of the local activity that the peer has.
+    version: u64,
+    next_full_report: Instant,
 }
 
 impl Activity {
     /// Registers with `network`. `wake` notifies the scaler of a function that was called on a
     /// peer; it must be quick.
-    pub fn new(
+    pub(crate) fn new(
         network: &PeerNetwork,
         registry: Arc<Registry>,
         membership: watch::Receiver<Arc<[Peer]>>,
@@ -95,11 +108,14 @@ impl Activity {
             received: Notify::new(),
             complete: watch::Sender::new(true),
             unreached: watch::Sender::new(Arc::from([])),
-            run: noise::run_number(),
+            run: rand::random(),
             sequence: AtomicU64::new(0),
         });
+
+        // The scaler may ask whether all peers have reported before this worker runs.
         state.follow(&membership.borrow());
         state.check_peers(&mut Vec::new());
+
         network.register(CallKind::Activity, Arc::<ActivityState>::clone(&state));
         Self {
             state,
@@ -110,22 +126,22 @@ impl Activity {
 
     /// Watches whether the activity of every ready peer is known. While it is not, nothing may be
     /// scaled down.
-    pub fn is_complete(&self) -> watch::Receiver<bool> {
+    pub(crate) fn is_complete(&self) -> watch::Receiver<bool> {
         self.state.complete.subscribe()
     }
 
     /// Watches the names of peers that have sent no digest since they got an address.
-    pub fn unreached(&self) -> watch::Receiver<Arc<[Arc<str>]>> {
+    pub(crate) fn unreached(&self) -> watch::Receiver<Arc<[Arc<str>]>> {
         self.state.unreached.subscribe()
     }
 
     /// Returns a handle that reports how long peers have been silent.
-    pub fn silence(&self) -> PeerSilence {
+    pub(crate) fn silence(&self) -> PeerSilence {
         PeerSilence(Arc::clone(&self.state))
     }
 
     /// Sends and receives digests until the drain starts. Run it with the network.
-    pub async fn run(self, mut drain: drain::Watch) {
+    pub(crate) async fn run(self, mut drain: drain::Watch) {
         let Self {
             state,
             client,
@@ -167,14 +183,16 @@ impl ActivityState {
         let view = self.registry.view();
         for function in changed.iter().filter_map(|id| view.function(id)) {
             let sum = remote.sum(&function.id);
-            let live = &function.live;
-            live.set_remote(sum.in_flight, sum.waiting);
-            live.add_remote_work(remote.take_work(&function.id));
-            if live.last_call() < sum.called {
-                live.note_remote_call(sum.called);
-                if live.take_call_awaited() {
-                    (self.wake)(function);
-                }
+            let calls = &function.live.calls;
+            let has_new_call = calls.report_peers(PeerCalls {
+                last_call: sum.called,
+                in_flight: sum.in_flight,
+                waiting: sum.waiting,
+                work: remote.take_work(&function.id),
+            });
+
+            if has_new_call && calls.scaler.take_call_awaited() {
+                (self.wake)(function);
             }
         }
     }
@@ -186,37 +204,37 @@ impl ActivityState {
     }
 
     /// Updates which peers are silent or unreached; returns when that may change next.
-    fn check_peers(&self, reported: &mut Vec<Arc<str>>) -> Option<Instant> {
+    fn check_peers(&self, logged_as_silent: &mut Vec<Arc<str>>) -> Option<Instant> {
         let now = clock::now();
         let mut remote = self.remote.lock();
         let lost = remote.forget_lost(now);
         self.publish(&mut remote, &lost);
+
         let silent = remote.silent(now);
-        let unreached: Arc<[Arc<str>]> = remote.unreached(now).into();
-        let next = remote.next_change(now);
+        let unreached = remote.unreached(now);
+        let next_check = remote.next_change(now);
         drop(remote);
-        self.unreached.send_if_modified(|known| {
-            std::mem::replace(known, Arc::clone(&unreached)) != unreached
-        });
-        for peer in silent.iter().filter(|peer| !reported.contains(peer)) {
-            tracing::info!(%peer, "no activity data from a ready peer; scale-down is paused");
+
+        send_if_changed(&self.unreached, unreached.into());
+        self.stats.set_silent_peers(silent.len());
+        send_if_changed(&self.complete, silent.is_empty());
+
+        for peer in &silent {
+            if !logged_as_silent.contains(peer) {
+                tracing::info!(%peer, "no activity data from a ready peer; scale-down is paused");
+            }
         }
-        self.stats.silent.store(
-            i64::try_from(silent.len()).unwrap_or(i64::MAX),
-            Ordering::Relaxed,
-        );
-        let complete = silent.is_empty();
-        self.complete
-            .send_if_modified(|known| std::mem::replace(known, complete) != complete);
-        *reported = silent;
-        next
+        *logged_as_silent = silent;
+        next_check
     }
 
     /// Reacts to changes of the membership and of the registry, to digests and to timeouts.
     async fn follow_peers(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
-        let (mut changes, mut generation) = (self.registry.changes(), 0);
+        let mut changes = self.registry.changes();
+        let mut generation = 0;
         let mut silent = Vec::new();
         membership.mark_changed();
+
         loop {
             let next = self.check_peers(&mut silent);
             tokio::select! {
@@ -235,15 +253,11 @@ impl ActivityState {
     /// Publishes the activity of functions that appeared in the registry after peers had reported
     /// them.
     fn publish_changed(&self, generation: &mut u64) {
-        let changed = self.registry.changed_since(generation);
-        let all = || {
-            self.registry
-                .view()
-                .iter()
-                .map(|function| function.id.clone())
-                .collect()
-        };
-        self.publish(&mut self.remote.lock(), &changed.unwrap_or_else(all));
+        let changed = self.registry.changed_since(generation).unwrap_or_else(|| {
+            let view = self.registry.view();
+            view.iter().map(|function| function.id.clone()).collect()
+        });
+        self.publish(&mut self.remote.lock(), &changed);
     }
 
     /// Scans the functions of this gateway for changes and announces each version.
@@ -252,18 +266,21 @@ impl ActivityState {
         loop {
             let began = clock::now();
             let scan = self.local.lock().scan(&self.registry.view());
-            versions
-                .send_if_modified(|known| std::mem::replace(known, scan.version) != scan.version);
+            send_if_changed(versions, scan.version);
+
             // Idle functions announce their next call themselves; other changes need a scan.
-            let again = if scan.idle { FULL_PERIOD } else { SCAN_PERIOD };
+            let period = if scan.idle { FULL_PERIOD } else { SCAN_PERIOD };
             tokio::select! {
                 biased; // a caller waits for the function
-                () = first_call.notified() => tokio::time::sleep_until(began + FIRST_CALL_DEBOUNCE).await,
-                () = tokio::time::sleep(again) => {}
+                () = first_call.notified() => {
+                    tokio::time::sleep_until(began + FIRST_CALL_DEBOUNCE).await;
+                }
+                () = tokio::time::sleep(period) => {}
             }
         }
     }
 
+    /// Runs one reporting task for each peer in the membership; never returns.
     async fn report_to_all(
         self: &Arc<Self>,
         client: &PeerClient,
@@ -272,21 +289,21 @@ impl ActivityState {
     ) {
         let mut tasks: JoinSet<()> = JoinSet::new();
         let mut running: BTreeMap<SocketAddr, AbortHandle> = BTreeMap::new();
+
         loop {
             let peers = Arc::clone(&membership.borrow_and_update());
-            let is_member =
-                |address: &SocketAddr| peers.iter().any(|peer| peer.address == *address);
-            running
-                .extract_if(.., |address, _| !is_member(address))
-                .for_each(|(_, task)| task.abort());
-            for peer in &*peers {
-                running.entry(peer.address).or_insert_with(|| {
-                    let (state, client, versions) =
-                        (Arc::clone(self), client.clone(), versions.subscribe());
-                    let address = peer.address;
-                    tasks.spawn(async move { state.report_to(&client, address, versions).await })
+            let addresses: BTreeSet<SocketAddr> = peers.iter().map(|peer| peer.address).collect();
+            for (_, task) in running.extract_if(.., |address, _| !addresses.contains(address)) {
+                task.abort();
+            }
+
+            for address in addresses {
+                running.entry(address).or_insert_with(|| {
+                    let state = Arc::clone(self);
+                    tasks.spawn(state.report_to(client.clone(), address, versions.subscribe()))
                 });
             }
+
             tokio::select! {
                 biased; // membership changes start and end tasks
                 Ok(()) = membership.changed() => {}
@@ -298,44 +315,53 @@ impl ActivityState {
 
     /// Keeps one peer up to date, one digest at a time; never returns.
     async fn report_to(
-        &self,
-        client: &PeerClient,
+        self: Arc<Self>,
+        client: PeerClient,
         address: SocketAddr,
         mut versions: watch::Receiver<u64>,
     ) {
-        // The version that the peer has, and when the next full report is due.
-        let mut sent: Option<(u64, Instant)> = None;
+        let mut delivered: Option<Delivered> = None;
         loop {
             let version = *versions.borrow_and_update();
             let now = clock::now();
-            let since = sent.filter(|(_, full_at)| now < *full_at);
-            if let Some((known, full_at)) = since
-                && known >= version
-            {
+
+            // Without a baseline, the report is a full one.
+            let baseline = delivered.filter(|delivered| now < delivered.next_full_report);
+            let since = baseline.map(|baseline| baseline.version);
+            let next_full_report =
+                baseline.map_or(now + FULL_PERIOD, |baseline| baseline.next_full_report);
+
+            let is_up_to_date = since.is_some_and(|since| since >= version);
+            if is_up_to_date {
                 tokio::select! {
                     biased; // both lead to the same check
                     Ok(()) = versions.changed() => {}
-                    () = tokio::time::sleep_until(full_at) => {}
+                    () = tokio::time::sleep_until(next_full_report) => {}
                 }
                 continue;
             }
-            if self
-                .send(client, address, since.map(|(known, _)| known))
-                .await
-            {
-                sent = Some((
-                    version,
-                    since.map_or(now + FULL_PERIOD, |(_, full_at)| full_at),
-                ));
-            } else {
+
+            if let Err(error) = self.send(&client, address, since).await {
+                tracing::debug!(peer = %address, %error, "failed to send activity; will retry");
                 // It is unknown what has arrived, so the next report is a full one.
-                sent = None;
+                delivered = None;
                 tokio::time::sleep(RETRY_DELAY).await;
+            } else {
+                delivered = Some(Delivered {
+                    version,
+                    next_full_report,
+                });
             }
         }
     }
 
-    async fn send(&self, client: &PeerClient, address: SocketAddr, since: Option<u64>) -> bool {
+    /// Sends the changes after the version `since`, or everything without one.
+    async fn send(
+        &self,
+        client: &PeerClient,
+        address: SocketAddr,
+        since: Option<u64>,
+    ) -> Result<(), CallError> {
         let parts = self.local.lock().parts(since);
         for (scope, functions) in parts {
             let digest = Digest {
@@ -345,20 +371,25 @@ impl ActivityState {
                 scope,
                 functions,
             };
+
+            let request = digest.encode().into();
             let deadline = clock::now() + DIGEST_TIMEOUT;
-            if let Err(error) = client
-                .call(
-                    address,
-                    CallKind::Activity,
-                    digest.encode().into(),
-                    deadline,
-                )
-                .await
-            {
-                tracing::debug!(peer = %address, %error, "failed to send activity; will retry");
-                return false;
-            }
+            client
+                .call(address, CallKind::Activity, request, deadline)
+                .await?;
         }
-        true
+        Ok(())
     }
 }
+
+/// Stores a value, and notifies the receivers only if it is new.
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let is_modified = *current != value;
+        *current = value;
+        is_modified
+    });
+}
+
+#[cfg(test)]
+mod tests;

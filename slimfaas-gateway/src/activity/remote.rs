@@ -10,7 +10,7 @@ use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::{Instant, Tick};
 
-use crate::digest::{Digest, FunctionActivity, Scope};
+use crate::activity::digest::{Digest, FunctionActivity, Scope};
 
 /// Time without a digest after which a peer is silent: the interval of full reports, and a second
 /// for a retry.

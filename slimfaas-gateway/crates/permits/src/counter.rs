@@ -1,0 +1,128 @@
+//! The lock-free counters from which requests acquire permits.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use parking_lot::Mutex;
+use slimfaas_model::spec::ConcurrencyLimits;
+
+use crate::ledger::PermitLedger;
+use crate::queue::SlotQueue;
+
+/// This gateway's permits under one limit. Their number changes only while the function's ledger is
+/// locked.
+#[derive(Debug, Default)]
+pub struct Permits {
+    /// Number of requests that may be in flight.
+    usable: AtomicU32,
+    /// Number of permits that this gateway owns, including those transferred to peers.
+    owned: AtomicU32,
+    /// Number of requests in flight that count against the limit.
+    used: AtomicU32,
+}
+
+impl Permits {
+    /// Returns whether no permit is free.
+    #[inline]
+    pub fn is_exhausted(&self) -> bool {
+        self.used() >= self.usable()
+    }
+
+    pub(crate) fn usable(&self) -> u32 {
+        self.usable.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn used(&self) -> u32 {
+        self.used.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn owned(&self) -> u32 {
+        self.owned.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn replace_owned(&self, owned: u32) -> u32 {
+        self.owned.swap(owned, Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_usable(&self, usable: u32) {
+        self.usable.store(usable, Ordering::SeqCst);
+    }
+
+    fn release(&self) {
+        self.used.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// The limit that has no free permit for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExhaustedLimit {
+    /// The limit of all pods together.
+    Function,
+    /// The limit of the chosen pod.
+    Pod,
+}
+
+/// The permits of one function, and the requests that wait for them.
+#[derive(Debug, Default)]
+pub struct FunctionPermits {
+    pub(crate) per_function: Permits,
+    /// The lock also guards changes to the number of permits, of the function and of its pods.
+    pub(crate) ledger: Mutex<PermitLedger>,
+    /// Requests that wait for a slot.
+    pub queue: SlotQueue,
+}
+
+impl FunctionPermits {
+    /// Counts a request against the limits of the function and of `pod`, or against neither.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first limit without a free permit.
+    pub fn try_acquire(
+        &self,
+        pod: &Permits,
+        limits: ConcurrencyLimits,
+    ) -> Result<(), ExhaustedLimit> {
+        let limits = limits.needing_permits();
+        if !self.try_acquire_one(&self.per_function, limits.per_function) {
+            return Err(ExhaustedLimit::Function);
+        }
+        if !self.try_acquire_one(pod, limits.per_pod) {
+            self.per_function.release();
+            return Err(ExhaustedLimit::Pod);
+        }
+        Ok(())
+    }
+
+    /// Releases the permits of [`Self::try_acquire`], and notifies the next waiting request.
+    pub fn release(&self, pod: &Permits) {
+        pod.release();
+        self.per_function.release();
+        self.queue.notify_head();
+    }
+
+    fn try_acquire_one(&self, permits: &Permits, limit: Option<u32>) -> bool {
+        // The request counts even without a limit, because one may be set while it is in flight.
+        if limit.is_none() {
+            permits.used.fetch_add(1, Ordering::SeqCst);
+            return true;
+        }
+
+        let update = permits
+            .used
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |used| {
+                (used < permits.usable()).then_some(used + 1)
+            });
+        let Ok(used_before) = update else {
+            return false;
+        };
+
+        if used_before >= permits.usable() {
+            // The permit was transferred after it was read. Concurrent requests saw a count that
+            // was one too high.
+            permits.release();
+            self.queue.notify_head();
+            return false;
+        }
+        true
+    }
+}

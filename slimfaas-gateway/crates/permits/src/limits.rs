@@ -1,0 +1,354 @@
+//! Finds the limits of a function that lack permits, and applies transfers to them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
+use slimfaas_model::spec::ConcurrencyLimits;
+use slimfaas_platform::clock::{self, Instant};
+
+use crate::counter::{FunctionPermits, Permits};
+use crate::ledger::{Borrowed, LimitId, PermitLedger, PermitScope};
+
+/// A ready pod, to which the per-pod limit applies.
+pub trait LimitedPod {
+    /// Returns the id of the pod's endpoint, which is unique within this process.
+    fn id(&self) -> u64;
+
+    /// Returns the name by which peers know the pod.
+    fn name(&self) -> &str;
+
+    /// Returns this gateway's permits for the pod.
+    fn permits(&self) -> &Permits;
+
+    /// Returns whether requests wait for this particular pod.
+    fn has_waiters(&self) -> bool;
+
+    /// Notifies those requests that a permit may be available.
+    fn notify_waiters(&self);
+}
+
+/// The exhausted limits that block a waiting request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage<'a> {
+    /// No permit is free under the per-function limit.
+    pub per_function: bool,
+    /// No eligible pod has a free permit under the per-pod limit.
+    pub per_pod: bool,
+    /// Pod that the request must go to; `None` allows any.
+    pub pod: Option<&'a str>,
+}
+
+/// The permits that may be reserved for a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reservation {
+    /// Only permits that no request uses.
+    FreeOnly,
+    /// Also permits of in-flight requests; see [`FunctionLimits::is_overcommitted`].
+    IncludingUsed,
+}
+
+/// The concurrency limits of a function and of its current pods.
+pub struct FunctionLimits<'a, P> {
+    pub(crate) concurrency: ConcurrencyLimits,
+    pub(crate) function: &'a FunctionPermits,
+    pub(crate) pods: &'a [Arc<P>],
+}
+
+impl<'a, P: LimitedPod> FunctionLimits<'a, P> {
+    /// Combines a function's configured limits with its counters.
+    pub fn new(
+        concurrency: ConcurrencyLimits,
+        function: &'a FunctionPermits,
+        pods: &'a [Arc<P>],
+    ) -> Self {
+        Self {
+            concurrency: concurrency.needing_permits(),
+            function,
+            pods,
+        }
+    }
+
+    /// Locks the function's ledger, to read or apply transfers.
+    pub fn lock(&self) -> LedgerGuard<'a, P> {
+        LedgerGuard {
+            limits: Self { ..*self },
+            ledger: self.function.ledger.lock(),
+        }
+    }
+
+    /// Returns whether requests are waiting for a permit.
+    pub fn has_waiters(&self) -> bool {
+        !self.function.queue.is_empty() || self.pods.iter().any(|pod| pod.has_waiters())
+    }
+
+    /// Notifies waiting requests that a permit may be available.
+    pub fn notify_waiters(&self) {
+        self.function.queue.notify_head();
+        for pod in self.pods {
+            pod.notify_waiters();
+        }
+    }
+
+    /// Returns the limits that block the next waiting request, if any.
+    pub fn shortage(&self) -> Option<Shortage<'a>> {
+        let pod = self.awaited_pod();
+        let per_function =
+            self.concurrency.per_function.is_some() && self.function.per_function.is_exhausted();
+        let per_pod = self.concurrency.per_pod.is_some()
+            && self
+                .eligible_pods(pod)
+                .all(|pod| pod.permits().is_exhausted());
+
+        if !per_function && !per_pod {
+            return None;
+        }
+        Some(Shortage {
+            per_function,
+            per_pod,
+            pod,
+        })
+    }
+
+    /// Returns whether this gateway has no permit at all, free or in use, under one of the
+    /// exhausted limits.
+    pub fn is_starved(&self, shortage: &Shortage<'_>) -> bool {
+        if shortage.per_function && self.function.per_function.usable() == 0 {
+            return true;
+        }
+
+        let mut pods = self.eligible_pods(shortage.pod);
+        shortage.per_pod && pods.all(|pod| pod.permits().usable() == 0)
+    }
+
+    /// Returns whether more requests are in flight than there are permits, because permits in use
+    /// were given up.
+    pub fn is_overcommitted(&self) -> bool {
+        self.configured()
+            .any(|(_, permits)| permits.used() > permits.usable())
+    }
+
+    /// Returns the pod that the next waiting request must go to. The function's queue comes first,
+    /// and accepts any pod.
+    fn awaited_pod(&self) -> Option<&'a str> {
+        if !self.function.queue.is_empty() {
+            return None;
+        }
+        let pod = self.pods.iter().find(|pod| pod.has_waiters())?;
+        Some(pod.name())
+    }
+
+    /// Yields the pod with this name, or all pods without a name.
+    fn eligible_pods(&self, name: Option<&str>) -> impl Iterator<Item = &'a Arc<P>> {
+        self.pods
+            .iter()
+            .filter(move |pod| name.is_none_or(|name| pod.name() == name))
+    }
+
+    /// Yields each limit that is set, with its permits.
+    fn configured(&self) -> impl Iterator<Item = (LimitId, &'a Permits)> {
+        let per_function = self
+            .concurrency
+            .per_function
+            .map(|_| (LimitId::Function, &self.function.per_function));
+
+        let limited_pods = match self.concurrency.per_pod {
+            Some(_) => self.pods,
+            None => &[],
+        };
+        let per_pod = limited_pods
+            .iter()
+            .map(|pod| (LimitId::Endpoint(pod.id()), pod.permits()));
+
+        per_function.into_iter().chain(per_pod)
+    }
+
+    /// Changes the number of usable permits under each limit of `scope`. The ledger must be locked.
+    fn add_usable(&self, scope: PermitScope, change: i32) {
+        if scope.per_function {
+            let permits = &self.function.per_function;
+            permits.set_usable(permits.usable().saturating_add_signed(change));
+        }
+
+        let pod = self
+            .pods
+            .iter()
+            .find(|pod| Some(pod.id()) == scope.endpoint);
+        if let Some(pod) = pod {
+            let permits = pod.permits();
+            permits.set_usable(permits.usable().saturating_add_signed(change));
+        }
+    }
+}
+
+/// Exclusive access to a function's transfers, and to the number of its permits.
+pub struct LedgerGuard<'a, P> {
+    limits: FunctionLimits<'a, P>,
+    ledger: MutexGuard<'a, PermitLedger>,
+}
+
+/// The side of the gateway that owns permits.
+impl<P: LimitedPod> LedgerGuard<'_, P> {
+    /// Returns the number of transfers to peers so far. A transfer cancels the reclaims that began
+    /// before it.
+    pub fn transfer_count(&self) -> u64 {
+        self.ledger.transfer_count
+    }
+
+    /// Returns the number of reclaims so far. A reclaim cancels the transfers of permits that were
+    /// reserved before it.
+    pub fn reclaim_count(&self) -> u64 {
+        self.ledger.reclaim_count
+    }
+
+    /// Returns the peers that may be using permits of this gateway.
+    pub fn borrowers(&self) -> &BTreeSet<Arc<str>> {
+        &self.ledger.borrowers
+    }
+
+    /// Returns whether peers may be using permits that this gateway owns.
+    pub fn has_transferred(&self) -> bool {
+        if !self.ledger.borrowers.is_empty() {
+            return true;
+        }
+        self.limits.configured().any(|(limit, permits)| {
+            permits.usable() < permits.owned() + self.ledger.borrowed_under(limit)
+        })
+    }
+
+    /// Reserves an owned permit for a transfer, or returns `None` if none is available.
+    pub fn reserve(&mut self, wanted: &Shortage<'_>, mode: Reservation) -> Option<PermitScope> {
+        let per_function = &self.limits.function.per_function;
+        if wanted.per_function && self.spare(LimitId::Function, per_function, mode) == 0 {
+            return None;
+        }
+
+        let endpoint = if wanted.per_pod {
+            Some(self.endpoint_with_most_spare(wanted.pod, mode)?)
+        } else {
+            None
+        };
+
+        let scope = PermitScope {
+            per_function: wanted.per_function,
+            endpoint,
+        };
+        self.limits.add_usable(scope, -1);
+        Some(scope)
+    }
+
+    fn endpoint_with_most_spare(&self, name: Option<&str>, mode: Reservation) -> Option<u64> {
+        let candidates = self.limits.eligible_pods(name).map(|pod| {
+            let spare = self.spare(LimitId::Endpoint(pod.id()), pod.permits(), mode);
+            (pod.id(), spare)
+        });
+        let (endpoint, spare) = candidates.max_by_key(|(_, spare)| *spare)?;
+        (spare > 0).then_some(endpoint)
+    }
+
+    /// Counts the permits that may be transferred. Borrowed ones are never passed on.
+    fn spare(&self, limit: LimitId, permits: &Permits, mode: Reservation) -> u32 {
+        let borrowed = self.ledger.borrowed_under(limit);
+        let kept = match mode {
+            Reservation::FreeOnly => borrowed.max(permits.used()),
+            Reservation::IncludingUsed => borrowed,
+        };
+        permits.usable().saturating_sub(kept)
+    }
+
+    /// Records that a reserved permit is sent to a peer.
+    pub fn record_transfer(&mut self, to: &Arc<str>) {
+        self.ledger.transfer_count += 1;
+        self.ledger.borrowers.insert(Arc::clone(to));
+    }
+
+    /// Makes all owned permits usable again. Every borrower must have confirmed that it uses none
+    /// of them.
+    pub fn reclaim(&mut self) {
+        self.ledger.reclaim_count += 1;
+        self.ledger.borrowers.clear();
+        self.ledger.received_at = Some(clock::now());
+
+        for (limit, permits) in self.limits.configured() {
+            permits.set_usable(permits.owned() + self.ledger.borrowed_under(limit));
+        }
+    }
+
+    /// Stops using all permits, because peers may hold them.
+    pub fn suspend(&mut self) {
+        for (_, permits) in self.limits.configured() {
+            permits.set_usable(0);
+        }
+    }
+
+    /// Forgets all transfers, because the function has no limit any more.
+    pub(crate) fn clear(&mut self) {
+        self.ledger.borrowed.clear();
+        self.ledger.borrowers.clear();
+    }
+
+    /// Starts over after the set of gateways has changed.
+    pub(crate) fn restart_with(&mut self, peers: BTreeSet<Arc<str>>) {
+        // The owners of borrowed permits may have left.
+        self.release_all_borrowed();
+
+        // Any peer may hold a part of the new share. Reclaims and transfers in progress are
+        // cancelled.
+        self.ledger.borrowers = peers;
+        self.ledger.transfer_count += 1;
+        self.ledger.reclaim_count += 1;
+    }
+}
+
+/// The side of the gateway that borrows permits.
+impl<P: LimitedPod> LedgerGuard<'_, P> {
+    /// Returns the time at which this gateway last received or reclaimed permits.
+    pub fn received_at(&self) -> Option<Instant> {
+        self.ledger.received_at
+    }
+
+    /// Returns whether permits are borrowed from any peer.
+    pub fn has_borrowed(&self) -> bool {
+        !self.ledger.borrowed.is_empty()
+    }
+
+    /// Returns whether permits are borrowed from `peer`.
+    pub fn has_borrowed_from(&self, peer: &str) -> bool {
+        self.ledger
+            .borrowed
+            .iter()
+            .any(|borrowed| *borrowed.from == *peer)
+    }
+
+    /// Returns whether in-flight requests use borrowed permits.
+    pub fn needs_borrowed(&self) -> bool {
+        self.limits.configured().any(|(limit, permits)| {
+            permits.used() + self.ledger.borrowed_under(limit) > permits.usable()
+        })
+    }
+
+    /// Adds a permit that the peer `from` has transferred to this gateway.
+    pub fn add_borrowed(&mut self, from: &Arc<str>, scope: PermitScope) {
+        self.ledger.borrowed.push(Borrowed {
+            from: Arc::clone(from),
+            scope,
+        });
+        self.ledger.received_at = Some(clock::now());
+        self.limits.add_usable(scope, 1);
+    }
+
+    /// Releases the permits borrowed from `peer`.
+    pub fn release_borrowed_from(&mut self, peer: &str) {
+        let borrowed = &mut self.ledger.borrowed;
+        for permit in borrowed.extract_if(.., |permit| *permit.from == *peer) {
+            self.limits.add_usable(permit.scope, -1);
+        }
+    }
+
+    /// Releases the permits borrowed from all peers.
+    pub fn release_all_borrowed(&mut self) {
+        for permit in self.ledger.borrowed.drain(..) {
+            self.limits.add_usable(permit.scope, -1);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The scaler's decision for one function, with its reasons. Pure.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::freeze::MayFreeze;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::Dependency;
+
+/// Wanted replicas of one function.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// Desired number of replicas.
+    pub replicas: u32,
+    /// The reason for that number.
+    pub reason: Reason,
+    /// Time until the decision may change without any event; `None`: never.
+    pub next: Option<Duration>,
+    /// A call to the function or to a dependent would change this decision or those for its
+    /// dependencies.
+    pub awaits_call: bool,
+    /// Time for which the function stays needed without further calls; `None`: it is not needed.
+    pub needed_for: Option<Duration>,
+    /// Time for which unneeded replicas are kept frozen.
+    pub frozen_for: Option<Duration>,
+    /// Permission to freeze the function's pods.
+    pub may_freeze: MayFreeze,
+    /// A replica can be spared for the replacement of a pod without its requests.
+    pub has_surge: bool,
+    /// The inactivity timeout that applied.
+    pub idle_timeout: Duration,
+    /// Replicas that the demand rule recommends and why, even if an external autoscaler decides.
+    pub demand: Option<(u32, DemandSummary)>,
+    /// The schedule's replacement for `ReplicasMin`, if one applied.
+    pub scheduled_min: Option<u32>,
+    /// Requests must wait for a dependency, even if replicas are ready.
+    pub holds_requests: bool,
+    /// The conflict with another writer of the replica count, if there is one.
+    pub conflict: Option<ReplicaConflict>,
+}
+
+impl Decision {
+    /// Returns whether the function should have at least one replica.
+    pub fn wants_replicas(&self) -> bool {
+        self.replicas > 0
+    }
+
+    /// Returns the replicas that the demand rule recommends; zero if it has not run.
+    pub fn demanded_replicas(&self) -> u32 {
+        self.demand.map_or(0, |(replicas, _)| replicas)
+    }
+}
+
+/// The reason for a function's number of replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Reason {
+    /// Requests wait for the function.
+    WaitingRequests,
+    /// Requests are being answered.
+    Busy,
+    /// Connections that bypass the gateways are open.
+    DirectConnections,
+    /// The function is not needed, but its Services could not be switched to the gateways safely.
+    ServiceObstacle,
+    /// The function was called within its inactivity timeout.
+    Call,
+    /// A scheduled wake-up occurred within the inactivity timeout.
+    Schedule,
+    /// A function that depends on it has requests, or waits to start.
+    DependentWaiting(FunctionId),
+    /// A function that depends on it was used within this one's inactivity timeout.
+    DependentCalled(FunctionId),
+    /// Some function was called, and this one wakes with any.
+    AnyCalled,
+    /// The function was never called, and the operator wants such functions awake at first.
+    NeverCalled,
+    /// The function was running when first seen. Its last call is unknown, so it gets one
+    /// inactivity timeout.
+    FoundRunning,
+    /// The function is still starting, or its new replicas became ready within its inactivity
+    /// timeout.
+    RecentStart,
+    /// The function is not needed.
+    #[default]
+    Idle,
+    /// The function is not needed, but has a minimum number of replicas.
+    ReplicasMin,
+    /// The function is not needed, and is kept frozen for a time.
+    Frozen,
+    /// The function is needed, but a dependency is not ready.
+    BlockedByDependency(Blocker),
+    /// More replicas are wanted, but the cluster cannot schedule those already requested.
+    Unschedulable,
+    /// The load needs more or fewer replicas than the function has.
+    Demand(DemandSummary),
+    /// An external autoscaler sets the replicas.
+    Autoscaler(Autoscaler),
+    /// The triggers of `SlimFaas/Scale` set the replicas.
+    Triggers,
+    /// Calls are periodic, and the next one is due.
+    ExpectedCall,
+    /// An extra replica replaces a pod that does not get its requests back, or has done so.
+    Replacement,
+}
+
+impl Reason {
+    /// Returns the stable value of the metric label `reason`.
+    pub fn as_str(&self) -> &'static str {
+        self.into()
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())?;
+        match self {
+            Self::DependentWaiting(function) | Self::DependentCalled(function) => {
+                write!(f, " {function}")
+            }
+            Self::BlockedByDependency(blocker) => write!(f, " {blocker}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Another client repeatedly reverts the gateway's replica count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaConflict {
+    /// The client's field manager, if the cluster has recorded one.
+    pub manager: Option<Arc<str>>,
+    /// The count that the client last set.
+    pub replicas: u32,
+    /// Time until the gateway may act on its decision; `None`: at once.
+    pub backoff: Option<Duration>,
+}
+
+/// A dependency that is not ready.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blocker {
+    /// The entry of `SlimFaas/DependsOn`.
+    pub dependency: Dependency,
+    /// What the entry refers to.
+    pub kind: BlockerKind,
+}
+
+/// The kind of a dependency that is not ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockerKind {
+    /// Another function.
+    Function,
+    /// A helper process or a plain workload.
+    Other,
+    /// No workload or process has that name.
+    Unknown,
+}
+
+impl fmt::Display for Blocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Dependency::Workload(name) | Dependency::Process(name)) = &self.dependency;
+        f.write_str(name)
+    }
+}
+
+/// The measurements that a recommendation follows from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DemandSummary {
+    /// The factor that determined the number of replicas.
+    pub reason: DemandReason,
+    /// Estimated arrival rate, in calls per minute.
+    pub calls_per_minute: u32,
+    /// Estimated duration of a call, in milliseconds.
+    pub call_millis: u32,
+    /// Effective concurrency of one replica.
+    pub slots_per_replica: u32,
+}
+
+/// The factor that determined the number of replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DemandReason {
+    /// The rate of calls and their duration.
+    Load,
+    /// A backlog needs more replicas than the load alone.
+    Waiting,
+    /// More replicas are needed, but the limit of concurrent starts is reached.
+    Starting,
+    /// Fewer replicas are needed, but scale-down stabilization keeps them.
+    Hold,
+    /// The configured minimum, maximum or concurrency limit applies.
+    Bounds,
+}

@@ -1,0 +1,171 @@
+//! Collects the reports on one function, and builds its [`Function`] for each new view.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use slimfaas_model::autoscaler::Autoscaler;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::FunctionResources;
+use slimfaas_model::service::FunctionServices;
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_platform::clock;
+
+use crate::hosts::HostClaim;
+use crate::live::Live;
+use crate::pod::Pod;
+use crate::view::{Endpoint, Function};
+
+/// The state of one function, as an orchestrator reports it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FunctionReport {
+    /// Namespace and name of the function.
+    pub id: FunctionId,
+    /// Kind of the function's workload.
+    pub kind: WorkloadKind,
+    /// Creation time of the workload in Unix seconds, or any rank by age. The oldest one gets a
+    /// contested host name.
+    pub created: i64,
+    /// Configuration parsed from the annotations.
+    pub spec: Arc<FunctionSpec>,
+    /// Configuration errors to show in the status.
+    pub problems: Arc<[Problem]>,
+    /// Image of the serving container; in local mode, the command.
+    pub image: Option<Arc<str>>,
+    /// Desired replica count of the workload.
+    pub replicas_requested: u32,
+    /// External autoscaler that also sets the replicas.
+    pub autoscaler: Option<Arc<Autoscaler>>,
+    /// All pods, ready or not.
+    pub pods: Vec<Pod>,
+}
+
+impl FunctionReport {
+    pub(crate) fn host_claim(&self) -> HostClaim<'_> {
+        HostClaim {
+            created: self.created,
+            function: &self.id,
+            hosts: &self.spec.web.hosts,
+        }
+    }
+}
+
+/// Everything that the registry knows of one function.
+pub(crate) struct Entry {
+    pub(crate) report: FunctionReport,
+    pub(crate) live: Arc<Live>,
+    /// The endpoints in the current view, by pod name.
+    pub(crate) endpoints: HashMap<Arc<str>, Arc<Endpoint>>,
+    /// Requests wait for a dependency, even if there are endpoints.
+    pub(crate) holds_requests: bool,
+    pub(crate) services: Arc<FunctionServices>,
+    pub(crate) resources: FunctionResources,
+    /// The names of `SlimFaas/Hosts` that the function did not get.
+    pub(crate) host_problems: Vec<Problem>,
+}
+
+impl Entry {
+    pub(crate) fn new(report: FunctionReport, live: Live) -> Self {
+        Self {
+            report,
+            live: Arc::new(live),
+            endpoints: HashMap::new(),
+            holds_requests: false,
+            services: Arc::default(),
+            resources: FunctionResources::default(),
+            host_problems: Vec::new(),
+        }
+    }
+
+    pub(crate) fn lists_hosts(&self) -> bool {
+        !self.report.spec.web.hosts.is_empty()
+    }
+
+    /// Builds the function for a new view, and adds the endpoints that it no longer has to
+    /// `retired`.
+    pub(crate) fn build_function(&mut self, retired: &mut Vec<Arc<Endpoint>>) -> Function {
+        let endpoints = self.ready_endpoints();
+        self.record_replicas(&endpoints);
+        self.replace_endpoints(&endpoints, retired);
+
+        let holds_requests = self.holds_requests || self.services.holds_requests;
+        Function {
+            id: self.report.id.clone(),
+            kind: self.report.kind,
+            spec: Arc::clone(&self.report.spec),
+            problems: self.problems(),
+            services: Arc::clone(&self.services),
+            resources: self.resources,
+            image: self.report.image.clone(),
+            replicas_requested: self.report.replicas_requested,
+            autoscaler: self.report.autoscaler.clone(),
+            pods: self.report.pods.clone(),
+            is_serving: !endpoints.is_empty() && !holds_requests,
+            endpoints: endpoints.into(),
+            live: Arc::clone(&self.live),
+        }
+    }
+
+    /// Returns an endpoint for each ready pod. Endpoints keep their identity (and their counters)
+    /// for as long as the same pod is reached in the same way.
+    fn ready_endpoints(&self) -> Vec<Arc<Endpoint>> {
+        let spec = &self.report.spec;
+        let mut endpoints = Vec::new();
+        for pod in self.report.pods.iter().filter(|pod| pod.is_ready()) {
+            let Some(url) = &pod.url else {
+                continue;
+            };
+            let endpoint = match self.endpoints.get(&pod.name) {
+                Some(existing) if existing.reaches(pod, url, spec) => Arc::clone(existing),
+                _ => Arc::new(Endpoint::for_pod(pod, url, spec)),
+            };
+            endpoints.push(endpoint);
+        }
+        endpoints
+    }
+
+    /// Updates the timing of starts, before `ready` replaces the current endpoints.
+    fn record_replicas(&self, ready: &[Arc<Endpoint>]) {
+        let requested = self.report.replicas_requested;
+        if requested > 0 || !self.report.pods.is_empty() {
+            self.live.stats.note_replicas();
+        }
+
+        let lost_last_endpoint = ready.is_empty() && !self.endpoints.is_empty();
+        if lost_last_endpoint {
+            self.live.start.clear();
+        }
+        self.live
+            .start
+            .follow_replicas(requested, ready.len(), clock::now());
+    }
+
+    fn replace_endpoints(&mut self, ready: &[Arc<Endpoint>], retired: &mut Vec<Arc<Endpoint>>) {
+        let by_pod = ready
+            .iter()
+            .map(|endpoint| (Arc::clone(&endpoint.pod), Arc::clone(endpoint)))
+            .collect();
+        let previous = std::mem::replace(&mut self.endpoints, by_pod);
+
+        for (pod, endpoint) in previous {
+            let current = self.endpoints.get(&pod);
+            if current.is_none_or(|current| current.id != endpoint.id) {
+                retired.push(endpoint);
+            }
+        }
+    }
+
+    /// Returns the reported problems, followed by those of host names and Services.
+    fn problems(&self) -> Arc<[Problem]> {
+        if self.host_problems.is_empty() && self.services.problem.is_none() {
+            return Arc::clone(&self.report.problems);
+        }
+
+        let mut problems = self.report.problems.to_vec();
+        problems.extend_from_slice(&self.host_problems);
+        if let Some(message) = &self.services.problem {
+            problems.push(Problem::new("SlimFaas/WakeOnService", message));
+        }
+        problems.into()
+    }
+}

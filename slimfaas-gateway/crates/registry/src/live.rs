@@ -1,0 +1,121 @@
+//! The state of a function that outlives views and replicas.
+//!
+//! The data path counts, and node agents report. Each worker publishes one immutable value:
+//!
+//! | value | owner | readers |
+//! |---|---|---|
+//! | [`QueueCounts`] | queue worker | scaler (in the function's `Usage`), triggers |
+//! | [`TriggerResult`] | scraper | scaler, status, metrics |
+//! | [`Decision`] | scaler | Service switches, resizer, freezers, status, metrics |
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use parking_lot::Mutex;
+use slimfaas_model::trigger::TriggerResult;
+use slimfaas_permits::FunctionPermits;
+use slimfaas_platform::clock::Tick;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+use crate::calls::CallCounters;
+use crate::decision::Decision;
+use crate::direct::DirectTraffic;
+use crate::freezing::Freezing;
+use crate::protection::Protection;
+use crate::start::StartTrace;
+use crate::stats::FunctionStats;
+use crate::usage::QueueCounts;
+
+/// The changing state of one function.
+#[derive(Default)]
+pub struct Live {
+    /// Calls through the gateways.
+    pub calls: CallCounters,
+    /// Permits under the concurrency limits.
+    pub permits: FunctionPermits,
+    /// Totals for metrics and the dashboard.
+    pub stats: FunctionStats,
+    /// The current and the latest cold start.
+    pub start: StartTrace,
+    /// Traffic that does not use the gateway's routes.
+    pub direct: DirectTraffic,
+    /// Freezer states of the pods.
+    pub freezing: Freezing,
+    /// State of the pods' guards, and denied callers.
+    pub protection: Protection,
+    queue: Mutex<QueueCounts>,
+    triggers: Mutex<Arc<TriggerResult>>,
+    decision: Mutex<Arc<Decision>>,
+    /// Notifies requests that wait for an endpoint, at each change of the function.
+    changed: Notify,
+}
+
+impl Live {
+    pub(crate) fn new(first_call: &Arc<Notify>, caller_pairs: &Arc<AtomicU32>) -> Self {
+        Self {
+            calls: CallCounters::new(Arc::clone(first_call)),
+            stats: FunctionStats::new(caller_pairs),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the scaler's latest decision; the default one before its first pass.
+    pub fn decision(&self) -> Arc<Decision> {
+        Arc::clone(&self.decision.lock())
+    }
+
+    /// Replaces the scaler's decision.
+    pub fn publish_decision(&self, decision: Decision) {
+        let may_freeze = decision.may_freeze;
+        let previous = std::mem::replace(&mut *self.decision.lock(), Arc::new(decision));
+
+        if previous.may_freeze != may_freeze {
+            self.freezing.permission_changed(may_freeze);
+        }
+    }
+
+    /// Returns the function's queued requests.
+    pub fn queue(&self) -> QueueCounts {
+        *self.queue.lock()
+    }
+
+    /// Replaces the queue worker's counts, and returns the previous ones.
+    pub fn publish_queue(&self, counts: QueueCounts) -> QueueCounts {
+        std::mem::replace(&mut self.queue.lock(), counts)
+    }
+
+    /// Returns the latest result of the scaling triggers; it is empty unless this gateway leads.
+    pub fn triggers(&self) -> Arc<TriggerResult> {
+        Arc::clone(&self.triggers.lock())
+    }
+
+    /// Replaces the scraper's result, and returns the previous one.
+    pub fn publish_triggers(&self, result: TriggerResult) -> Arc<TriggerResult> {
+        std::mem::replace(&mut self.triggers.lock(), Arc::new(result))
+    }
+
+    /// Sets whether the function is known to be unable to start, and notifies waiting requests of a
+    /// change.
+    pub fn set_broken(&self, is_broken: bool) {
+        let has_changed = self.start.set_broken(is_broken);
+        if has_changed {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Returns whether the function had replicas or a call since the gateway started.
+    pub fn was_used(&self) -> bool {
+        self.stats.had_replicas() || self.calls.last_local_call() != Tick::NEVER
+    }
+
+    /// Resolves at the next change of the function; enable it before reading the view.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    pub(crate) fn wake_waiters(&self) {
+        self.changed.notify_waiters();
+        self.permits.queue.notify_head();
+    }
+}

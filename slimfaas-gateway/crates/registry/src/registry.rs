@@ -1,0 +1,545 @@
+//! Applies reports on functions, and publishes each change as a new view.
+
+use std::collections::btree_map::{self, BTreeMap};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::host::HostRules;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::resources::FunctionResources;
+use slimfaas_model::service::FunctionServices;
+use slimfaas_permits::{Allocation, Gateways, PermitSharing};
+use slimfaas_platform::clock::Instant;
+use tokio::sync::{Notify, watch};
+
+use crate::agents::NodeAgents;
+use crate::entry::{Entry, FunctionReport};
+use crate::hosts;
+use crate::live::Live;
+use crate::start::StartPhase;
+use crate::view::{Endpoint, Function, View};
+
+/// Length of the change history. A reader that is further behind reads the whole view.
+const CHANGES_KEPT: usize = 1024;
+
+/// The current functions, published as immutable [`View`]s.
+pub struct Registry {
+    /// The node agents that report on the functions' pods.
+    pub agents: NodeAgents,
+    /// The lease on this gateway's permits, and the functions that lack some.
+    pub permits: PermitSharing,
+    service_ports: watch::Sender<BTreeMap<u16, FunctionId>>,
+    entries: Mutex<Entries>,
+    view: ArcSwap<View>,
+    /// Number of changes so far.
+    generation: watch::Sender<u64>,
+    /// Signals a call to an idle function.
+    first_call: Arc<Notify>,
+}
+
+#[derive(Default)]
+struct Entries {
+    functions: BTreeMap<FunctionId, Entry>,
+    /// The latest changes, oldest first.
+    changed: VecDeque<FunctionId>,
+    /// Pairs of a caller and a function that are counted.
+    caller_pairs: Arc<AtomicU32>,
+    allocation: Allocation,
+    /// The functions that list host names.
+    claimants: BTreeSet<FunctionId>,
+}
+
+/// The differences between the current view and the next one.
+#[derive(Default)]
+struct ViewChange {
+    updated: Vec<Arc<Function>>,
+    removed: Vec<Entry>,
+    /// Endpoints that the updated and removed functions no longer have.
+    retired: Vec<Arc<Endpoint>>,
+    /// Host names must be assigned again.
+    affects_hosts: bool,
+}
+
+impl Registry {
+    /// Creates an empty registry. Functions in `own_namespace` are routed without a namespace
+    /// suffix.
+    pub fn new(own_namespace: &str) -> Arc<Self> {
+        Self::with_hosts(own_namespace, HostRules::default())
+    }
+
+    /// Creates an empty registry whose functions have host names.
+    pub fn with_hosts(own_namespace: &str, host_rules: HostRules) -> Arc<Self> {
+        Arc::new(Self {
+            agents: NodeAgents::default(),
+            service_ports: watch::Sender::default(),
+            permits: PermitSharing::default(),
+            entries: Mutex::default(),
+            view: ArcSwap::from_pointee(View::new(own_namespace, host_rules)),
+            generation: watch::Sender::new(0),
+            first_call: Arc::default(),
+        })
+    }
+
+    /// Returns the current view; hold it for one decision, not across waits.
+    pub fn view(&self) -> arc_swap::Guard<Arc<View>> {
+        self.view.load()
+    }
+
+    /// Subscribes to changes; [`Self::changed_since`] returns the affected functions.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.generation.subscribe()
+    }
+
+    /// Returns the functions inserted, changed or removed since `generation`, and advances it.
+    /// `None` means that the history is too short, so any function may have changed. Read the view
+    /// afterwards.
+    pub fn changed_since(&self, generation: &mut u64) -> Option<BTreeSet<FunctionId>> {
+        let entries = self.entries.lock();
+        let current = *self.generation.borrow();
+        let previous = std::mem::replace(generation, current);
+
+        let count = usize::try_from(current - previous).ok()?;
+        let first = entries.changed.len().checked_sub(count)?;
+        Some(entries.changed.range(first..).cloned().collect())
+    }
+
+    /// Returns the signal that fires when a function is called on this gateway after
+    /// [`await_first_call`](crate::calls::CallCounters::await_first_call).
+    pub fn first_call(&self) -> Arc<Notify> {
+        Arc::clone(&self.first_call)
+    }
+
+    /// Watches the function of each gateway port to which Services send connections.
+    pub fn service_ports(&self) -> watch::Receiver<BTreeMap<u16, FunctionId>> {
+        self.service_ports.subscribe()
+    }
+
+    /// Replaces the [`Self::service_ports`], and notifies the listeners if they differ.
+    pub fn set_service_ports(&self, ports: BTreeMap<u16, FunctionId>) {
+        self.service_ports.send_if_modified(|current| {
+            let is_modified = *current != ports;
+            *current = ports;
+            is_modified
+        });
+    }
+
+    /// Inserts or replaces one function, and logs the host names that are refused because of it.
+    pub fn put(&self, report: FunctionReport) {
+        for function in self.update(vec![report], &[]) {
+            for problem in self.host_problems(&function) {
+                tracing::warn!(%function, key = problem.key, "{}", problem.message);
+            }
+        }
+    }
+
+    /// Removes a function. Running requests finish; waiting ones are notified.
+    pub fn remove(&self, id: &FunctionId) {
+        self.update(Vec::new(), std::slice::from_ref(id));
+    }
+
+    /// Inserts or replaces some functions and then removes others, in one new view. Returns the
+    /// functions whose [`Self::host_problems`] have changed.
+    pub fn update(&self, reports: Vec<FunctionReport>, removed: &[FunctionId]) -> Vec<FunctionId> {
+        let entries = &mut *self.entries.lock();
+        let mut change = ViewChange::default();
+
+        for report in reports {
+            entries.put(report, &self.first_call, &mut change);
+        }
+        for id in removed {
+            entries.remove(id, &mut change);
+        }
+
+        self.publish(entries, change)
+    }
+
+    /// Returns why a function did not get names of its `SlimFaas/Hosts`. Its problems in the view
+    /// include these.
+    pub fn host_problems(&self, id: &FunctionId) -> Vec<Problem> {
+        self.entries
+            .lock()
+            .functions
+            .get(id)
+            .map(|entry| entry.host_problems.clone())
+            .unwrap_or_default()
+    }
+
+    /// Sets whether the requests of a function wait even if it has endpoints, because a dependency
+    /// is not ready.
+    pub fn hold_requests(&self, id: &FunctionId, holds: bool) {
+        self.amend(id, holds, |entry| &mut entry.holds_requests);
+    }
+
+    /// Sets the state of a function's Services.
+    pub fn set_services(&self, id: &FunctionId, services: FunctionServices) {
+        self.amend(id, Arc::new(services), |entry| &mut entry.services);
+    }
+
+    /// Sets the state of a function's CPU and memory requests.
+    pub fn set_resources(&self, id: &FunctionId, resources: FunctionResources) {
+        self.amend(id, resources, |entry| &mut entry.resources);
+    }
+
+    /// Sets one field of a function's entry, and publishes the function if the value is new.
+    fn amend<T: PartialEq>(&self, id: &FunctionId, value: T, field: fn(&mut Entry) -> &mut T) {
+        let entries = &mut *self.entries.lock();
+        let Some(entry) = entries.functions.get_mut(id) else {
+            return;
+        };
+        if *field(entry) == value {
+            return;
+        }
+        *field(entry) = value;
+
+        let mut change = ViewChange::default();
+        let function = entry.build_function(&mut change.retired);
+        change.updated.push(Arc::new(function));
+        self.publish(entries, change);
+    }
+
+    /// Stores the next view, and notifies readers. Returns the functions whose host problems have
+    /// changed.
+    fn publish(&self, entries: &mut Entries, mut change: ViewChange) -> Vec<FunctionId> {
+        if change.updated.is_empty() && change.removed.is_empty() {
+            return Vec::new();
+        }
+
+        let mut view = self.view.load().successor();
+        for function in &change.updated {
+            view.insert(function);
+        }
+        for entry in &change.removed {
+            view.remove(&entry.report.id);
+        }
+
+        let contested = if change.affects_hosts {
+            entries.assign_hosts(&mut view, &mut change)
+        } else {
+            Vec::new()
+        };
+
+        entries.record_history(&change);
+        self.view.store(Arc::new(view));
+        self.announce(&change);
+        contested
+    }
+
+    /// Notifies readers and requests of a change. The new view must be stored first, so that a
+    /// request that finds an endpoint retired finds a view without it.
+    fn announce(&self, change: &ViewChange) {
+        for endpoint in &change.retired {
+            endpoint.retire();
+        }
+
+        let count = change.updated.len() + change.removed.len();
+        self.generation
+            .send_modify(|generation| *generation += count as u64);
+
+        for function in &change.updated {
+            function.live.wake_waiters();
+        }
+        for entry in &change.removed {
+            entry.live.wake_waiters();
+        }
+    }
+
+    /// Records that a function's cold start has reached a phase.
+    pub fn note_start(&self, id: &FunctionId, phase: StartPhase, at: Instant) {
+        if let Some(function) = self.view().function(id)
+            && function.endpoints.is_empty()
+        {
+            function.live.start.reach(phase, at);
+        }
+    }
+}
+
+/// The allocation of permits. It shares the lock of the entries, so that no new function or pod
+/// gets its share from an outdated set of gateways.
+impl Registry {
+    /// Divides the concurrency limits among `gateways`. If this gateway's share grows, the new
+    /// permits are unusable until they are reclaimed, because peers may still hold them.
+    pub fn share_limits(&self, gateways: Gateways) {
+        self.permits.follow(&gateways);
+        let mut entries = self.entries.lock();
+        entries.allocation = Allocation::proposed(gateways);
+
+        for function in self.view().iter().filter(|function| function.is_limited()) {
+            entries
+                .allocation
+                .apply(&function.id.name, &function.limits());
+        }
+    }
+
+    /// Returns the gateways that share the limits.
+    pub fn gateways(&self) -> Gateways {
+        self.entries.lock().allocation.gateways().clone()
+    }
+
+    /// Runs `act` with the registry locked. Returns `None` instead if `gateways` is no longer the
+    /// set that shares limits.
+    pub fn while_shared_by<T>(&self, gateways: &Gateways, act: impl FnOnce() -> T) -> Option<T> {
+        let entries = self.entries.lock();
+        (entries.allocation.gateways() == gateways).then(act)
+    }
+
+    /// Records that all of `gateways` agree on the set that shares limits.
+    pub fn agree(&self, gateways: &Gateways) {
+        self.entries.lock().allocation.agree(gateways);
+    }
+
+    /// Reports that a request is waiting for a permit of the function.
+    pub fn note_shortage(&self, function: &Function) {
+        if function.is_limited() {
+            self.permits.note_shortage(&function.id);
+        }
+    }
+}
+
+impl Entries {
+    /// Stores a report, and adds its function to `change` unless the report is unchanged.
+    fn put(&mut self, report: FunctionReport, first_call: &Arc<Notify>, change: &mut ViewChange) {
+        let entry = match self.functions.entry(report.id.clone()) {
+            btree_map::Entry::Occupied(occupied) => {
+                let entry = occupied.into_mut();
+                if entry.report == report {
+                    return;
+                }
+                if entry.report.host_claim() != report.host_claim() {
+                    change.affects_hosts = true;
+                }
+                entry.report = report;
+                entry
+            }
+            btree_map::Entry::Vacant(vacant) => {
+                // The automatic name of a new function may be one that another function lists.
+                change.affects_hosts = true;
+                let live = Live::new(first_call, &self.caller_pairs);
+                vacant.insert(Entry::new(report, live))
+            }
+        };
+
+        if entry.lists_hosts() {
+            self.claimants.insert(entry.report.id.clone());
+        }
+
+        let function = entry.build_function(&mut change.retired);
+        self.allocation.apply(&function.id.name, &function.limits());
+        change.updated.push(Arc::new(function));
+    }
+
+    fn remove(&mut self, id: &FunctionId, change: &mut ViewChange) {
+        change.affects_hosts = true;
+        if let Some(entry) = self.functions.remove(id) {
+            change.retired.extend(entry.endpoints.values().cloned());
+            change.removed.push(entry);
+        }
+    }
+
+    /// Assigns the listed host names in `view`. Rebuilds the functions whose problems change, and
+    /// returns their ids.
+    fn assign_hosts(&mut self, view: &mut View, change: &mut ViewChange) -> Vec<FunctionId> {
+        let claims = self
+            .claimants
+            .iter()
+            .filter_map(|id| self.functions.get(id))
+            .map(|entry| entry.report.host_claim())
+            .collect();
+        let mut assignment = hosts::assign(view.host_rules(), claims, |labels| {
+            let function = view.find_by_labels(labels)?;
+            Some(function.id.clone())
+        });
+        view.host_owners = Arc::new(assignment.owners);
+
+        let mut rebuilt = Vec::new();
+        for id in &self.claimants {
+            let problems = assignment.problems.remove(id).unwrap_or_default();
+            if let Some(entry) = self.functions.get_mut(id)
+                && entry.host_problems != problems
+            {
+                entry.host_problems = problems;
+                let function = Arc::new(entry.build_function(&mut change.retired));
+                view.insert(&function);
+                change.updated.push(function);
+                rebuilt.push(id.clone());
+            }
+        }
+
+        // Former claimants were kept until here, so that their problems are cleared.
+        self.claimants
+            .retain(|id| self.functions.get(id).is_some_and(Entry::lists_hosts));
+        rebuilt
+    }
+
+    fn record_history(&mut self, change: &ViewChange) {
+        let updated = change.updated.iter().map(|function| &function.id);
+        let removed = change.removed.iter().map(|entry| &entry.report.id);
+        self.changed.extend(updated.chain(removed).cloned());
+
+        let surplus = self.changed.len().saturating_sub(CHANGES_KEPT);
+        self.changed.drain(..surplus);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_model::spec::FunctionSpec;
+
+    use super::*;
+
+    fn report(id: FunctionId, replicas_requested: u32) -> FunctionReport {
+        FunctionReport {
+            id,
+            kind: WorkloadKind::Deployment,
+            created: 0,
+            spec: Arc::default(),
+            problems: Arc::default(),
+            image: None,
+            replicas_requested,
+            autoscaler: None,
+            pods: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_listed_host_goes_to_the_oldest_function_unless_one_has_its_name() {
+        let rules = HostRules {
+            function_domains: vec!["apps.example".to_owned()],
+            ..HostRules::default()
+        };
+        let registry = Registry::with_hosts("own", rules);
+        let id = |name: &str| FunctionId::new("own", name);
+        let put = |name: &str, created: i64, hosts: &[&str]| {
+            let mut spec = FunctionSpec::default();
+            spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+            registry.update(
+                vec![FunctionReport {
+                    created,
+                    spec: Arc::new(spec),
+                    ..report(id(name), 0)
+                }],
+                &[],
+            )
+        };
+        let owner = || {
+            registry
+                .view()
+                .route_host("www.apps.example")
+                .map(|function| function.id.clone())
+        };
+        let problems = |name: &str| {
+            registry
+                .view()
+                .route(name)
+                .expect("it exists")
+                .problems
+                .len()
+        };
+
+        assert_eq!(
+            (put("blog", 2, &["www.apps.example"]), owner()),
+            (vec![], Some(id("blog")))
+        );
+        assert_eq!(
+            (put("shop", 1, &["www.apps.example"]), owner()),
+            (vec![id("blog")], Some(id("shop")))
+        );
+        assert_eq!((problems("blog"), problems("shop")), (1, 0));
+        put("www", 3, &[]);
+        assert_eq!((owner(), problems("shop")), (Some(id("www")), 1));
+        registry.remove(&id("www"));
+        put("shop", 1, &[]);
+        assert_eq!(
+            (owner(), problems("blog"), problems("shop")),
+            (Some(id("blog")), 0, 0)
+        );
+        registry.remove(&id("blog"));
+        assert_eq!(owner(), None);
+    }
+
+    #[test]
+    fn plain_name_means_the_own_namespace() {
+        let registry = Registry::new("own");
+        for (namespace, name) in [("own", "a"), ("own", "a.b"), ("b", "a"), ("c", "a.b")] {
+            registry.put(report(FunctionId::new(namespace, name), 0));
+        }
+        let view = registry.view();
+        let route = |name: &str| view.route(name).map(|function| function.id.to_string());
+        for (name, expected) in [
+            ("a", Some("own/a")),
+            ("a.own", Some("own/a")),
+            ("a.b", Some("own/a.b")),
+            ("a.b.own", Some("own/a.b")),
+            ("a.b.c", Some("c/a.b")),
+            ("a.c", None),
+            ("b", None),
+            ("A", None),
+            ("", None),
+            (".", None),
+        ] {
+            assert_eq!(route(name).as_deref(), expected, "{name}");
+        }
+    }
+
+    proptest! {
+        /// A view that is updated change by change holds what a map of all functions holds.
+        #[test]
+        fn views_follow_all_changes(changes in proptest::collection::vec((0..600_usize, 0..4_u32), 0..1500)) {
+            let registry = Registry::new("own");
+            let id = |number: usize| FunctionId::new(["own", "other"][number % 2], &format!("f{number}"));
+            let (mut model, mut changed, mut generation) = (BTreeMap::new(), BTreeSet::new(), 0);
+            for (step, (number, replicas)) in changes.into_iter().enumerate() {
+                let id = id(number);
+                // Zero stands for its removal.
+                let former = if replicas == 0 {
+                    registry.remove(&id);
+                    model.remove(&id)
+                } else {
+                    registry.put(report(id.clone(), replicas));
+                    model.insert(id.clone(), replicas)
+                };
+                if former != (replicas > 0).then_some(replicas) {
+                    changed.insert(id);
+                }
+                if step % 3 == 0 {
+                    prop_assert_eq!(registry.changed_since(&mut generation), Some(std::mem::take(&mut changed)));
+                }
+            }
+            let view = registry.view();
+            let shown = view.functions().iter().map(|function| (function.id.clone(), function.replicas_requested));
+            prop_assert!(shown.eq(model.clone()));
+            for (id, replicas) in &model {
+                prop_assert_eq!(view.function(id).map(|function| function.replicas_requested), Some(*replicas));
+            }
+        }
+    }
+
+    #[test]
+    fn reader_that_is_far_behind_reads_everything() {
+        let registry = Registry::new("own");
+        let (mut early, mut late) = (0, 0);
+        registry.put(report(FunctionId::new("own", "first"), 1));
+        assert_eq!(
+            registry
+                .changed_since(&mut early)
+                .map(|changed| changed.len()),
+            Some(1)
+        );
+        let reports =
+            (0..CHANGES_KEPT).map(|number| report(FunctionId::new("own", &number.to_string()), 1));
+        registry.update(reports.collect(), &[]);
+        assert_eq!(
+            registry
+                .changed_since(&mut early)
+                .map(|changed| changed.len()),
+            Some(CHANGES_KEPT)
+        );
+        assert_eq!(registry.changed_since(&mut late), None);
+        assert_eq!(registry.changed_since(&mut late), Some(BTreeSet::new()));
+    }
+}

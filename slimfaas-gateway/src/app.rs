@@ -9,15 +9,15 @@ mod history;
 mod jobs;
 mod peers;
 mod readiness;
+mod shutdown;
 pub mod source;
 mod store_record;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::thread;
-use std::time::Duration;
 
 use futures::FutureExt;
 use slimfaas_config::{ClusterSource, Config, Limits};
@@ -28,9 +28,9 @@ use slimfaas_platform::drain;
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net;
 use slimfaas_platform::net::upstream::UpstreamConnector;
-use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
+use slimfaas_platform::readiness::Readiness;
 use slimfaas_platform::resources::{ProcessResources, fit_allocator};
-use slimfaas_platform::workers::{RuntimeThread, Workers};
+use slimfaas_platform::workers::Workers;
 use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Intake};
@@ -38,9 +38,9 @@ use slimfaas_proxy::{
     Admission, Gateway, OriginPolicy, ProxyWarnings, ServicePorts, TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
-use slimfaas_registry::wake::Wake;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
 use slimfaas_scaler::{Authority, Scaler, WakeHandle};
+use slimfaas_store::Store;
 use slimfaas_telemetry::otlp::TargetError;
 use slimfaas_telemetry::{Telemetry, log};
 use tokio::runtime::Handle;
@@ -50,34 +50,54 @@ use crate::api::dead_letters::DeadLetterRetention;
 use crate::api::stream::StatusWorker;
 use crate::api::token::RoleTokens;
 use crate::api::{Api, BlockingWork};
-use crate::app::asynchronous::{Asynchronous, channels};
+use crate::app::asynchronous::{Asynchronous, QueueContext, channels};
 pub use crate::app::asynchronous::{AsynchronousError, open_offline_store};
 use crate::app::backlog::StoreBacklog;
 use crate::app::budgets::Budgets;
 use crate::app::peers::Channel;
+use crate::app::shutdown::{DrainSignals, Shutdown, Tasks};
 use crate::app::source::FunctionSource;
 use crate::history::History;
 
 /// A gateway that is ready to run.
 pub struct App {
-    config: Config,
+    foundation: Foundation,
+    listeners: Listeners,
     gateway: Arc<Gateway>,
-    listeners: Vec<Vec<std::net::TcpListener>>,
-    addresses: Vec<SocketAddr>,
-    dashboard: Option<SocketAddr>,
-    tokens: RoleTokens,
     scaler: Scaler,
     scraper: Scraper,
+    api_workers: ApiWorkers,
+}
+
+/// The parts on which the scaler, the API and the data path are built.
+struct Foundation {
+    config: Config,
     source: FunctionSource,
-    channel: Option<Channel>,
-    wake: Arc<dyn Wake>,
-    asynchronous: Option<Asynchronous>,
-    history: Arc<History>,
-    status: StatusWorker,
-    jobs: Option<jobs::JobsWorker>,
-    log_streamer: LogStreamer,
-    readiness: Readiness,
     telemetry: Telemetry,
+    instruments: Instruments,
+    budgets: Budgets,
+    readiness: Readiness,
+    wake: WakeHandle,
+    tokens: RoleTokens,
+    history: Arc<History>,
+    channel: Option<Channel>,
+    asynchronous: Option<Asynchronous>,
+}
+
+/// The workers behind the handles of [`Api`].
+struct ApiWorkers {
+    status: StatusWorker,
+    logs: LogStreamer,
+    jobs: Option<jobs::JobsWorker>,
+}
+
+/// The bound HTTP ports.
+struct Listeners {
+    /// The listeners of each traffic thread.
+    by_core: Vec<Vec<std::net::TcpListener>>,
+    /// The addresses for calls, with their actual ports.
+    addresses: Vec<SocketAddr>,
+    dashboard: Option<SocketAddr>,
 }
 
 /// The reason why a gateway cannot start.
@@ -112,193 +132,36 @@ impl App {
     ///
     /// Fails if a port, a directory or a telemetry endpoint is unusable. The store's files are
     /// opened later.
-    #[expect(
-        clippy::too_many_lines,
-        reason = "it lists all parts in the order in which they need each other"
-    )]
     pub async fn build(mut config: Config, source: FunctionSource) -> Result<Self, BuildError> {
-        let (mut listeners, addresses) = bind(&config)?;
-        config.listen.ports = addresses.iter().map(SocketAddr::port).collect();
-        let dashboard = dashboard::bind(&config)?;
-        let dashboard_address = dashboard
-            .as_ref()
-            .and_then(|listener| listener.local_addr().ok());
-        // One core is enough for the dashboard's few users.
-        listeners[0].extend(dashboard);
-        let registry = Arc::clone(&source.registry);
-        let Budgets {
-            memory, process, ..
-        } = Budgets::new(&config, None);
-        let functions = Arc::clone(&registry);
-        let exists = move |id: &_| functions.view().function(id).is_some();
-        let telemetry = Telemetry::start(&config, memory, process.telemetry, exists)?;
-        let instruments = &telemetry.metrics.instruments();
-        let stats = TrafficStats::register(instruments);
-        slimfaas_registry::metrics::register(instruments, &registry);
-        let readiness = Readiness::default();
-        let wake = WakeHandle::default();
-        let bind = |peers| Channel::bind(&config, peers, &registry, instruments, wake.clone());
-        let channel = source.peers.as_ref().map(bind).transpose()?;
-        if source.identities.is_some() {
-            slimfaas_registry::metrics::register_identity(instruments, &registry);
-        }
-        let asynchronous = open_store(&config, &registry, channel.as_ref(), instruments).await?;
-        let budgets = asynchronous
-            .as_ref()
-            .map_or_else(|| Budgets::new(&config, None), |opened| opened.budgets);
-        budgets.log();
-        fit_allocator(budgets.memory);
-        let (admission, limits) = admission(&config, budgets.process.connections, instruments);
-        let history = History::new(&registry, budgets.process.history);
-        instruments.observe(Arc::clone(&history)).value(
-            "slimfaas_history_bytes",
-            "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
-            |history| history.bytes(),
-        );
-        let authority = channel
-            .as_ref()
-            .map_or_else(Authority::sole, Channel::authority);
-        let scraping = ScraperOptions {
-            namespace: config.namespace.as_str().into(),
-            interval: config.scrape_interval,
-            sample_bytes: budgets.process.samples,
-            allows_loopback: config.cluster != ClusterSource::Kubernetes,
-        };
-        let scraper = Scraper::new(
-            Arc::clone(&registry),
-            authority.clone(),
-            wake.clone(),
-            scraping,
-        );
-        let scaler = Scaler::new(
-            Arc::clone(&registry),
-            Arc::clone(&source.cluster),
-            Arc::new(history::ScaleLog {
-                registry: Arc::clone(&registry),
-                history: Arc::clone(&history),
-            }),
-            authority,
-            wake.clone(),
-            config.awake_when_never_called,
-        );
-        let wake: Arc<dyn Wake> = Arc::new(wake);
-        let BodyBuffers {
-            memory: body_memory,
-            events,
-            intake,
-        } = BodyBuffers::open(&config, &budgets, asynchronous.as_ref(), instruments)?;
-        let tracer = telemetry.tracer.clone();
-        let jobs = jobs::open(
-            &config,
-            &source,
-            asynchronous.as_ref(),
-            instruments,
-            tracer.as_ref(),
-        );
-        let (logs, log_streamer) = logs::channel();
-        let (stream, status) = dashboard::status(
-            &config,
-            &source,
-            channel.as_ref(),
-            &history,
-            asynchronous.as_ref(),
-            jobs.as_ref(),
-            instruments,
-        );
-        let tokens = RoleTokens::load(&config);
-        let api = Api {
-            tokens: tokens.clone(),
-            registry: Arc::clone(&registry),
-            history: Arc::clone(&history),
-            cluster: Arc::clone(&source.cluster),
-            wake: Arc::clone(&wake),
-            has_pages: config.dashboard.is_enabled,
-            stream,
-            readiness: readiness.clone(),
-            metrics: Arc::clone(&telemetry.metrics),
-            scrapes: BlockingWork::new(Handle::current(), 1),
-            reads: BlockingWork::new(Handle::current(), READS_MAX),
-            scaler: scaler.wake_handle(),
-            store: asynchronous
-                .as_ref()
-                .map(|asynchronous| asynchronous.store.clone()),
-            store_admin: asynchronous
-                .as_ref()
-                .map(|asynchronous| asynchronous.admin.clone()),
-            jobs: jobs.clone(),
-            documents: asynchronous
-                .as_ref()
-                .map(|asynchronous| Arc::clone(&asynchronous.documents)),
-            merges: BlockingWork::new(Handle::current(), 1),
-            samples: scraper.reader(),
-            queries: BlockingWork::new(Handle::current(), 1),
-            retention: DeadLetterRetention::of(&config),
-            bodies: asynchronous
-                .as_ref()
-                .map(|asynchronous| asynchronous.bodies.clone()),
-            logs,
-        };
-        let jobs = jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::clone(&wake)));
-        let gateway = Arc::new(Gateway {
-            admission,
-            registry,
-            callers: Arc::clone(&source.callers),
-            identities: source.identities.clone(),
-            wake: Arc::clone(&wake),
-            own: Arc::new(api),
-            intake,
-            identity_headers: config.identity_headers.clone(),
-            callback_networks: (config.callback_networks.clone()).unwrap_or_else(|| {
-                CallbackNetworks::default_for(config.cluster == ClusterSource::Local)
-            }),
-            events,
-            body_memory,
-            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
-            origin_policy: OriginPolicy::new(&config),
-            fast_path: config.fast_path,
-            guarded_port: dashboard_address
-                .map(|address| (address.port(), dashboard::guard(&config, &tokens))),
-            limits,
-            h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
-            trusted_proxies: config.trusted_proxies.clone(),
-            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.cluster)),
-            hides_private: config.hides_private,
-            stats,
-            tracer,
-            leaving: AtomicBool::new(false),
-        });
+        let listeners = Listeners::bind(&config)?;
+        config.listen.ports = listeners.addresses.iter().map(SocketAddr::port).collect();
+
+        let foundation = Foundation::open(config, source).await?;
+        let scaler = foundation.scaler();
+        let scraper = foundation.scraper();
+        let (api, api_workers) = foundation.api(&scraper);
+        let gateway = Arc::new(foundation.gateway(api, listeners.dashboard)?);
+
         Ok(Self {
-            config,
-            gateway,
+            foundation,
             listeners,
-            addresses,
-            dashboard: dashboard_address,
-            tokens,
+            gateway,
             scaler,
             scraper,
-            source,
-            channel,
-            wake,
-            asynchronous,
-            history,
-            status,
-            jobs,
-            log_streamer,
-            readiness,
-            telemetry,
+            api_workers,
         })
     }
 
     /// The addresses it listens on, with the actual ports.
     pub fn addresses(&self) -> &[SocketAddr] {
-        &self.addresses
+        &self.listeners.addresses
     }
 
     /// A link to the dashboard with the administrator's token, for this machine's user. `None`:
     /// there is no dashboard.
     pub fn dashboard_link(&self) -> Option<String> {
-        self.dashboard
-            .map(|address| dashboard::link(address, self.tokens.admin.as_deref()))
+        let token = self.foundation.tokens.admin.as_deref();
+        Some(dashboard::link(self.listeners.dashboard?, token))
     }
 
     /// Serves until `termination` resolves with a reason. Stops traffic first, then everything it
@@ -307,144 +170,355 @@ impl App {
     /// # Errors
     ///
     /// Fails if a worker or a traffic thread fails.
-    #[expect(
-        clippy::too_many_lines,
-        reason = "it lists all workers, and the order in which they stop"
-    )]
     pub async fn run(self, termination: impl Future<Output = &'static str>) -> io::Result<bool> {
-        // Raft must meet its timeouts, so it shares no thread with work whose cost functions can
-        // choose.
-        let raft_thread = RuntimeThread::start("raft").await?;
-        let trigger_thread = RuntimeThread::start("triggers").await?;
-        let (traffic, traffic_watch) = drain::channel();
-        let (control, control_watch) = drain::channel();
-        // Stopped last, since all other parts may still call peers.
-        let (peers, peers_watch) = drain::channel();
-        let mut channel = Workers::default();
-        match self.channel {
-            Some(peers) => channel.spawn_on(&raft_thread, "peers", peers.run(peers_watch)),
-            None => drop(peers_watch),
-        }
-        let mut workers = Workers::default();
-        workers.spawn(
-            "cluster",
-            (self.source.worker)(self.readiness.clone(), control_watch.named("cluster")).map(Ok),
-        );
-        if let Some(changes) = self.source.dependency_changes {
-            let forward = forward_changes(
-                changes,
-                self.scaler.wake_handle(),
-                control_watch.named("dependencies"),
-            );
-            workers.spawn("dependencies", forward.map(Ok));
-        }
-        for token in self.tokens.iter() {
-            workers.spawn(
-                "tokens",
-                Arc::clone(token)
-                    .follow(control_watch.named("tokens"))
-                    .map(Ok),
-            );
-        }
-        let store = self
-            .asynchronous
-            .as_ref()
-            .map(|asynchronous| asynchronous.store.clone());
-        if let Some((store, led)) = store.clone().zip(self.source.led_store) {
-            workers.spawn(
-                "store-record",
-                store_record::run(store, led, control_watch.named("store-record")).map(Ok),
-            );
-        }
-        let grace = self.source.grace_period;
-        let backlog = store
-            .clone()
-            .map(|store| StoreBacklog::new(&self.config, grace, store, &self.gateway.registry));
-        let (cluster, dir) = (self.source.cluster, self.config.store_directory.clone());
-        let history = self
-            .history
-            .run(cluster, store, dir, control_watch.named("history"));
-        workers.spawn("history", history.map(Ok));
-        // Streams that would never end by themselves end with the traffic.
-        workers.spawn(
-            "status",
-            self.status.run(traffic_watch.named("status")).map(Ok),
-        );
-        workers.spawn(
-            "logs",
-            self.log_streamer.run(traffic_watch.named("logs")).map(Ok),
-        );
-        let (senders, deliveries) = channels(self.listeners.len());
-        if let Some(asynchronous) = self.asynchronous {
-            let (leaving, end) = (traffic_watch.named("queue"), control_watch.named("queue"));
-            let readiness = (
-                self.readiness.clone(),
-                self.readiness.block(readiness::BLOCKER),
-            );
-            let queue = asynchronous.run(
-                Arc::clone(&self.gateway),
-                self.wake,
-                senders,
-                readiness,
-                leaving,
-                end,
-            );
-            workers.spawn_on(&raft_thread, "queue", queue.map(Ok));
-        }
-        if let Some(jobs) = self.jobs {
-            workers.spawn("jobs", jobs.run(control_watch.named("jobs")).map(Ok));
-        }
-        workers.spawn(
-            "scaler",
-            self.scaler
-                .run(signaled(control_watch.named("scaler")))
-                .map(Ok),
-        );
-        let triggers = self.scraper.run(signaled(control_watch.named("triggers")));
-        workers.spawn_on(&trigger_thread, "triggers", triggers.map(Ok));
-        drop(control_watch);
-        let mut cores = spawn_cores(
-            self.listeners,
-            self.config.listen.address,
-            deliveries,
-            &self.gateway,
-            &traffic_watch,
-        )?;
-        drop(traffic_watch);
+        let (mut tasks, signals) = Tasks::start().await?;
+        let mut shutdown = self.spawn(&mut tasks, signals)?;
 
-        let (reason, failure) = tokio::select! {
+        let cause = tokio::select! {
             biased; // during a requested shutdown, failures do not matter
-            signal = termination => (signal.to_owned(), None),
-            failure = cores.failed() => (failure.to_string(), Some(failure.to_string())),
-            failure = workers.failed() => (failure.to_string(), Some(failure.to_string())),
-            failure = channel.failed() => (failure.to_string(), Some(failure.to_string())),
+            signal = termination => Ok(signal),
+            failure = tasks.failed() => Err(failure),
         };
-        let Config {
-            drain_delay,
-            drain_timeout,
-            ..
-        } = self.config;
-        tracing::info!(reason, delay = ?drain_delay, timeout = ?drain_timeout, "shutting down; draining requests");
-        // After a failure, the process is restarted on the same volume.
-        let backlog = backlog.filter(|_| failure.is_none());
-        let _draining =
-            announce_shutdown(&self.gateway, &self.readiness, backlog, drain_delay).await;
-        let cut = traffic.drain(drain_timeout).await;
-        if cut {
-            tracing::warn!("drain timeout exceeded; aborted in-flight requests");
-        }
-        control.drain(drain_timeout).await;
-        let late = workers.join(WORKERS_END).await;
-        tokio::join!(peers.drain(PEERS_DRAIN), self.telemetry.flush());
-        let late = late
-            .or(channel.join(PEERS_DRAIN).await)
-            .or(cores.join(CORES_END).await);
-        raft_thread.stop().await;
-        match failure.or(late.map(|failure| failure.to_string())) {
-            None => Ok(cut),
-            Some(failure) => Err(io::Error::other(failure)),
+
+        match cause {
+            Ok(signal) => shutdown.run(signal, tasks).await,
+            Err(failure) => {
+                // The process is restarted on the same volume, so its backlog is not at risk.
+                shutdown.backlog = None;
+                // The first failure is the one to report.
+                let _ = shutdown.run(&failure.to_string(), tasks).await;
+                Err(failure)
+            }
         }
     }
+
+    /// Starts all workers, and then the traffic threads. Takes `signals` by value, since a drain
+    /// lasts until its last watch is dropped.
+    fn spawn(self, tasks: &mut Tasks, signals: DrainSignals) -> io::Result<Shutdown> {
+        let foundation = self.foundation;
+        let backlog = foundation.backlog();
+        let store = foundation.store();
+
+        foundation.spawn_observers(tasks, &signals);
+        self.api_workers.spawn(tasks, &signals);
+        spawn_source(
+            foundation.source,
+            store,
+            &foundation.readiness,
+            tasks,
+            &signals,
+        );
+
+        if let Some(channel) = foundation.channel {
+            let peers = channel.run(signals.peers);
+            tasks.peers.spawn_on(&tasks.raft_thread, "peers", peers);
+        }
+
+        let (cores, deliveries) = channels(self.listeners.by_core.len());
+        if let Some(asynchronous) = foundation.asynchronous {
+            let queue = asynchronous.run(QueueContext {
+                gateway: Arc::clone(&self.gateway),
+                wake: Arc::new(foundation.wake),
+                cores,
+                readiness: foundation.readiness.clone(),
+                blocker: foundation.readiness.block(readiness::BLOCKER),
+                leaving: signals.traffic.named("queue"),
+                end: signals.control.named("queue"),
+            });
+            tasks
+                .control
+                .spawn_on(&tasks.raft_thread, "queue", queue.map(Ok));
+        }
+
+        let scaler = self.scaler.run(signaled(signals.control.named("scaler")));
+        tasks.spawn("scaler", scaler);
+        let triggers = self
+            .scraper
+            .run(signaled(signals.control.named("triggers")));
+        tasks
+            .control
+            .spawn_on(&tasks.trigger_thread, "triggers", triggers.map(Ok));
+
+        tasks.traffic = spawn_cores(
+            self.listeners.by_core,
+            foundation.config.listen.address,
+            deliveries,
+            &self.gateway,
+            &signals.traffic,
+        )?;
+
+        Ok(Shutdown {
+            gateway: self.gateway,
+            readiness: foundation.readiness,
+            telemetry: foundation.telemetry,
+            backlog,
+            delay: foundation.config.drain_delay,
+            timeout: foundation.config.drain_timeout,
+        })
+    }
+}
+
+impl Foundation {
+    /// Starts telemetry, binds the peer port, and locks the store's directory.
+    async fn open(config: Config, source: FunctionSource) -> Result<Self, BuildError> {
+        let registry = &source.registry;
+        let telemetry = start_telemetry(&config, &source)?;
+        let instruments = telemetry.metrics.instruments();
+
+        let wake = WakeHandle::default();
+        let channel = source
+            .peers
+            .as_ref()
+            .map(|peers| Channel::bind(&config, peers, registry, &instruments, wake.clone()))
+            .transpose()?;
+        let asynchronous = open_store(&config, registry, channel.as_ref(), &instruments).await?;
+
+        // With a store, the budgets also depend on the size of its volume.
+        let budgets = match &asynchronous {
+            Some(asynchronous) => asynchronous.budgets,
+            None => Budgets::new(&config, None),
+        };
+        budgets.log();
+        fit_allocator(budgets.memory);
+
+        let history = History::new(registry, budgets.process.history);
+        instruments.observe(Arc::clone(&history)).value(
+            "slimfaas_history_bytes",
+            "Memory of the history of functions; the oldest entries are removed at 8 MiB.",
+            |history| history.bytes(),
+        );
+
+        Ok(Self {
+            tokens: RoleTokens::load(&config),
+            readiness: Readiness::default(),
+            config,
+            source,
+            telemetry,
+            instruments,
+            budgets,
+            wake,
+            history,
+            channel,
+            asynchronous,
+        })
+    }
+
+    fn store(&self) -> Option<Store> {
+        Some(self.asynchronous.as_ref()?.store.clone())
+    }
+
+    fn backlog(&self) -> Option<StoreBacklog> {
+        Some(StoreBacklog::new(
+            &self.config,
+            self.source.grace_period,
+            self.store()?,
+            &self.source.registry,
+        ))
+    }
+
+    fn authority(&self) -> Authority {
+        self.channel
+            .as_ref()
+            .map_or_else(Authority::sole, Channel::authority)
+    }
+
+    fn scaler(&self) -> Scaler {
+        let observer = history::ScaleLog {
+            registry: Arc::clone(&self.source.registry),
+            history: Arc::clone(&self.history),
+        };
+
+        Scaler::new(
+            Arc::clone(&self.source.registry),
+            Arc::clone(&self.source.cluster),
+            Arc::new(observer),
+            self.authority(),
+            self.wake.clone(),
+            self.config.awake_when_never_called,
+        )
+    }
+
+    fn scraper(&self) -> Scraper {
+        let config = &self.config;
+        let options = ScraperOptions {
+            namespace: config.namespace.as_str().into(),
+            interval: config.scrape_interval,
+            sample_bytes: self.budgets.process.samples,
+            allows_loopback: config.cluster != ClusterSource::Kubernetes,
+        };
+
+        let registry = Arc::clone(&self.source.registry);
+        Scraper::new(registry, self.authority(), self.wake.clone(), options)
+    }
+
+    /// Creates the routes that the gateway answers itself.
+    fn api(&self, scraper: &Scraper) -> (Api, ApiWorkers) {
+        let Self { config, source, .. } = self;
+        let asynchronous = self.asynchronous.as_ref();
+        let tracer = self.telemetry.tracer.as_ref();
+
+        let jobs = jobs::open(config, source, asynchronous, &self.instruments, tracer);
+        let (logs, log_streamer) = logs::channel();
+        let (stream, status) = dashboard::status(
+            config,
+            source,
+            self.channel.as_ref(),
+            &self.history,
+            asynchronous,
+            jobs.as_ref(),
+            &self.instruments,
+        );
+
+        let api = Api {
+            tokens: self.tokens.clone(),
+            registry: Arc::clone(&source.registry),
+            history: Arc::clone(&self.history),
+            cluster: Arc::clone(&source.cluster),
+            wake: Arc::new(self.wake.clone()),
+            has_pages: config.dashboard.is_enabled,
+            stream,
+            readiness: self.readiness.clone(),
+            metrics: Arc::clone(&self.telemetry.metrics),
+            scrapes: BlockingWork::new(Handle::current(), 1),
+            reads: BlockingWork::new(Handle::current(), READS_MAX),
+            scaler: self.wake.clone(),
+            store: self.store(),
+            store_admin: asynchronous.map(|asynchronous| asynchronous.admin.clone()),
+            jobs: jobs.clone(),
+            documents: asynchronous.map(|asynchronous| Arc::clone(&asynchronous.documents)),
+            merges: BlockingWork::new(Handle::current(), 1),
+            samples: scraper.reader(),
+            queries: BlockingWork::new(Handle::current(), 1),
+            retention: DeadLetterRetention::of(config),
+            bodies: asynchronous.map(|asynchronous| asynchronous.bodies.clone()),
+            logs,
+        };
+
+        let workers = ApiWorkers {
+            status,
+            logs: log_streamer,
+            jobs: jobs.map(|jobs| jobs::JobsWorker::new(jobs, Arc::new(self.wake.clone()))),
+        };
+        (api, workers)
+    }
+
+    /// Creates the state that the traffic threads share.
+    fn gateway(&self, api: Api, dashboard: Option<SocketAddr>) -> Result<Gateway, BuildError> {
+        let Self {
+            config,
+            source,
+            budgets,
+            instruments,
+            ..
+        } = self;
+
+        let (admission, limits) = admission(config, budgets.process.connections, instruments);
+        let buffers = BodyBuffers::open(config, budgets, self.asynchronous.as_ref(), instruments)?;
+        let guarded_port =
+            dashboard.map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
+        let callback_networks = match &config.callback_networks {
+            Some(networks) => networks.clone(),
+            None => CallbackNetworks::default_for(config.cluster == ClusterSource::Local),
+        };
+
+        Ok(Gateway {
+            admission,
+            registry: Arc::clone(&source.registry),
+            callers: Arc::clone(&source.callers),
+            identities: source.identities.clone(),
+            wake: Arc::new(self.wake.clone()),
+            own: Arc::new(api),
+            intake: buffers.intake,
+            identity_headers: config.identity_headers.clone(),
+            callback_networks,
+            events: buffers.events,
+            body_memory: buffers.memory,
+            connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
+            origin_policy: OriginPolicy::new(config),
+            fast_path: config.fast_path,
+            guarded_port,
+            limits,
+            h2_windows: Arc::new(Semaphore::new(budgets.process.wide_windows)),
+            trusted_proxies: config.trusted_proxies.clone(),
+            proxy_warnings: ProxyWarnings::new(Arc::clone(&source.cluster)),
+            hides_private: config.hides_private,
+            stats: TrafficStats::register(instruments),
+            tracer: self.telemetry.tracer.clone(),
+            leaving: AtomicBool::new(false),
+        })
+    }
+
+    /// Spawns the workers that follow dependencies, token files and the history of functions.
+    fn spawn_observers(&self, tasks: &mut Tasks, signals: &DrainSignals) {
+        if let Some(changes) = self.source.dependency_changes.clone() {
+            let end = signals.control.named("dependencies");
+            tasks.spawn(
+                "dependencies",
+                forward_changes(changes, self.wake.clone(), end),
+            );
+        }
+
+        for token in self.tokens.iter() {
+            let end = signals.control.named("tokens");
+            tasks.spawn("tokens", Arc::clone(token).follow(end));
+        }
+
+        let history = Arc::clone(&self.history).run(
+            Arc::clone(&self.source.cluster),
+            self.store(),
+            self.config.store_directory.clone(),
+            signals.control.named("history"),
+        );
+        tasks.spawn("history", history);
+    }
+}
+
+impl ApiWorkers {
+    fn spawn(self, tasks: &mut Tasks, signals: &DrainSignals) {
+        // Streams that would never end by themselves end with the traffic.
+        tasks.spawn("status", self.status.run(signals.traffic.named("status")));
+        tasks.spawn("logs", self.logs.run(signals.traffic.named("logs")));
+
+        if let Some(jobs) = self.jobs {
+            tasks.spawn("jobs", jobs.run(signals.control.named("jobs")));
+        }
+    }
+}
+
+/// Spawns the orchestrator's worker, and the one that reports the store to it.
+fn spawn_source(
+    source: FunctionSource,
+    store: Option<Store>,
+    readiness: &Readiness,
+    tasks: &mut Tasks,
+    signals: &DrainSignals,
+) {
+    let end = signals.control.named("cluster");
+    tasks.spawn("cluster", (source.worker)(readiness.clone(), end));
+
+    if let (Some(store), Some(led)) = (store, source.led_store) {
+        let end = signals.control.named("store-record");
+        tasks.spawn("store-record", store_record::run(store, led, end));
+    }
+}
+
+/// Starts telemetry, and registers the metrics of the functions.
+fn start_telemetry(config: &Config, source: &FunctionSource) -> Result<Telemetry, TargetError> {
+    let Budgets {
+        memory, process, ..
+    } = Budgets::new(config, None);
+    let registry = Arc::clone(&source.registry);
+    let telemetry = Telemetry::start(config, memory, process.telemetry, move |id| {
+        registry.view().function(id).is_some()
+    })?;
+
+    let instruments = telemetry.metrics.instruments();
+    slimfaas_registry::metrics::register(&instruments, &source.registry);
+    if source.identities.is_some() {
+        slimfaas_registry::metrics::register_identity(&instruments, &source.registry);
+    }
+
+    Ok(telemetry)
 }
 
 /// Installs the process-wide logger of gateways; call it once.
@@ -470,27 +544,6 @@ async fn open_store(
     let documents = Arc::clone(&asynchronous.documents);
     instruments.budget("api_documents", move || documents.budget());
     Ok(Some(asynchronous))
-}
-
-/// The part of the shutdown during which the gateway still accepts connections.
-async fn announce_shutdown(
-    gateway: &Gateway,
-    readiness: &Readiness,
-    backlog: Option<StoreBacklog>,
-    delay: Duration,
-) -> ReadinessBlocker {
-    if let Some(backlog) = &backlog {
-        backlog.deliver_last_copy().await;
-    }
-    let draining = readiness.block("the process to end");
-    // Load balancers must notice the shutdown before connections are refused.
-    gateway.leaving.store(true, Ordering::Relaxed);
-    tokio::time::sleep(delay).await;
-    // Before the drain, which may last until SIGKILL.
-    if let Some(backlog) = &backlog {
-        backlog.log().await;
-    }
-    draining
 }
 
 async fn signaled(mut end: drain::Watch) {
@@ -531,35 +584,34 @@ impl BodyBuffers {
         instruments: &Instruments,
     ) -> Result<Self, BuildError> {
         let memory = Arc::new(BodyMemory::new(budgets.process.body_memory));
-        let shown = Arc::clone(&memory);
-        instruments.budget("body_memory", move || shown.state());
+        let observed = Arc::clone(&memory);
+        instruments.budget("body_memory", move || observed.state());
+
         let events = Arc::new(Events::open(
             config,
             &budgets.process,
             budgets.store.reserve,
             instruments,
         )?);
-        let shown = Arc::clone(&events);
-        let files = move || shown.files();
-        let help = "Bodies of events in files.";
-        instruments
-            .observe(files.clone())
-            .value("slimfaas_event_body_file_bytes", help, |it| it().used);
-        instruments.budget("event_files", files);
-        let Some(asynchronous) = asynchronous else {
-            return Ok(Self {
-                memory,
-                events,
-                intake: None,
-            });
-        };
-        let intake = asynchronous.intake(memory.limit());
-        let shown = intake.clone();
-        instruments.budget("uploads", move || shown.uploading());
+        instruments.observe(Arc::clone(&events)).value(
+            "slimfaas_event_body_file_bytes",
+            "Bodies of events in files.",
+            |events| events.files().used,
+        );
+        let observed = Arc::clone(&events);
+        instruments.budget("event_files", move || observed.files());
+
+        let mut intake: Option<Arc<dyn Intake>> = None;
+        if let Some(asynchronous) = asynchronous {
+            let queue = asynchronous.intake(memory.limit());
+            intake = Some(Arc::new(queue.clone()));
+            instruments.budget("uploads", move || queue.uploading());
+        }
+
         Ok(Self {
             memory,
             events,
-            intake: Some(Arc::new(intake)),
+            intake,
         })
     }
 }
@@ -567,41 +619,50 @@ impl BodyBuffers {
 /// Creates the budget of `connections`, and the limits that depend on it.
 fn admission(config: &Config, connections: u64, instruments: &Instruments) -> (Admission, Limits) {
     let admission = Admission::new(connections);
-    let (open, reserve) = (admission.clone(), admission.clone());
-    instruments.budget("connections", move || open.state());
-    instruments.budget("reserved_connections", move || reserve.reserve_state());
-    let mut limits = config.limits.clone();
+    let observed = admission.clone();
+    instruments.budget("connections", move || observed.state());
+    let observed = admission.clone();
+    instruments.budget("reserved_connections", move || observed.reserve_state());
+
     // A function that does not start must not use up all connections.
-    limits.waiting_per_function = limits
-        .waiting_per_function
-        .min(u32::try_from(connections / 2).unwrap_or(u32::MAX));
+    let waiting_max = u32::try_from(connections / 2).unwrap_or(u32::MAX);
+    let mut limits = config.limits.clone();
+    limits.waiting_per_function = limits.waiting_per_function.min(waiting_max);
+
     (admission, limits)
 }
 
 /// Threads that read the store for the gateway's own routes.
 const READS_MAX: usize = 2;
 
-/// Shutdown timeout for workers to hand over body files, leave the cluster, and stop local
-/// processes.
-const WORKERS_END: Duration = Duration::from_secs(60);
+impl Listeners {
+    fn bind(config: &Config) -> Result<Self, BuildError> {
+        let mut listeners = Self {
+            by_core: (0..config.traffic_threads).map(|_| Vec::new()).collect(),
+            addresses: Vec::new(),
+            dashboard: None,
+        };
+        for address in config.listen.addresses() {
+            listeners.bind_on_all_cores(config, address)?;
+        }
 
-/// Shutdown timeout for traffic threads after their connections have closed.
-const CORES_END: Duration = Duration::from_secs(2);
+        if let Some(dashboard) = dashboard::bind(config)? {
+            listeners.dashboard = dashboard.local_addr().ok();
+            // One core is enough for the dashboard's few users.
+            listeners.by_core[0].push(dashboard);
+        }
 
-/// Drain timeout for in-flight RPCs between peers.
-const PEERS_DRAIN: Duration = Duration::from_secs(2);
+        Ok(listeners)
+    }
 
-fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketAddr>), BuildError> {
-    let mut cores: Vec<Vec<std::net::TcpListener>> =
-        (0..config.traffic_threads).map(|_| Vec::new()).collect();
-    let mut addresses = Vec::new();
-    for wanted in config.listen.addresses() {
-        net::check_unused(wanted).map_err(|source| BuildError::Listen {
-            address: wanted,
-            source,
-        })?;
-        let mut address = wanted;
-        for core in &mut cores {
+    fn bind_on_all_cores(
+        &mut self,
+        config: &Config,
+        mut address: SocketAddr,
+    ) -> Result<(), BuildError> {
+        net::check_unused(address).map_err(|source| BuildError::Listen { address, source })?;
+
+        for core in &mut self.by_core {
             let listener = listen(config, address)?;
             // With port 0, the first core determines the port.
             address = listener
@@ -609,9 +670,10 @@ fn bind(config: &Config) -> Result<(Vec<Vec<std::net::TcpListener>>, Vec<SocketA
                 .map_err(|source| BuildError::Listen { address, source })?;
             core.push(listener);
         }
-        addresses.push(address);
+
+        self.addresses.push(address);
+        Ok(())
     }
-    Ok((cores, addresses))
 }
 
 fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener, BuildError> {
@@ -623,6 +685,8 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
     .map_err(|source| BuildError::Listen { address, source })
 }
 
+/// Starts a traffic thread for each list of listeners. Each worker of the result ends with its
+/// thread.
 fn spawn_cores(
     listeners: Vec<Vec<std::net::TcpListener>>,
     address: IpAddr,
@@ -630,36 +694,40 @@ fn spawn_cores(
     gateway: &Arc<Gateway>,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
-    // Idle connections take memory too, most of all with TLS.
-    let idle_upstream_max = ProcessResources::of_process()
-        .idle_upstream_max()
-        .min(gateway.admission.state().limit);
-    let idle_upstream_max =
-        usize::try_from(idle_upstream_max).unwrap_or(usize::MAX) / listeners.len().max(1);
-    let (mut cores, count) = (Workers::default(), listeners.len());
+    let cores = listeners.len();
+    let idle_max = idle_upstream_max(gateway) / cores.max(1);
+    let mut workers = Workers::default();
+
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");
-        let (gateway, drain) = (Arc::clone(gateway), drain.named(&name));
-        let (ended, end) = oneshot::channel();
+        let gateway = Arc::clone(gateway);
+        let drain = drain.named(&name);
+        let ports = ServicePorts {
+            address,
+            core,
+            cores,
+        };
+
+        let (sender, ended) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            let ports = ServicePorts {
-                address,
-                core,
-                cores: count,
-            };
-            let _gone = ended
-                .send(run_core(
-                    listeners,
-                    ports,
-                    gateway,
-                    idle_upstream_max,
-                    deliveries,
-                    drain,
-                ))
-                .is_err();
+            let result = run_core(listeners, ports, gateway, idle_max, deliveries, drain);
+            let _ = sender.send(result);
         })?;
-        let panicked = |_dropped| Err(io::Error::other("the thread panicked"));
-        cores.spawn(name, async move { end.await.unwrap_or_else(panicked) });
+
+        workers.spawn(name, async move {
+            match ended.await {
+                Ok(result) => result,
+                Err(_dropped) => Err(io::Error::other("the thread panicked")),
+            }
+        });
     }
-    Ok(cores)
+
+    Ok(workers)
+}
+
+/// Returns the limit of idle connections to functions. They take memory too, most of all with TLS.
+fn idle_upstream_max(gateway: &Gateway) -> usize {
+    let process_limit = ProcessResources::of_process().idle_upstream_max();
+    let limit = process_limit.min(gateway.admission.state().limit);
+    usize::try_from(limit).unwrap_or(usize::MAX)
 }

@@ -22,7 +22,7 @@ use slimfaas_store::volume::Volume;
 use slimfaas_store::{Effects, Storage, Store, StoreAdmin, StoreOptions, StoreWorker, filesystem};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 
 use crate::app::budgets::Budgets;
 use crate::app::peers::Channel;
@@ -61,7 +61,8 @@ pub enum AsynchronousError {
     },
     /// Another process has locked the directory with this path.
     #[error(
-        "{0} is in use by another process: stop it, or set SlimFaas__Store__Directory to another directory"
+        "{0} is in use by another process: stop it, or set SlimFaas__Store__Directory to another \
+         directory"
     )]
     InUse(PathBuf),
 }
@@ -101,6 +102,20 @@ pub(super) struct Asynchronous {
     control: Handle,
 }
 
+/// The parts of the gateway that the running queue uses.
+pub(super) struct QueueContext {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) wake: Arc<dyn Wake>,
+    /// The traffic threads, which make the deliveries.
+    pub(super) cores: Vec<mpsc::UnboundedSender<Delivery>>,
+    pub(super) readiness: Readiness,
+    /// Keeps the gateway unready until the store's readiness is first decided.
+    pub(super) blocker: ReadinessBlocker,
+    /// The end of the traffic, after which peers get the new deliveries.
+    pub(super) leaving: drain::Watch,
+    pub(super) end: drain::Watch,
+}
+
 impl Asynchronous {
     pub(super) async fn open(
         config: &Config,
@@ -109,154 +124,162 @@ impl Asynchronous {
         channel: Option<&Channel>,
         instruments: &Instruments,
     ) -> Result<Self, AsynchronousError> {
-        let unusable = |source| AsynchronousError::of(&dir, source);
-        prepare_directory(&dir).await.map_err(unusable)?;
-        let node = channel.map(Channel::node);
-        let peers = channel.map_or_else(|| always(Arc::from([])), Channel::membership);
-        let desired = channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired);
+        let opened = Self::open_directory(config, &dir, registry, channel, instruments).await;
+        opened.map_err(|source| AsynchronousError::of(&dir, source))
+    }
+
+    async fn open_directory(
+        config: &Config,
+        dir: &Path,
+        registry: &Arc<Registry>,
+        channel: Option<&Channel>,
+        instruments: &Instruments,
+    ) -> io::Result<Self> {
+        prepare_directory(dir).await?;
         let volume = Volume {
-            dir: dir.clone(),
+            dir: dir.to_owned(),
             limit: config.store_volume_bytes,
         };
-        let volume_bytes = volume.size().map_err(unusable)?;
+        let volume_bytes = volume.size()?;
         let budgets = Budgets::new(config, Some(volume_bytes));
-        let mut options = StoreOptions {
-            peers: peers.clone(),
-            desired,
-            // A laptop's gateway is stopped for the night, and its clock is right long before it
-            // starts.
-            trusts_clock_at_start: config.cluster == ClusterSource::Local,
-            budget: budgets.store,
-            quota: Some(budgets.queue),
-            version_max: config
-                .store_version_max
-                .unwrap_or(VERSION_MAX)
-                .min(VERSION_MAX),
-            ..StoreOptions::alone(&config.pod_name, Storage::Volume(volume))
-        };
-        if let Some(node) = node {
-            (options.transport, options.bootstrap_after) = (Arc::new(node.client()), ALONE_AFTER);
-        }
-        let (store, store_worker, effects) = Store::new(options).map_err(unusable)?;
+
+        let options = store_options(config, volume, &budgets, channel);
+        let peers = options.peers.clone();
+        let (store, store_worker, effects) = Store::new(options)?;
         let unreached = channel.and_then(Channel::unreached);
         let store = store.with_unreached(unreached.clone());
+
+        let network = channel.map(Channel::node);
         let (bodies, bodies_worker) = Bodies::new(BodiesOptions {
             name: config.pod_name.as_str().into(),
             dir: dir.join(BODIES_DIR),
             quota: 2 * budgets.queue.total_bytes,
             store: store.clone(),
-            client: node.map(PeerNetwork::client),
-            peers: peers.clone(),
+            client: network.map(PeerNetwork::client),
+            peers,
         });
-        if let Some(node) = node {
-            node.register(CallKind::BodyWrite, bodies.writes());
-            node.register(CallKind::BodyRead, bodies.reads());
-            for kind in [CallKind::Raft, CallKind::Snapshot] {
-                node.register(kind, Arc::new(store.clone()));
-            }
+
+        if let Some(network) = network {
+            serve_peers(network, &store, &bodies);
         }
-        let body_bytes = config.queue.body_bytes;
-        let listed = channel.map(Channel::is_listed);
         slimfaas_store::metrics::register(instruments, &store, &bodies);
-        let stats = Arc::new(AsyncStats::new(instruments));
-        let readiness_worker = ReadinessWorker::new(store.clone(), channel);
-        let documents =
-            ApiDocuments::new(config, Arc::clone(registry), store.clone(), budgets.process);
+
+        let registry = Arc::clone(registry);
         Ok(Self {
-            admin: StoreAdmin::new(store.clone(), bodies.clone()).map_err(unusable)?,
+            admin: StoreAdmin::new(store.clone(), bodies.clone())?,
+            documents: ApiDocuments::new(config, registry, store.clone(), budgets.process),
+            readiness_worker: ReadinessWorker::new(store.clone(), channel),
+            stats: Arc::new(AsyncStats::new(instruments)),
             store,
-            stats,
             bodies,
-            documents,
             volume_bytes,
             store_worker,
             bodies_worker,
-            body_bytes,
+            body_bytes: config.queue.body_bytes,
             effects,
             budgets,
-            listed,
+            listed: channel.map(Channel::is_listed),
             unreached,
-            readiness_worker,
             control: Handle::current(),
         })
     }
 
     /// Creates the intake for queued requests. `memory_bytes` is the limit of all bodies in memory.
     pub(super) fn intake(&self, memory_bytes: u64) -> QueueIntake {
-        let (store, bodies, stats) = (
+        QueueIntake::new(
             self.store.clone(),
             self.bodies.clone(),
-            Arc::clone(&self.stats),
-        );
-        QueueIntake::new(
-            store,
-            bodies,
             self.budgets.queue,
             self.body_bytes,
             memory_bytes,
-            stats,
+            Arc::clone(&self.stats),
         )
     }
 
-    /// Stores and delivers until `end`. `leaving` is the end of the traffic; `blocker` keeps the
-    /// gateway unready at first.
-    pub(super) async fn run(
-        self,
-        gateway: Arc<Gateway>,
-        wake: Arc<dyn Wake>,
-        cores: Vec<mpsc::UnboundedSender<Delivery>>,
-        (readiness, blocker): (Readiness, ReadinessBlocker),
-        leaving: drain::Watch,
-        end: drain::Watch,
-    ) {
-        let Self {
-            store,
-            stats,
-            bodies,
-            documents,
-            store_worker,
-            bodies_worker,
-            effects,
-            listed,
-            ..
-        } = self;
-        let (registry, memory) = (
-            Arc::clone(&gateway.registry),
-            Arc::clone(&gateway.body_memory),
-        );
+    /// Stores and delivers until the end of `context`.
+    pub(super) async fn run(self, context: QueueContext) {
+        let Self { store, bodies, .. } = self;
+        let registry = &context.gateway.registry;
         let (stop, stopped) = watch::channel(false);
 
         // 1. Start the storage, and what only depends on it.
         let mut tasks = JoinSet::new();
-        tasks.spawn(bodies_worker.run(wait_for_stop(stopped.clone())));
-        tasks.spawn(run_store(store_worker, listed, stopped));
+        tasks.spawn(self.bodies_worker.run(wait_for_stop(stopped.clone())));
+        tasks.spawn(run_store(self.store_worker, self.listed, stopped));
+
+        let cron = cron::run(store.clone(), Arc::clone(registry), Arc::clone(&self.stats));
+        let readiness = self
+            .readiness_worker
+            .run(context.readiness, context.blocker);
         let dependents = [
             tasks.spawn(store_admin::run(self.admin)),
-            tasks.spawn_on(documents.collect(), &self.control),
+            tasks.spawn_on(self.documents.collect(), &self.control),
             tasks.spawn(evictions::run(store.clone())),
-            tasks.spawn(removed::run(store.clone(), Arc::clone(&registry))),
-            tasks.spawn_on(
-                cron::run(store.clone(), Arc::clone(&registry), Arc::clone(&stats)),
-                &self.control,
-            ),
+            tasks.spawn(removed::run(store.clone(), Arc::clone(registry))),
+            tasks.spawn_on(cron, &self.control),
             tasks.spawn(log_unreached(self.unreached)),
-            tasks.spawn(self.readiness_worker.run(readiness, blocker)),
+            tasks.spawn(readiness),
         ];
 
         // 2. Deliver until the process ends, and store the results of the last deliveries.
-        let worker = QueueWorker::new(store, bodies.clone(), memory, registry, wake, cores, stats);
-        while_running(&mut tasks, worker.run(effects, leaving, end)).await;
+        let worker = QueueWorker::new(
+            store,
+            bodies.clone(),
+            Arc::clone(&context.gateway.body_memory),
+            Arc::clone(registry),
+            context.wake,
+            context.cores,
+            self.stats,
+        );
+        let delivering = worker.run(self.effects, context.leaving, context.end);
+        while_running(&mut tasks, delivering).await;
 
         // 3. Hand over the bodies that the remaining nodes lack.
         while_running(&mut tasks, bodies.hand_over(HAND_OVER_TIMEOUT)).await;
 
         // 4. Stop the storage.
         stop.send_replace(true);
-        dependents.iter().for_each(AbortHandle::abort);
+        for dependent in dependents {
+            dependent.abort();
+        }
         while let Some(ended) = tasks.join_next().await {
             workers::unless_panicked(ended);
         }
     }
+}
+
+fn store_options(
+    config: &Config,
+    volume: Volume,
+    budgets: &Budgets,
+    channel: Option<&Channel>,
+) -> StoreOptions {
+    let version_max = config.store_version_max.unwrap_or(VERSION_MAX);
+    let mut options = StoreOptions {
+        peers: channel.map_or_else(|| always(Arc::from([])), Channel::membership),
+        desired: channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired),
+        // A laptop's gateway is stopped for the night, and its clock is right long before it
+        // starts.
+        trusts_clock_at_start: config.cluster == ClusterSource::Local,
+        budget: budgets.store,
+        quota: Some(budgets.queue),
+        version_max: version_max.min(VERSION_MAX),
+        ..StoreOptions::alone(&config.pod_name, Storage::Volume(volume))
+    };
+
+    if let Some(channel) = channel {
+        options.transport = Arc::new(channel.node().client());
+        options.bootstrap_after = ALONE_AFTER;
+    }
+    options
+}
+
+/// Lets peers replicate the log and the body files.
+fn serve_peers(network: &PeerNetwork, store: &Store, bodies: &Bodies) {
+    network.register(CallKind::BodyWrite, bodies.writes());
+    network.register(CallKind::BodyRead, bodies.reads());
+    network.register(CallKind::Raft, Arc::new(store.clone()));
+    network.register(CallKind::Snapshot, Arc::new(store.clone()));
 }
 
 /// Locks the store of a stopped gateway, to administer its files without running it.
@@ -288,7 +311,10 @@ async fn prepare_directory(dir: &Path) -> io::Result<()> {
     let path = dir.to_owned();
     let restricted = tokio::task::spawn_blocking(move || filesystem::create_private_dir(&path));
     if let Ok(Ok(Err(error))) = tokio::time::timeout(RESTRICT_TIMEOUT, restricted).await {
-        tracing::warn!(%error, "failed to restrict the store's directory; other users may list its files");
+        tracing::warn!(
+            %error,
+            "failed to restrict the store's directory; other users may list its files"
+        );
     }
     Ok(())
 }
@@ -298,16 +324,19 @@ async fn log_unreached(unreached: Option<watch::Receiver<Arc<[Arc<str>]>>>) {
     let Some(mut unreached) = unreached else {
         return;
     };
+
     let mut before: Arc<[Arc<str>]> = Arc::from([]);
     loop {
         let now = unreached.borrow_and_update().clone();
         for peer in now.iter().filter(|peer| !before.contains(peer)) {
             tracing::error!(
                 %peer,
-                "cannot reach a running peer; requests are stored only if it belongs to the same store: \
-                 check that all gateways have the same key, and that network policies let them reach the peer port"
+                "cannot reach a running peer; requests are stored only if it belongs to the same \
+                 store: check that all gateways have the same key, and that network policies let \
+                 them reach the peer port"
             );
         }
+
         before = now;
         workers::changed_or_pending(&mut unreached).await;
     }
@@ -326,7 +355,8 @@ async fn while_running(tasks: &mut JoinSet<()>, work: impl Future<Output = ()>) 
 }
 
 async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
-    let _stopped_or_gone = stopped.wait_for(|stopped| *stopped).await.is_ok();
+    // A dropped sender is a stop too.
+    let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
 /// Runs the store once the peers are known: before that, it would bootstrap a cluster of its own.

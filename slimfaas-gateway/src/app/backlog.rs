@@ -53,10 +53,11 @@ impl StoreBacklog {
     ) -> Self {
         if config.store_is_ephemeral {
             tracing::warn!(
-                "the store is on ephemeral storage: acknowledged requests and job runs are lost when the last gateway \
-                 stops; use a persistent volume to keep them"
+                "the store is on ephemeral storage: acknowledged requests and job runs are lost \
+                 when the last gateway stops; use a persistent volume to keep them"
             );
         }
+
         let reserved = config.drain_delay + SHUTDOWN_MARGIN;
         let limit =
             grace_period.map_or(config.drain_timeout, |grace| grace.saturating_sub(reserved));
@@ -77,85 +78,104 @@ impl StoreBacklog {
         if !self.is_ephemeral {
             return;
         }
+
         self.store.announce_volume_loss();
-        let deliver = async {
-            // The delay also lets pending proposals commit.
-            sleep(if self.store.voters().len() > 1 {
-                ANNOUNCE_DELAY
-            } else {
-                POLL_INTERVAL
-            })
-            .await;
-            if self.store.is_ending() {
-                tracing::warn!(
-                    requests = self.store.totals().0,
-                    timeout = ?self.limit,
-                    "terminating with the last copy of the store; rejecting new requests and delivering queued ones"
-                );
-            }
-            while self.store.is_ending() && self.can_deliver().await {
-                sleep(POLL_INTERVAL).await;
-            }
+        // `log` reports the work that remains after a timeout.
+        let _ = timeout(self.limit, self.wait_for_deliveries()).await;
+    }
+
+    async fn wait_for_deliveries(&self) {
+        // The delay also lets pending proposals commit.
+        let delay = if self.store.voters().len() > 1 {
+            ANNOUNCE_DELAY
+        } else {
+            POLL_INTERVAL
         };
-        let _late = timeout(self.limit, deliver).await.is_err();
+        sleep(delay).await;
+
+        if self.store.is_ending() {
+            let (requests, _) = self.store.totals();
+            tracing::warn!(
+                requests,
+                timeout = ?self.limit,
+                "terminating with the last copy of the store; rejecting new requests and \
+                 delivering queued ones"
+            );
+        }
+
+        while self.store.is_ending() && self.can_deliver().await {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn can_deliver(&self) -> bool {
         if self.store.status().has(ProblemKind::NoLeader) {
             return false;
         }
-        let is_deliverable = |queue: &FunctionQueue| {
-            let has_receiver = queue.id.is_part(StoredPart::Callbacks)
-                || self.registry.view().function(&queue.id).is_some();
-            queue.pending() > 0 && !queue.paused && has_receiver
-        };
-        self.store.queues().iter().any(is_deliverable)
+
+        let queues = self.store.queues();
+        queues.iter().any(|queue| self.is_deliverable(queue))
             || self.jobs().await.runs.values().any(is_only_stored)
+    }
+
+    fn is_deliverable(&self, queue: &FunctionQueue) -> bool {
+        let has_receiver = queue.id.is_part(StoredPart::Callbacks)
+            || self.registry.view().function(&queue.id).is_some();
+        queue.pending() > 0 && !queue.paused && has_receiver
     }
 
     /// Logs the remaining work of each function and job, and whether it is lost.
     pub(super) async fn log(&self) {
-        let JobsView { runs, schedules } = self.jobs().await;
-        let mut left: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
-        for queue in self
-            .store
-            .queues()
-            .into_iter()
-            .filter(|queue| queue.pending() + queue.deferred() + queue.dead > 0)
-        {
-            let work = left.entry(queue.id.clone()).or_default();
-            (work.requests, work.dead_letters) = (queue.pending() + queue.deferred(), queue.dead);
-        }
-        for run in runs.into_values().filter(is_only_stored) {
-            left.entry(run.job).or_default().job_runs += 1;
-        }
-        // The schedules of definitions are created again.
-        for schedule in schedules
-            .into_values()
-            .filter(|schedule| !schedule.spec.is_empty())
-        {
-            left.entry(schedule.job).or_default().schedules += 1;
-        }
+        let remaining = self.remaining_work().await;
         let is_lost = self.store.is_ending();
-        for (
-            function,
-            RemainingWork {
+
+        for (function, work) in remaining {
+            let RemainingWork {
                 requests,
                 dead_letters,
                 job_runs,
                 schedules,
-            },
-        ) in left
-        {
+            } = work;
+
             if is_lost {
                 tracing::error!(
                     %function, requests, dead_letters, job_runs, schedules,
                     "unfinished work will be lost with this gateway's ephemeral volume"
                 );
             } else {
-                tracing::info!(%function, requests, dead_letters, job_runs, schedules, "unfinished work stays stored");
+                tracing::info!(
+                    %function, requests, dead_letters, job_runs, schedules,
+                    "unfinished work stays stored"
+                );
             }
         }
+    }
+
+    async fn remaining_work(&self) -> BTreeMap<FunctionId, RemainingWork> {
+        let JobsView { runs, schedules } = self.jobs().await;
+        let mut remaining: BTreeMap<FunctionId, RemainingWork> = BTreeMap::new();
+
+        for queue in self.store.queues() {
+            let requests = queue.pending() + queue.deferred();
+            if requests > 0 || queue.dead > 0 {
+                let work = remaining.entry(queue.id).or_default();
+                work.requests = requests;
+                work.dead_letters = queue.dead;
+            }
+        }
+
+        for run in runs.into_values().filter(is_only_stored) {
+            remaining.entry(run.job).or_default().job_runs += 1;
+        }
+
+        for schedule in schedules.into_values() {
+            // The schedules of definitions have no stored spec, and are created again.
+            if !schedule.spec.is_empty() {
+                remaining.entry(schedule.job).or_default().schedules += 1;
+            }
+        }
+
+        remaining
     }
 
     /// Returns no jobs if they cannot be read, which the store reports.

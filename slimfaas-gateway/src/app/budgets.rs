@@ -2,6 +2,7 @@
 //! take precedence.
 
 use slimfaas_config::{Config, QueueLimits};
+use slimfaas_model::duration::millis;
 use slimfaas_platform::resources::{MEMORY_BYTES_MIN, ProcessBudget, ProcessResources};
 use slimfaas_store::budget::{StoreBudget, VOLUME_BYTES_MIN};
 use slimfaas_store::state::queue::command::QueueQuota;
@@ -22,22 +23,18 @@ pub(super) struct Budgets {
 impl Budgets {
     pub(super) fn new(config: &Config, volume: Option<u64>) -> Self {
         let resources = ProcessResources::of_process();
-        let (size, memory) = (
-            volume.unwrap_or(u64::MAX),
-            config.limits.memory_bytes.or(resources.memory),
-        );
-        let (mut process, mut store) = (
-            ProcessBudget::new(size, memory),
-            StoreBudget::new(size, memory),
-        );
-        process.connections = config
-            .limits
-            .connections
-            .unwrap_or(process.connections)
-            .min(resources.connections());
+        let size = volume.unwrap_or(u64::MAX);
+        let memory = config.limits.memory_bytes.or(resources.memory);
+
+        let mut process = ProcessBudget::new(size, memory);
+        let connections = config.limits.connections.unwrap_or(process.connections);
+        process.connections = connections.min(resources.connections());
         process.body_memory = config.limits.buffered_bytes.unwrap_or(process.body_memory);
         process.event_files = config.events.file_bytes.unwrap_or(process.event_files);
+
+        let mut store = StoreBudget::new(size, memory);
         store.reserve = config.queue.disk_reserve.unwrap_or(store.reserve);
+
         Self {
             memory,
             volume,
@@ -57,26 +54,30 @@ impl Budgets {
             queue,
         } = *self;
         tracing::info!(memory, volume, ?process, ?store, ?queue, "derived budgets");
+
         for warning in self.warnings() {
             tracing::warn!(memory, volume, "{warning}");
         }
     }
 
-    fn warnings(&self) -> impl Iterator<Item = &'static str> {
-        let (memory, volume) = (
-            self.memory.unwrap_or(u64::MAX),
-            self.volume.unwrap_or(u64::MAX),
-        );
-        [
-            (memory < MEMORY_BYTES_MIN, "the gateway may run out of memory: raise its limit to at least 60Mi"),
-            (volume < VOLUME_BYTES_MIN, "the store may overflow its volume: enlarge it to at least 8Mi"),
-            (
-                self.queue.total_bytes > volume / 8,
-                "a full queue may overflow the volume: enlarge it to 8 times SlimFaas__Queue__Bytes, or lower that",
-            ),
-        ]
-        .into_iter()
-        .filter_map(|(applies, warning)| applies.then_some(warning))
+    fn warnings(&self) -> Vec<&'static str> {
+        let memory = self.memory.unwrap_or(u64::MAX);
+        let volume = self.volume.unwrap_or(u64::MAX);
+
+        let mut warnings = Vec::new();
+        if memory < MEMORY_BYTES_MIN {
+            warnings.push("the gateway may run out of memory: raise its limit to at least 60Mi");
+        }
+        if volume < VOLUME_BYTES_MIN {
+            warnings.push("the store may overflow its volume: enlarge it to at least 8Mi");
+        }
+        if self.queue.total_bytes > volume / 8 {
+            warnings.push(
+                "a full queue may overflow the volume: enlarge it to 8 times \
+                 SlimFaas__Queue__Bytes, or lower that",
+            );
+        }
+        warnings
     }
 }
 
@@ -91,7 +92,7 @@ fn quota(options: &QueueLimits, budget: &StoreBudget) -> QueueQuota {
         dead_letters: options.dead_letters,
         // The state machine also limits the dead letters of all functions to half of the queue.
         dead_bytes: function_bytes,
-        dead_age_ms: u64::try_from(options.dead_age.as_millis()).unwrap_or(u64::MAX),
+        dead_age_ms: millis(options.dead_age),
     }
 }
 
@@ -119,11 +120,10 @@ mod tests {
                 queue.dead_bytes,
                 store.reserve,
             ];
-            assert_eq!(
-                (found.map(|bytes| bytes >> 20), budgets.warnings().count()),
-                (expected, warnings)
-            );
+            assert_eq!(found.map(|bytes| bytes >> 20), expected);
+            assert_eq!(budgets.warnings().len(), warnings);
         }
+
         check(2048, &[], [256, 128, 128, 128], 0);
         check(1 << 20, &[], [8192, 4096, 4096, 256], 0);
         check(

@@ -27,28 +27,35 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
     if !config.dashboard.is_enabled {
         return Ok(None);
     }
-    let bind = |port| {
-        let address = SocketAddr::new(config.listen.address, port);
-        net::check_unused(address).map_err(|source| BuildError::Listen { address, source })?;
-        listen(config, address)
-    };
+
     let listener = match config.dashboard.port {
-        Some(port) => bind(port)?,
-        // Functions must be served even if another process uses the default port.
-        None => bind(if config.cluster == ClusterSource::Local {
-            LOCAL_PORT
-        } else {
-            PORT
-        })
-        .or_else(|error| {
-            tracing::warn!(%error, "the dashboard uses another port");
-            bind(0)
-        })?,
+        Some(port) => bind_port(config, port)?,
+        None => bind_default_port(config)?,
     };
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "serving the dashboard");
     }
     Ok(Some(listener))
+}
+
+/// Binds the default port, or any free one: functions must be served even if another process uses
+/// the default.
+fn bind_default_port(config: &Config) -> Result<TcpListener, BuildError> {
+    let port = match config.cluster {
+        ClusterSource::Local => LOCAL_PORT,
+        _ => PORT,
+    };
+
+    bind_port(config, port).or_else(|error| {
+        tracing::warn!(%error, "the dashboard uses another port");
+        bind_port(config, 0)
+    })
+}
+
+fn bind_port(config: &Config, port: u16) -> Result<TcpListener, BuildError> {
+    let address = SocketAddr::new(config.listen.address, port);
+    net::check_unused(address).map_err(|source| BuildError::Listen { address, source })?;
+    listen(config, address)
 }
 
 /// Creates the access control for the dashboard's port.
@@ -69,6 +76,12 @@ pub(super) fn status(
     jobs: Option<&Jobs>,
     instruments: &Instruments,
 ) -> (StatusStream, StatusWorker) {
+    // On Kubernetes, a browser does not reach the gateway on the port that it listens on.
+    let port = match config.cluster {
+        ClusterSource::Kubernetes => None,
+        _ => config.listen.ports.first().copied(),
+    };
+
     let sources = StatusSources {
         registry: Arc::clone(&source.registry),
         history: Arc::clone(history),
@@ -83,12 +96,7 @@ pub(super) fn status(
             ClusterSource::Fixed(_) => "none",
             ClusterSource::Kubernetes => "address",
         },
-        port: config
-            .listen
-            .ports
-            .first()
-            .copied()
-            .filter(|_| config.cluster != ClusterSource::Kubernetes),
+        port,
         volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),
         has_pages: config.dashboard.is_enabled,
     };

@@ -24,11 +24,13 @@ pub(super) fn open(
     let (Some(runner), Some(asynchronous)) = (&source.jobs, asynchronous) else {
         if !configured.jobs.is_empty() {
             tracing::warn!(
-                "jobs are not supported by this cluster type or need a store; ignoring their configuration"
+                "jobs are not supported by this cluster type or need a store; ignoring their \
+                 configuration"
             );
         }
         return None;
     };
+
     let jobs = Jobs {
         store: asynchronous.store.clone(),
         definitions: Definitions::new(configured, runner.jobs(), &config.namespace),
@@ -40,6 +42,7 @@ pub(super) fn open(
         stats: Arc::new(JobStats::new(instruments)),
         tracer: tracer.cloned(),
     };
+
     stats::register_runs(instruments, &jobs.store);
     Some(jobs)
 }

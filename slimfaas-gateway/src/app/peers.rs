@@ -41,36 +41,38 @@ impl Channel {
             keys: peers.keys.clone(),
         })?;
         node.stats().register(instruments);
-        let activity = || {
-            Activity::new(
-                &node,
-                Arc::clone(registry),
-                peers.membership.clone(),
-                move |function| wake.notify(function),
-            )
-        };
-        let activity = (!peers.share_table).then(activity);
-        let port = || PeerPermitTransport {
-            client: node.client(),
-            membership: peers.membership.clone(),
-        };
-        let concurrency_limit = || {
-            ConcurrencyLimiter::new(
-                Arc::clone(registry),
-                &config.pod_name.as_str().into(),
-                port(),
-            )
-        };
-        let concurrency_limit = (!peers.share_table).then(concurrency_limit);
-        if let Some(concurrency_limit) = &concurrency_limit {
-            node.register(CallKind::Permits, concurrency_limit.service());
-        }
-        Ok(Self {
+
+        let mut channel = Self {
             peers: peers.clone(),
             node,
-            activity,
-            concurrency_limit,
-        })
+            activity: None,
+            concurrency_limit: None,
+        };
+        if !peers.share_registry {
+            channel.share_activity(registry, wake);
+            channel.share_limits(registry, &config.pod_name);
+        }
+        Ok(channel)
+    }
+
+    fn share_activity(&mut self, registry: &Arc<Registry>, wake: WakeHandle) {
+        self.activity = Some(Activity::new(
+            &self.node,
+            Arc::clone(registry),
+            self.membership(),
+            move |function| wake.notify(function),
+        ));
+    }
+
+    fn share_limits(&mut self, registry: &Arc<Registry>, name: &str) {
+        let transport = PeerPermitTransport {
+            client: self.node.client(),
+            membership: self.membership(),
+        };
+        let limiter = ConcurrencyLimiter::new(Arc::clone(registry), &name.into(), transport);
+
+        self.node.register(CallKind::Permits, limiter.service());
+        self.concurrency_limit = Some(limiter);
     }
 
     /// Returns this gateway's authority to scale functions.
@@ -88,10 +90,10 @@ impl Channel {
 
     /// Running gateways that cannot be reached, if the cluster knows which ones run.
     pub(super) fn unreached(&self) -> Option<watch::Receiver<Arc<[Arc<str>]>>> {
-        self.activity
-            .as_ref()
-            .filter(|_| self.peers.lists_only_running)
-            .map(Activity::unreached)
+        if !self.peers.lists_only_running {
+            return None;
+        }
+        self.activity.as_ref().map(Activity::unreached)
     }
 
     /// Returns the time since each peer was last heard from; `None` if all gateways are in this
@@ -113,6 +115,7 @@ impl Channel {
         self.peers.listed.clone()
     }
 
+    /// Serves the peer port, and exchanges activity and permits with the peers until `end`.
     pub(super) async fn run(self, end: drain::Watch) -> io::Result<()> {
         let activity_end = end.clone();
         let share_activity = async move {
@@ -121,22 +124,19 @@ impl Channel {
             }
             Ok(())
         };
-        let (membership, listed, limiter_end) = (
-            self.peers.membership.clone(),
-            self.peers.listed,
-            end.clone(),
-        );
+
+        let membership = self.peers.membership.clone();
+        let listed = self.peers.listed;
+        let limiter_end = end.clone();
         let transfer_permits = async move {
             if let Some(concurrency_limit) = self.concurrency_limit {
                 concurrency_limit.run(membership, listed, limiter_end).await;
             }
             Ok(())
         };
-        tokio::try_join!(
-            self.node.run(self.peers.membership, end),
-            share_activity,
-            transfer_permits
-        )
-        .map(drop)
+
+        let serve = self.node.run(self.peers.membership, end);
+        tokio::try_join!(serve, share_activity, transfer_permits)?;
+        Ok(())
     }
 }

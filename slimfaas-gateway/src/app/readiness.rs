@@ -11,8 +11,8 @@ use slimfaas_platform::clock::{self, Instant};
 use slimfaas_platform::readiness::{Readiness, ReadinessBlocker};
 use slimfaas_platform::workers::{changed_or_pending, wait_or_pending};
 use slimfaas_store::Store;
+use slimfaas_store::status::MemberStatus;
 use slimfaas_store::status::ProblemKind::{CatchingUp, NoLeader, Opening, SplitBrain};
-use slimfaas_store::status::{MemberStatus, ProblemKind};
 use tokio::sync::watch;
 
 use crate::app::peers::Channel;
@@ -61,19 +61,60 @@ struct ReadinessInput {
 /// Decides whether the store lets this gateway be ready. Being unready for longer than
 /// [`JOIN_TIMEOUT`] takes a ready peer, so the store never keeps all gateways unready.
 fn is_ready(input: ReadinessInput) -> bool {
-    let Some(starting_for) = input.starting_for else {
-        return input.behind_for.is_none_or(|time| time < SETTLE_TIME)
-            && (input.has_joined || !input.has_joined_peer);
-    };
+    match input.starting_for {
+        Some(starting_for) => becomes_ready(input, starting_for),
+        None => stays_ready(input),
+    }
+}
+
+fn becomes_ready(input: ReadinessInput, starting_for: Duration) -> bool {
+    if input.behind_for.is_some() {
+        return false;
+    }
+    if input.has_joined {
+        return true;
+    }
+
+    // Waiting beside a ready peer stops a rollout before it replaces the pods that have the queued
+    // requests.
+    if input.has_ready_peer {
+        return false;
+    }
+
+    // A store with a fault is unlikely to join, so it is given less time.
     let timeout = match (input.has_peers, input.has_fault) {
         (false, true) => Duration::ZERO,
         (false, false) | (true, true) => SETTLE_TIME,
         (true, false) => JOIN_TIMEOUT,
     };
-    // Waiting beside a ready peer stops a rollout before it replaces the pods that have the queued
-    // requests.
-    input.behind_for.is_none()
-        && (input.has_joined || !input.has_ready_peer && starting_for >= timeout)
+    starting_for >= timeout
+}
+
+fn stays_ready(input: ReadinessInput) -> bool {
+    let is_behind = input.behind_for.is_some_and(|time| time >= SETTLE_TIME);
+    let is_rejoining = !input.has_joined && input.has_joined_peer;
+
+    !is_behind && !is_rejoining
+}
+
+/// The steps by which a node joins the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JoinStep {
+    Outside,
+    /// The node has a leader and its vote.
+    Member,
+    /// The node has also had a full copy of the store.
+    Joined,
+}
+
+/// The state that [`ReadinessWorker`] keeps between its checks.
+struct JoinProgress {
+    /// The node id to which `step` applies.
+    node: u64,
+    step: JoinStep,
+    /// The start of the worker; `None` once the gateway has been ready.
+    starting_since: Option<Instant>,
+    behind_since: Option<Instant>,
 }
 
 /// Applies [`is_ready`] continuously.
@@ -99,54 +140,84 @@ impl ReadinessWorker {
     /// Runs until it is aborted. `blocker` keeps the gateway unready until the first decision.
     pub(super) async fn run(mut self, readiness: Readiness, blocker: ReadinessBlocker) {
         wait_or_pending(&mut self.listed, |listed| *listed).await;
-        let (mut blocker, mut problems) = (Some(blocker), self.store.problems());
+
+        let mut blocker = Some(blocker);
+        let mut problems = self.store.problems();
         let mut member = pin!(wait_until_member(&self.store));
-        let (mut node, mut is_member, mut has_joined) = (self.store.me().node, false, false);
-        let (mut starting_since, mut behind_since) = (Some(clock::now()), None::<Instant>);
+        let mut progress = JoinProgress {
+            node: self.store.me().node,
+            step: JoinStep::Outside,
+            starting_since: Some(clock::now()),
+            behind_since: None,
+        };
+
         loop {
-            let (now, status, peers) = (
-                clock::now(),
-                self.store.status(),
-                self.peers.borrow().clone(),
-            );
+            let status = self.store.status();
+            readiness.impair(impairment(&status));
+
             // A restore, a recovery, a reset or corruption makes this gateway a new member.
-            if std::mem::replace(&mut node, self.store.me().node) != node {
+            let node = self.store.me().node;
+            if node != progress.node {
+                progress.node = node;
+                progress.step = JoinStep::Outside;
                 member.set(wait_until_member(&self.store));
-                (is_member, has_joined) = (false, false);
             }
-            has_joined |=
-                is_member && status.node == node && !status.has(Opening) && !status.has(CatchingUp);
-            let reports = self.store.peer_statuses();
-            let is_behind = !status.can_store() && storing_peers(&peers, &reports).next().is_some();
-            behind_since = is_behind.then_some(behind_since.unwrap_or(now));
-            let kinds: Vec<ProblemKind> =
-                status.problems.iter().map(|problem| problem.kind).collect();
-            let input = ReadinessInput {
-                starting_for: starting_since.map(|since| now - since),
-                behind_for: behind_since.map(|since| now - since),
-                has_joined: has_joined && !status.has(SplitBrain),
-                has_fault: kinds
-                    .iter()
-                    .any(|kind| !matches!(kind, Opening | NoLeader | CatchingUp)),
-                has_peers: !peers.is_empty(),
-                has_ready_peer: self.are_peers_probed
-                    && may_a_ready_peer_have_a_log(&peers, &reports),
-                has_joined_peer: storing_peers(&peers, &reports).any(MemberStatus::is_full_copy),
-            };
-            readiness.impair(impairment(&kinds));
+
+            let input = self.observe(&status, &mut progress);
             if is_ready(input) {
-                (blocker, starting_since) = (None, None);
+                blocker = None;
+                progress.starting_since = None;
             } else if blocker.is_none() {
                 tracing::warn!(
-                    "the store is impaired or joining, unlike a peer's; reporting this gateway as not ready"
+                    "the store is impaired or joining, unlike a peer's; reporting this gateway as \
+                     not ready"
                 );
                 blocker = Some(readiness.block(BLOCKER));
             }
+
             tokio::select! {
-                () = &mut member, if !is_member => is_member = true,
+                () = &mut member, if progress.step == JoinStep::Outside => {
+                    progress.step = JoinStep::Member;
+                }
                 () = changed_or_pending(&mut problems) => {}
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
+        }
+    }
+
+    /// Advances `progress` by the status of this gateway and of its peers, and returns the inputs
+    /// of the rule.
+    fn observe(&self, status: &MemberStatus, progress: &mut JoinProgress) -> ReadinessInput {
+        let now = clock::now();
+        let peers = self.peers.borrow().clone();
+        let reports = self.store.peer_statuses();
+
+        let has_copy =
+            status.node == progress.node && !status.has(Opening) && !status.has(CatchingUp);
+        if progress.step == JoinStep::Member && has_copy {
+            progress.step = JoinStep::Joined;
+        }
+
+        let is_behind = !status.can_store() && storing_peers(&peers, &reports).next().is_some();
+        if is_behind {
+            progress.behind_since.get_or_insert(now);
+        } else {
+            progress.behind_since = None;
+        }
+
+        let has_fault = status
+            .problems
+            .iter()
+            .any(|problem| !matches!(problem.kind, Opening | NoLeader | CatchingUp));
+
+        ReadinessInput {
+            starting_for: progress.starting_since.map(|since| now - since),
+            behind_for: progress.behind_since.map(|since| now - since),
+            has_joined: progress.step == JoinStep::Joined && !status.has(SplitBrain),
+            has_fault,
+            has_peers: !peers.is_empty(),
+            has_ready_peer: self.are_peers_probed && may_a_ready_peer_have_a_log(&peers, &reports),
+            has_joined_peer: storing_peers(&peers, &reports).any(MemberStatus::is_full_copy),
         }
     }
 }
@@ -154,12 +225,19 @@ impl ReadinessWorker {
 /// An empty peer has nothing that a rollout could lose. It may wait for a voter whose pod, with
 /// `OrderedReady`, is created only once this one is ready.
 fn may_a_ready_peer_have_a_log(peers: &[Peer], reports: &[MemberStatus]) -> bool {
-    let is_empty = |peer: &Peer| {
-        reports
-            .iter()
-            .any(|report| *report.name == *peer.name && !report.has_log)
-    };
-    peers.iter().any(|peer| peer.ready && !is_empty(peer))
+    peers
+        .iter()
+        .any(|peer| peer.ready && !reports_no_log(peer, reports))
+}
+
+fn reports_no_log(peer: &Peer, reports: &[MemberStatus]) -> bool {
+    reports
+        .iter()
+        .any(|report| *report.name == *peer.name && !report.has_log)
+}
+
+fn is_ready_peer(name: &str, peers: &[Peer]) -> bool {
+    peers.iter().any(|peer| peer.ready && *peer.name == *name)
 }
 
 /// Returns the reports of the ready peers that can store.
@@ -167,22 +245,27 @@ fn storing_peers<'a>(
     peers: &'a [Peer],
     reports: &'a [MemberStatus],
 ) -> impl Iterator<Item = &'a MemberStatus> {
-    let is_ready = move |name: &str| peers.iter().any(|peer| peer.ready && *peer.name == *name);
     reports
         .iter()
-        .filter(move |report| report.can_store() && is_ready(&report.name))
+        .filter(move |report| report.can_store() && is_ready_peer(&report.name, peers))
 }
 
 /// Describes problems for `/ready`. Any caller can read it, so it omits their messages, which name
 /// files and peers.
-fn impairment(problems: &[ProblemKind]) -> Option<String> {
-    let kinds: Vec<&str> = problems.iter().map(|kind| kind.as_str()).collect();
-    (!kinds.is_empty()).then(|| {
-        format!(
-            "store impaired ({}): see `slimfaas store status`",
-            kinds.join(", ")
-        )
-    })
+fn impairment(status: &MemberStatus) -> Option<String> {
+    if status.problems.is_empty() {
+        return None;
+    }
+
+    let kinds: Vec<&str> = status
+        .problems
+        .iter()
+        .map(|problem| problem.kind.as_str())
+        .collect();
+    Some(format!(
+        "store impaired ({}): see `slimfaas store status`",
+        kinds.join(", ")
+    ))
 }
 
 /// Waits until this node has a leader and its vote: a rollout continues once it is ready, and the
@@ -199,9 +282,9 @@ async fn wait_until_member(store: &Store) {
         }
         tokio::time::sleep(JOIN_POLL_INTERVAL).await;
     }
-    let _late = tokio::time::timeout(VOTE_TIMEOUT, role.wait_for(|role| role.votes))
-        .await
-        .is_err();
+
+    // The leader may keep this node a learner, to have an odd number of voters.
+    let _ = tokio::time::timeout(VOTE_TIMEOUT, role.wait_for(|role| role.votes)).await;
 }
 
 #[cfg(test)]
@@ -239,6 +322,7 @@ mod tests {
             behind_for: secs(time),
             ..input
         };
+
         for (case, input, expected) in [
             ("alone, opening", alone(4), false),
             ("alone, open", joined(alone(0)), true),

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::fixed::{FixedOrchestrator, FixedPeers};
 use futures::future::BoxFuture;
 use slimfaas_config::url_template::UrlError;
 use slimfaas_config::{Config, CorsOrigins, fixed_functions};
@@ -29,6 +28,7 @@ use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
 use tokio::sync::watch;
 
 use crate::api::token;
+use crate::fixed::{FixedOrchestrator, FixedPeers};
 
 /// Token file in the state directory of local mode, which keeps the dashboard link valid across
 /// restarts.
@@ -72,7 +72,7 @@ pub(crate) struct Peers {
     /// True if only running gateways have an address in `membership`.
     pub(crate) lists_only_running: bool,
     /// All gateways are in this process and share the registry.
-    pub(crate) share_table: bool,
+    pub(crate) share_registry: bool,
 }
 
 /// Runs functions as child processes. Returns the configuration and the cluster of each gateway in
@@ -88,20 +88,12 @@ pub fn local(
     config: &Config,
 ) -> Result<Vec<(Config, FunctionSource)>, StateError> {
     let state = StateDirectory::open(&manifest, clean)?;
-    let mut config = config.clone();
-    if config.admin_token_file.is_none() {
-        let path = state.path().join(DASHBOARD_TOKEN);
-        token::create_file(&path).map_err(|source| StateError::Io {
-            path: path.clone(),
-            source,
-        })?;
-        config.admin_token_file = Some(path);
-    }
-    config.store_is_ephemeral |= !manifest.state.persistent && config.store_directory.is_none();
+    let config = with_local_state(config, &manifest, &state)?;
     let mut configs: Vec<Config> = (0..manifest.nodes)
         .map(|node| local_node(node, &manifest, &config))
         .collect();
     let registry = Registry::with_hosts(&config.namespace, configs[0].host_rules());
+
     // Ends child processes with this one; optional.
     let wrapper: Option<PathBuf> = std::env::current_exe().ok();
     let options = LocalOptions {
@@ -116,45 +108,83 @@ pub fn local(
         &config.namespace,
         options,
     );
+
     for node in &mut configs {
         if let CorsOrigins::Listed(listed) = &mut node.cors {
             listed.extend(cluster.process_origins());
         }
     }
+
     let keys = KeySource::Fixed(Keys::random());
-    let source = |node: usize| {
-        let running = Arc::clone(&cluster);
-        let run = move |_readiness: Readiness,
-                        mut end: drain::Watch|
-              -> OrchestratorFuture<'static, ()> {
-            Box::pin(async move {
-                if node == 0 {
-                    running.run(async { end.signaled().await }).await
-                } else {
-                    end.signaled().await
-                }
-            })
-        };
-        FunctionSource {
-            registry: Arc::clone(&registry),
-            callers: cluster.callers(),
-            jobs: Some(Arc::<LocalOrchestrator>::clone(&cluster)),
-            identities: None,
-            dependency_changes: Some(cluster.dependency_changes()),
-            peers: (configs.len() > 1).then(|| local_peers(node, &configs, &keys)),
-            led_store: None,
-            grace_period: None,
-            worker: Box::new(run),
-            cluster: Arc::<LocalOrchestrator>::clone(&cluster),
+    let mut gateways = Vec::new();
+    for (node, config) in configs.iter().enumerate() {
+        let mut source = local_source(node, &cluster, &registry);
+        if configs.len() > 1 {
+            source.peers = Some(local_peers(node, &configs, &keys));
         }
-    };
-    let sources: Vec<FunctionSource> = (0..configs.len()).map(source).collect();
-    Ok(configs.into_iter().zip(sources).collect())
+        gateways.push((config.clone(), source));
+    }
+
+    Ok(gateways)
+}
+
+/// Completes `config` with the defaults that the state directory provides.
+fn with_local_state(
+    config: &Config,
+    manifest: &Manifest,
+    state: &StateDirectory,
+) -> Result<Config, StateError> {
+    let mut config = config.clone();
+
+    if config.admin_token_file.is_none() {
+        let path = state.path().join(DASHBOARD_TOKEN);
+        if let Err(source) = token::create_file(&path) {
+            return Err(StateError::Io { path, source });
+        }
+        config.admin_token_file = Some(path);
+    }
+
+    if config.store_directory.is_none() && !manifest.state.persistent {
+        config.store_is_ephemeral = true;
+    }
+
+    Ok(config)
+}
+
+fn local_source(
+    node: usize,
+    cluster: &Arc<LocalOrchestrator>,
+    registry: &Arc<Registry>,
+) -> FunctionSource {
+    let running = Arc::clone(cluster);
+
+    FunctionSource {
+        registry: Arc::clone(registry),
+        callers: cluster.callers(),
+        jobs: Some(Arc::<LocalOrchestrator>::clone(cluster)),
+        identities: None,
+        dependency_changes: Some(cluster.dependency_changes()),
+        peers: None,
+        led_store: None,
+        grace_period: None,
+        worker: Box::new(move |_readiness, end| Box::pin(run_local(node, running, end))),
+        cluster: Arc::<LocalOrchestrator>::clone(cluster),
+    }
+}
+
+/// Runs the processes on the first gateway. The others share them, and only wait.
+async fn run_local(node: usize, cluster: Arc<LocalOrchestrator>, mut end: drain::Watch) {
+    if node == 0 {
+        cluster.run(end.signaled()).await;
+    } else {
+        end.signaled().await;
+    }
 }
 
 /// The configuration of one node, counted from 0.
 pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     let mut config = config.clone();
+
     config.listen.ports = vec![manifest.node_http_port + node];
     if node == 0 {
         config.listen.ports.insert(0, manifest.entrypoint_port);
@@ -162,6 +192,7 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
     } else {
         config.dashboard.is_enabled = false;
     }
+
     config
         .allowed_hosts
         .extend(manifest.allowed_hosts.iter().cloned());
@@ -173,6 +204,7 @@ pub fn local_node(node: u16, manifest: &Manifest, config: &Config) -> Config {
         (cors, Some(CorsOrigins::Any)) => *cors = CorsOrigins::Any,
         _ => {}
     }
+
     let store = config
         .store_directory
         .unwrap_or_else(|| manifest.state.directory.join("store"));
@@ -191,21 +223,22 @@ fn local_peers(node: usize, configs: &[Config], keys: &KeySource) -> Peers {
     let others = configs
         .iter()
         .enumerate()
-        .filter(|(other, _)| *other != node);
-    let peer = |(_, config): (usize, &Config)| Peer {
-        name: config.pod_name.as_str().into(),
-        address: SocketAddr::new(config.listen.address, config.peer.port),
-        ready: true,
-    };
+        .filter(|(other, _)| *other != node)
+        .map(|(_, config)| Peer {
+            name: config.pod_name.as_str().into(),
+            address: SocketAddr::new(config.listen.address, config.peer.port),
+            ready: true,
+        });
+
     Peers {
         keys: keys.clone(),
         leads: always(node == 0),
-        membership: always(others.map(peer).collect()),
+        membership: always(others.collect()),
         desired: always(DesiredNodes::default()),
         listed: always(true),
         knows_all: always(true),
         lists_only_running: false,
-        share_table: true,
+        share_registry: true,
     }
 }
 
@@ -221,75 +254,82 @@ pub fn fixed(text: &str, config: &Config) -> Result<(FunctionSource, Vec<Problem
         .url_templates()
         .map_err(|error| vec![Problem::new("BASE_FUNCTION_URL", error.to_string())])?;
     let functions = fixed_functions::parse(text, &templates, &config.namespace)?;
+
     let nodes = FixedPeers::new(&config.peer.nodes, &config.pod_name);
-    let peers = |key_file: &PathBuf| Peers {
-        keys: KeySource::File(key_file.clone()),
-        // A fixed list is not scaled.
-        leads: always(true),
-        membership: nodes.peers(),
-        desired: always(DesiredNodes::named(
-            config
-                .peer
-                .nodes
-                .iter()
-                .map(|node| node.name.as_str().into()),
-        )),
-        listed: always(true),
-        knows_all: always(false),
-        lists_only_running: false,
-        share_table: false,
-    };
+    let cluster = FixedOrchestrator::new(functions.functions, &config.namespace, &registry);
+
     let source = FunctionSource {
-        registry: Arc::clone(&registry),
-        cluster: Arc::new(FixedOrchestrator::new(
-            functions.functions,
-            &config.namespace,
-            &registry,
-        )),
+        registry,
+        cluster: Arc::new(cluster),
         callers: Arc::new(NoCallers),
         jobs: None,
         identities: None,
         dependency_changes: None,
-        // The configuration requires a key for nodes.
-        peers: config
-            .peer
-            .key_file
-            .as_ref()
-            .filter(|_| !config.peer.nodes.is_empty())
-            .map(peers),
+        peers: fixed_peers(config, &nodes),
         led_store: None,
         grace_period: None,
-        worker: Box::new(|_readiness, mut end| {
-            Box::pin(async move {
-                tokio::select! {
-                    biased; // the shutdown first
-                    () = end.signaled() => {}
-                    () = nodes.run() => {}
-                }
-            })
-        }),
+        worker: Box::new(|_readiness, end| Box::pin(resolve_peers(nodes, end))),
     };
     Ok((source, functions.warnings))
+}
+
+fn fixed_peers(config: &Config, nodes: &FixedPeers) -> Option<Peers> {
+    if config.peer.nodes.is_empty() {
+        return None;
+    }
+
+    // The configuration requires a key for nodes.
+    let key_file = config.peer.key_file.clone()?;
+    let names = config
+        .peer
+        .nodes
+        .iter()
+        .map(|node| node.name.as_str().into());
+
+    Some(Peers {
+        keys: KeySource::File(key_file),
+        // A fixed list is not scaled.
+        leads: always(true),
+        membership: nodes.peers(),
+        desired: always(DesiredNodes::named(names)),
+        listed: always(true),
+        knows_all: always(false),
+        lists_only_running: false,
+        share_registry: false,
+    })
+}
+
+async fn resolve_peers(nodes: FixedPeers, mut end: drain::Watch) {
+    tokio::select! {
+        biased; // the shutdown first
+        () = end.signaled() => {}
+        () = nodes.run() => {}
+    }
 }
 
 /// Creates the default store directory of a fixed list. If that fails, as on a read-only file
 /// system, the gateway runs without a store.
 pub fn create_temporary_store(config: &mut Config) {
     const REMEDY: &str = "mount a volume and set SlimFaas__Store__Directory";
-    let Some(dir) = config
-        .store_directory
-        .as_ref()
-        .filter(|_| config.store_is_temporary)
-    else {
+
+    if !config.store_is_temporary {
+        return;
+    }
+    let Some(dir) = &config.store_directory else {
         return;
     };
+
     match create_private_directory(dir) {
         Ok(()) => tracing::warn!(
             ?dir,
             "storing queued requests in a temporary directory; {REMEDY}"
         ),
         Err(error) => {
-            tracing::warn!(?dir, %error, "failed to create the store, so asynchronous calls get 503; {REMEDY}");
+            tracing::warn!(
+                ?dir,
+                %error,
+                "failed to create the store, so asynchronous calls get 503; {REMEDY}"
+            );
             config.store_directory = None;
         }
     }
@@ -333,18 +373,19 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
         release_percent: config.release_percent,
     };
     let cluster = KubeOrchestrator::connect(options, Arc::clone(&registry)).await?;
+
     let pod = match &config.store_directory {
         Some(dir) => cluster.read_own_pod(dir).await,
         None => None,
     };
     if let Some(pod) = pod {
-        config.store_volume_bytes = config
-            .store_volume_bytes
-            .into_iter()
-            .chain(pod.volume_bytes)
-            .min();
-        config.store_is_ephemeral |= pod.is_ephemeral;
+        let limits = [config.store_volume_bytes, pod.volume_bytes];
+        config.store_volume_bytes = limits.into_iter().flatten().min();
+        if pod.is_ephemeral {
+            config.store_is_ephemeral = true;
+        }
     }
+
     let running = Arc::clone(&cluster);
     Ok(FunctionSource {
         registry,
@@ -363,7 +404,7 @@ pub async fn kubernetes(config: &mut Config) -> Result<FunctionSource, Kubernete
             listed: cluster.is_listed(),
             knows_all: cluster.is_alone(),
             lists_only_running: true,
-            share_table: false,
+            share_registry: false,
         }),
         led_store: Some(cluster.led_store()),
         grace_period: pod.and_then(|pod| pod.grace_period),

@@ -16,23 +16,35 @@ pub(super) async fn run(
     led: watch::Sender<Option<StoreRecord>>,
     mut end: drain::Watch,
 ) {
-    while tokio::time::timeout(POLL_INTERVAL, end.signaled())
-        .await
-        .is_err()
-    {
+    loop {
+        tokio::select! {
+            biased;
+            () = end.signaled() => return,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+
         let record = led_by(&store);
-        led.send_if_modified(|known| std::mem::replace(known, record) != *known);
+        let has_changed = *led.borrow() != record;
+        if has_changed {
+            led.send_replace(record);
+        }
     }
 }
 
 /// Returns `None` unless this gateway leads the only valid store.
 fn led_by(store: &Store) -> Option<StoreRecord> {
-    let (me, voters) = (store.status(), store.voters());
+    let me = store.status();
+    let voters = store.voters();
+
     let leads = me.leader.as_ref() == Some(&me.name) && voters.contains_key(&me.node);
     let is_contested = [Opening, SplitBrain, Replaced]
         .into_iter()
         .any(|kind| me.has(kind));
-    (leads && !is_contested).then(|| StoreRecord {
+    if !leads || is_contested {
+        return None;
+    }
+
+    Some(StoreRecord {
         cluster: me.cluster,
         voters: voters.into_values().collect(),
     })

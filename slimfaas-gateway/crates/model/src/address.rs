@@ -69,20 +69,16 @@ impl BaseUrl {
     /// virtual hosts reject.
     pub fn authority(&self) -> String {
         let address = self.address.to_string();
-        address
-            .strip_suffix(":443")
-            .filter(|_| self.is_https)
-            .unwrap_or(&address)
-            .to_owned()
+        match address.strip_suffix(":443") {
+            Some(host) if self.is_https => host.to_owned(),
+            _ => address,
+        }
     }
 
     /// Returns the URL without its path, which may be a secret.
     pub fn origin(&self) -> String {
-        format!(
-            "{}://{}",
-            if self.is_https { "https" } else { "http" },
-            self.authority()
-        )
+        let scheme = if self.is_https { "https" } else { "http" };
+        format!("{scheme}://{}", self.authority())
     }
 }
 

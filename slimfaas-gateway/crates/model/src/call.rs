@@ -9,6 +9,9 @@ use crate::id::RequestId;
 /// Path prefix of status URLs.
 pub const STATUS_PREFIX: &str = "/async-calls/";
 
+/// Length of a secret in a status URL, in hexadecimal digits.
+const SECRET_DIGITS: usize = 32;
+
 record! {
     /// The 128 random bits that authorize reading and cancelling one call.
     #[derive(Clone, Copy, Eq)]
@@ -21,8 +24,8 @@ record! {
 impl PartialEq for CallSecret {
     /// Compares all bytes, so that the time does not tell how many are right.
     fn eq(&self, other: &Self) -> bool {
-        std::hint::black_box(u128::from_ne_bytes(self.bytes) ^ u128::from_ne_bytes(other.bytes))
-            == 0
+        let difference = u128::from_ne_bytes(self.bytes) ^ u128::from_ne_bytes(other.bytes);
+        std::hint::black_box(difference) == 0
     }
 }
 
@@ -34,32 +37,32 @@ impl fmt::Debug for CallSecret {
 
 /// Returns the path of a call's status: `/async-calls/{id}.{secret}`.
 pub fn status_path(id: RequestId, secret: CallSecret) -> String {
-    format!(
-        "{STATUS_PREFIX}{id}.{:032x}",
-        u128::from_be_bytes(secret.bytes)
-    )
+    let secret = u128::from_be_bytes(secret.bytes);
+    format!("{STATUS_PREFIX}{id}.{secret:0SECRET_DIGITS$x}")
 }
 
 /// Parses the last segment of [`status_path`].
 pub fn parse_segment(segment: &str) -> Option<(RequestId, CallSecret)> {
-    let (id, secret) = segment
-        .split_once('.')
-        .filter(|(_, secret)| secret.len() == 32)?;
-    Some((
-        RequestId::parse(id)?,
-        CallSecret {
-            bytes: u128::from_str_radix(secret, 16).ok()?.to_be_bytes(),
-        },
-    ))
+    let (id, secret) = segment.split_once('.')?;
+    if secret.len() != SECRET_DIGITS {
+        return None;
+    }
+
+    let id = RequestId::parse(id)?;
+    let bytes = u128::from_str_radix(secret, 16).ok()?.to_be_bytes();
+    Some((id, CallSecret { bytes }))
 }
 
 /// Truncates a path before the secret of a status URL, for logs and traces. It also recognizes one
 /// that a client has appended to a wrong base URL.
 pub fn without_secret(path: &str) -> &str {
-    let end = path
-        .find(STATUS_PREFIX)
-        .and_then(|start| Some(start + path[start..].find('.')?));
-    &path[..end.unwrap_or(path.len())]
+    let Some(start) = path.find(STATUS_PREFIX) else {
+        return path;
+    };
+    match path[start..].find('.') {
+        Some(dot) => &path[..start + dot],
+        None => path,
+    }
 }
 
 #[cfg(test)]
@@ -68,8 +71,11 @@ mod tests {
 
     #[test]
     fn status_path_round_trips_and_is_logged_without_its_secret() {
-        let (id, secret) = (RequestId::new(1, [2; 10]), CallSecret { bytes: [3; 16] });
+        let id = RequestId::new(1, [2; 10]);
+        let secret = CallSecret { bytes: [3; 16] };
+
         let path = status_path(id, secret);
+
         assert_eq!(
             parse_segment(&path[STATUS_PREFIX.len()..]),
             Some((id, secret))

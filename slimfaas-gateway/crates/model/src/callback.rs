@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 
 use http::Uri;
+use http::uri::Authority;
 use serde::Serialize;
 
 use crate::address::{Address, BaseUrl};
@@ -27,39 +28,17 @@ pub struct CallbackUrl {
 impl CallbackUrl {
     /// Parses a URL without user information and fragment.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_plain =
-            text.len() <= URL_BYTES_MAX && text.is_ascii() && !text.contains(['#', '\\']);
-        let uri: Uri = text.parse().ok().filter(|_| is_plain)?;
-        let Some(authority) = uri.authority() else {
-            return text.starts_with('/').then_some(Self { origin: None, uri });
+        if text.len() > URL_BYTES_MAX || !text.is_ascii() || text.contains(['#', '\\']) {
+            return None;
+        }
+
+        let uri: Uri = text.parse().ok()?;
+        let origin = match uri.authority() {
+            Some(authority) => Some(parse_origin(uri.scheme_str()?, authority)?),
+            None if text.starts_with('/') => None,
+            None => return None,
         };
-        let is_https = match uri.scheme_str()? {
-            "https" => true,
-            "http" => false,
-            _ => return None,
-        };
-        let host = authority.host();
-        // This also rejects user information.
-        let port = match authority
-            .as_str()
-            .strip_prefix(host)
-            .filter(|_| !host.is_empty())?
-        {
-            "" if is_https => 443,
-            "" => 80,
-            port => port.strip_prefix(':')?.parse().ok()?,
-        };
-        let address = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
-            Err(_name) => Address::Host(host.to_ascii_lowercase().into(), port),
-        };
-        Some(Self {
-            origin: Some(BaseUrl {
-                is_https,
-                ..BaseUrl::http(address)
-            }),
-            uri,
-        })
+        Some(Self { origin, uri })
     }
 
     /// Returns whether this URL has the origin of `prefix`, and every server resolves its path
@@ -68,6 +47,35 @@ impl CallbackUrl {
         self.origin == prefix.origin
             && RequestPath::new(self.uri.path()).is_below(&PathPrefix::new(prefix.uri.path()))
     }
+}
+
+fn parse_origin(scheme: &str, authority: &Authority) -> Option<BaseUrl> {
+    let is_https = match scheme {
+        "https" => true,
+        "http" => false,
+        _ => return None,
+    };
+
+    let host = authority.host();
+    if host.is_empty() {
+        return None;
+    }
+
+    // Requiring exactly `host` or `host:port` also rejects user information.
+    let port = match authority.as_str().strip_prefix(host)? {
+        "" if is_https => 443,
+        "" => 80,
+        after_host => after_host.strip_prefix(':')?.parse().ok()?,
+    };
+
+    let address = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
+        Err(_) => Address::Host(host.to_ascii_lowercase().into(), port),
+    };
+    Some(BaseUrl {
+        is_https,
+        ..BaseUrl::http(address)
+    })
 }
 
 impl fmt::Display for CallbackUrl {
@@ -89,7 +97,8 @@ pub struct CallbackNetworks {
 /// metadata services of clouds that use other ones.
 static FORBIDDEN: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
     networks(
-        "0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 168.63.129.16 fd00:ec2::/32",
+        "0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 \
+         168.63.129.16 fd00:ec2::/32",
     )
 });
 
@@ -97,8 +106,9 @@ static FORBIDDEN: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
 /// IPv4 address.
 static NOT_GLOBAL: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
     networks(
-        "10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16 198.18.0.0/15 \
-         198.51.100.0/24 203.0.113.0/24 ::/3 4000::/2 8000::/1 2001::/23 2001:db8::/32 2002::/16",
+        "10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 \
+         192.168.0.0/16 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 ::/3 4000::/2 8000::/1 \
+         2001::/23 2001:db8::/32 2002::/16",
     )
 });
 
@@ -108,24 +118,33 @@ fn networks(list: &str) -> Vec<IpNetwork> {
         .collect()
 }
 
+fn is_in_any(networks: &[IpNetwork], address: IpAddr) -> bool {
+    networks.iter().any(|network| network.contains(address))
+}
+
 impl CallbackNetworks {
     /// Returns the default: public addresses, and in local mode those of this machine too.
     pub fn default_for(is_local: bool) -> Self {
+        let networks = if is_local {
+            networks("127.0.0.0/8 ::1")
+        } else {
+            Vec::new()
+        };
         Self {
             has_public: true,
-            networks: if is_local {
-                networks("127.0.0.0/8 ::1")
-            } else {
-                Vec::new()
-            },
+            networks,
         }
     }
 
     /// Returns whether a callback may connect to `address`.
     pub fn allows(&self, address: IpAddr) -> bool {
-        let is_in =
-            |networks: &[IpNetwork]| networks.iter().any(|network| network.contains(address));
-        !is_in(&FORBIDDEN) && (is_in(&self.networks) || self.has_public && !is_in(&NOT_GLOBAL))
+        if is_in_any(&FORBIDDEN, address) {
+            return false;
+        }
+        if is_in_any(&self.networks, address) {
+            return true;
+        }
+        self.has_public && !is_in_any(&NOT_GLOBAL, address)
     }
 }
 
@@ -136,6 +155,7 @@ mod tests {
     #[test]
     fn prefix_covers_whole_segments_of_one_origin() {
         let prefix = CallbackUrl::parse("https://hooks.example.com/done").unwrap();
+
         for (url, expected) in [
             ("https://hooks.example.com/done", true),
             ("https://HOOKS.example.com:443/done/7?a=b", true),
@@ -166,22 +186,24 @@ mod tests {
             has_public: false,
             networks: networks("0.0.0.0/0 ::/0"),
         };
-        for (address, expected) in [
-            ("93.184.216.34", (true, true)),
-            ("2606:4700::1", (true, true)),
-            ("10.1.2.3", (false, true)),
-            ("::ffff:127.0.0.1", (false, true)),
-            ("::1", (false, true)),
-            ("fd12::1", (false, true)),
-            ("64:ff9b::a9fe:a9fe", (false, true)),
-            ("169.254.169.254", (false, false)),
-            ("::ffff:169.254.169.254", (false, false)),
-            ("fe80::1", (false, false)),
-            ("0.0.0.0", (false, false)),
-            ("fd00:ec2::254", (false, false)),
+
+        for (address, is_public, can_be_listed) in [
+            ("93.184.216.34", true, true),
+            ("2606:4700::1", true, true),
+            ("10.1.2.3", false, true),
+            ("::ffff:127.0.0.1", false, true),
+            ("::1", false, true),
+            ("fd12::1", false, true),
+            ("64:ff9b::a9fe:a9fe", false, true),
+            ("169.254.169.254", false, false),
+            ("::ffff:169.254.169.254", false, false),
+            ("fe80::1", false, false),
+            ("0.0.0.0", false, false),
+            ("fd00:ec2::254", false, false),
         ] {
             let ip = address.parse().unwrap();
-            assert_eq!((public.allows(ip), all.allows(ip)), expected, "{address}");
+            assert_eq!(public.allows(ip), is_public, "{address}");
+            assert_eq!(all.allows(ip), can_be_listed, "{address}");
         }
     }
 }

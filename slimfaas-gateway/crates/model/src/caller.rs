@@ -30,21 +30,26 @@ pub enum Caller {
 impl Caller {
     /// Returns whether the caller is external to all functions and jobs.
     pub fn is_external(&self) -> bool {
-        matches!(
-            self,
-            Self::Outside
-                | Self::Page
-                | Self::Pod {
-                    trust: Trust::Untrusted,
-                    ..
-                }
-        )
+        match self {
+            Self::Outside | Self::Page => true,
+            Self::Pod { trust, .. } => *trust == Trust::Untrusted,
+            Self::Job { .. } | Self::Gateway => false,
+        }
     }
 }
 
 /// The administrative role that a request's token grants.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+    strum::IntoStaticStr,
 )]
 pub enum Access {
     /// Grants access to public information only.
@@ -58,10 +63,6 @@ pub enum Access {
 impl Access {
     /// Returns the name used in API responses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "None",
-            Self::Viewer => "Viewer",
-            Self::Administrator => "Administrator",
-        }
+        self.into()
     }
 }

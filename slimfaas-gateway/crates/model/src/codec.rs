@@ -59,7 +59,10 @@ macro_rules! record {
     (
         $(#[$attribute:meta])*
         $visible:vis struct $name:ident {
-            $($(#[$field_attribute:meta])* $field_visible:vis $field:ident: $kind:ty $(as $form:ident)?,)*
+            $(
+                $(#[$field_attribute:meta])*
+                $field_visible:vis $field:ident: $kind:ty $(as $form:ident)?,
+            )*
         }
     ) => {
         $(#[$attribute])*
@@ -90,20 +93,29 @@ macro_rules! tagged {
                 $(#[$variant_attribute:meta])*
                 $variant:ident
                 $(($inner:ty $(as $inner_form:ident)?))?
-                $({ $($(#[$field_attribute:meta])* $field:ident: $kind:ty $(as $form:ident)?),* $(,)? })?
+                $({
+                    $($(#[$field_attribute:meta])* $field:ident: $kind:ty $(as $form:ident)?),*
+                    $(,)?
+                })?
                 = $tag:literal,
             )*
         }
     ) => {
         $(#[$attribute])*
         $visible enum $name {
-            $($(#[$variant_attribute])* $variant $(($inner))? $({ $($(#[$field_attribute])* $field: $kind),* })?,)*
+            $(
+                $(#[$variant_attribute])*
+                $variant $(($inner))? $({ $($(#[$field_attribute])* $field: $kind),* })?,
+            )*
         }
 
         impl $crate::codec::Codec for $name {
             fn write(&self, writer: &mut $crate::codec::Writer) {
                 match self {
-                    $(Self::$variant $(($crate::codec::binding!(inner, $inner)))? $({ $($field),* })? => {
+                    $(Self::$variant
+                        $(($crate::codec::binding!(inner, $inner)))?
+                        $({ $($field),* })?
+                    => {
                         writer.byte($tag);
                         $($crate::codec::write_field!(
                             writer, $crate::codec::binding!(inner, $inner) $(, $inner_form)?
@@ -117,7 +129,10 @@ macro_rules! tagged {
                 Ok(match reader.byte()? {
                     $($tag => Self::$variant
                         $(($crate::codec::read_field!(reader, $inner $(, $inner_form)?)))?
-                        $({ $($field: $crate::codec::read_field!(reader, $kind $(, $form)?)),* })?,)*
+                        $({
+                            $($field: $crate::codec::read_field!(reader, $kind $(, $form)?)),*
+                        })?,
+                    )*
                     _ => {
                         return Err($crate::codec::DecodeError(concat!(
                             "has an unknown kind of ",
@@ -293,11 +308,9 @@ impl Codec for FunctionId {
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
-        let mut name = || Ok(Arc::from(utf8(&reader.bytes()?)?));
-        Ok(Self {
-            namespace: name()?,
-            name: name()?,
-        })
+        let namespace = Arc::from(utf8(&reader.bytes()?)?);
+        let name = Arc::from(utf8(&reader.bytes()?)?);
+        Ok(Self { namespace, name })
     }
 }
 
@@ -467,9 +480,11 @@ impl Reader {
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
-            if bits << shift >> shift != bits {
+            let overflows = (bits << shift) >> shift != bits;
+            if overflows {
                 break;
             }
+
             value |= bits << shift;
             if byte < 0x80 {
                 return Ok(value);
@@ -572,7 +587,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip(number: u64, fixed: u64, flag: bool, bytes: Vec<u8>, list: Vec<u16>, text: String) {
+        fn values_round_trip(
+            number: u64,
+            fixed: u64,
+            flag: bool,
+            bytes: Vec<u8>,
+            list: Vec<u16>,
+            text: String,
+        ) {
             let mut writer = Writer::default();
             writer.number(number);
             writer.fixed(fixed);
@@ -580,6 +602,7 @@ mod tests {
             writer.bytes(&bytes);
             writer.list(list.iter(), |writer, item| writer.number(u64::from(*item)));
             writer.option(flag.then_some(&text), |writer, text| writer.text(text));
+
             let mut reader = Reader::of(&writer.0);
             prop_assert_eq!(reader.number(), Ok(number));
             prop_assert_eq!(reader.fixed(), Ok(fixed));
@@ -606,9 +629,11 @@ mod tests {
         outer.byte(9);
         outer.bytes(&inner.0);
         let bytes = Bytes::from(outer.0);
+
         let mut reader = Reader::new(bytes.clone());
         reader.byte().unwrap();
         let mut nested = reader.nested().unwrap();
+
         assert_eq!(nested.number(), Ok(300));
         let found = nested.bytes().unwrap();
         assert_eq!(
@@ -623,6 +648,7 @@ mod tests {
         let mut largest = [0xff; 10];
         largest[9] = 1;
         assert_eq!(Reader::of(&largest).number(), Ok(u64::MAX));
+
         largest[9] = 2;
         assert_eq!(
             Reader::of(&largest).number(),

@@ -54,34 +54,42 @@ const IDENTITY_PARTS: &[&str] = &[
     "user",
 ];
 
+/// Headers whose names resemble those of credentials or identities, but are neither.
+const ANONYMOUS_HEADERS: [&str; 4] = [
+    "user-agent",
+    "sec-fetch-user",
+    "idempotency-key",
+    "slimfaas-ordering-key",
+];
+
+/// Endings that mark a query parameter as a credential even without a separator before them.
+const SECRET_ENDINGS: [&str; 5] = ["apikey", "password", "secret", "signature", "token"];
+
 /// Returns whether a header, named in lower case, may tell one caller from another.
 pub fn identifies_caller(name: &str) -> bool {
-    !matches!(
-        name,
-        "user-agent" | "sec-fetch-user" | "idempotency-key" | "slimfaas-ordering-key"
-    ) && (is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part)))
+    if ANONYMOUS_HEADERS.contains(&name) {
+        return false;
+    }
+    is_secret(name) || IDENTITY_PARTS.iter().any(|part| name.contains(part))
 }
 
 /// Returns the `name=value` pairs of a request target's query that are credentials: `access_token`
 /// and `apiKey`, but not `author` or `monkey`.
 pub fn in_query(target: &str) -> impl Iterator<Item = &str> {
-    let is_credential = |name: &str| {
-        let name = name.to_ascii_lowercase();
-        let last_word = name.rsplit(['-', '_', '.']).next().unwrap_or_default();
-        SECRET_NAMES.contains(&&*name)
-            || SECRET_PARTS.contains(&last_word)
-            || ["apikey", "password", "secret", "signature", "token"]
-                .iter()
-                .any(|end| name.ends_with(end))
+    let (_path, query) = target.split_once('?').unwrap_or_default();
+    query.split('&').filter(|pair| is_credential_pair(pair))
+}
+
+fn is_credential_pair(pair: &str) -> bool {
+    let Some((name, _value)) = pair.split_once('=') else {
+        return false;
     };
-    let pairs = target
-        .split_once('?')
-        .into_iter()
-        .flat_map(|(_, query)| query.split('&'));
-    pairs.filter(move |pair| {
-        pair.split_once('=')
-            .is_some_and(|(name, _)| is_credential(name))
-    })
+
+    let name = name.to_ascii_lowercase();
+    let last_word = name.rsplit(['-', '_', '.']).next().unwrap_or_default();
+    SECRET_NAMES.contains(&name.as_str())
+        || SECRET_PARTS.contains(&last_word)
+        || SECRET_ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
 fn is_secret_parameter(name: &str) -> bool {
@@ -93,6 +101,7 @@ pub fn redact_header(name: &str, value: &[u8]) -> String {
     if is_secret(name) {
         return HIDDEN.to_owned();
     }
+
     // `Referer` and others contain URLs.
     let value = String::from_utf8_lossy(value);
     if name == "x-callback-url" {
@@ -105,15 +114,12 @@ pub fn redact_header(name: &str, value: &[u8]) -> String {
 /// Returns the target of a result callback without its secret, which may be anywhere in the path or
 /// query of a URL.
 pub fn redact_callback(target: &str) -> String {
-    match target
-        .split_once("://")
-        .filter(|_| !target.starts_with('/'))
-    {
-        Some((scheme, rest)) => format!(
-            "{scheme}://{}/{HIDDEN}",
-            rest.split(['/', '?']).next().unwrap_or_default()
-        ),
-        None => redact_query(target),
+    match target.split_once("://") {
+        Some((scheme, rest)) if !target.starts_with('/') => {
+            let authority = rest.split(['/', '?']).next().unwrap_or_default();
+            format!("{scheme}://{authority}/{HIDDEN}")
+        }
+        _ => redact_query(target),
     }
 }
 
@@ -122,6 +128,7 @@ pub fn redact_query(target: &str) -> String {
     let Some((path, query)) = target.split_once('?') else {
         return target.to_owned();
     };
+
     let pairs = query.split('&').map(|pair| match pair.split_once('=') {
         Some((name, _)) if is_secret_parameter(name) => format!("{name}={HIDDEN}"),
         _ => pair.to_owned(),

@@ -37,7 +37,8 @@ pub enum CronError {
     Fields(usize),
     /// A field is malformed or out of range.
     #[error(
-        "{field}: found {found:?}; allowed: {min} to {max}, *, lists, ranges and steps such as */5 or 1-5"
+        "{field}: found {found:?}; allowed: {min} to {max}, *, lists, ranges and steps such as \
+         */5 or 1-5"
     )]
     Field {
         /// Name of the field, such as `minute`.
@@ -69,6 +70,12 @@ const FIELDS: [(&str, u32, u32); 5] = [
 /// Maximum length of an expression, in bytes.
 const LINE_BYTES_MAX: usize = 256;
 
+/// Characters of an unknown time zone that an error quotes.
+const QUOTED_ZONE_MAX: usize = 64;
+
+/// Characters of an invalid field that an error quotes.
+const QUOTED_FIELD_MAX: usize = 32;
+
 impl Cron {
     /// Parses an expression in an IANA time zone, UTC by default.
     ///
@@ -76,76 +83,85 @@ impl Cron {
     ///
     /// Fails if the expression is malformed or can never fire, or if the time zone is unknown.
     pub fn parse(line: &str, zone: Option<&str>) -> Result<Self, CronError> {
-        let zone = match zone.map(str::trim).filter(|name| !name.is_empty()) {
-            None => Tz::UTC,
-            Some(name) => {
-                zone::named(name).ok_or_else(|| CronError::Zone(name.chars().take(64).collect()))?
-            }
-        };
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let fields = match <[&str; 5]>::try_from(&*fields) {
+        let zone = parse_zone(zone.unwrap_or_default().trim())?;
+
+        let words: Vec<&str> = line.split_ascii_whitespace().collect();
+        let fields = match <[&str; 5]>::try_from(words.as_slice()) {
             Ok(fields) if line.len() <= LINE_BYTES_MAX => fields,
-            _ => return Err(CronError::Fields(fields.len())),
+            _ => return Err(CronError::Fields(words.len())),
         };
-        let cron = Self {
-            pattern: parse_fields(fields).ok_or_else(|| invalid_field(fields))?,
-            zone,
-        };
-        cron.next(DateTime::UNIX_EPOCH)
-            .map(|_| cron)
-            .ok_or(CronError::Never)
+        let pattern = parse_fields(fields).ok_or_else(|| invalid_field(fields))?;
+
+        let cron = Self { pattern, zone };
+        if cron.next(DateTime::UNIX_EPOCH).is_none() {
+            return Err(CronError::Never);
+        }
+        Ok(cron)
     }
 
     /// Returns the first scheduled instant after `after`.
     pub fn next(&self, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        self.pattern
-            .find_next_occurrence(&after.with_timezone(&self.zone), false)
-            .ok()
-            .map(|next| next.to_utc())
+        let after = after.with_timezone(&self.zone);
+        let next = self.pattern.find_next_occurrence(&after, false).ok()?;
+        Some(next.to_utc())
     }
 
     /// Returns the last scheduled instant in the range `(after, upto]`.
     pub fn last(&self, after: DateTime<Utc>, upto: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let last = self
-            .pattern
-            .find_previous_occurrence(&upto.with_timezone(&self.zone), true)
-            .ok()?;
-        Some(last.to_utc()).filter(|last| *last > after)
+        let upto = upto.with_timezone(&self.zone);
+        let last = self.pattern.find_previous_occurrence(&upto, true).ok()?;
+        if last <= after {
+            return None;
+        }
+        Some(last.to_utc())
     }
 }
 
-fn parse_fields(fields @ [_, hour, day, _, weekday]: [&str; 5]) -> Option<croner::Cron> {
+fn parse_zone(name: &str) -> Result<Tz, CronError> {
+    if name.is_empty() {
+        return Ok(Tz::UTC);
+    }
+    zone::named(name).ok_or_else(|| CronError::Zone(name.chars().take(QUOTED_ZONE_MAX).collect()))
+}
+
+fn parse_fields(fields: [&str; 5]) -> Option<croner::Cron> {
     // croner would ignore an empty item.
-    if fields
-        .iter()
-        .any(|field| field.split(',').any(str::is_empty))
-    {
+    let mut items = fields.iter().flat_map(|field| field.split(','));
+    if items.any(str::is_empty) {
         return None;
     }
+
+    let [_minute, hour, day, _month, weekday] = fields;
     let is_interval = matches!(hour, "*" | "*/1" | "0-23");
+    let fixed_time_rule = if is_interval {
+        FixedTimeRule::SingleValue
+    } else {
+        FixedTimeRule::All
+    };
+
     let parser = CronParser::builder()
         // `2/4` starts at 2, as in SlimFaas (.NET).
         .sloppy_ranges(true)
         // As in Vixie cron, a match of either day field is enough only if both are restricted.
         .dom_and_dow(day.starts_with('*') || weekday.starts_with('*'))
-        .fixed_time_rule(if is_interval {
-            FixedTimeRule::SingleValue
-        } else {
-            FixedTimeRule::All
-        });
+        .fixed_time_rule(fixed_time_rule);
     parser.build().parse(&fields.join(" ")).ok()
 }
 
 /// Names the first field that is invalid by itself, which croner's errors do not.
 fn invalid_field(fields: [&str; 5]) -> CronError {
-    let alone = |at: usize| std::array::from_fn(|other| if other == at { fields[at] } else { "*" });
-    let at = (0..FIELDS.len())
-        .find(|at| parse_fields(alone(*at)).is_none())
-        .unwrap_or_default();
-    let (field, min, max) = FIELDS[at];
+    let first_invalid = (0..fields.len()).find(|&index| {
+        let mut alone = ["*"; 5];
+        alone[index] = fields[index];
+        parse_fields(alone).is_none()
+    });
+
+    let index = first_invalid.unwrap_or_default();
+    let (field, min, max) = FIELDS[index];
+    let found = fields[index].chars().take(QUOTED_FIELD_MAX).collect();
     CronError::Field {
         field,
-        found: fields[at].chars().take(32).collect(),
+        found,
         min,
         max,
     }
@@ -165,18 +181,24 @@ mod tests {
     #[track_caller]
     fn check(line: &str, zone: &str, after: &str, expected: &[&str]) {
         let cron = Cron::parse(line, Some(zone)).expect("a schedule");
+
         let mut found = Vec::new();
         let mut last = at(after);
         for _ in expected {
             last = cron.next(last).expect("there is one");
             found.push(last.to_rfc3339_opts(chrono::SecondsFormat::Secs, true));
         }
+
         assert_eq!(found, expected, "{line} {zone}");
     }
 
     #[test]
     fn fires_at_the_scheduled_times() {
-        let utc = |line: &str, after: &str, expected: &[&str]| check(line, "UTC", after, expected);
+        #[track_caller]
+        fn utc(line: &str, after: &str, expected: &[&str]) {
+            check(line, "UTC", after, expected);
+        }
+
         utc(
             "*/20 * * * *",
             "2026-01-01T00:00:00Z",
@@ -206,12 +228,14 @@ mod tests {
             "2026-01-01T00:00:00Z",
             &["2026-01-04T00:00:00Z"],
         );
+
         // With both day fields restricted, either one matches.
         utc(
             "0 0 13 * 5",
             "2026-02-10T00:00:00Z",
             &["2026-02-13T00:00:00Z", "2026-02-20T00:00:00Z"],
         );
+
         utc(
             "0 0 L 2 *",
             "2026-01-01T00:00:00Z",
@@ -231,10 +255,12 @@ mod tests {
 
     #[test]
     fn rejects_invalid_expressions() {
-        let check = |line: &str, zone: Option<&str>, part: &str| {
+        #[track_caller]
+        fn check(line: &str, zone: Option<&str>, part: &str) {
             let error = Cron::parse(line, zone).unwrap_err().to_string();
             assert!(error.contains(part), "{line}: {error}");
-        };
+        }
+
         check("* * * *", None, "found 4");
         check("* * * * * *", None, "found 6");
         check("60 * * * *", None, "minute: found \"60\"");
@@ -265,6 +291,7 @@ mod tests {
             "2026-03-30T00:30:00Z",
         ];
         check("30 2 * * *", "Europe/Paris", "2026-03-27T12:00:00Z", &days);
+
         // Several skipped minutes fire once.
         let one = ["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"];
         check("*/15 2 * * *", "Europe/Paris", "2026-03-28T12:00:00Z", &one);
@@ -290,6 +317,7 @@ mod tests {
             "2026-03-29T00:00:00Z",
             &spring,
         );
+
         let autumn = [
             "2026-10-25T00:30:00Z",
             "2026-10-25T01:30:00Z",
@@ -306,28 +334,35 @@ mod tests {
     #[test]
     fn fractions_of_a_second_neither_repeat_nor_skip_a_run() {
         let cron = Cron::parse("* * * * *", None).expect("a schedule");
-        let (before, minute, after) = (
-            at("2026-01-01T00:00:59.900Z"),
-            at("2026-01-01T00:01:00Z"),
-            at("2026-01-01T00:01:00.100Z"),
-        );
-        assert_eq!(
-            (cron.next(before), cron.next(after)),
-            (Some(minute), Some(at("2026-01-01T00:02:00Z")))
-        );
+        let before = at("2026-01-01T00:00:59.900Z");
+        let minute = at("2026-01-01T00:01:00Z");
+        let after = at("2026-01-01T00:01:00.100Z");
+
+        assert_eq!(cron.next(before), Some(minute));
+        assert_eq!(cron.next(after), Some(at("2026-01-01T00:02:00Z")));
         assert_eq!(cron.last(before, after), Some(minute));
         assert_eq!(cron.last(minute, after), None);
     }
 
+    const ZONES: &[&str] = &[
+        "UTC",
+        "Europe/Paris",
+        "America/New_York",
+        "Australia/Lord_Howe",
+        "Pacific/Apia",
+    ];
+
+    fn field(choices: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
+        prop::sample::select(choices)
+    }
+
     fn lines() -> impl Strategy<Value = String> {
-        let field = |any: &'static [&'static str]| prop::sample::select(any);
         let minute = field(&["*", "0", "30", "*/15", "7-9", "59"]);
         let hour = field(&["*", "0", "2", "1,3", "*/6", "23"]);
         let day = field(&["*", "1", "29", "25-31"]);
         let month = field(&["*", "3", "10", "2,12"]);
         let weekday = field(&["*", "0", "1-5", "sun"]);
-        (minute, hour, day, month, weekday)
-            .prop_map(|(a, b, c, d, e)| format!("{a} {b} {c} {d} {e}"))
+        [minute, hour, day, month, weekday].prop_map(|fields| fields.join(" "))
     }
 
     proptest! {
@@ -337,7 +372,7 @@ mod tests {
         #[test]
         fn last_agrees_with_repeated_next(
             line in lines(),
-            zone in prop::sample::select(vec!["UTC", "Europe/Paris", "America/New_York", "Australia/Lord_Howe", "Pacific/Apia"]),
+            zone in prop::sample::select(ZONES),
             begin in 0_i64..12 * 366 * 24 * 60,
             minutes in 0_i64..10 * 24 * 60,
         ) {
@@ -345,12 +380,15 @@ mod tests {
             // Apia had no 30 December 2011.
             let after = at("2011-06-01T00:00:00Z") + TimeDelta::minutes(begin);
             let upto = after + TimeDelta::minutes(minutes);
+
             let mut expected = None;
             let mut step = after;
             while let Some(next) = cron.next(step).filter(|next| *next <= upto) {
                 prop_assert!(next > step);
-                (expected, step) = (Some(next), next);
+                expected = Some(next);
+                step = next;
             }
+
             prop_assert_eq!(cron.last(after, upto), expected);
         }
     }

@@ -81,20 +81,29 @@ pub fn is_repeatable_redirect(status: u16, method: &Method) -> bool {
 ///
 /// A date is compared with the response's `Date`, which cancels clock skew, or else with `now`.
 pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
-    let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let date = |text: &str| httpdate::parse_http_date(text).ok();
-    let Some(value) = text(header::RETRY_AFTER).filter(|value| !value.is_empty()) else {
+    let value = header_text(headers, header::RETRY_AFTER);
+    if value.is_empty() {
         return Duration::ZERO;
-    };
+    }
+
     let delay = if value.bytes().all(|byte| byte.is_ascii_digit()) {
+        // Digits only fail to parse if they overflow.
         Duration::from_secs(value.parse().unwrap_or(u64::MAX))
+    } else if let Ok(due) = httpdate::parse_http_date(value) {
+        let sent = httpdate::parse_http_date(header_text(headers, header::DATE)).unwrap_or(now);
+        due.duration_since(sent).unwrap_or_default()
     } else {
-        let sent = text(header::DATE).and_then(date).unwrap_or(now);
-        date(value)
-            .and_then(|due| due.duration_since(sent).ok())
-            .unwrap_or_default()
+        Duration::ZERO
     };
     delay.min(RETRY_AFTER_MAX)
+}
+
+/// Returns a header's value, which is empty if the header is absent or not text.
+fn header_text(headers: &HeaderMap, name: header::HeaderName) -> &str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -104,7 +113,8 @@ mod tests {
 
     #[test]
     fn classifies_statuses_under_the_default_policy() {
-        let check = |statuses: &[u16], expected: ResponseClass| {
+        #[track_caller]
+        fn check(statuses: &[u16], expected: ResponseClass) {
             for status in statuses {
                 assert_eq!(
                     classify(*status, &CallPolicy::queued_default().retry_statuses),
@@ -112,7 +122,8 @@ mod tests {
                     "{status}"
                 );
             }
-        };
+        }
+
         check(&[200, 202, 204, 303, 304], ResponseClass::Success);
         check(&[429, 500, 502, 503, 504], ResponseClass::TransientFailure);
         check(
@@ -123,31 +134,36 @@ mod tests {
 
     #[test]
     fn repeats_only_redirects_that_keep_the_request() {
-        let repeated = |method: Method| -> Vec<u16> {
+        fn repeated(method: Method) -> Vec<u16> {
             (100..600)
                 .filter(|status| is_repeatable_redirect(*status, &method))
                 .collect()
-        };
+        }
+
         assert_eq!(repeated(Method::POST), [307, 308]);
         assert_eq!(repeated(Method::GET), [301, 307, 308]);
     }
 
     #[test]
     fn reads_retry_after_as_seconds_or_date() {
-        let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:30 GMT").unwrap();
-        let check = |value: &str, date: &str, seconds: u64| {
+        #[track_caller]
+        fn check(value: &str, date: &str, seconds: u64) {
+            let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:30 GMT").unwrap();
             let mut headers = HeaderMap::new();
             headers.insert(header::RETRY_AFTER, value.parse().unwrap());
             headers.insert(header::DATE, date.parse().unwrap());
+
             assert_eq!(
                 retry_after(&headers, now),
                 Duration::from_secs(seconds),
                 "{value}"
             );
-        };
+        }
+
         check("7", "", 7);
         check("3601", "", 3600);
         check("99999999999999999999999", "", 3600);
+
         check("Sun, 06 Nov 1994 08:49:37 GMT", "", 7);
         check("Sunday, 06-Nov-94 08:49:37 GMT", "", 7);
         check("Mon, 07 Nov 1994 08:49:37 GMT", "", 3600);
@@ -157,6 +173,7 @@ mod tests {
             "Sun, 06 Nov 1994 08:00:00 GMT",
             9,
         );
+
         for invalid in ["", "-1", "1.5", "soon"] {
             check(invalid, "", 0);
         }

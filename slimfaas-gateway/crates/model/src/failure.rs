@@ -6,14 +6,14 @@ use std::fmt;
 /// messages.
 const MESSAGE_MAX: usize = 800;
 
-/// The cluster's explanation of a start that has not succeeded.
+/// The orchestrator's explanation of a start that has not succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartFailure {
     /// The prospect that the start still succeeds.
     pub severity: FailureSeverity,
     /// The reason as Kubernetes names it, such as `FailedMount`.
     pub reason: String,
-    /// The cluster's message, as one line; may be empty.
+    /// The orchestrator's message, as one line; may be empty.
     pub message: String,
 }
 
@@ -33,15 +33,10 @@ impl StartFailure {
     /// Creates a failure. Truncates `message` and replaces its control characters, since terminals
     /// display it.
     pub fn new(severity: FailureSeverity, reason: &str, message: &str) -> Self {
-        let line = |text: &str| {
-            text[..text.floor_char_boundary(MESSAGE_MAX)]
-                .trim()
-                .replace(char::is_control, " ")
-        };
         Self {
             severity,
-            reason: line(reason),
-            message: line(message),
+            reason: printable_line(reason),
+            message: printable_line(message),
         }
     }
 
@@ -57,6 +52,7 @@ impl StartFailure {
         let are_all_broken = replicas
             .iter()
             .all(|failure| failure.as_ref().is_some_and(Self::is_broken));
+
         let mut worst = replicas
             .into_iter()
             .flatten()
@@ -66,6 +62,11 @@ impl StartFailure {
         }
         Some(worst)
     }
+}
+
+fn printable_line(text: &str) -> String {
+    let end = text.floor_char_boundary(MESSAGE_MAX);
+    text[..end].trim().replace(char::is_control, " ")
 }
 
 impl fmt::Display for StartFailure {
@@ -86,17 +87,15 @@ mod tests {
             StartFailure::new(Broken, "Error", "a\n\x1b[2Jb\n").to_string(),
             "Error: a  [2Jb"
         );
-        assert!(
-            StartFailure::new(Broken, "Error", &"€".repeat(MESSAGE_MAX))
-                .message
-                .len()
-                <= MESSAGE_MAX
-        );
+
+        let long = StartFailure::new(Broken, "Error", &"€".repeat(MESSAGE_MAX));
+        assert!(long.message.len() <= MESSAGE_MAX);
     }
 
     #[test]
     fn function_is_broken_only_if_all_replicas_are() {
-        let check = |replicas: &[Option<FailureSeverity>], expected: Option<FailureSeverity>| {
+        #[track_caller]
+        fn check(replicas: &[Option<FailureSeverity>], expected: Option<FailureSeverity>) {
             let failures = replicas
                 .iter()
                 .map(|replica| replica.map(|severity| StartFailure::new(severity, "", "")));
@@ -105,7 +104,8 @@ mod tests {
                 expected,
                 "{replicas:?}"
             );
-        };
+        }
+
         check(&[None], None);
         check(&[Some(Slow), None], Some(Slow));
         check(&[Some(Broken), None], Some(Delayed));

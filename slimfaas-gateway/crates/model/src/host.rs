@@ -15,7 +15,8 @@ const OTHER: u8 = 4;
 
 /// The class of each byte in a name; 0 for bytes that end it.
 const CLASSES: [u8; 256] = {
-    let (mut classes, mut byte) = ([0; 256], 0);
+    let mut classes = [0; 256];
+    let mut byte = 0;
     while byte < 128_u8 {
         classes[byte as usize] = match byte {
             b'.' => DOT,
@@ -41,35 +42,29 @@ pub struct Host<'a> {
 impl<'a> Host<'a> {
     /// Parses and normalizes a host. Returns `None` if it is malformed; the empty host is valid.
     pub fn parse(text: &'a str) -> Option<Self> {
-        let bytes = text.as_bytes();
-        let (end, is_lower) = if let [b'[', rest @ ..] = bytes {
-            let is_address =
-                |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b':' | b'.' | b'%');
-            let close = 1 + rest.iter().take_while(is_address).count();
-            (bytes.get(close) == Some(&b']')).then_some((close + 1, false))?
+        let scan = if text.starts_with('[') {
+            scan_ipv6_literal(text.as_bytes())?
         } else {
-            // Every request passes here, so one lookup per byte finds the end, upper case and empty
-            // labels.
-            let (mut end, mut previous, mut seen, mut repeated) = (0, DOT, 0, 0);
-            while let Some(&class @ 1..) = bytes.get(end).map(|byte| &CLASSES[usize::from(*byte)]) {
-                (end, previous, seen, repeated) =
-                    (end + 1, class, seen | class, repeated | class & previous);
-            }
-            (repeated & DOT == 0).then_some((end, seen & UPPER == 0))?
+            scan_name(text.as_bytes())?
         };
-        let (name, port) = text.split_at(end);
+        let (name, port) = text.split_at(scan.length);
+
         let port = match port.as_bytes() {
             [] | [b':'] => None,
             [b':', b'0'..=b'9', ..] => Some(port[1..].parse().ok()?),
             _ => return None,
         };
+
         let name = name.strip_suffix('.').unwrap_or(name);
-        let name = if is_lower {
-            Cow::Borrowed(name)
-        } else {
+        if name.len() > NAME_BYTES_MAX {
+            return None;
+        }
+        let name = if scan.may_have_upper_case {
             Cow::Owned(name.to_ascii_lowercase())
+        } else {
+            Cow::Borrowed(name)
         };
-        (name.len() <= NAME_BYTES_MAX).then_some(Self { name, port })
+        Some(Self { name, port })
     }
 
     /// Returns the IP address, if the host is one.
@@ -78,11 +73,77 @@ impl<'a> Host<'a> {
     }
 }
 
+/// The part of a host before its port.
+struct ScannedName {
+    length: usize,
+    may_have_upper_case: bool,
+}
+
+/// Scans `[address]`. Returns `None` if the closing bracket is missing.
+fn scan_ipv6_literal(bytes: &[u8]) -> Option<ScannedName> {
+    let address_length = bytes
+        .iter()
+        .skip(1)
+        .take_while(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b':' | b'.' | b'%'))
+        .count();
+
+    let close = 1 + address_length;
+    if bytes.get(close) != Some(&b']') {
+        return None;
+    }
+    Some(ScannedName {
+        length: close + 1,
+        may_have_upper_case: true,
+    })
+}
+
+/// Scans a domain name or an IPv4 address. Returns `None` if a label is empty.
+///
+/// Every request passes here, so one lookup per byte finds the end, upper case and empty labels.
+#[inline]
+fn scan_name(bytes: &[u8]) -> Option<ScannedName> {
+    let mut length = 0;
+    let mut seen_classes = 0;
+    let mut repeated_classes = 0;
+    // A leading dot counts as a repeated one.
+    let mut previous_class = DOT;
+
+    while let Some(&byte) = bytes.get(length) {
+        let class = CLASSES[usize::from(byte)];
+        if class == 0 {
+            break;
+        }
+        seen_classes |= class;
+        repeated_classes |= class & previous_class;
+        previous_class = class;
+        length += 1;
+    }
+
+    if repeated_classes & DOT != 0 {
+        return None;
+    }
+    Some(ScannedName {
+        length,
+        may_have_upper_case: seen_classes & UPPER != 0,
+    })
+}
+
 /// Parses a domain name without a port, and normalizes it like [`Host::name`].
 pub fn domain_name(text: &str) -> Option<String> {
-    let host =
-        Host::parse(text).filter(|host| !text.contains([':', '[']) && host.address().is_none())?;
-    (!host.name.is_empty()).then(|| host.name.into_owned())
+    if text.contains([':', '[']) {
+        return None;
+    }
+
+    let host = Host::parse(text)?;
+    if host.name.is_empty() || host.address().is_some() {
+        return None;
+    }
+    Some(host.name.into_owned())
+}
+
+fn is_address(name: &str) -> bool {
+    // The last character rules out most names without parsing them.
+    name.ends_with(|last: char| last.is_ascii_digit() || last == ']') && address(name).is_some()
 }
 
 fn address(name: &str) -> Option<IpAddr> {
@@ -121,23 +182,32 @@ impl HostRules {
     /// Returns whether clients may reach the gateway itself by this name. No function can take such
     /// a name, since it would receive all calls and tokens.
     pub fn is_gateway(&self, name: &str) -> bool {
-        let is_listed = |listed: &String| {
-            listed == name || listed.starts_with('.') && name.ends_with(listed.as_str())
-        };
-        let is_service = |namespace: &String| match name.split_once('.') {
-            None => !name.is_empty(),
-            Some((_service, rest)) => {
-                rest == namespace
-                    || SERVICE_DOMAINS
-                        .iter()
-                        .any(|domain| subdomain(rest, domain).is_some())
+        name == "localhost" || self.is_listed(name) || self.is_service(name) || is_address(name)
+    }
+
+    fn is_listed(&self, name: &str) -> bool {
+        self.gateway_names.iter().any(|listed| {
+            if listed.starts_with('.') {
+                name.ends_with(listed.as_str())
+            } else {
+                name == listed
             }
+        })
+    }
+
+    /// Returns whether the name is that of a Service in the cluster's DNS.
+    fn is_service(&self, name: &str) -> bool {
+        let Some(namespace) = &self.namespace else {
+            return false;
         };
-        name == "localhost"
-            || self.gateway_names.iter().any(is_listed)
-            || self.namespace.as_ref().is_some_and(is_service)
-            || name.ends_with(|last: char| last.is_ascii_digit() || last == ']')
-                && address(name).is_some()
+        let Some((_service, parent)) = name.split_once('.') else {
+            return !name.is_empty();
+        };
+
+        parent == namespace
+            || SERVICE_DOMAINS
+                .iter()
+                .any(|domain| subdomain(parent, domain).is_some())
     }
 
     /// Returns the labels in front of the longest function domain that contains `name`, or `None`
@@ -146,10 +216,13 @@ impl HostRules {
         let labels = self
             .function_domains
             .iter()
-            .filter_map(|domain| subdomain(name, domain));
-        labels
-            .min_by_key(|labels| labels.len())
-            .filter(|_| !self.is_gateway(name))
+            .filter_map(|domain| subdomain(name, domain))
+            .min_by_key(|labels| labels.len())?;
+
+        if self.is_gateway(name) {
+            return None;
+        }
+        Some(labels)
     }
 
     /// Returns whether the name could be that of the gateway's Service, in a cluster with another
@@ -159,12 +232,17 @@ impl HostRules {
         let Some(namespace) = &self.namespace else {
             return false;
         };
-        let mut dots = name
-            .bytes()
-            .enumerate()
-            .filter(|(_, byte)| *byte == b'.')
-            .map(|(at, _)| name.split_at(at));
-        dots.any(|(start, rest)| rest.starts_with(".svc.") && subdomain(start, namespace).is_some())
+
+        for (index, byte) in name.bytes().enumerate() {
+            if byte != b'.' {
+                continue;
+            }
+            let (start, rest) = name.split_at(index);
+            if rest.starts_with(".svc.") && subdomain(start, namespace).is_some() {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -204,9 +282,12 @@ mod tests {
         }
     }
 
+    fn names(names: &[&str]) -> Vec<String> {
+        names.iter().map(|name| (*name).to_owned()).collect()
+    }
+
     #[test]
     fn functions_get_the_names_of_their_domains_except_the_gateways() {
-        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let rules = HostRules {
             function_domains: names(&[
                 "example.com",
@@ -220,6 +301,7 @@ mod tests {
             gateway_names: names(&["faas.example.com", ".ops.example.com"]),
             namespace: Some("functions".to_owned()),
         };
+
         for (name, expected) in [
             ("shop.example.com", Some("shop")),
             ("shop.apps.example.com", Some("shop")),

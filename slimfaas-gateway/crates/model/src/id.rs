@@ -19,7 +19,8 @@ macro_rules! uuid_type {
             /// Creates a version 7 UUID: 48 bits of time, then `entropy` except for six bits of
             /// version and variant.
             pub fn new(unix_millis: u64, entropy: [u8; 10]) -> Self {
-                Self(Builder::from_unix_timestamp_millis(unix_millis, &entropy).into_uuid().into_bytes())
+                let uuid = Builder::from_unix_timestamp_millis(unix_millis, &entropy).into_uuid();
+                Self(uuid.into_bytes())
             }
 
             /// Parses a hyphenated UUID in upper or lower case.
@@ -78,6 +79,7 @@ mod tests {
         assert_eq!(id.to_string(), "01234567-89ab-7fff-bfff-ffffffffffff");
         assert_eq!(RequestId::parse(&id.to_string().to_uppercase()), Some(id));
         assert!(RequestId::new(0x0123_4567_89ac, [0; 10]) > id);
+
         for text in [
             "",
             "01234567-89ab-7fff-bfff-fffffffffff",

@@ -48,18 +48,17 @@ pub struct JobSpec {
 impl Default for JobSpec {
     /// Returns the defaults of SlimFaas (.NET).
     fn default() -> Self {
-        let quantities = || {
-            let list = [("cpu", "100m"), ("memory", "100Mi")];
-            list.into_iter()
-                .map(|(name, quantity)| (name.to_owned(), quantity.to_owned()))
-                .collect()
-        };
+        let quantities = BTreeMap::from([
+            ("cpu".to_owned(), "100m".to_owned()),
+            ("memory".to_owned(), "100Mi".to_owned()),
+        ]);
+
         Self {
             image: String::new(),
             images_whitelist: Vec::new(),
             resources: Resources {
-                requests: quantities(),
-                limits: quantities(),
+                requests: quantities.clone(),
+                limits: quantities,
             },
             depends_on: Vec::new(),
             environments: Vec::new(),
@@ -178,7 +177,9 @@ pub struct ResourceFieldRef {
 }
 
 /// The Kubernetes restart policy of a run's pods.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 pub enum RestartPolicy {
     /// Each attempt has a pod of its own.
     #[default]
@@ -190,10 +191,7 @@ pub enum RestartPolicy {
 impl RestartPolicy {
     /// Returns the value of the pod's `restartPolicy`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Never => "Never",
-            Self::OnFailure => "OnFailure",
-        }
+        self.into()
     }
 }
 
@@ -258,7 +256,7 @@ pub struct ConfiguredSchedule {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunSpec {
-    /// Container image; empty if the cluster does not use images.
+    /// Container image; empty if the orchestrator does not use images.
     pub image: String,
     /// Container arguments; `None` keeps the default ones.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -277,14 +275,14 @@ pub struct RunSpec {
     pub restart_policy: RestartPolicy,
 }
 
-/// The state of a run in the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The state of a run, as the orchestrator reports it.
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 pub enum RunState {
     /// The run exists, but its container has not started.
     Pending,
     /// The run's container is running.
     Running,
-    /// The image cannot be pulled; the cluster retries.
+    /// The image cannot be pulled; the orchestrator retries.
     ImagePullBackOff,
     /// The run completed successfully.
     Succeeded,
@@ -295,13 +293,7 @@ pub enum RunState {
 impl RunState {
     /// Returns the name used in API responses.
     pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Pending => "Pending",
-            Self::Running => "Running",
-            Self::ImagePullBackOff => "ImagePullBackOff",
-            Self::Succeeded => "Succeeded",
-            Self::Failed(_) => "Failed",
-        }
+        self.into()
     }
 
     /// Returns whether the state is terminal.

@@ -32,13 +32,10 @@ impl FromStr for IpNetwork {
     type Err = NotANetwork;
 
     fn from_str(text: &str) -> Result<Self, NotANetwork> {
-        let single = text
-            .parse::<IpAddr>()
-            .map(|address| IpNet::from(address.to_canonical()));
-        single
-            .or_else(|_not_an_address| text.parse())
-            .map(Self)
-            .map_err(|_error| NotANetwork)
+        if let Ok(address) = text.parse::<IpAddr>() {
+            return Ok(Self(IpNet::from(address.to_canonical())));
+        }
+        text.parse().map(Self).map_err(|_error| NotANetwork)
     }
 }
 
@@ -63,6 +60,7 @@ mod tests {
                 "{network:?} {address}"
             );
         }
+
         check("10.0.0.7", "10.0.0.7", true);
         check("10.0.0.7", "::ffff:10.0.0.7", true);
         check("::ffff:10.0.0.7", "10.0.0.7", true);

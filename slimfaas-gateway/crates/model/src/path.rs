@@ -38,16 +38,11 @@ impl PathPrefix {
 
 impl std::fmt::Display for PathPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "{}{}",
-            self.text,
-            if self.text.is_empty() || self.has_trailing_slash {
-                "/"
-            } else {
-                ""
-            }
-        )
+        f.write_str(&self.text)?;
+        if self.text.is_empty() || self.has_trailing_slash {
+            f.write_str("/")?;
+        }
+        Ok(())
     }
 }
 
@@ -87,14 +82,18 @@ impl<'a> RequestPath<'a> {
     /// Returns whether any server could resolve this path to one that starts with the text of
     /// `prefix`.
     pub fn may_be_below(&self, prefix: &PathPrefix) -> bool {
-        self.names.as_ref().is_none_or(|names| {
-            let (start, rest) = names
-                .as_bytes()
-                .split_at_checked(prefix.names.len())
-                .unwrap_or_default();
-            start.eq_ignore_ascii_case(prefix.names.as_bytes())
-                && (!prefix.has_trailing_slash || matches!(rest, [] | [b'/', ..]))
-        })
+        let Some(names) = &self.names else {
+            return true;
+        };
+        let Some((start, rest)) = names.as_bytes().split_at_checked(prefix.names.len()) else {
+            return false;
+        };
+        if !start.eq_ignore_ascii_case(prefix.names.as_bytes()) {
+            return false;
+        }
+
+        let ends_segment = matches!(rest, [] | [b'/', ..]);
+        ends_segment || !prefix.has_trailing_slash
     }
 
     /// Returns whether every server resolves this path below the whole segments of `prefix`.
@@ -108,23 +107,20 @@ impl<'a> RequestPath<'a> {
 /// Plain paths do not.
 pub fn climbs_above(root: usize, path: &str) -> bool {
     let mut depth = 0;
-    decode(path).split(|byte| *byte == b'/').any(|segment| {
-        // Some servers treat it as one name, or cut it at its first parameter: only its first part
-        // counts as a name.
-        segment
-            .split(|byte| *byte == b'\\')
-            .enumerate()
-            .any(|(index, part)| {
-                match part.split(ends_name).next().unwrap_or_default() {
-                    b".." if depth <= root => return true,
-                    b".." => depth -= 1,
-                    b"" | b"." => {}
-                    _name if index > 0 => {}
-                    _name => depth += 1,
-                }
-                false
-            })
-    })
+    for segment in decode(path).split(|byte| *byte == b'/') {
+        for (index, part) in segment.split(|byte| *byte == b'\\').enumerate() {
+            match without_parameters(part) {
+                b".." if depth <= root => return true,
+                b".." => depth -= 1,
+                b"" | b"." => {}
+                // Some servers treat the whole segment as one name, so only its first part is
+                // certain to descend.
+                _name if index > 0 => {}
+                _name => depth += 1,
+            }
+        }
+    }
+    false
 }
 
 /// Returns whether all servers resolve the path to what is written, except for upper and lower
@@ -141,10 +137,11 @@ pub fn is_plain(path: &str) -> bool {
     })
 }
 
-/// Returns whether some servers treat this byte as the start of a parameter (`;`) or the end of the
-/// decoded path.
-fn ends_name(byte: &u8) -> bool {
-    matches!(byte, b';' | b'?' | b'#' | b'\0')
+/// Cuts a segment where some servers see the start of a parameter (`;`) or the end of the decoded
+/// path.
+fn without_parameters(segment: &[u8]) -> &[u8] {
+    let mut parts = segment.split(|byte| matches!(byte, b';' | b'?' | b'#' | b'\0'));
+    parts.next().unwrap_or_default()
 }
 
 /// Computes [`RequestPath::names`].
@@ -152,18 +149,21 @@ fn names_of(path: &str) -> Option<String> {
     // Servers differ in how they treat invalid encodings.
     percent::decode(path)?;
     let decoded = decode(path);
+
     // Some servers take what follows two slashes for a host (RFC 3986, section 4.2).
     if matches!(*decoded, [_, b'/' | b'\\', ..]) {
         return None;
     }
+
     let mut names = Vec::with_capacity(decoded.len());
     for segment in decoded.split(|byte| *byte == b'/') {
         // Servers differ in which separator ends the parameter.
         if segment.contains(&b';') && segment.contains(&b'\\') {
             return None;
         }
+
         for part in segment.split(|byte| *byte == b'\\') {
-            match part.split(ends_name).next().unwrap_or_default() {
+            match without_parameters(part) {
                 b".." => return None,
                 b"" | b"." => {}
                 name => {
@@ -173,6 +173,7 @@ fn names_of(path: &str) -> Option<String> {
             }
         }
     }
+
     String::from_utf8(names).ok().map(fold)
 }
 
@@ -234,7 +235,9 @@ mod tests {
     /// Checks whether any server, and whether every server, resolves `path` below `prefix`.
     #[track_caller]
     fn check(prefix: &str, path: &str, expected: (bool, bool)) {
-        let (prefix, path) = (PathPrefix::new(prefix), RequestPath::new(path));
+        let prefix = PathPrefix::new(prefix);
+        let path = RequestPath::new(path);
+
         assert_eq!(
             (path.may_be_below(&prefix), path.is_below(&prefix)),
             expected,
@@ -278,12 +281,10 @@ mod tests {
 
     #[test]
     fn a_path_that_only_some_servers_resolve_below_a_prefix_is_possible() {
-        for path in
-            "/Admin/x /./admin /%61dmin /%2561dmin /%252561dmin /%2e/admin /admin%2fx /admin%5cx \
-            /admin\\x /admin;v=1 /admin%3bv=1 /;v=1/admin /.;/admin /admin%3f /admin%23 \
-            /admin%00.html /ad%09min"
-                .split(' ')
-        {
+        let paths = "/Admin/x /./admin /%61dmin /%2561dmin /%252561dmin /%2e/admin /admin%2fx \
+                     /admin%5cx /admin\\x /admin;v=1 /admin%3bv=1 /;v=1/admin /.;/admin /admin%3f \
+                     /admin%23 /admin%00.html /ad%09min";
+        for path in paths.split(' ') {
             check("/admin", path, POSSIBLE);
         }
         check("/café", "/CAF%C3%89", POSSIBLE);
@@ -292,11 +293,11 @@ mod tests {
 
     #[test]
     fn an_ambiguous_path_is_possibly_below_every_prefix() {
-        for path in "/a/../b /a/.. /a/%2e%2e/b /a/.%2E/b /a/%252e%252e/b /a%2f..%2fb /a%5c..%5cb /a\\..\\b \
-            /a/..;/b /a/..%3bx/b /a/..%00/b /a/.%09./b //a/b /%2fa/b /\\a/b /%5ca/b /%09/a/b /a;%2fb \
-            /a;\\b /a%3b%252fb /% /%4 /%zz /%ff /a/%c0%ae%c0%ae/b"
-            .split(' ')
-        {
+        let paths = "/a/../b /a/.. /a/%2e%2e/b /a/.%2E/b /a/%252e%252e/b /a%2f..%2fb /a%5c..%5cb \
+                     /a\\..\\b /a/..;/b /a/..%3bx/b /a/..%00/b /a/.%09./b //a/b /%2fa/b /\\a/b \
+                     /%5ca/b /%09/a/b /a;%2fb /a;\\b /a%3b%252fb /% /%4 /%zz /%ff \
+                     /a/%c0%ae%c0%ae/b";
+        for path in paths.split(' ') {
             check("/admin", path, POSSIBLE);
             check("/a", path, POSSIBLE);
         }

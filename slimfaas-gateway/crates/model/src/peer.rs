@@ -57,8 +57,12 @@ impl DesiredNodes {
     /// has to keep the store.
     pub fn named(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         let names: BTreeSet<Arc<str>> = names.into_iter().collect();
+        if names.is_empty() {
+            return Self::default();
+        }
+
         Self {
-            names: (!names.is_empty()).then(|| Arc::new(names)),
+            names: Some(Arc::new(names)),
             ..Self::default()
         }
     }

@@ -13,15 +13,20 @@ pub fn encode(bytes: &[u8]) -> String {
 /// Decodes `text`. Returns `None` if an escape is invalid or the result is not UTF-8.
 pub fn decode(text: &str) -> Option<String> {
     let decoded = percent_decode_str(text).decode_utf8().ok()?;
+
     // The library keeps an invalid escape as it is, and a valid one shortens the text by two bytes.
-    (decoded.len() + 2 * text.matches('%').count() == text.len()).then(|| decoded.into_owned())
+    let escapes = text.matches('%').count();
+    if decoded.len() + 2 * escapes != text.len() {
+        return None;
+    }
+    Some(decoded.into_owned())
 }
 
 /// Returns the first value of a query parameter, decoded. A parameter without `=` has an empty
 /// value.
 pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
-    form_urlencoded::parse(query?.as_bytes())
-        .find_map(|(key, value)| (key == name).then_some(value))
+    let (_, value) = form_urlencoded::parse(query?.as_bytes()).find(|(key, _)| key == name)?;
+    Some(value)
 }
 
 /// Returns whether a query has the flag `name`: alone, or with the value `true` or `1`.
@@ -51,13 +56,13 @@ mod tests {
     #[test]
     fn reads_query_parameters() {
         let query = Some("ab=1&a=x%2Cy+z&a=2&on&off=false");
-        assert_eq!(
-            (parameter(query, "a").as_deref(), parameter(query, "b")),
-            (Some("x,y z"), None)
-        );
-        assert_eq!(
-            ["on", "ab", "off", "absent"].map(|name| has_flag(query, name)),
-            [true, true, false, false]
-        );
+
+        assert_eq!(parameter(query, "a").as_deref(), Some("x,y z"));
+        assert_eq!(parameter(query, "b"), None);
+
+        assert!(has_flag(query, "on"));
+        assert!(has_flag(query, "ab"));
+        assert!(!has_flag(query, "off"));
+        assert!(!has_flag(query, "absent"));
     }
 }

@@ -7,6 +7,12 @@ use crate::codec::{Codec, DecodeError, Reader, Result, Writer, record, tagged};
 /// Format version, written as the first byte.
 const FORMAT: u8 = 1;
 
+/// Initial size of the buffer for a request line and its headers, in bytes.
+const HEAD_CAPACITY: usize = 512;
+
+/// Upper bound on the bytes of an inline body's tag and length.
+const BODY_PREFIX_BYTES: usize = 8;
+
 record! {
     /// The method, target, headers and body of a queued request.
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +63,7 @@ pub struct PayloadHead {
 impl PayloadHead {
     /// Encodes the request line and the headers.
     pub fn new(method: &str, path_and_query: &str, headers: &[(&str, &[u8])]) -> Self {
-        let mut writer = Writer::with_capacity(512);
+        let mut writer = Writer::with_capacity(HEAD_CAPACITY);
         writer.byte(FORMAT);
         writer.text(method);
         writer.text(path_and_query);
@@ -65,6 +71,7 @@ impl PayloadHead {
             writer.text(name);
             writer.bytes(value);
         });
+
         Self {
             writer,
             is_internal: false,
@@ -86,8 +93,9 @@ impl PayloadHead {
             is_internal,
         } = self;
         writer.flag(is_internal);
+
         if let QueuedBody::Inline(bytes) = body {
-            writer.0.reserve_exact(bytes.len() + 8);
+            writer.0.reserve_exact(BODY_PREFIX_BYTES + bytes.len());
         }
         body.write(&mut writer);
         writer.0.into()
@@ -105,6 +113,7 @@ impl RequestPayload {
         if reader.byte()? != FORMAT {
             return Err(DecodeError("has an unknown version"));
         }
+
         let request = Self::read(&mut reader)?;
         reader.end()?;
         Ok(request)

@@ -69,8 +69,7 @@ pub struct FunctionSpec {
     pub is_tcp: bool,
     /// Connections to the function's Services wake it.
     pub wakes_on_service: bool,
-    /// Callers whose connections neither wake the function nor keep it awake. An empty namespace is
-    /// the function's.
+    /// Callers whose connections neither wake the function nor keep it awake.
     pub passive_callers: Vec<CallerSelector>,
     /// HTTP/1.1 connections are not reused after a request with a body.
     pub closes_after_body: bool,
@@ -95,7 +94,7 @@ pub struct DurableSpec {
     pub schedules: Vec<ScheduledCall>,
 }
 
-/// One entry of a function's `SlimFaas/Schedules`.
+/// One entry of `SlimFaas/ScheduledCalls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct ScheduledCall {
@@ -160,18 +159,16 @@ impl FunctionSpec {
     /// Lists the pairs of `replicas_min` and `replicas_at_start`: the function's own, and those of
     /// its schedule.
     pub fn minimums(&self) -> impl Iterator<Item = (u32, u32)> {
-        let (idle, active) = (self.replicas_min, self.replicas_at_start);
-        let scheduled = self
-            .schedule
-            .iter()
-            .flat_map(|schedule| &schedule.entries)
-            .map(move |entry| {
-                (
-                    entry.overrides.replicas_min.unwrap_or(idle),
-                    entry.overrides.replicas_at_start.unwrap_or(active),
-                )
-            });
-        scheduled.chain([(idle, active)])
+        let entries = self.schedule.iter().flat_map(|schedule| &schedule.entries);
+        let scheduled = entries.map(|entry| {
+            let overrides = entry.overrides;
+            let idle = overrides.replicas_min.unwrap_or(self.replicas_min);
+            let active = overrides
+                .replicas_at_start
+                .unwrap_or(self.replicas_at_start);
+            (idle, active)
+        });
+        scheduled.chain([(self.replicas_min, self.replicas_at_start)])
     }
 
     /// Returns the ready replicas from which dependents may start: a count that a wake reaches at
@@ -186,11 +183,15 @@ impl FunctionSpec {
 
     /// Returns whether any path is restricted to internal callers.
     pub fn has_private_paths(&self) -> bool {
-        self.default_visibility == Visibility::Private
+        self.has_paths(Visibility::Private)
+    }
+
+    fn has_paths(&self, visibility: Visibility) -> bool {
+        self.default_visibility == visibility
             || self
                 .path_rules
                 .iter()
-                .any(|rule| rule.visibility == Visibility::Private)
+                .any(|rule| rule.visibility == visibility)
     }
 
     /// Returns whether some callers must not connect to the function's pods.
@@ -203,13 +204,7 @@ impl FunctionSpec {
         match self.direct_access {
             DirectAccess::Open => false,
             DirectAccess::Guarded => true,
-            DirectAccess::ByVisibility => {
-                self.default_visibility == Visibility::Private
-                    && self
-                        .path_rules
-                        .iter()
-                        .all(|rule| rule.visibility == Visibility::Private)
-            }
+            DirectAccess::ByVisibility => !self.has_paths(Visibility::Public),
         }
     }
 
@@ -296,6 +291,7 @@ impl ConcurrencyLimits {
         if self.includes_synchronous {
             return self;
         }
+
         let total = self.per_function.unwrap_or(CONCURRENCY_DEFAULT);
         Self {
             per_function: None,

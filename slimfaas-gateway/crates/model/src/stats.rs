@@ -116,8 +116,11 @@ mod tests {
         for micros in [0, 500, 501, 1_000_000_000] {
             durations.record(Duration::from_micros(micros));
         }
+
         let counts = durations.read();
-        assert_eq!((counts[0], counts[1], counts[19]), (2, 1, 1));
+        assert_eq!(counts[0], 2);
+        assert_eq!(counts[1], 1);
+        assert_eq!(counts[19], 1);
     }
 
     #[test]

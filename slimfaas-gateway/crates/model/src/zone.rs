@@ -13,10 +13,10 @@ pub fn named(name: &str) -> Option<Tz> {
 
 /// Returns the first instant with the local time `wall` or later.
 pub fn instant(zone: Tz, wall: NaiveDateTime) -> Option<DateTime<Utc>> {
-    let shown = match zone.from_local_datetime(&wall) {
-        MappedLocalTime::Single(once) => Some(once),
-        MappedLocalTime::Ambiguous(first, _second) => Some(first),
-        MappedLocalTime::None => GapInfo::new(&wall, &zone).and_then(|gap| gap.end),
+    let instant = match zone.from_local_datetime(&wall) {
+        MappedLocalTime::Single(once) => once,
+        MappedLocalTime::Ambiguous(first, _second) => first,
+        MappedLocalTime::None => GapInfo::new(&wall, &zone)?.end?,
     };
-    shown.map(|instant| instant.with_timezone(&Utc))
+    Some(instant.to_utc())
 }

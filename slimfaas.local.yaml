@@ -67,7 +67,7 @@ functions:
       # A call to fibonacci3 starts fibonacci2 too, and fibonacci3 once that is ready.
       SlimFaas/DependsOn: fibonacci2
       # One asynchronous call each night.
-      SlimFaas/Schedules: '[{"Schedule": "0 4 * * *", "Method": "GET", "Path": "/hello/night"}]'
+      SlimFaas/ScheduledCalls: '[{"Schedule": "0 4 * * *", "Method": "GET", "Path": "/hello/night"}]'
 
 jobs:
   report:

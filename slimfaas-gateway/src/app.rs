@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicBool;
 use std::thread;
 
 use futures::FutureExt;
-use slimfaas_config::{ClusterSource, Config, Limits};
+use slimfaas_config::{Config, Limits, OrchestratorConfig};
 use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_orchestrator::logs::{self, LogStreamer};
 use slimfaas_peer::BindError;
@@ -344,7 +344,7 @@ impl Foundation {
             namespace: config.namespace.as_str().into(),
             interval: config.scrape_interval,
             sample_bytes: self.budgets.process.samples,
-            allows_loopback: config.cluster != ClusterSource::Kubernetes,
+            allows_loopback: config.orchestrator != OrchestratorConfig::Kubernetes,
         };
 
         let registry = Arc::clone(&self.source.registry);
@@ -418,7 +418,7 @@ impl Foundation {
             dashboard.map(|address| (address.port(), dashboard::guard(config, &self.tokens)));
         let callback_networks = match &config.callback_networks {
             Some(networks) => networks.clone(),
-            None => CallbackNetworks::default_for(config.cluster == ClusterSource::Local),
+            None => CallbackNetworks::default_for(config.orchestrator == OrchestratorConfig::Local),
         };
 
         Ok(Gateway {
@@ -680,7 +680,7 @@ fn listen(config: &Config, address: SocketAddr) -> Result<std::net::TcpListener,
     net::listen_for_clients(
         address,
         config.limits.response_rate_grace,
-        config.cluster == ClusterSource::Kubernetes,
+        config.orchestrator == OrchestratorConfig::Kubernetes,
     )
     .map_err(|source| BuildError::Listen { address, source })
 }

@@ -20,7 +20,7 @@ const LOCAL_PORTS: u16 = 24;
 const HOSTS: &str = "[gateway, h, jobs, compat]";
 
 /// Environment variable that disables the fast path of all gateways when it is `false`.
-const DIRECT_CALLS: &str = "SLIMFAAS_DIRECT_CALLS";
+const FAST_PATH: &str = "SLIMFAAS_FAST_PATH";
 
 /// Deadline for a gateway to reach an expected state on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -191,8 +191,8 @@ impl Gateway {
     fn start(command: &mut Command, address: SocketAddr, scratch: Scratch) -> Result<Self> {
         let dashboard = loopback(claim_ports(1)?);
         command.env("SlimFaas__Dashboard__Port", dashboard.port().to_string());
-        if let Some(direct) = std::env::var_os(DIRECT_CALLS) {
-            command.env("SlimFaas__DirectCalls", direct);
+        if let Some(fast_path) = std::env::var_os(FAST_PATH) {
+            command.env("SlimFaas__FastPath", fast_path);
         }
         let server = Server::start("gateway", command, address, scratch.path())?;
         let command = std::mem::replace(command, Command::new("nothing"));

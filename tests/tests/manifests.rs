@@ -59,7 +59,7 @@ const EVERYTHING: &[&str] = &[
 const AGENT_EVERYTHING: &[&str] = &[
     "image.tag=dev,image.pullPolicy=Never,image.pullSecrets={2e3},resources.limits.memory=64Mi,priorityClassName=3e3",
     "freezing.enabled=true,freezing.quietSeconds=30,freezing.pageOutSeconds=60",
-    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.callers={4e3,tools/prometheus}",
+    "monitoring.enabled=true,monitoring.labels.a=b,monitoring.callers={4e3/*,tools/prometheus}",
     "extraEnv[0].name=SLIMFAAS_CGROUP,extraEnv[0].value=/host/cgroup/unified",
 ];
 const AGENT_NAMESPACE: &str = "slimfaas-system";

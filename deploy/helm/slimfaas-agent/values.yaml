@@ -18,8 +18,8 @@ freezing:
   pageOutSeconds: 600
 
 monitoring:
-  # Callers that may scrape the metrics of guarded pods, each as `namespace` or `namespace/workload`.
-  callers: [monitoring]
+  # Callers that may scrape the metrics of guarded pods, each as `namespace/workload` or `namespace/*`.
+  callers: [monitoring/*]
   # A PodMonitor for the agents' own metrics. Needs the Prometheus operator.
   enabled: false
   # Labels that your Prometheus selects.

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_config::{ClusterSource, Config};
+use slimfaas_config::{Config, OrchestratorConfig};
 use slimfaas_model::peer::DesiredNodes;
 use slimfaas_peer::{CallKind, PeerNetwork};
 use slimfaas_platform::metrics::Instruments;
@@ -260,7 +260,7 @@ fn store_options(
         desired: channel.map_or_else(|| always(DesiredNodes::default()), Channel::desired),
         // A laptop's gateway is stopped for the night, and its clock is right long before it
         // starts.
-        trusts_clock_at_start: config.cluster == ClusterSource::Local,
+        trusts_clock_at_start: config.orchestrator == OrchestratorConfig::Local,
         budget: budgets.store,
         quota: Some(budgets.queue),
         version_max: version_max.min(VERSION_MAX),

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use slimfaas_config::{ClusterSource, Config};
+use slimfaas_config::{Config, OrchestratorConfig};
 use slimfaas_platform::metrics::Instruments;
 use slimfaas_platform::net;
 use slimfaas_proxy::PortGuard;
@@ -41,8 +41,8 @@ pub(super) fn bind(config: &Config) -> Result<Option<TcpListener>, BuildError> {
 /// Binds the default port, or any free one: functions must be served even if another process uses
 /// the default.
 fn bind_default_port(config: &Config) -> Result<TcpListener, BuildError> {
-    let port = match config.cluster {
-        ClusterSource::Local => LOCAL_PORT,
+    let port = match config.orchestrator {
+        OrchestratorConfig::Local => LOCAL_PORT,
         _ => PORT,
     };
 
@@ -77,8 +77,8 @@ pub(super) fn status(
     instruments: &Instruments,
 ) -> (StatusStream, StatusWorker) {
     // On Kubernetes, a browser does not reach the gateway on the port that it listens on.
-    let port = match config.cluster {
-        ClusterSource::Kubernetes => None,
+    let port = match config.orchestrator {
+        OrchestratorConfig::Kubernetes => None,
         _ => config.listen.ports.first().copied(),
     };
 
@@ -91,10 +91,10 @@ pub(super) fn status(
         name: config.pod_name.as_str().into(),
         peers: channel.map(Channel::membership),
         silence: channel.and_then(Channel::silence),
-        callers: match &config.cluster {
-            ClusterSource::Local => "process",
-            ClusterSource::Fixed(_) => "none",
-            ClusterSource::Kubernetes => "address",
+        callers: match &config.orchestrator {
+            OrchestratorConfig::Local => "process",
+            OrchestratorConfig::Fixed(_) => "none",
+            OrchestratorConfig::Kubernetes => "address",
         },
         port,
         volume_bytes: asynchronous.map(|asynchronous| asynchronous.volume_bytes),

@@ -1,7 +1,7 @@
 //! The production gateway for a fixed list of functions, with a worker that panics on SIGUSR1.
 
 use anyhow::{Result, anyhow, bail};
-use slimfaas_config::ClusterSource;
+use slimfaas_config::OrchestratorConfig;
 use slimfaas_config::env::{self, Loaded};
 use slimfaas_gateway::app::{App, source};
 use slimfaas_platform::signal::Termination;
@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 fn main() -> Result<()> {
     let Loaded { config, .. } = env::from_process()?;
     slimfaas_telemetry::log::start(&config.log)?;
-    let ClusterSource::Fixed(functions) = &config.cluster else {
+    let OrchestratorConfig::Fixed(functions) = &config.orchestrator else {
         bail!("it needs MOCK_KUBERNETES_FUNCTIONS")
     };
     let (mut source, _) =

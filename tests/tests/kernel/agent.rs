@@ -140,7 +140,7 @@ impl Shop {
         };
         let annotations = json!({
             "SlimFaas/Function": "true", "SlimFaas/DefaultVisibility": "Private",
-            "SlimFaas/OpenPorts": "7070", "SlimFaas/AllowedCallers": "backup,tools/debugger",
+            "SlimFaas/OpenPorts": "7070", "SlimFaas/AllowedCallers": "backup/*,tools/debugger",
             "SlimFaas/ExcludeDeploymentsFromVisibilityPrivate": "tracker", "prometheus.io/port": "9090",
         });
         for port in PORTS {

@@ -47,7 +47,7 @@ impl CountingNode {
         let mut pod = pod(&uid, namespace, "StatefulSet", name);
         pod["spec"]["serviceAccountName"] = name.into();
         if name == "orders" {
-            pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/ExcludeDeploymentsFromWake": "backup, crawler.tools"});
+            pod["metadata"]["annotations"] = json!({"SlimFaas/Function": "true", "SlimFaas/NoWake": "Caller:backup, Caller:tools/crawler"});
             pod["status"]["podIP"] = POD.parse::<SocketAddr>()?.ip().to_string().into();
         }
         self.setup.api.add_object("pods", pod);

@@ -36,7 +36,7 @@ fn start(backend: &Backend, dir: &Scratch, fast_path: bool) -> Result<Gateway> {
             "SlimFaas__ViewerTokenFile",
             dir.path().join("viewer").display(),
         )
-        .set("SlimFaas__DirectCalls", fast_path)
+        .set("SlimFaas__FastPath", fast_path)
         .start_ready()
 }
 

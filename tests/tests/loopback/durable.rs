@@ -565,7 +565,7 @@ fn schedule_stores_one_call_per_instant_unless_its_last_one_is_unfinished() -> R
         {"Schedule": "* * * * *", "Path": "/allow?a=1", "Method": "PUT", "Body": "{}"},
         {"Schedule": "* * * * *", "Path": "/forbid", "ConcurrencyPolicy": "Forbid"},
     ]);
-    let annotations = json!({"SlimFaas/Schedules": schedules.to_string(), "SlimFaas/DefaultVisibility": "Private"});
+    let annotations = json!({"SlimFaas/ScheduledCalls": schedules.to_string(), "SlimFaas/DefaultVisibility": "Private"});
     let gateway = configured(&backend, &dir, annotations)?.start_ready()?;
     let jobs = Gateway::local_manifest(EXCLUSIVE_JOB, &[])?;
     eventually("two instants", Duration::from_secs(240), || {

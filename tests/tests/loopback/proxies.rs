@@ -158,7 +158,7 @@ impl Installation {
 #[test]
 fn declared_proxies_are_external_and_others_are_reported() -> Result<()> {
     for fast_path in [true, false] {
-        let installation = Installation::start("SlimFaas__DirectCalls", fast_path)?;
+        let installation = Installation::start("SlimFaas__FastPath", fast_path)?;
         let mut failures = Vec::new();
         for (host, headers, is_internal) in [
             (INSIDER, "", true),

@@ -167,7 +167,7 @@ fn the_function_never_sees_the_tag_of_its_session_header() -> Result<()> {
 fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
     let annotations = json!({
         "SlimFaas/TimeoutSecondBeforeSetReplicasMin": "3",
-        "SlimFaas/NoWakePaths": "/hello/monitor", "SlimFaas/NoWakeUserAgents": "uptime-kuma",
+        "SlimFaas/NoWake": "Path:/hello/monitor, UserAgent:uptime-kuma",
     });
     let gateway = start(EXAMPLE, annotations)?;
     let agent = "User-Agent: Uptime-Kuma/1.23\r\n";
@@ -203,7 +203,7 @@ fn a_monitor_that_polls_lets_the_function_sleep() -> Result<()> {
 #[test]
 fn browsers_and_monitors_learn_that_a_start_failed() -> Result<()> {
     let annotations = json!({
-        "SlimFaas/WaitingPage": "true", "SlimFaas/NoWakePaths": "/health", "SlimFaas/TimeoutSecondBeforeSetReplicasMin": "5",
+        "SlimFaas/WaitingPage": "true", "SlimFaas/NoWake": "Path:/health", "SlimFaas/TimeoutSecondBeforeSetReplicasMin": "5",
     });
     let gateway = start(&["/bin/sh", "-c", "exit 1"], annotations)?;
     let page = eventually("the page of a failed start", LIMIT, || {

@@ -305,7 +305,7 @@ fn closes_the_connection_after_a_body_that_may_stay_unread() -> Result<()> {
         let closing = json!({ "SlimFaas/CloseAfterRequestBody": "true" });
         let gateway = Fixed::at(backend.address)
             .function("closing", format!("http://{}", backend.address), &closing)
-            .set("SlimFaas__DirectCalls", fast_path)
+            .set("SlimFaas__FastPath", fast_path)
             .start()?;
         // One connection stays on one core, and so with one pool.
         let mut connection = Connection::open(gateway.address)?;

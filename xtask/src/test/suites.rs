@@ -76,7 +76,7 @@ impl SuiteRunner {
     pub(super) fn run_without_fast_path(&self, step: &Step, gateway: &Path) -> Result<()> {
         let mut tests = self.nextest(gateway);
         tests
-            .env("SLIMFAAS_DIRECT_CALLS", "false")
+            .env("SLIMFAAS_FAST_PATH", "false")
             .env_remove("SLIMFAAS_STORM_SECONDS");
         step.tests(tests.args(["--filterset", BOTH_PATHS]))
     }

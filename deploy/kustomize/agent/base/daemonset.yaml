@@ -33,7 +33,7 @@ spec:
             - name: SLIMFAAS_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Callers that may scrape the metrics of guarded pods.
-            - {name: SLIMFAAS_MONITORING_CALLERS, value: monitoring}
+            - {name: SLIMFAAS_MONITORING_CALLERS, value: "monitoring/*"}
           readinessProbe:
             httpGet: {path: /ready, port: status}
             periodSeconds: 2

@@ -59,9 +59,9 @@ pub struct RunOptions {
     /// Namespace of the agents, which holds their Secret
     #[arg(long, env = "SLIMFAAS_NAMESPACE", default_value = "slimfaas-system")]
     namespace: String,
-    /// Callers that may scrape all guarded pods: comma-separated `namespace` or
+    /// Callers that may scrape all guarded pods: comma-separated `namespace/*` or
     /// `namespace/workload`
-    #[arg(long, env = "SLIMFAAS_MONITORING_CALLERS", default_value = "monitoring", value_parser = parse_callers)]
+    #[arg(long, env = "SLIMFAAS_MONITORING_CALLERS", default_value = "monitoring/*", value_parser = parse_callers)]
     monitoring_callers: Box<[CallerSelector]>,
     /// Seconds without a working agent for which new pods stay closed until they are classified; 0
     /// leaves them open
@@ -87,7 +87,7 @@ fn parse_callers(text: &str) -> Result<Box<[CallerSelector]>, &'static str> {
         .filter(|entry| !entry.is_empty());
     entries
         .map(|entry| {
-            CallerSelector::parse(entry).ok_or("expected `namespace` or `namespace/workload`")
+            CallerSelector::parse(entry).ok_or("expected `namespace/*` or `namespace/workload`")
         })
         .collect()
 }

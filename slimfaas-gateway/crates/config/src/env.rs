@@ -28,9 +28,9 @@ use slimfaas_model::problem::Problem;
 use unused::{UNUSED, UnusedOptions};
 pub use values::{hosts, origins};
 
-use crate::annotations::quoted;
 use crate::suggest;
-use crate::{ClusterSource, Config, CorsOrigins, fixed_functions};
+use crate::text::quoted;
+use crate::{Config, CorsOrigins, OrchestratorConfig, fixed_functions};
 
 /// The file in which Kubernetes provides a pod's namespace.
 const NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
@@ -352,7 +352,7 @@ fn choose_cluster(
     warnings: &mut Vec<Problem>,
 ) {
     let functions = draft.functions.take();
-    draft.config.cluster = match (draft.orchestrator, functions) {
+    draft.config.orchestrator = match (draft.orchestrator, functions) {
         (OrchestratorKind::Unset | OrchestratorKind::Fixed, Some(text)) => {
             // An invalid template was already reported.
             if let Ok(base) = draft.config.url_templates() {
@@ -361,7 +361,7 @@ fn choose_cluster(
                     Err(errors) => problems.extend(errors),
                 }
             }
-            ClusterSource::Fixed(text)
+            OrchestratorConfig::Fixed(text)
         }
         (OrchestratorKind::Fixed, None) => {
             let message = format!(
@@ -369,28 +369,30 @@ fn choose_cluster(
                 fixed_functions::KEY
             );
             problems.push(Problem::new(options::ORCHESTRATOR, message));
-            ClusterSource::Fixed(String::new())
+            OrchestratorConfig::Fixed(String::new())
         }
-        (OrchestratorKind::Unset | OrchestratorKind::Kubernetes, None) => ClusterSource::Kubernetes,
-        (OrchestratorKind::Local, None) => ClusterSource::Local,
+        (OrchestratorKind::Unset | OrchestratorKind::Kubernetes, None) => {
+            OrchestratorConfig::Kubernetes
+        }
+        (OrchestratorKind::Local, None) => OrchestratorConfig::Local,
         (configured, Some(_)) => {
             let message = "ignored: another orchestrator is configured; to use the list, set SLIMFAAS_ORCHESTRATOR to Mock";
             warnings.push(Problem::new(fixed_functions::KEY, message));
             if configured == OrchestratorKind::Local {
-                ClusterSource::Local
+                OrchestratorConfig::Local
             } else {
-                ClusterSource::Kubernetes
+                OrchestratorConfig::Kubernetes
             }
         }
     };
-    let is_local = draft.config.cluster == ClusterSource::Local;
+    let is_local = draft.config.orchestrator == OrchestratorConfig::Local;
     let default = if is_local {
         CorsOrigins::Listed(Vec::new())
     } else {
         CorsOrigins::Any
     };
     draft.config.cors = draft.cors.take().unwrap_or(default);
-    let is_kubernetes = draft.config.cluster == ClusterSource::Kubernetes;
+    let is_kubernetes = draft.config.orchestrator == OrchestratorConfig::Kubernetes;
     let default = if is_kubernetes {
         KUBERNETES_DRAIN_DELAY
     } else {
@@ -401,18 +403,18 @@ fn choose_cluster(
 
 /// Applies the orchestrator's default directory. In local mode, the manifest has it.
 fn choose_store(config: &mut Config) {
-    config.store_is_temporary =
-        matches!(config.cluster, ClusterSource::Fixed(_)) && config.store_directory.is_none();
+    config.store_is_temporary = matches!(config.orchestrator, OrchestratorConfig::Fixed(_))
+        && config.store_directory.is_none();
     config.store_is_ephemeral |= config.store_is_temporary;
-    config.store_directory = match (&config.cluster, config.store_directory.take()) {
-        (ClusterSource::Kubernetes, None) => Some(KUBERNETES_STORE.into()),
-        (ClusterSource::Fixed(_), None) => {
+    config.store_directory = match (&config.orchestrator, config.store_directory.take()) {
+        (OrchestratorConfig::Kubernetes, None) => Some(KUBERNETES_STORE.into()),
+        (OrchestratorConfig::Fixed(_), None) => {
             // The port separates the gateways of a machine, and stays the same across restarts.
             let port = config.listen.ports.iter().copied().find(|port| *port != 0);
             let instance = port.map_or_else(std::process::id, u32::from);
             Some(std::env::temp_dir().join(format!("slimfaas-{}-{instance}", config.pod_name)))
         }
-        (ClusterSource::Fixed(_), Some(dir)) if dir.as_os_str() == "none" => None,
+        (OrchestratorConfig::Fixed(_), Some(dir)) if dir.as_os_str() == "none" => None,
         (_, dir) => dir,
     };
 }
@@ -437,7 +439,7 @@ fn check_nodes(config: &Config, problems: &mut Vec<Problem>, warnings: &mut Vec<
     if config.peer.nodes.is_empty() {
         return;
     }
-    if !matches!(config.cluster, ClusterSource::Fixed(_)) {
+    if !matches!(config.orchestrator, OrchestratorConfig::Fixed(_)) {
         let message = "ignored: it only applies to a fixed list of functions";
         warnings.push(Problem::new(options::PEER_NODES, message));
     } else if config.peer.key_file.is_none() {

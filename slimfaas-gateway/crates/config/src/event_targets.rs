@@ -5,7 +5,7 @@ use serde::Serialize;
 use slimfaas_model::address::BaseUrl;
 use slimfaas_model::visibility::Visibility;
 
-use crate::annotations::lists::entries;
+use crate::text::entries;
 use crate::url_template::{UrlTemplate, UrlValues};
 
 const TARGETS_MAX: usize = 256;

@@ -14,9 +14,9 @@ use slimfaas_model::job::{
 use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 
-use crate::annotations::lists::entries;
-use crate::annotations::{OVERSIZED, quoted, unusable, within_limit};
 use crate::suggest;
+use crate::text::entries;
+use crate::text::{OVERSIZED, invalid_message, quoted, within_limit};
 
 /// The name of the variable.
 pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
@@ -28,7 +28,7 @@ const VISIBILITY: &str = "SlimFaas/DefaultVisibility";
 const CONCURRENCY: &str = "SlimFaas/NumberParallelJob";
 /// The annotation that lists the workloads that must be ready before a run starts.
 pub const DEPENDS_ON: &str = "SlimFaas/DependsOn";
-const SCHEDULES: &str = "SlimFaas/Schedules";
+pub(crate) const SCHEDULES: &str = "SlimFaas/Schedules";
 
 /// Maximum comma-separated parts of an annotation, each of which may become an allocation or a
 /// problem.
@@ -442,7 +442,7 @@ fn list(text: &str) -> Vec<String> {
 }
 
 fn bad(key: &str, found: &str, allowed: &str, used: &str) -> Problem {
-    Problem::new(key, unusable(&quoted(found), allowed, used))
+    Problem::new(key, invalid_message(&quoted(found), allowed, used))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ pub mod fixed_functions;
 pub mod jobs;
 pub mod otlp;
 pub mod suggest;
+mod text;
 pub mod url_template;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -42,12 +43,12 @@ pub struct Config {
     /// This gateway's name among its peers.
     pub pod_name: String,
     /// Orchestrator that runs the functions.
-    pub cluster: ClusterSource,
+    pub orchestrator: OrchestratorConfig,
     /// Address and ports for client traffic.
     pub listen: Listen,
     /// Threads of the traffic plane, each with its own listeners and connection pools.
     pub traffic_threads: usize,
-    /// Enables the HTTP/1.1 fast path (`SlimFaas__DirectCalls`).
+    /// Enables the HTTP/1.1 fast path (`SlimFaas__FastPath`).
     pub fast_path: bool,
     /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to.
     pub trusted_proxies: Vec<IpNetwork>,
@@ -138,7 +139,7 @@ impl Config {
 
     /// Returns which host names are the gateway's, and which belong to functions.
     pub fn host_rules(&self) -> HostRules {
-        let is_local = self.cluster == ClusterSource::Local;
+        let is_local = self.orchestrator == OrchestratorConfig::Local;
         HostRules {
             function_domains: self
                 .function_domains
@@ -154,7 +155,7 @@ impl Config {
 
 /// The orchestrator that runs the functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub enum ClusterSource {
+pub enum OrchestratorConfig {
     /// Workloads discovered through the Kubernetes API.
     #[default]
     Kubernetes,

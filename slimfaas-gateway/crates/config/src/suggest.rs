@@ -3,14 +3,18 @@
 /// Maximum length of a word that gets a suggestion, in bytes.
 const WORD_MAX: usize = 100;
 
-/// Returns the most similar of the `known` names, if any is similar enough. Not case sensitive.
-pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+/// Returns the most similar of the `candidates`, if any is similar enough. Not case sensitive.
+pub(crate) fn nearest<'a>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     if word.len() > WORD_MAX {
         return None;
     }
+
     let word = word.to_ascii_lowercase();
     let length = word.chars().count();
-    known
+    candidates
         .into_iter()
         // The difference in length is a lower bound of the edit distance, which takes quadratic
         // time.
@@ -22,8 +26,8 @@ pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
 }
 
 /// Returns `; did you mean X?`, or an empty string if no known name is similar.
-pub fn did_you_mean<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    nearest(word, known).map_or_else(String::new, |name| format!("; did you mean {name}?"))
+pub fn did_you_mean<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
+    nearest(word, candidates).map_or_else(String::new, |name| format!("; did you mean {name}?"))
 }
 
 /// Returns the allowed edit distance: one typo per four letters, from one to four.
@@ -37,7 +41,7 @@ mod tests {
 
     #[test]
     fn the_nearest_name_wins_and_far_ones_are_not_offered() {
-        let known = ["ReplicasMin", "ReplicasAtStart", "Scale", "Schedule"];
+        let candidates = ["ReplicasMin", "ReplicasAtStart", "Scale", "Schedule"];
         for (word, expected) in [
             ("ReplicaMin", Some("ReplicasMin")),
             ("replicasmin", Some("ReplicasMin")),
@@ -46,7 +50,7 @@ mod tests {
             ("Image", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word, known), expected, "{word}");
+            assert_eq!(nearest(word, candidates), expected, "{word}");
         }
         assert_eq!(nearest(&"x".repeat(WORD_MAX + 1), ["x"]), None);
     }

@@ -6,7 +6,19 @@ use crate::path::PathPrefix;
 pub const ALL_WORKLOADS: &str = "*";
 
 /// The set of callers that may use a function, path, event or job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Default,
+    serde::Serialize,
+    serde::Deserialize,
+    strum::IntoStaticStr,
+    strum::EnumString,
+)]
+#[strum(ascii_case_insensitive)]
 pub enum Visibility {
     /// Every caller is allowed.
     #[default]
@@ -18,15 +30,12 @@ pub enum Visibility {
 impl Visibility {
     /// Returns the name used in annotations and in the status.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Public => "Public",
-            Self::Private => "Private",
-        }
+        self.into()
     }
 }
 
 /// The trust level of a workload's outgoing calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, strum::IntoStaticStr)]
 pub enum Trust {
     /// The workload's calls count as internal.
     #[default]
@@ -38,15 +47,12 @@ pub enum Trust {
 impl Trust {
     /// Returns the name used in annotations and in the status.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Trusted => "Trusted",
-            Self::Untrusted => "Untrusted",
-        }
+        self.into()
     }
 }
 
 /// The policy for connections to a function's pods that bypass the gateway. Requires node agents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, strum::IntoStaticStr)]
 pub enum DirectAccess {
     /// Callers may connect if they may call every path. A function with a public path is open.
     #[default]
@@ -60,34 +66,48 @@ pub enum DirectAccess {
 impl DirectAccess {
     /// Returns the name used in annotations.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::ByVisibility => "ByVisibility",
-            Self::Open => "Open",
-            Self::Guarded => "Guarded",
-        }
+        self.into()
     }
 }
 
-/// All workloads of a namespace, or those with one name.
+/// A set of callers, written as `workload`, `namespace/workload` or `namespace/*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallerSelector {
-    /// Namespace of the callers.
+    /// Namespace of the callers. An empty one stands for the function's; see [`Self::relative_to`].
     pub namespace: String,
     /// Name of the workload, of any kind; `None` selects the whole namespace.
     pub workload: Option<String>,
 }
 
 impl CallerSelector {
-    /// Parses `name` or `name.namespace`. The former yields an empty namespace; see
-    /// [`Self::relative_to`].
-    pub fn parse_workload(text: &str) -> Option<Self> {
-        let (name, namespace) = text
-            .rsplit_once('.')
-            .map_or((text, None), |(name, rest)| (name, Some(rest)));
-        let parsed = Self::parse(&format!("{}/{name}", namespace.unwrap_or("own")))?;
+    /// Parses `namespace/workload` or `namespace/*`. Returns `None` if a part cannot be a
+    /// Kubernetes name.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (namespace, workload) = text.split_once('/')?;
+        if !is_kubernetes_name(namespace) {
+            return None;
+        }
+
+        let workload = match workload {
+            ALL_WORKLOADS => None,
+            name if is_kubernetes_name(name) => Some(name.to_owned()),
+            _ => return None,
+        };
         Some(Self {
-            namespace: namespace.unwrap_or_default().to_owned(),
-            ..parsed
+            namespace: namespace.to_owned(),
+            workload,
+        })
+    }
+
+    /// Parses a selector in a function's annotation, which may also be the name of a workload in
+    /// the function's namespace.
+    pub fn parse_relative(text: &str) -> Option<Self> {
+        if !is_kubernetes_name(text) {
+            return Self::parse(text);
+        }
+        Some(Self {
+            namespace: String::new(),
+            workload: Some(text.to_owned()),
         })
     }
 
@@ -103,24 +123,16 @@ impl CallerSelector {
             workload: self.workload.clone(),
         }
     }
+}
 
-    /// Parses `namespace` or `namespace/workload`. Returns `None` if a part cannot be a Kubernetes
-    /// name.
-    pub fn parse(text: &str) -> Option<Self> {
-        let is_name = |name: &str| {
-            (1..=253).contains(&name.len())
-                && name
-                    .bytes()
-                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
-        };
-        let (namespace, workload) = text
-            .split_once('/')
-            .map_or((text, None), |(first, rest)| (first, Some(rest)));
-        (is_name(namespace) && workload.is_none_or(is_name)).then(|| Self {
-            namespace: namespace.to_owned(),
-            workload: workload.map(str::to_owned),
-        })
-    }
+/// Maximum length of a Kubernetes object's name, in bytes.
+const NAME_BYTES_MAX: usize = 253;
+
+fn is_kubernetes_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
 }
 
 /// One entry of `SlimFaas/PathsStartWithVisibility`; the first match wins.
@@ -139,4 +151,33 @@ pub struct EventSubscription {
     pub event: String,
     /// Callers that may publish the event to this subscriber.
     pub visibility: Visibility,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bare_name_selects_a_workload_of_the_functions_namespace() {
+        for (text, namespace, workload) in [
+            ("backup", "shop", Some("backup")),
+            ("tools/debugger", "tools", Some("debugger")),
+            ("tools/*", "tools", None),
+        ] {
+            let selector = CallerSelector::parse_relative(text)
+                .unwrap()
+                .relative_to("shop");
+
+            assert_eq!(selector.namespace, namespace, "{text}");
+            assert_eq!(selector.workload.as_deref(), workload, "{text}");
+        }
+    }
+
+    #[test]
+    fn rejects_other_wildcards_and_a_bare_name_without_a_function() {
+        for text in ["", "*", "*/*", "*/web", "/*", "tools/web*"] {
+            assert_eq!(CallerSelector::parse_relative(text), None, "{text}");
+        }
+        assert_eq!(CallerSelector::parse("monitoring"), None);
+    }
 }

@@ -24,7 +24,7 @@ use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _,
 };
 use slimfaas_config::otlp::OtlpTarget;
-use slimfaas_config::{ClusterSource, Config};
+use slimfaas_config::{Config, OrchestratorConfig};
 
 use self::export::{Accounted, batch_size};
 pub(crate) use self::export::{Export, register};
@@ -47,7 +47,7 @@ pub(crate) fn resource(config: &Config) -> Resource {
         ("service.namespace", namespace),
         ("service.instance.id", name),
     ];
-    if config.cluster == ClusterSource::Kubernetes {
+    if config.orchestrator == OrchestratorConfig::Kubernetes {
         attributes.extend([("k8s.namespace.name", namespace), ("k8s.pod.name", name)]);
     }
     for (key, value) in &config.otlp.resource {

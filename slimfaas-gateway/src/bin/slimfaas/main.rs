@@ -21,7 +21,7 @@ use commands::DailyCommand;
 use local::LocalCommand;
 use publish::PublishArguments;
 use slimfaas_config::env::{self, Loaded};
-use slimfaas_config::{ClusterSource, Config};
+use slimfaas_config::{Config, OrchestratorConfig};
 use slimfaas_gateway::app::{App, source};
 use slimfaas_gateway::example;
 use slimfaas_local::child;
@@ -235,30 +235,29 @@ fn gateway() -> Result<(), CliFailure> {
     start_log(&config, &warnings)?;
     source::create_temporary_store(&mut config);
     let runtime = control_runtime()?;
-    let source =
-        match &config.cluster {
-            ClusterSource::Fixed(text) => {
-                let (source, warnings) =
-                    source::fixed(text, &config).map_err(|problems| CliFailure {
-                        code: EXIT_CONFIG,
-                        error: listed("the list of functions is invalid", &problems),
-                    })?;
-                warn(&warnings);
-                source
-            }
-            ClusterSource::Local => {
-                return Err(CliFailure {
+    let source = match &config.orchestrator {
+        OrchestratorConfig::Fixed(text) => {
+            let (source, warnings) =
+                source::fixed(text, &config).map_err(|problems| CliFailure {
                     code: EXIT_CONFIG,
-                    error: anyhow::anyhow!("start it with `slimfaas local up`"),
-                });
-            }
-            ClusterSource::Kubernetes => runtime
-                .block_on(source::kubernetes(&mut config))
-                .map_err(|error| CliFailure {
-                    code: EXIT_CONFIG,
-                    error: error.into(),
-                })?,
-        };
+                    error: listed("the list of functions is invalid", &problems),
+                })?;
+            warn(&warnings);
+            source
+        }
+        OrchestratorConfig::Local => {
+            return Err(CliFailure {
+                code: EXIT_CONFIG,
+                error: anyhow::anyhow!("start it with `slimfaas local up`"),
+            });
+        }
+        OrchestratorConfig::Kubernetes => runtime
+            .block_on(source::kubernetes(&mut config))
+            .map_err(|error| CliFailure {
+                code: EXIT_CONFIG,
+                error: error.into(),
+            })?,
+    };
     serve(runtime, vec![(config, source)], |_| {})
 }
 

@@ -41,7 +41,7 @@ impl Tenants {
         let Some(monitoring) = Fixture::empty("monitoring", ClusterAccess::Shared)? else {
             return Ok(None);
         };
-        let callers = json!([monitoring.namespace]);
+        let callers = json!([format!("{}/*", monitoring.namespace)]);
         let agent_values = format!(
             "freezing.enabled=true,freezing.quietSeconds={QUIET_SECONDS},monitoring.callers={callers}"
         );

@@ -4,8 +4,13 @@ use std::time::Duration;
 
 use slimfaas_model::spec::CallPolicy;
 
+use super::draft::{AnnotationText, SpecDraft};
 use super::json::{JsonField, JsonObject};
-use super::{AnnotationText, HTTP_TIMEOUT_SECS_MAX, SpecDraft};
+
+/// Maximum `HttpTimeout` in seconds: one day. The request holds a slot until its response starts.
+const HTTP_TIMEOUT_SECS_MAX: u32 = 86_400;
+
+const STATUSES: std::ops::RangeInclusive<u32> = 100..=599;
 
 /// Maximum retries of one request. Each is a call to the function and an entry in the request's
 /// history.
@@ -15,7 +20,11 @@ const RETRIES_MAX: usize = 100;
 const RETRY_DELAY_SECS_MAX: u32 = 604_800;
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let (spec, last) = (&mut draft.spec, draft.last);
+    let SpecDraft {
+        spec,
+        last,
+        problems,
+    } = draft;
     let sections = [
         ("DefaultSync", &mut spec.sync_calls, &last.sync_calls),
         ("DefaultAsync", &mut spec.async_calls, &last.async_calls),
@@ -25,56 +34,56 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
             &last.publish_calls,
         ),
     ];
-    let Some(mut document) = JsonObject::document(
-        &mut draft.problems,
-        from,
-        "the last good document, else the defaults",
-    ) else {
-        for (_, policy, last) in sections {
-            policy.clone_from(last);
+
+    let fallback = "the last good document, else the defaults";
+    let Some(mut document) = JsonObject::document(problems, from, fallback) else {
+        for (_, policy, last_policy) in sections {
+            policy.clone_from(last_policy);
         }
         return;
     };
-    for (name, policy, last) in sections {
+
+    for (name, policy, last_policy) in sections {
         match document.object(name, "the last good object, else the defaults") {
             JsonField::Absent => {}
-            JsonField::Bad => policy.clone_from(last),
-            JsonField::Given(section) => read_policy(section, policy, last),
+            JsonField::Invalid => policy.clone_from(last_policy),
+            JsonField::Given(section) => read_policy(section, policy, last_policy),
         }
     }
     document.finish();
 }
 
+/// Overwrites the defaults in `policy` with the fields of `section`.
 fn read_policy(mut section: JsonObject<'_>, policy: &mut CallPolicy, last: &CallPolicy) {
-    let duration = |seconds: u32| Duration::from_secs(seconds.into());
-    let timeout = section.integer(
-        "HttpTimeout",
-        &(1..=HTTP_TIMEOUT_SECS_MAX),
-        &last.http_timeout.as_secs().to_string(),
-    );
-    policy.http_timeout = timeout
-        .map(duration)
+    let last_timeout = last.http_timeout.as_secs().to_string();
+    policy.http_timeout = section
+        .integer("HttpTimeout", &(1..=HTTP_TIMEOUT_SECS_MAX), &last_timeout)
+        .map(to_duration)
         .or(policy.http_timeout, last.http_timeout);
-    let used: Vec<u64> = last.retry_delays.iter().map(Duration::as_secs).collect();
-    let delays = section.numbers(
-        "TimeoutRetries",
-        &(0..=RETRY_DELAY_SECS_MAX),
-        RETRIES_MAX,
-        &used,
-    );
-    let delays = delays.map(|delays| delays.into_iter().map(duration).collect());
-    policy.retry_delays = delays.or(
-        std::mem::take(&mut policy.retry_delays),
-        last.retry_delays.clone(),
-    );
-    let status = |status| u16::try_from(status).expect("at most 599");
-    let statuses = section.numbers("HttpStatusRetries", &(100..=599), 500, &last.retry_statuses);
-    let statuses = statuses.map(|statuses| statuses.into_iter().map(status).collect());
-    policy.retry_statuses = statuses.or(
-        std::mem::take(&mut policy.retry_statuses),
-        last.retry_statuses.clone(),
-    );
+
+    let last_delays: Vec<u64> = last.retry_delays.iter().map(Duration::as_secs).collect();
+    let delay_range = 0..=RETRY_DELAY_SECS_MAX;
+    policy.retry_delays = section
+        .numbers("TimeoutRetries", &delay_range, RETRIES_MAX, &last_delays)
+        .map(|delays| delays.into_iter().map(to_duration).collect())
+        .or(policy.retry_delays.clone(), last.retry_delays.clone());
+
+    let last_statuses = &last.retry_statuses;
+    let count_max = STATUSES.count();
+    policy.retry_statuses = section
+        .numbers("HttpStatusRetries", &STATUSES, count_max, last_statuses)
+        .map(|statuses| statuses.into_iter().map(to_status).collect())
+        .or(policy.retry_statuses.clone(), last_statuses.clone());
+
     section.finish();
+}
+
+fn to_duration(seconds: u32) -> Duration {
+    Duration::from_secs(seconds.into())
+}
+
+fn to_status(number: u32) -> u16 {
+    u16::try_from(number).expect("a status is at most 599")
 }
 
 #[cfg(test)]
@@ -87,7 +96,8 @@ mod tests {
         check(
             &[(
                 "Configuration",
-                r#"{"DefaultSync":{"HttpTimeout":1,"TimeoutRetries":[0],"HttpStatusRetries":[503]}}"#,
+                r#"{"DefaultSync":{"HttpTimeout":1,"TimeoutRetries":[0],
+                    "HttpStatusRetries":[503]}}"#,
             )],
             |spec| {
                 spec.sync_calls = CallPolicy {
@@ -98,10 +108,12 @@ mod tests {
             },
             &[],
         );
+
         check(
             &[(
                 "Configuration",
-                r#"{"DefaultAsync":{"HttpTimeout":0,"TimeoutRetries":[],"httpStatusRetries":[500]}}"#,
+                r#"{"DefaultAsync":{"HttpTimeout":0,"TimeoutRetries":[],
+                    "httpStatusRetries":[500]}}"#,
             )],
             |spec| spec.async_calls.retry_delays = Vec::new(),
             &[
@@ -111,25 +123,30 @@ mod tests {
                  did you mean HttpStatusRetries?",
             ],
         );
+
         check(
             &[(
                 "Configuration",
-                r#"{"DefaultPublish":{"HttpStatusRetries":[99],"HttpTimeout":null},"DefaultSync":5}"#,
+                r#"{"DefaultPublish":{"HttpStatusRetries":[99],"HttpTimeout":null},
+                    "DefaultSync":5}"#,
             )],
             |_| {},
             &[
                 "SlimFaas/Configuration: DefaultSync: found 5; allowed: an object; \
                  used instead: the last good object, else the defaults",
-                "SlimFaas/Configuration: DefaultPublish.HttpStatusRetries: found [99]; \
-                 allowed: a list of at most 500 whole numbers from 100 to 599; used instead: [429, 500, 502, 503, 504]",
+                "SlimFaas/Configuration: DefaultPublish.HttpStatusRetries: found [99]; allowed: \
+                 a list of at most 500 whole numbers from 100 to 599; used instead: [429, 500, \
+                 502, 503, 504]",
             ],
         );
+
         check(
             &[("Configuration", "{")],
             |_| {},
             &[
-                "SlimFaas/Configuration: found \"{\" (EOF while parsing an object at line 1 column 1); \
-               allowed: a JSON object; used instead: the last good document, else the defaults",
+                "SlimFaas/Configuration: found \"{\" (EOF while parsing an object at line 1 \
+                 column 1); allowed: a JSON object; used instead: the last good document, else \
+                 the defaults",
             ],
         );
     }

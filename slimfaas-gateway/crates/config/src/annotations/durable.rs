@@ -1,17 +1,16 @@
 //! Parses the annotations of durable calls: result retention, callback targets and cron schedules.
 
-use std::time::Duration;
-
 use http::HeaderValue;
 use http::uri::PathAndQuery;
 use serde_json::Value;
 use slimfaas_model::callback::CallbackUrl;
-use slimfaas_model::cron::Cron;
+use slimfaas_model::cron::{Cron, CronError};
 use slimfaas_model::path;
 use slimfaas_model::spec::ScheduledCall;
 
+use super::draft::{AnnotationText, SpecDraft};
 use super::lists::short_list;
-use super::{AnnotationText, SpecDraft, quoted};
+use crate::text::quoted;
 
 /// Maximum retention of a result: 30 days.
 const RESULT_TTL_SECS_MAX: u32 = 30 * 24 * 3600;
@@ -20,86 +19,110 @@ const SCHEDULES_MAX: usize = 16;
 
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 
+/// Characters of an entry's error that are reported. JSON errors quote their input in full.
+const REASON_MAX: usize = 300;
+
+/// The reason why an entry of `SlimFaas/ScheduledCalls` is skipped.
+#[derive(Debug, thiserror::Error)]
+enum ScheduledCallError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Cron(#[from] CronError),
+    #[error("Method: found {}; allowed: {}", quoted(.0), METHODS.join(", "))]
+    Method(String),
+    #[error("Path: found {}; allowed: a path that starts with a slash, percent-encoded", quoted(.0))]
+    Path(String),
+    #[error("ContentType: found {}; allowed: a media type", quoted(.0))]
+    ContentType(String),
+}
+
 pub(super) fn result_ttl(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let last =
-        u32::try_from(draft.last.durable.result_ttl.as_secs()).unwrap_or(RESULT_TTL_SECS_MAX);
-    draft.spec.durable.result_ttl =
-        Duration::from_secs(draft.integer(from, 0..=RESULT_TTL_SECS_MAX, last).into());
+    let last = draft.last.durable.result_ttl;
+    draft.spec.durable.result_ttl = draft.seconds(from, RESULT_TTL_SECS_MAX, last);
 }
 
 pub(super) fn callback_urls(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     let allowed =
         "a prefix such as https://example.com/hooks or /function/notify, without user, query and *";
-    draft.spec.durable.callback_urls = short_list(draft, from, allowed, |entry| {
-        let names_function =
-            entry.starts_with("/function/") || entry.starts_with("/async-function/");
-        CallbackUrl::parse(entry)
-            .filter(|url| !entry.contains(['?', '*']) && (url.origin.is_some() || names_function))
-    });
+    draft.spec.durable.callback_urls = short_list(draft, from, allowed, callback_prefix);
+}
+
+fn callback_prefix(entry: &str) -> Option<CallbackUrl> {
+    if entry.contains(['?', '*']) {
+        return None;
+    }
+
+    let names_function = entry.starts_with("/function/") || entry.starts_with("/async-function/");
+    CallbackUrl::parse(entry).filter(|url| url.origin.is_some() || names_function)
 }
 
 pub(super) fn schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let entries = serde_json::from_str::<Vec<Value>>(from.text)
-        .ok()
-        .filter(|entries| entries.len() <= SCHEDULES_MAX);
-    let Some(entries) = entries else {
-        let allowed = r#"a JSON array of up to 16 schedules, such as [{"Schedule":"0 4 * * *","Path":"/tick"}]"#;
-        let last = &draft.last.durable.schedules;
-        draft.problems.bad(
-            from.key,
-            &quoted(from.text),
-            allowed,
-            if last.is_empty() {
-                "none"
-            } else {
-                "the former"
-            },
-        );
-        return draft.spec.durable.schedules.clone_from(last);
+    let entries = match serde_json::from_str::<Vec<Value>>(from.text) {
+        Ok(entries) if entries.len() <= SCHEDULES_MAX => entries,
+        _ => return keep_last_schedules(draft, from),
     };
+
     for (entry, number) in entries.into_iter().zip(1..) {
         match scheduled_call(entry) {
             Ok(call) => draft.spec.durable.schedules.push(call),
-            Err(error) => draft
-                .problems
-                .push(from.key, format!("entry {number} is skipped: {error:.300}")),
+            Err(error) => {
+                let reason = error.to_string().replace('\n', " ");
+                let message = format!("entry {number} is skipped: {reason:.REASON_MAX$}");
+                draft.problems.push(from.key, message);
+            }
         }
     }
 }
 
-fn scheduled_call(entry: Value) -> Result<ScheduledCall, String> {
-    let call: ScheduledCall =
-        serde_json::from_value(entry).map_err(|error| error.to_string().replace('\n', " "))?;
-    Cron::parse(&call.schedule, call.time_zone.as_deref()).map_err(|error| error.to_string())?;
-    let check = |field: &str, value: &Option<String>, allowed: &str, is_valid: fn(&str) -> bool| {
-        match value {
-            Some(value) if !is_valid(value) => Err(format!(
-                "{field}: found {}; allowed: {allowed}",
-                quoted(value)
-            )),
-            _ => Ok(()),
-        }
+fn keep_last_schedules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    let last = &draft.last.durable.schedules;
+    draft.spec.durable.schedules.clone_from(last);
+
+    let allowed =
+        r#"a JSON array of up to 16 schedules, such as [{"Schedule":"0 4 * * *","Path":"/tick"}]"#;
+    let fallback = if last.is_empty() {
+        "none"
+    } else {
+        "the former"
     };
-    check("Method", &call.method, &METHODS.join(", "), |method| {
-        METHODS.contains(&method)
-    })?;
-    check(
-        "Path",
-        &call.path,
-        "a path that starts with a slash, percent-encoded",
-        |target| {
-            let parsed = target
-                .parse::<PathAndQuery>()
-                .ok()
-                .filter(|parsed| *parsed == *target && target.is_ascii());
-            target.starts_with('/')
-                && parsed.is_some_and(|parsed| !path::climbs_above(0, parsed.path()))
-        },
-    )?;
-    check("ContentType", &call.content_type, "a media type", |kind| {
-        HeaderValue::from_str(kind).is_ok()
-    })?;
+    draft
+        .problems
+        .invalid(from.key, &quoted(from.text), allowed, fallback);
+}
+
+fn scheduled_call(entry: Value) -> Result<ScheduledCall, ScheduledCallError> {
+    let call: ScheduledCall = serde_json::from_value(entry)?;
+    Cron::parse(&call.schedule, call.time_zone.as_deref())?;
+
+    if let Some(method) = &call.method
+        && !METHODS.contains(&method.as_str())
+    {
+        return Err(ScheduledCallError::Method(method.clone()));
+    }
+    if let Some(target) = &call.path
+        && !is_request_target(target)
+    {
+        return Err(ScheduledCallError::Path(target.clone()));
+    }
+    if let Some(content_type) = &call.content_type
+        && HeaderValue::from_str(content_type).is_err()
+    {
+        return Err(ScheduledCallError::ContentType(content_type.clone()));
+    }
     Ok(call)
+}
+
+fn is_request_target(target: &str) -> bool {
+    if !target.starts_with('/') || !target.is_ascii() {
+        return false;
+    }
+    let Ok(parsed) = target.parse::<PathAndQuery>() else {
+        return false;
+    };
+
+    // The parser silently drops a fragment.
+    parsed == *target && !path::climbs_above(0, parsed.path())
 }
 
 #[cfg(test)]
@@ -131,14 +154,14 @@ mod tests {
             ),
         ] {
             let text = format!(r#"[{{"Schedule":"0 4 * * *","Path":"/tick?a=1"}},{entry}]"#);
-            let (spec, problems) =
-                parse(&BTreeMap::from([("SlimFaas/Schedules".to_owned(), text)]));
+            let annotations = BTreeMap::from([("SlimFaas/ScheduledCalls".to_owned(), text)]);
+
+            let (spec, problems) = parse(&annotations);
+
             assert_eq!(spec.durable.schedules.len(), 1, "{entry}");
             let message = &problems[0].message;
-            assert!(
-                message.starts_with("entry 2 is skipped") && message.contains(expected),
-                "{message}"
-            );
+            assert!(message.starts_with("entry 2 is skipped"), "{message}");
+            assert!(message.contains(expected), "{message}");
         }
     }
 }

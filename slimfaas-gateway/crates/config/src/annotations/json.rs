@@ -5,8 +5,9 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
 
-use super::{AnnotationText, Problems, excerpt, quoted};
+use super::draft::{AnnotationText, Problems};
 use crate::suggest;
+use crate::text::{excerpt, invalid_message, quoted};
 
 /// A JSON object whose fields are taken one by one. [`JsonObject::finish`] reports the unknown
 /// ones.
@@ -16,7 +17,8 @@ pub(super) struct JsonObject<'p> {
     /// The object's path in the document; empty for the document itself.
     path: String,
     fields: Map<String, Value>,
-    known: Vec<&'static str>,
+    /// Names that were asked for, from which a typo gets its suggestion.
+    expected_names: Vec<&'static str>,
 }
 
 /// A field of an object. `null` counts as absent.
@@ -24,7 +26,7 @@ pub(super) struct JsonObject<'p> {
 pub(super) enum JsonField<T> {
     Absent,
     /// The value is invalid and has been reported.
-    Bad,
+    Invalid,
     Given(T),
 }
 
@@ -32,51 +34,64 @@ impl<T> JsonField<T> {
     pub(super) fn map<U>(self, change: impl FnOnce(T) -> U) -> JsonField<U> {
         match self {
             Self::Absent => JsonField::Absent,
-            Self::Bad => JsonField::Bad,
+            Self::Invalid => JsonField::Invalid,
             Self::Given(value) => JsonField::Given(change(value)),
         }
     }
 
     /// Returns the value, or the fallback for an absent or an invalid field.
-    pub(super) fn or(self, absent: T, bad: T) -> T {
+    pub(super) fn or(self, absent: T, invalid: T) -> T {
         match self {
             Self::Absent => absent,
-            Self::Bad => bad,
+            Self::Invalid => invalid,
             Self::Given(value) => value,
         }
     }
 
-    pub(super) fn unwrap_or(self, default: T) -> T {
-        if let Self::Given(value) = self {
-            value
-        } else {
-            default
+    /// Returns the value if it is present and valid.
+    pub(super) fn given(self) -> Option<T> {
+        match self {
+            Self::Given(value) => Some(value),
+            Self::Absent | Self::Invalid => None,
         }
+    }
+
+    pub(super) fn unwrap_or(self, default: T) -> T {
+        self.given().unwrap_or(default)
     }
 }
 
 impl<'p> JsonObject<'p> {
-    /// Parses the document. `None`, and a problem, if it is not a JSON object. `used` is the
-    /// fallback in its message.
+    fn new(
+        problems: &'p mut Problems,
+        key: &'p str,
+        path: String,
+        fields: Map<String, Value>,
+    ) -> Self {
+        Self {
+            problems,
+            key,
+            path,
+            fields,
+            expected_names: Vec::new(),
+        }
+    }
+
+    /// Parses the document. `None`, and a problem, if it is not a JSON object. Here and below,
+    /// `fallback` describes what replaces an invalid value.
     pub(super) fn document(
         problems: &'p mut Problems,
         from: AnnotationText<'p>,
-        used: &str,
+        fallback: &str,
     ) -> Option<Self> {
         let found = match serde_json::from_str(from.text) {
             Ok(Value::Object(fields)) => {
-                return Some(Self {
-                    problems,
-                    key: from.key,
-                    path: String::new(),
-                    fields,
-                    known: Vec::new(),
-                });
+                return Some(Self::new(problems, from.key, String::new(), fields));
             }
             Ok(other) => show(&other),
             Err(error) => format!("{} ({error})", quoted(from.text)),
         };
-        problems.bad(from.key, &found, "a JSON object", used);
+        problems.invalid(from.key, &found, "a JSON object", fallback);
         None
     }
 
@@ -87,45 +102,34 @@ impl<'p> JsonObject<'p> {
         let fields = match value {
             Value::Object(fields) => fields,
             other => {
-                let message = format!(
-                    "{path}: found {}; allowed: an object; used instead: {{}}",
-                    show(&other)
-                );
-                self.problems.push(self.key, message);
+                let message = invalid_message(&show(&other), "an object", "{}");
+                self.problems.push(self.key, format!("{path}: {message}"));
                 Map::new()
             }
         };
-        JsonObject {
-            problems: &mut *self.problems,
-            key: self.key,
-            path,
-            fields,
-            known: Vec::new(),
-        }
+        JsonObject::new(self.problems, self.key, path, fields)
     }
 
-    pub(super) fn object(&mut self, name: &'static str, used: &str) -> JsonField<JsonObject<'_>> {
+    pub(super) fn object(
+        &mut self,
+        name: &'static str,
+        fallback: &str,
+    ) -> JsonField<JsonObject<'_>> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::Object(fields)) => {
                 let path = format!("{}{name}", self.prefix());
-                JsonField::Given(JsonObject {
-                    problems: &mut *self.problems,
-                    key: self.key,
-                    path,
-                    fields,
-                    known: Vec::new(),
-                })
+                JsonField::Given(JsonObject::new(self.problems, self.key, path, fields))
             }
-            Some(other) => self.refuse(name, &other, "an object", used),
+            Some(other) => self.refuse(name, &other, "an object", fallback),
         }
     }
 
-    pub(super) fn list(&mut self, name: &'static str, used: &str) -> JsonField<Vec<Value>> {
+    pub(super) fn list(&mut self, name: &'static str, fallback: &str) -> JsonField<Vec<Value>> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::Array(values)) => JsonField::Given(values),
-            Some(other) => self.refuse(name, &other, "a list", used),
+            Some(other) => self.refuse(name, &other, "a list", fallback),
         }
     }
 
@@ -136,69 +140,69 @@ impl<'p> JsonObject<'p> {
         name: &'static str,
         range: &RangeInclusive<u32>,
         count_max: usize,
-        used: &dyn Debug,
+        fallback: &dyn Debug,
     ) -> JsonField<Vec<u32>> {
         let Some(value) = self.take(name) else {
             return JsonField::Absent;
         };
-        let numbers = match &value {
-            Value::Array(values) if values.len() <= count_max => {
-                values.iter().map(|v| within(v, range)).collect()
-            }
-            _ => None,
-        };
-        match numbers {
-            Some(numbers) => JsonField::Given(numbers),
-            None => {
-                let (from, to) = (range.start(), range.end());
-                let allowed =
-                    format!("a list of at most {count_max} whole numbers from {from} to {to}");
-                self.refuse(name, &value, &allowed, &format!("{used:?}"))
-            }
+
+        if let Value::Array(items) = &value
+            && items.len() <= count_max
+            && let Some(numbers) = items.iter().map(|item| within(item, range)).collect()
+        {
+            return JsonField::Given(numbers);
         }
+
+        let allowed = format!(
+            "a list of at most {count_max} whole numbers from {} to {}",
+            range.start(),
+            range.end()
+        );
+        self.refuse(name, &value, &allowed, &format!("{fallback:?}"))
     }
 
     pub(super) fn integer(
         &mut self,
         name: &'static str,
         range: &RangeInclusive<u32>,
-        used: &str,
+        fallback: &str,
     ) -> JsonField<u32> {
         let Some(value) = self.take(name) else {
             return JsonField::Absent;
         };
+
         match within(&value, range) {
             Some(number) => JsonField::Given(number),
             None => {
                 let allowed = format!("a whole number from {} to {}", range.start(), range.end());
-                self.refuse(name, &value, &allowed, used)
+                self.refuse(name, &value, &allowed, fallback)
             }
         }
     }
 
-    pub(super) fn real(&mut self, name: &'static str, used: &str) -> JsonField<f64> {
+    pub(super) fn real(&mut self, name: &'static str, fallback: &str) -> JsonField<f64> {
         let Some(value) = self.take(name) else {
             return JsonField::Absent;
         };
         match value.as_f64().filter(|number| number.is_finite()) {
             Some(number) => JsonField::Given(number),
-            None => self.refuse(name, &value, "a number", used),
+            None => self.refuse(name, &value, "a number", fallback),
         }
     }
 
-    pub(super) fn flag(&mut self, name: &'static str, used: &str) -> JsonField<bool> {
+    pub(super) fn flag(&mut self, name: &'static str, fallback: &str) -> JsonField<bool> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::Bool(flag)) => JsonField::Given(flag),
-            Some(other) => self.refuse(name, &other, "true or false", used),
+            Some(other) => self.refuse(name, &other, "true or false", fallback),
         }
     }
 
-    pub(super) fn text(&mut self, name: &'static str, used: &str) -> JsonField<String> {
+    pub(super) fn text(&mut self, name: &'static str, fallback: &str) -> JsonField<String> {
         match self.take(name) {
             None => JsonField::Absent,
             Some(Value::String(text)) => JsonField::Given(text),
-            Some(other) => self.refuse(name, &other, "a text", used),
+            Some(other) => self.refuse(name, &other, "a text", fallback),
         }
     }
 
@@ -207,16 +211,17 @@ impl<'p> JsonObject<'p> {
         &mut self,
         name: &'static str,
         words: &[(&str, T)],
-        used: &str,
+        fallback: &str,
     ) -> JsonField<T> {
         let Some(value) = self.take(name) else {
             return JsonField::Absent;
         };
+
         match words.iter().find(|(word, _)| value.as_str() == Some(word)) {
             Some((_, meaning)) => JsonField::Given(*meaning),
             None => {
                 let allowed: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                self.refuse(name, &value, &allowed.join(" or "), used)
+                self.refuse(name, &value, &allowed.join(" or "), fallback)
             }
         }
     }
@@ -232,16 +237,14 @@ impl<'p> JsonObject<'p> {
     pub(super) fn finish(self) {
         let prefix = self.prefix();
         for name in self.fields.keys() {
-            let hint = suggest::did_you_mean(name, self.known.iter().copied());
-            self.problems.push(
-                self.key,
-                format!("{prefix}{}: unknown field, ignored{hint}", excerpt(name)),
-            );
+            let hint = suggest::did_you_mean(name, self.expected_names.iter().copied());
+            let message = format!("{prefix}{}: unknown field, ignored{hint}", excerpt(name));
+            self.problems.push(self.key, message);
         }
     }
 
     fn take(&mut self, name: &'static str) -> Option<Value> {
-        self.known.push(name);
+        self.expected_names.push(name);
         self.fields.remove(name).filter(|value| !value.is_null())
     }
 
@@ -253,14 +256,17 @@ impl<'p> JsonObject<'p> {
         }
     }
 
-    fn refuse<T>(&mut self, name: &str, found: &Value, allowed: &str, used: &str) -> JsonField<T> {
-        let message = format!(
-            "{}{name}: found {}; allowed: {allowed}; used instead: {used}",
-            self.prefix(),
-            show(found)
-        );
+    fn refuse<T>(
+        &mut self,
+        name: &str,
+        found: &Value,
+        allowed: &str,
+        fallback: &str,
+    ) -> JsonField<T> {
+        let reason = invalid_message(&show(found), allowed, fallback);
+        let message = format!("{}{name}: {reason}", self.prefix());
         self.problems.push(self.key, message);
-        JsonField::Bad
+        JsonField::Invalid
     }
 }
 

@@ -6,7 +6,8 @@ use slimfaas_model::visibility::{
     ALL_WORKLOADS, CallerSelector, EventSubscription, PathRule, Visibility,
 };
 
-use super::{AnnotationText, OVERSIZED, SpecDraft, VISIBILITIES, quoted};
+use super::draft::{AnnotationText, SKIPPED, SpecDraft};
+use crate::text::{NAMES_SYNTAX, OVERSIZED, entries, excerpt, names, quoted};
 
 /// Maximum entries per list. Path rules are checked one by one for each request.
 const ENTRIES_MAX: usize = 256;
@@ -22,107 +23,106 @@ const LAST_OR_NONE: &str = "the last good list, else none";
 
 const PROCESS: &str = "processes:";
 
-/// Returns the entries of a comma-separated list.
-pub(crate) fn entries(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',')
-        .map(str::trim)
-        .filter(|entry| !entry.is_empty())
-}
+/// Maximum length of a port's name (RFC 6335, section 5.1).
+const PORT_NAME_BYTES_MAX: usize = 15;
 
 pub(super) fn depends_on(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if report_if_oversized(draft, from, LAST_OR_NONE) {
-        return draft.spec.depends_on.clone_from(&draft.last.depends_on);
-    }
-    let names: Vec<String> = if from.text.trim_start().starts_with('[') {
-        match serde_json::from_str(from.text) {
-            Ok(names) => names,
-            Err(error) => {
-                let found = format!("{} ({error})", quoted(from.text));
-                draft.problems.bad(
-                    from.key,
-                    &found,
-                    "comma-separated names, or a JSON array of names",
-                    LAST_OR_NONE,
-                );
-                draft.spec.depends_on.clone_from(&draft.last.depends_on);
-                return;
-            }
-        }
-    } else {
-        entries(from.text).map(str::to_owned).collect()
+    let Some(names) = dependency_names(draft, from) else {
+        draft.spec.depends_on.clone_from(&draft.last.depends_on);
+        return;
     };
-    for name in names
-        .iter()
-        .map(|name| name.trim())
-        .filter(|name| !name.is_empty())
-    {
-        let dependency = match name.strip_prefix(PROCESS).map(str::trim) {
-            Some("") => {
-                let message = format!(
-                    "found {}; allowed: {PROCESS}<name>; the entry is skipped",
-                    quoted(name)
-                );
-                draft.problems.push(from.key, message);
-                continue;
-            }
-            Some(process) => Dependency::Process(process.to_owned()),
-            None => Dependency::Workload(name.to_owned()),
+
+    for name in &names {
+        let Some(dependency) = read_dependency(draft, from, name.trim()) else {
+            continue;
         };
         if draft.spec.depends_on.contains(&dependency) {
             continue;
         }
         if draft.spec.depends_on.len() == DEPENDENCIES_MAX {
-            draft.problems.push(
-                from.key,
-                format!("found more than {DEPENDENCIES_MAX} entries; the rest is ignored"),
-            );
+            report_surplus(draft, from, DEPENDENCIES_MAX);
             break;
         }
         draft.spec.depends_on.push(dependency);
     }
 }
 
-pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if from.text == OVERSIZED || entries(from.text).count() > ENTRIES_MAX {
-        draft.problems.bad(
-            from.key,
-            &quoted(from.text),
-            &format!("{ENTRIES_MAX} names"),
-            "all workloads",
-        );
-        draft.spec.excluded_callers.insert(ALL_WORKLOADS.to_owned());
-    } else {
-        draft
-            .spec
-            .excluded_callers
-            .extend(entries(from.text).map(str::to_owned));
+/// Splits the list of dependencies. Reports a malformed one and returns `None`.
+fn dependency_names(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) -> Option<Vec<String>> {
+    if from.text == OVERSIZED {
+        report_oversized(draft, from, LAST_OR_NONE);
+        return None;
+    }
+
+    match names(from.text) {
+        Ok(names) => Some(names),
+        Err(error) => {
+            let found = format!("{} ({error})", quoted(from.text));
+            draft
+                .problems
+                .invalid(from.key, &found, NAMES_SYNTAX, LAST_OR_NONE);
+            None
+        }
     }
 }
 
+fn read_dependency(
+    draft: &mut SpecDraft<'_>,
+    from: AnnotationText<'_>,
+    name: &str,
+) -> Option<Dependency> {
+    match name.strip_prefix(PROCESS).map(str::trim) {
+        Some("") => {
+            let found = quoted(name);
+            let message = format!("found {found}; allowed: {PROCESS}<name>; the entry is skipped");
+            draft.problems.push(from.key, message);
+            None
+        }
+        Some(process) => Some(Dependency::Process(process.to_owned())),
+        None if name.is_empty() => None,
+        None => Some(Dependency::Workload(name.to_owned())),
+    }
+}
+
+pub(super) fn excluded_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
+    // Truncating the list would admit callers that it names.
+    if from.text == OVERSIZED || entries(from.text).count() > ENTRIES_MAX {
+        let allowed = format!("{ENTRIES_MAX} names");
+        draft
+            .problems
+            .invalid(from.key, &quoted(from.text), &allowed, "all workloads");
+        draft.spec.excluded_callers.insert(ALL_WORKLOADS.to_owned());
+        return;
+    }
+
+    draft.spec.excluded_callers = entries(from.text).map(str::to_owned).collect();
+}
+
 pub(super) fn open_ports(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.open_ports = short_list(
-        draft,
-        from,
-        "1 to 65535, or the name of a container port",
-        |entry| {
-            // RFC 6335, section 5.1.
-            let is_name = entry.len() <= 15
-                && entry
-                    .bytes()
-                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-                && entry.bytes().any(|byte| byte.is_ascii_lowercase());
-            (is_name || entry.parse::<u16>().is_ok_and(|port| port != 0)).then(|| entry.to_owned())
-        },
-    );
+    let allowed = "1 to 65535, or the name of a container port";
+    draft.spec.open_ports = short_list(draft, from, allowed, port_number_or_name);
+}
+
+fn port_number_or_name(entry: &str) -> Option<String> {
+    let is_number = entry.parse::<u16>().is_ok_and(|port| port != 0);
+    if is_number || is_port_name(entry) {
+        Some(entry.to_owned())
+    } else {
+        None
+    }
+}
+
+fn is_port_name(name: &str) -> bool {
+    let has_letter = name.bytes().any(|byte| byte.is_ascii_lowercase());
+    let has_valid_bytes = name
+        .bytes()
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    name.len() <= PORT_NAME_BYTES_MAX && has_letter && has_valid_bytes
 }
 
 pub(super) fn allowed_callers(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.allowed_callers = short_list(
-        draft,
-        from,
-        "namespace or namespace/workload",
-        CallerSelector::parse,
-    );
+    let allowed = "workload, namespace/workload or namespace/*";
+    draft.spec.allowed_callers = short_list(draft, from, allowed, CallerSelector::parse_relative);
 }
 
 /// Parses up to [`SHORT_ENTRIES_MAX`] entries. Invalid and surplus ones are reported and have no
@@ -133,63 +133,67 @@ pub(super) fn short_list<T>(
     allowed: &str,
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
-    let mut parsed = Vec::new();
-    if report_if_oversized(draft, from, "none") {
-        return parsed;
+    if from.text == OVERSIZED {
+        report_oversized(draft, from, "none");
+        return Vec::new();
     }
+
+    let mut values = Vec::new();
     for entry in entries(from.text).take(SHORT_ENTRIES_MAX) {
         match parse(entry) {
-            Some(entry) => parsed.push(entry),
-            None => draft.problems.bad(
-                from.key,
-                &quoted(entry),
-                allowed,
-                "nothing, the entry is skipped",
-            ),
+            Some(value) => values.push(value),
+            None => draft
+                .problems
+                .invalid(from.key, &quoted(entry), allowed, SKIPPED),
         }
     }
-    if entries(from.text).nth(SHORT_ENTRIES_MAX).is_some() {
-        draft.problems.push(
-            from.key,
-            format!("found more than {SHORT_ENTRIES_MAX} entries; the rest is ignored"),
-        );
+
+    if entries(from.text).count() > SHORT_ENTRIES_MAX {
+        report_surplus(draft, from, SHORT_ENTRIES_MAX);
     }
-    parsed
+    values
 }
 
 pub(super) fn upgrade_protocols(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if report_if_oversized(draft, from, "none") {
+    if from.text == OVERSIZED {
+        report_oversized(draft, from, "none");
         return;
     }
+
     for name in entries(from.text) {
         if name.eq_ignore_ascii_case("h2c") {
-            let message = "found h2c, inside of which requests would bypass all rules and limits; the entry is skipped";
-            draft.problems.push(from.key, message.to_owned());
-        } else if draft.spec.upgrade_protocols.len() == ENTRIES_MAX {
-            return report_too_many(draft, from, "the rest is ignored");
-        } else {
-            draft.spec.upgrade_protocols.push(name.to_owned());
+            let message = "found h2c, inside of which requests would bypass all rules and \
+                           limits; the entry is skipped";
+            draft.problems.push(from.key, message);
+            continue;
         }
+        if draft.spec.upgrade_protocols.len() == ENTRIES_MAX {
+            report_surplus(draft, from, ENTRIES_MAX);
+            break;
+        }
+        draft.spec.upgrade_protocols.push(name.to_owned());
     }
 }
 
 pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if report_if_oversized(draft, from, "none") {
+    if from.text == OVERSIZED {
+        report_oversized(draft, from, "none");
         return;
     }
+
     for entry in entries(from.text) {
         let (visibility, event) = split_visibility(draft, from, entry);
         if event.is_empty() {
-            let message = format!(
-                "found {}, which names no event; the entry is skipped",
-                quoted(entry)
-            );
+            let found = quoted(entry);
+            let message = format!("found {found}, which names no event; the entry is skipped");
             draft.problems.push(from.key, message);
             continue;
         }
         if draft.spec.subscribe_events.len() == ENTRIES_MAX {
-            return report_too_many(draft, from, "the rest is ignored");
+            report_surplus(draft, from, ENTRIES_MAX);
+            break;
         }
+
         draft.spec.subscribe_events.push(EventSubscription {
             event: event.to_owned(),
             visibility,
@@ -197,44 +201,51 @@ pub(super) fn subscribe_events(draft: &mut SpecDraft<'_>, from: AnnotationText<'
     }
 }
 
+/// Parses path rules. Rules that do not fit are replaced by `Private:/`, so that dropping them
+/// exposes nothing.
 pub(super) fn path_rules(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    if report_if_oversized(draft, from, "Private:/") {
-        return draft.spec.path_rules.push(PathRule {
-            prefix: PathPrefix::new("/"),
-            visibility: Visibility::Private,
-        });
+    if from.text == OVERSIZED {
+        report_oversized(draft, from, "Private:/");
+        add_path_rule(draft, "/", Visibility::Private);
+        return;
     }
+
     for entry in entries(from.text) {
         if draft.spec.path_rules.len() >= ENTRIES_MAX {
-            let rest = PathRule {
-                prefix: PathPrefix::new("/"),
-                visibility: Visibility::Private,
-            };
-            draft.spec.path_rules.push(rest);
-            return report_too_many(draft, from, "the rest is replaced by Private:/");
+            let message =
+                format!("found more than {ENTRIES_MAX} entries; the rest is replaced by Private:/");
+            draft.problems.push(from.key, message);
+            add_path_rule(draft, "/", Visibility::Private);
+            break;
         }
-        let (visibility, path) = split_visibility(draft, from, entry);
-        let Some(covered) = literal_prefix(path) else {
-            draft.spec.path_rules.push(PathRule {
-                prefix: PathPrefix::new(path),
-                visibility,
-            });
-            continue;
-        };
-        // No request can match such an entry. Its literal part is used for private rules only.
-        let used = match visibility {
-            Visibility::Private => {
-                draft.spec.path_rules.push(PathRule {
-                    prefix: PathPrefix::new(covered),
-                    visibility,
-                });
-                format!("Private:/{}", covered.trim_start_matches('/'))
-            }
-            Visibility::Public => "nothing, the entry is skipped".to_owned(),
-        };
-        let allowed = "a path, of which every continuation is covered, without * ? # or ;";
-        draft.problems.bad(from.key, &quoted(entry), allowed, &used);
+        read_path_rule(draft, from, entry);
     }
+}
+
+fn read_path_rule(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, entry: &str) {
+    let (visibility, path) = split_visibility(draft, from, entry);
+    let Some(literal) = literal_prefix(path) else {
+        add_path_rule(draft, path, visibility);
+        return;
+    };
+
+    // No request can match a pattern. A private one still protects its literal part.
+    let fallback = match visibility {
+        Visibility::Private => {
+            add_path_rule(draft, literal, visibility);
+            format!("Private:/{}", literal.trim_start_matches('/'))
+        }
+        Visibility::Public => SKIPPED.to_owned(),
+    };
+    let allowed = "a path, of which every continuation is covered, without * ? # or ;";
+    draft
+        .problems
+        .invalid(from.key, &quoted(entry), allowed, &fallback);
+}
+
+fn add_path_rule(draft: &mut SpecDraft<'_>, path: &str, visibility: Visibility) {
+    let prefix = PathPrefix::new(path);
+    draft.spec.path_rules.push(PathRule { prefix, visibility });
 }
 
 /// Returns the whole segments before the first special character, or `None` if the path has none.
@@ -257,34 +268,25 @@ fn split_visibility<'t>(
         Some((prefix, rest)) if !prefix.contains('/') => (prefix.trim(), rest.trim()),
         _ => return (draft.spec.default_visibility, entry),
     };
-    if let Some((_, visibility)) = VISIBILITIES
-        .iter()
-        .find(|(word, _)| word.eq_ignore_ascii_case(prefix))
-    {
-        return (*visibility, rest);
+    if let Ok(visibility) = prefix.parse() {
+        return (visibility, rest);
     }
-    draft.problems.bad(
-        from.key,
-        &quoted(entry),
-        "Public: or Private: or no prefix",
-        &format!("Private:{}", super::excerpt(rest)),
-    );
+
+    let allowed = "Public: or Private: or no prefix";
+    let fallback = format!("Private:{}", excerpt(rest));
+    draft
+        .problems
+        .invalid(from.key, &quoted(entry), allowed, &fallback);
     (Visibility::Private, rest)
 }
 
-fn report_if_oversized(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) -> bool {
-    let is_oversized = from.text == OVERSIZED;
-    if is_oversized {
-        draft
-            .problems
-            .bad(from.key, &quoted(from.text), "a shorter list", used);
-    }
-    is_oversized
+fn report_oversized(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, fallback: &str) {
+    draft
+        .problems
+        .invalid(from.key, &quoted(from.text), "a shorter list", fallback);
 }
 
-fn report_too_many(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, used: &str) {
-    draft.problems.push(
-        from.key,
-        format!("found more than {ENTRIES_MAX} entries; {used}"),
-    );
+fn report_surplus(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>, count_max: usize) {
+    let message = format!("found more than {count_max} entries; the rest is ignored");
+    draft.problems.push(from.key, message);
 }

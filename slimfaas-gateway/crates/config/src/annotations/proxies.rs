@@ -53,6 +53,7 @@ pub fn pod_trust(
             .flatten()
             .all(|text| text.trim().eq_ignore_ascii_case(Trust::Trusted.as_str())),
     };
+
     if is_trusted {
         Trust::Trusted
     } else {
@@ -61,27 +62,23 @@ pub fn pod_trust(
 }
 
 fn is_ingress(labels: &BTreeMap<String, String>) -> bool {
+    if GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key)) {
+        return true;
+    }
+
     NAME_LABELS
         .into_iter()
         .filter_map(|key| labels.get(key))
         .any(|name| INGRESS_NAMES.contains(&name.as_str()))
-        || GATEWAY_LABELS
-            .into_iter()
-            .any(|key| labels.contains_key(key))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::annotations::tests::annotations as map;
 
     #[track_caller]
     fn check(labels: &[(&str, &str)], annotations: &[(&str, &str)], expected: Trust) {
-        let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-            pairs
-                .iter()
-                .map(|&(key, value)| (key.to_owned(), value.to_owned()))
-                .collect()
-        };
         assert_eq!(pod_trust(&map(labels), &map(annotations)), expected);
     }
 
@@ -102,11 +99,13 @@ mod tests {
             &[],
             Trust::Untrusted,
         );
+
         check(
             &[("app", "traefik")],
             &[(DEFAULT_TRUST, " trusted")],
             Trust::Trusted,
         );
+
         check(&[], &[(DEFAULT_TRUST, "Untrustd")], Trust::Untrusted);
         check(
             &[],

@@ -10,12 +10,16 @@ use slimfaas_model::spec::{
     ScaleTrigger,
 };
 
+use super::draft::{AnnotationText, Problems, REPLICAS_MAX, SpecDraft};
 use super::json::{JsonField, JsonObject};
-use super::{AnnotationText, Problems, REPLICAS_MAX, SpecDraft, quoted};
+use crate::text::quoted;
 
 const TRIGGERS_MAX: usize = 64;
 
 const SOURCES_MAX: usize = 16;
+
+/// Maximum length of a source's name, in characters.
+const SOURCE_NAME_MAX: usize = 128;
 
 const POLICIES_MAX: usize = 16;
 
@@ -26,45 +30,69 @@ const WINDOW_SECS_MAX: u32 = 3600;
 const SCRAPE_INTERVAL: std::ops::RangeInclusive<u32> = 1000..=300_000;
 
 /// The annotations that [`pod_metrics`] reads.
-pub(super) const POD_METRICS: [&str; 4] = [
-    "prometheus.io/scrape",
-    "prometheus.io/port",
-    "prometheus.io/path",
-    "prometheus.io/scheme",
+pub(super) const POD_METRICS: [&str; 4] = [SCRAPE, SCRAPE_PORT, SCRAPE_PATH, SCRAPE_SCHEME];
+const SCRAPE: &str = "prometheus.io/scrape";
+const SCRAPE_PORT: &str = "prometheus.io/port";
+const SCRAPE_PATH: &str = "prometheus.io/path";
+const SCRAPE_SCHEME: &str = "prometheus.io/scheme";
+
+const POLICY_KINDS: &[(&str, PolicyKind)] =
+    &[("Percent", PolicyKind::Percent), ("Pods", PolicyKind::Pods)];
+const METRIC_TYPES: &[(&str, MetricType)] = &[
+    ("AverageValue", MetricType::AverageValue),
+    ("Value", MetricType::Value),
 ];
 
+/// The policy that both directions have by default, as in a HorizontalPodAutoscaler.
+const DEFAULT_POLICY: ScalePolicy = ScalePolicy {
+    kind: PolicyKind::Percent,
+    value: 100,
+    period: Duration::from_secs(15),
+};
+
 const LAST_OR_NONE: &str = "the last good value, else none";
+const LAST_OR_DEFAULT: &str = "the last good value, else the default";
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let last = draft.last.scale.as_ref();
-    let Some(mut document) = JsonObject::document(&mut draft.problems, from, LAST_OR_NONE) else {
-        draft.spec.scale = last.cloned();
-        return;
+    let last = draft.last.scale.clone();
+    draft.spec.scale = match JsonObject::document(&mut draft.problems, from, LAST_OR_NONE) {
+        Some(document) => Some(read_scale(document, last.unwrap_or_else(default_scale))),
+        None => last,
     };
-    let replicas_max = document.integer("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE);
-    let replicas_max = replicas_max
+}
+
+/// Parses the document. Absent fields get their defaults, and invalid ones the value in `last`.
+fn read_scale(mut document: JsonObject<'_>, last: ScaleSpec) -> ScaleSpec {
+    let replicas_max = document
+        .integer("ReplicaMax", &(1..=REPLICAS_MAX), LAST_OR_NONE)
         .map(Some)
-        .or(None, last.and_then(|scale| scale.replicas_max));
-    let interval = document.integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE);
-    let interval = interval.map(|millis| Some(Duration::from_millis(millis.into())));
-    let scrape_interval = interval.or(None, last.and_then(|scale| scale.scrape_interval));
-    let from_zero = document.flag("ScaleFromZero", LAST_OR_NONE);
-    let from_zero = from_zero.or(false, last.is_some_and(|scale| scale.from_zero));
-    let sources = match limited(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE) {
+        .or(None, last.replicas_max);
+    let scrape_interval = document
+        .integer("ScrapeIntervalMilliseconds", &SCRAPE_INTERVAL, LAST_OR_NONE)
+        .map(|millis| Some(Duration::from_millis(millis.into())))
+        .or(None, last.scrape_interval);
+    let from_zero = document
+        .flag("ScaleFromZero", LAST_OR_NONE)
+        .or(false, last.from_zero);
+
+    let sources = match bounded_list(&mut document, "Sources", SOURCES_MAX, LAST_OR_NONE) {
         JsonField::Absent => Vec::new(),
-        JsonField::Bad => last.map(|scale| scale.sources.clone()).unwrap_or_default(),
+        JsonField::Invalid => last.sources,
         JsonField::Given(entries) => read_sources(&mut document, entries),
     };
-    let triggers = match limited(&mut document, "Triggers", TRIGGERS_MAX, LAST_OR_NONE) {
+    let triggers = match bounded_list(&mut document, "Triggers", TRIGGERS_MAX, LAST_OR_NONE) {
         JsonField::Absent => Vec::new(),
-        JsonField::Bad => last.map(|scale| scale.triggers.clone()).unwrap_or_default(),
+        JsonField::Invalid => last.triggers,
         JsonField::Given(entries) => read_triggers(&mut document, entries, &sources),
     };
-    let by_demand = document.flag("Demand", LAST_OR_NONE);
-    let by_demand = by_demand.or(false, last.is_some_and(|scale| scale.by_demand));
-    let (scale_up, scale_down) = read_behaviors(&mut document, last);
+
+    let by_demand = document
+        .flag("Demand", LAST_OR_NONE)
+        .or(false, last.by_demand);
+    let (scale_up, scale_down) = read_behaviors(&mut document, last.scale_up, last.scale_down);
     document.finish();
-    draft.spec.scale = Some(ScaleSpec {
+
+    ScaleSpec {
         replicas_max,
         by_demand,
         from_zero,
@@ -73,7 +101,7 @@ pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
         triggers,
         scale_up,
         scale_down,
-    });
+    }
 }
 
 /// Parses the conventional `prometheus.io/…` annotations.
@@ -81,42 +109,42 @@ pub(super) fn pod_metrics(
     problems: &mut Problems,
     annotations: &BTreeMap<String, String>,
 ) -> PodMetrics {
-    let text = |key: &str| annotations.get(key).map(|text| text.trim());
-    let default = PodMetrics::default();
-    let port = text("prometheus.io/port")
-        .filter(|port| *port != "{port}")
-        .and_then(|text| {
-            let port = text.parse().ok().filter(|port| *port > 0);
-            if port.is_none() {
-                problems.bad(
-                    "prometheus.io/port",
-                    &quoted(text),
-                    "1 to 65535",
-                    "the port that requests go to",
-                );
-            }
-            port
-        });
-    let path = text("prometheus.io/path").filter(|path| path.starts_with('/'));
-    PodMetrics {
-        is_on: text("prometheus.io/scrape")
-            .is_some_and(|on| ["true", "1", "yes"].contains(&&*on.to_lowercase())),
-        port,
-        path: path.map_or(default.path, str::to_owned),
-        is_https: text("prometheus.io/scheme")
-            .is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
+    let mut metrics = PodMetrics::default();
+    for (key, text) in annotations {
+        let text = text.trim();
+        match key.as_str() {
+            SCRAPE => metrics.is_on = matches!(text.to_lowercase().as_str(), "true" | "1" | "yes"),
+            SCRAPE_PORT => metrics.port = scrape_port(problems, text),
+            SCRAPE_PATH if text.starts_with('/') => metrics.path = text.to_owned(),
+            SCRAPE_SCHEME => metrics.is_https = text.eq_ignore_ascii_case("https"),
+            _ => {}
+        }
     }
+    metrics
+}
+
+fn scrape_port(problems: &mut Problems, text: &str) -> Option<u16> {
+    // In a local manifest, this placeholder is the port that serves requests.
+    if text == "{port}" {
+        return None;
+    }
+
+    let port = text.parse().ok().filter(|port| *port > 0);
+    if port.is_none() {
+        let fallback = "the port that requests go to";
+        problems.invalid(SCRAPE_PORT, &quoted(text), "1 to 65535", fallback);
+    }
+    port
 }
 
 fn read_behaviors(
     document: &mut JsonObject<'_>,
-    last: Option<&ScaleSpec>,
+    last_up: ScaleBehavior,
+    last_down: ScaleBehavior,
 ) -> (ScaleBehavior, ScaleBehavior) {
-    let last_up = last.map_or_else(default_up, |scale| scale.scale_up.clone());
-    let last_down = last.map_or_else(default_down, |scale| scale.scale_down.clone());
     match document.object("Behavior", LAST_OR_DEFAULT) {
         JsonField::Absent => (default_up(), default_down()),
-        JsonField::Bad => (last_up, last_down),
+        JsonField::Invalid => (last_up, last_down),
         JsonField::Given(mut behavior) => {
             let up = read_behavior(&mut behavior, "ScaleUp", default_up(), last_up);
             let down = read_behavior(&mut behavior, "ScaleDown", default_down(), last_down);
@@ -126,8 +154,6 @@ fn read_behaviors(
     }
 }
 
-const LAST_OR_DEFAULT: &str = "the last good value, else the default";
-
 fn read_behavior(
     parent: &mut JsonObject<'_>,
     name: &'static str,
@@ -136,24 +162,26 @@ fn read_behavior(
 ) -> ScaleBehavior {
     let mut direction = match parent.object(name, LAST_OR_DEFAULT) {
         JsonField::Absent => return default,
-        JsonField::Bad => return last,
+        JsonField::Invalid => return last,
         JsonField::Given(direction) => direction,
     };
-    let window = (
-        0..=WINDOW_SECS_MAX,
-        last.stabilization.as_secs().to_string(),
-    );
-    let stabilization = direction.integer("StabilizationWindowSeconds", &window.0, &window.1);
-    let stabilization = stabilization.map(|seconds| Duration::from_secs(seconds.into()));
+
     // As in SlimFaas (.NET), the window defaults to zero once the direction is specified.
-    let stabilization = stabilization.or(Duration::ZERO, last.stabilization);
-    let policies = match limited(&mut direction, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
+    let window_range = 0..=WINDOW_SECS_MAX;
+    let last_window = last.stabilization.as_secs().to_string();
+    let stabilization = direction
+        .integer("StabilizationWindowSeconds", &window_range, &last_window)
+        .map(|seconds| Duration::from_secs(seconds.into()))
+        .or(Duration::ZERO, last.stabilization);
+
+    let policies = match bounded_list(&mut direction, "Policies", POLICIES_MAX, LAST_OR_DEFAULT) {
         JsonField::Absent => default.policies,
-        JsonField::Bad => last.policies,
+        JsonField::Invalid => last.policies,
         JsonField::Given(entries) if entries.is_empty() => default.policies,
         JsonField::Given(entries) => read_policies(&mut direction, entries),
     };
     direction.finish();
+
     ScaleBehavior {
         stabilization,
         policies,
@@ -161,26 +189,31 @@ fn read_behavior(
 }
 
 fn read_policies(direction: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<ScalePolicy> {
-    let policy = |(index, entry)| {
-        let mut entry = direction.element("Policies", index, entry);
-        let words = [("Percent", PolicyKind::Percent), ("Pods", PolicyKind::Pods)];
-        let kind = entry
-            .word("Type", &words, "Percent")
-            .unwrap_or(PolicyKind::Percent);
-        let value = entry
-            .integer("Value", &(0..=REPLICAS_MAX), "100")
-            .unwrap_or(100);
-        let seconds = entry
-            .integer("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15")
-            .unwrap_or(15);
-        entry.finish();
-        ScalePolicy {
-            kind,
-            value,
-            period: Duration::from_secs(seconds.into()),
-        }
-    };
-    entries.into_iter().enumerate().map(policy).collect()
+    entries
+        .into_iter()
+        .enumerate()
+        .map(|(index, entry)| read_policy(direction.element("Policies", index, entry)))
+        .collect()
+}
+
+fn read_policy(mut entry: JsonObject<'_>) -> ScalePolicy {
+    let kind = entry
+        .word("Type", POLICY_KINDS, "Percent")
+        .unwrap_or(DEFAULT_POLICY.kind);
+    let value = entry
+        .integer("Value", &(0..=REPLICAS_MAX), "100")
+        .unwrap_or(DEFAULT_POLICY.value);
+    let period = entry
+        .integer("PeriodSeconds", &(1..=WINDOW_SECS_MAX), "15")
+        .map(|seconds| Duration::from_secs(seconds.into()))
+        .unwrap_or(DEFAULT_POLICY.period);
+    entry.finish();
+
+    ScalePolicy {
+        kind,
+        value,
+        period,
+    }
 }
 
 /// Parses the sources. A source without a valid name and URL is left out; its triggers are kept,
@@ -191,10 +224,9 @@ fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<Scale
         let mut entry = document.element("Sources", index, entry);
         let name = entry.text("Name", "no name").unwrap_or(String::new());
         let url = entry.text("Url", "no URL").unwrap_or(String::new());
-        let is_name = !name.trim().is_empty()
-            && name.chars().count() <= 128
-            && !name.contains(char::is_control);
-        if !is_name || sources.iter().any(|source| source.name == name) {
+
+        let is_duplicate = sources.iter().any(|source| source.name == name);
+        if is_duplicate || !is_source_name(&name) {
             entry.report(
                 "Name: allowed: a unique text of at most 128 characters; the source is ignored",
             );
@@ -202,7 +234,8 @@ fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<Scale
             sources.push(ScaleSource { name, url });
         } else {
             entry.report(
-                "Url: allowed: http://host/path or https://host/path, without credentials; the source is ignored",
+                "Url: allowed: http://host/path or https://host/path, without credentials; the \
+                 source is ignored",
             );
         }
         entry.finish();
@@ -210,13 +243,20 @@ fn read_sources(document: &mut JsonObject<'_>, entries: Vec<Value>) -> Vec<Scale
     sources
 }
 
+fn is_source_name(name: &str) -> bool {
+    !name.trim().is_empty()
+        && name.chars().count() <= SOURCE_NAME_MAX
+        && !name.contains(char::is_control)
+}
+
 fn source_url(text: &str) -> Option<Uri> {
     let url: Uri = text.parse().ok()?;
     let is_http = matches!(url.scheme_str(), Some("http" | "https"));
-    let has_credentials = url
-        .authority()
-        .is_none_or(|authority| authority.as_str().contains('@'));
-    (is_http && !has_credentials && !text.contains('#')).then_some(url)
+    let has_credentials = url.authority()?.as_str().contains('@');
+    if !is_http || has_credentials || text.contains('#') {
+        return None;
+    }
+    Some(url)
 }
 
 /// Parses the triggers. Triggers that cannot be evaluated are kept: while there is one, the
@@ -226,95 +266,99 @@ fn read_triggers(
     entries: Vec<Value>,
     sources: &[ScaleSource],
 ) -> Vec<ScaleTrigger> {
-    let trigger = |(index, entry)| {
-        let mut entry = document.element("Triggers", index, entry);
-        let words = [
-            ("AverageValue", MetricType::AverageValue),
-            ("Value", MetricType::Value),
-        ];
-        let metric_type = entry
-            .word("MetricType", &words, "AverageValue")
-            .unwrap_or(MetricType::AverageValue);
-        let metric_name = entry.text("MetricName", "no name").unwrap_or(String::new());
-        let query = entry.text("Query", "no query").unwrap_or(String::new());
-        let threshold = entry.real("Threshold", "0").unwrap_or(0.0);
-        let source = match entry.text("Source", "none") {
-            JsonField::Given(source) => Some(source),
-            JsonField::Absent | JsonField::Bad => None,
-        };
-        if source
-            .as_ref()
-            .is_some_and(|name| !sources.iter().any(|source| source.name == *name))
-        {
-            entry.report(
-                "Source: there is no such source; the trigger has no effect, except that nothing is scaled down",
-            );
-        }
-        if query.trim().is_empty() {
-            entry.report(
-                "it has no Query; the trigger has no effect, except that nothing is scaled down",
-            );
-        }
-        if threshold <= 0.0 {
-            entry.report(
-                "Threshold: allowed: a number above 0; the trigger has no effect, except that nothing is scaled down",
-            );
-        }
-        entry.finish();
-        ScaleTrigger {
-            source,
-            metric_type,
-            metric_name,
-            query,
-            threshold,
-        }
-    };
-    entries.into_iter().enumerate().map(trigger).collect()
+    entries
+        .into_iter()
+        .enumerate()
+        .map(|(index, entry)| read_trigger(document.element("Triggers", index, entry), sources))
+        .collect()
+}
+
+fn read_trigger(mut entry: JsonObject<'_>, sources: &[ScaleSource]) -> ScaleTrigger {
+    let metric_type = entry
+        .word("MetricType", METRIC_TYPES, "AverageValue")
+        .unwrap_or(MetricType::AverageValue);
+    let metric_name = entry.text("MetricName", "no name").unwrap_or(String::new());
+    let query = entry.text("Query", "no query").unwrap_or(String::new());
+    let threshold = entry.real("Threshold", "0").unwrap_or(0.0);
+    let source = entry.text("Source", "none").given();
+
+    if let Some(name) = &source
+        && !sources.iter().any(|defined| defined.name == *name)
+    {
+        report_unusable_trigger(&mut entry, "Source: there is no such source");
+    }
+    if query.trim().is_empty() {
+        report_unusable_trigger(&mut entry, "it has no Query");
+    }
+    if threshold <= 0.0 {
+        report_unusable_trigger(&mut entry, "Threshold: allowed: a number above 0");
+    }
+    entry.finish();
+
+    ScaleTrigger {
+        source,
+        metric_type,
+        metric_name,
+        query,
+        threshold,
+    }
+}
+
+fn report_unusable_trigger(entry: &mut JsonObject<'_>, reason: &str) {
+    entry.report(&format!(
+        "{reason}; the trigger has no effect, except that nothing is scaled down"
+    ));
 }
 
 /// Takes a list of at most `count_max` entries.
-fn limited(
+fn bounded_list(
     object: &mut JsonObject<'_>,
     name: &'static str,
     count_max: usize,
-    used: &str,
+    fallback: &str,
 ) -> JsonField<Vec<Value>> {
-    match object.list(name, used) {
+    match object.list(name, fallback) {
         JsonField::Given(entries) if entries.len() > count_max => {
             let count = entries.len();
             object.report(&format!(
-                "{name}: found {count} entries; allowed: at most {count_max}; used instead: {used}"
+                "{name}: found {count} entries; allowed: at most {count_max}; used instead: \
+                 {fallback}"
             ));
-            JsonField::Bad
+            JsonField::Invalid
         }
         field => field,
     }
 }
 
-const fn percent_100() -> ScalePolicy {
-    ScalePolicy {
-        kind: PolicyKind::Percent,
-        value: 100,
-        period: Duration::from_secs(15),
+fn default_scale() -> ScaleSpec {
+    ScaleSpec {
+        replicas_max: None,
+        by_demand: false,
+        from_zero: false,
+        scrape_interval: None,
+        sources: Vec::new(),
+        triggers: Vec::new(),
+        scale_up: default_up(),
+        scale_down: default_down(),
     }
 }
 
 fn default_up() -> ScaleBehavior {
-    let pods_4 = ScalePolicy {
+    let four_pods = ScalePolicy {
         kind: PolicyKind::Pods,
         value: 4,
-        period: Duration::from_secs(15),
+        ..DEFAULT_POLICY
     };
     ScaleBehavior {
         stabilization: Duration::ZERO,
-        policies: vec![percent_100(), pods_4],
+        policies: vec![DEFAULT_POLICY, four_pods],
     }
 }
 
 fn default_down() -> ScaleBehavior {
     ScaleBehavior {
         stabilization: Duration::from_secs(300),
-        policies: vec![percent_100()],
+        policies: vec![DEFAULT_POLICY],
     }
 }
 
@@ -353,20 +397,27 @@ mod tests {
         }
     }
 
-    #[test]
-    fn triggers_and_behavior() {
-        let reference = r#"{ "ReplicaMax": 10, "ScrapeIntervalMilliseconds": 1000,
-            "Triggers": [ { "MetricType":"AverageValue", "MetricName":"rps", "Query":"sum by (a) (x)", "Threshold":50 } ],
-            "Behavior": {
-              "ScaleUp":   { "StabilizationWindowSeconds":0,   "Policies":[ {"Type":"Percent","Value":100,"PeriodSeconds":15}, {"Type":"Pods","Value":4,"PeriodSeconds":15} ] },
-              "ScaleDown": { "StabilizationWindowSeconds":300, "Policies":[ {"Type":"Percent","Value":100,"PeriodSeconds":15} ] } } }"#;
-        let trigger = |query: &str, threshold| ScaleTrigger {
+    fn trigger(query: &str, threshold: f64) -> ScaleTrigger {
+        ScaleTrigger {
             source: None,
             metric_type: MetricType::AverageValue,
             metric_name: "rps".into(),
             query: query.into(),
             threshold,
-        };
+        }
+    }
+
+    #[test]
+    fn triggers_and_behavior() {
+        let reference = r#"{ "ReplicaMax": 10, "ScrapeIntervalMilliseconds": 1000,
+            "Triggers": [ { "MetricType":"AverageValue", "MetricName":"rps",
+                            "Query":"sum by (a) (x)", "Threshold":50 } ],
+            "Behavior": {
+              "ScaleUp": { "StabilizationWindowSeconds":0, "Policies":[
+                {"Type":"Percent","Value":100,"PeriodSeconds":15},
+                {"Type":"Pods","Value":4,"PeriodSeconds":15} ] },
+              "ScaleDown": { "StabilizationWindowSeconds":300, "Policies":[
+                {"Type":"Percent","Value":100,"PeriodSeconds":15} ] } } }"#;
         let expected = ScaleSpec {
             replicas_max: Some(10),
             scrape_interval: Some(Duration::from_secs(1)),
@@ -378,11 +429,13 @@ mod tests {
             |spec| spec.scale = Some(expected),
             &[],
         );
+
         check(
             &[("Scale", "{}")],
             |spec| spec.scale = Some(scale_default()),
             &[],
         );
+
         let by_demand = ScaleSpec {
             replicas_max: Some(3),
             by_demand: true,
@@ -393,9 +446,10 @@ mod tests {
             |spec| spec.scale = Some(by_demand),
             &[],
         );
+    }
 
-        // A direction without a window has none, without policies or with an empty list of them the
-        // default ones.
+    #[test]
+    fn a_direction_defaults_to_no_window_and_the_default_policies() {
         let no_window = ScaleSpec {
             scale_down: ScaleBehavior {
                 stabilization: Duration::ZERO,
@@ -413,6 +467,7 @@ mod tests {
                 &[],
             );
         }
+
         let one_policy = ScaleSpec {
             scale_up: ScaleBehavior {
                 stabilization: Duration::from_secs(5),
@@ -423,15 +478,21 @@ mod tests {
         check(
             &[(
                 "Scale",
-                r#"{"Behavior":{"ScaleUp":{"StabilizationWindowSeconds":5,"Policies":[{"Type":"Pods"}]}}}"#,
+                r#"{"Behavior":{"ScaleUp":{"StabilizationWindowSeconds":5,
+                    "Policies":[{"Type":"Pods"}]}}}"#,
             )],
             |spec| spec.scale = Some(one_policy),
             &[],
         );
+    }
+
+    #[test]
+    fn an_invalid_trigger_is_reported_and_kept() {
         check(
             &[(
                 "Scale",
-                r#"{"ScrapeIntervalMilliseconds":999,"Triggers":[{"MetricName":"rps","Query":"x","Threshold":0}]}"#,
+                r#"{"ScrapeIntervalMilliseconds":999,
+                    "Triggers":[{"MetricName":"rps","Query":"x","Threshold":0}]}"#,
             )],
             |spec| {
                 spec.scale = Some(ScaleSpec {
@@ -440,8 +501,8 @@ mod tests {
                 })
             },
             &[
-                "SlimFaas/Scale: ScrapeIntervalMilliseconds: found 999; allowed: a whole number from 1000 to 300000; \
-                 used instead: the last good value, else none",
+                "SlimFaas/Scale: ScrapeIntervalMilliseconds: found 999; allowed: a whole number \
+                 from 1000 to 300000; used instead: the last good value, else none",
                 "SlimFaas/Scale: Triggers[0]: Threshold: allowed: a number above 0; \
                  the trigger has no effect, except that nothing is scaled down",
             ],

@@ -8,144 +8,152 @@ use chrono_tz::{TZ_VARIANTS, Tz};
 use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::zone;
 
+use super::draft::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SKIPPED, SpecDraft};
 use super::json::{JsonField, JsonObject};
-use super::{AnnotationText, NUMBER_MAX, REPLICAS_MAX, SpecDraft, quoted};
 use crate::suggest;
+use crate::text::{excerpt, quoted};
 
 /// The default time zone.
 const ZONE: Tz = Tz::GB;
 
 pub(super) fn read(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    let last = draft.last.schedule.as_ref();
-    let Some(mut document) = JsonObject::document(
-        &mut draft.problems,
-        from,
-        "the last good schedule, else none",
-    ) else {
-        draft.spec.schedule = last.cloned();
-        return;
+    let last = draft.last.schedule.clone();
+    let fallback = "the last good schedule, else none";
+    draft.spec.schedule = match JsonObject::document(&mut draft.problems, from, fallback) {
+        Some(document) => Some(read_schedule(document, last.unwrap_or_else(empty_schedule))),
+        None => last,
     };
-    let zone = read_zone(&mut document, last.map_or(ZONE, |schedule| schedule.zone));
-    let mut schedule = Schedule {
-        zone,
+}
+
+fn empty_schedule() -> Schedule {
+    Schedule {
+        zone: ZONE,
         wake_ups: Vec::new(),
         entries: Vec::new(),
-    };
+    }
+}
+
+/// Parses the document. Absent fields get their defaults, and invalid ones the value in `last`.
+fn read_schedule(mut document: JsonObject<'_>, last: Schedule) -> Schedule {
+    let mut schedule = empty_schedule();
+    schedule.zone = read_zone(&mut document, last.zone);
+
     match document.object("Default", "the last good times, else none") {
         JsonField::Absent => {}
-        JsonField::Bad => {
-            if let Some(last) = last {
-                schedule.wake_ups.clone_from(&last.wake_ups);
-                schedule.entries.clone_from(&last.entries);
-            }
+        JsonField::Invalid => {
+            schedule.wake_ups = last.wake_ups;
+            schedule.entries = last.entries;
         }
         JsonField::Given(mut times) => {
-            schedule.wake_ups = read_wake_ups(&mut times, last);
-            schedule.entries = read_entries(&mut times, last);
+            schedule.wake_ups = read_wake_ups(&mut times, last.wake_ups);
+            schedule.entries = read_entries(&mut times, last.entries);
             times.finish();
         }
     }
+
     document.finish();
-    draft.spec.schedule = Some(schedule);
+    schedule
 }
 
-fn read_zone(document: &mut JsonObject<'_>, used: Tz) -> Tz {
-    let name = match document.text("TimeZoneID", used.name()) {
+fn read_zone(document: &mut JsonObject<'_>, fallback: Tz) -> Tz {
+    let name = match document.text("TimeZoneID", fallback.name()) {
         JsonField::Absent => return ZONE,
-        JsonField::Bad => return used,
+        JsonField::Invalid => return fallback,
         JsonField::Given(name) => name,
     };
     if let Some(zone) = zone::named(&name) {
         return zone;
     }
+
     let hint = suggest::did_you_mean(&name, TZ_VARIANTS.iter().map(|zone| zone.name()));
     document.report(&format!(
-        "TimeZoneID: found {}; allowed: an IANA time zone such as Europe/Paris; used instead: {used}{hint}",
+        "TimeZoneID: found {}; allowed: an IANA time zone such as Europe/Paris; used instead: \
+         {fallback}{hint}",
         quoted(&name)
     ));
-    used
+    fallback
 }
 
-fn read_wake_ups(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<NaiveTime> {
+fn read_wake_ups(times: &mut JsonObject<'_>, last: Vec<NaiveTime>) -> Vec<NaiveTime> {
     let entries = match times.list("WakeUp", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
-        JsonField::Bad => {
-            return last
-                .map(|schedule| schedule.wake_ups.clone())
-                .unwrap_or_default();
-        }
+        JsonField::Invalid => return last,
         JsonField::Given(entries) => entries,
     };
+
     let mut sorted = BTreeSet::new();
     for (index, entry) in entries.into_iter().enumerate() {
-        match entry.as_str().and_then(time_of_day) {
-            Some(time) => {
-                sorted.insert(time);
-            }
-            None => times.report(&format!(
-                "WakeUp[{index}]: found {}; {TIME_ALLOWED}",
-                super::excerpt(&entry.to_string())
-            )),
+        if let Some(time) = entry.as_str().and_then(time_of_day) {
+            sorted.insert(time);
+        } else {
+            let found = excerpt(&entry.to_string());
+            times.report(&format!("WakeUp[{index}]: found {found}; {TIME_ALLOWED}"));
         }
     }
     sorted.into_iter().collect()
 }
 
 /// Parses `ScaleDownTimeout`. If several entries have the same time, the last one applies.
-fn read_entries(times: &mut JsonObject<'_>, last: Option<&Schedule>) -> Vec<ScheduleEntry> {
+fn read_entries(times: &mut JsonObject<'_>, last: Vec<ScheduleEntry>) -> Vec<ScheduleEntry> {
     let entries = match times.list("ScaleDownTimeout", "the last good list, else none") {
         JsonField::Absent => return Vec::new(),
-        JsonField::Bad => {
-            return last
-                .map(|schedule| schedule.entries.clone())
-                .unwrap_or_default();
-        }
+        JsonField::Invalid => return last,
         JsonField::Given(entries) => entries,
     };
+
     let mut sorted = BTreeMap::new();
     for (index, entry) in entries.into_iter().enumerate() {
         let mut entry = times.element("ScaleDownTimeout", index, entry);
-        let time = match entry.text("Time", "nothing, the entry is skipped") {
-            JsonField::Given(text) => {
-                let time = time_of_day(&text);
-                if time.is_none() {
-                    entry.report(&format!("Time: found {}; {TIME_ALLOWED}", quoted(&text)));
-                }
-                time
-            }
-            JsonField::Bad => None,
-            JsonField::Absent => {
-                entry.report("it has no Time; the entry is skipped");
-                None
-            }
-        };
+        let time = read_time(&mut entry);
         let overrides = read_overrides(&mut entry);
         entry.finish();
-        sorted.extend(time.zip(overrides));
+
+        if let (Some(time), Some(overrides)) = (time, overrides) {
+            sorted.insert(time, overrides);
+        }
     }
+
     sorted
         .into_iter()
         .map(|(from, overrides)| ScheduleEntry { from, overrides })
         .collect()
 }
 
+fn read_time(entry: &mut JsonObject<'_>) -> Option<NaiveTime> {
+    let text = match entry.text("Time", SKIPPED) {
+        JsonField::Given(text) => text,
+        JsonField::Invalid => return None,
+        JsonField::Absent => {
+            entry.report("it has no Time; the entry is skipped");
+            return None;
+        }
+    };
+
+    let time = time_of_day(&text);
+    if time.is_none() {
+        entry.report(&format!("Time: found {}; {TIME_ALLOWED}", quoted(&text)));
+    }
+    time
+}
+
 /// Parses the settings of an entry, or returns `None` if one is invalid.
 fn read_overrides(entry: &mut JsonObject<'_>) -> Option<ScheduleOverrides> {
-    let mut is_valid = true;
-    let mut number = |name: &'static str, max: u32| {
-        let field = entry.integer(name, &(0..=max), "nothing, the entry is skipped");
-        is_valid &= !matches!(field, JsonField::Bad);
-        field.map(Some).unwrap_or(None)
-    };
-    let overrides = ScheduleOverrides {
-        idle_timeout: number("Value", NUMBER_MAX)
-            .map(|seconds| Duration::from_secs(seconds.into())),
-        replicas_min: number("MinIdleReplicas", REPLICAS_MAX)
-            .or(number("ReplicasMin", REPLICAS_MAX)),
-        replicas_at_start: number("MinActiveReplicas", REPLICAS_MAX)
-            .or(number("ReplicasAtStart", REPLICAS_MAX)),
-    };
-    is_valid.then_some(overrides)
+    let replicas = 0..=REPLICAS_MAX;
+    let timeout = entry.integer("Value", &(0..=NUMBER_MAX), SKIPPED);
+    let min_alias = entry.integer("MinIdleReplicas", &replicas, SKIPPED);
+    let min = entry.integer("ReplicasMin", &replicas, SKIPPED);
+    let at_start_alias = entry.integer("MinActiveReplicas", &replicas, SKIPPED);
+    let at_start = entry.integer("ReplicasAtStart", &replicas, SKIPPED);
+
+    if [&timeout, &min_alias, &min, &at_start_alias, &at_start].contains(&&JsonField::Invalid) {
+        return None;
+    }
+
+    Some(ScheduleOverrides {
+        idle_timeout: timeout.given().map(|secs| Duration::from_secs(secs.into())),
+        replicas_min: min_alias.given().or(min.given()),
+        replicas_at_start: at_start_alias.given().or(at_start.given()),
+    })
 }
 
 const TIME_ALLOWED: &str =
@@ -154,11 +162,14 @@ const TIME_ALLOWED: &str =
 /// Parses `H:m`, with one or two digits each.
 fn time_of_day(text: &str) -> Option<NaiveTime> {
     let (hour, minute) = text.trim().split_once(':')?;
-    let number = |digits: &str| -> Option<u32> {
-        let is_number = matches!(digits.len(), 1..=2) && digits.bytes().all(|b| b.is_ascii_digit());
-        if is_number { digits.parse().ok() } else { None }
-    };
-    NaiveTime::from_hms_opt(number(hour)?, number(minute)?, 0)
+    NaiveTime::from_hms_opt(one_or_two_digits(hour)?, one_or_two_digits(minute)?, 0)
+}
+
+fn one_or_two_digits(text: &str) -> Option<u32> {
+    match text.as_bytes() {
+        [b'0'..=b'9'] | [b'0'..=b'9', b'0'..=b'9'] => text.parse().ok(),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -176,12 +187,16 @@ mod tests {
         ];
         check(
             &both,
-            |spec| (spec.replicas_min, spec.replicas_at_start) = (1, 2),
+            |spec| {
+                spec.replicas_min = 1;
+                spec.replicas_at_start = 2;
+            },
             &[],
         );
 
         let text = r#"{"Default":{"ScaleDownTimeout":[
-            {"Time":"7:00","MinIdleReplicas":1,"ReplicasMin":5,"ReplicasAtStart":2}, {"Time":"21:00"}]}}"#;
+            {"Time":"7:00","MinIdleReplicas":1,"ReplicasMin":5,"ReplicasAtStart":2},
+            {"Time":"21:00"}]}}"#;
         let overrides = ScheduleOverrides {
             idle_timeout: None,
             replicas_min: Some(1),
@@ -209,20 +224,18 @@ mod tests {
         );
     }
 
+    fn timeout(from: NaiveTime, seconds: u64) -> ScheduleEntry {
+        let overrides = ScheduleOverrides {
+            idle_timeout: Some(Duration::from_secs(seconds)),
+            ..ScheduleOverrides::default()
+        };
+        ScheduleEntry { from, overrides }
+    }
+
     #[test]
     fn times_and_zone() {
         let reference = r#"{ "TimeZoneID": "Europe/Paris", "Default": { "WakeUp": ["07:00"],
             "ScaleDownTimeout": [ {"Time":"07:00","Value":20}, {"Time":"21:00","Value":10} ] } }"#;
-        let timeout = |from, value| {
-            let idle_timeout = Some(Duration::from_secs(value));
-            ScheduleEntry {
-                from,
-                overrides: ScheduleOverrides {
-                    idle_timeout,
-                    ..ScheduleOverrides::default()
-                },
-            }
-        };
         let paris = Schedule {
             zone: Tz::Europe__Paris,
             wake_ups: vec![at(7, 0)],
@@ -257,23 +270,30 @@ mod tests {
             |spec| spec.schedule = Some(sorted),
             &[],
         );
+    }
 
+    #[test]
+    fn invalid_times_and_zones_are_reported() {
+        let empty = empty_schedule();
         let allowed = "allowed: a time of day such as \"7:00\" or \"21:30\"; the entry is skipped";
+
         check(
             &[(
                 "Schedule",
-                r#"{"TimeZoneID":"Europe/Pariss","Default":{"WakeUp":["24:00","7",7],"Wakeup":[]}}"#,
+                r#"{"TimeZoneID":"Europe/Pariss",
+                    "Default":{"WakeUp":["24:00","7",7],"Wakeup":[]}}"#,
             )],
             |spec| spec.schedule = Some(empty.clone()),
             &[
-                "SlimFaas/Schedule: TimeZoneID: found \"Europe/Pariss\"; \
-                 allowed: an IANA time zone such as Europe/Paris; used instead: GB; did you mean Europe/Paris?",
+                "SlimFaas/Schedule: TimeZoneID: found \"Europe/Pariss\"; allowed: an IANA time \
+                 zone such as Europe/Paris; used instead: GB; did you mean Europe/Paris?",
                 &format!("SlimFaas/Schedule: Default: WakeUp[0]: found \"24:00\"; {allowed}"),
                 &format!("SlimFaas/Schedule: Default: WakeUp[1]: found \"7\"; {allowed}"),
                 &format!("SlimFaas/Schedule: Default: WakeUp[2]: found 7; {allowed}"),
                 "SlimFaas/Schedule: Default.Wakeup: unknown field, ignored; did you mean WakeUp?",
             ],
         );
+
         check(
             &[(
                 "Schedule",
@@ -283,20 +303,25 @@ mod tests {
             |spec| spec.schedule = Some(empty),
             &[
                 "SlimFaas/Schedule: Default.ScaleDownTimeout[0].MinIdleReplicas: found -1; \
-                 allowed: a whole number from 0 to 10000; used instead: nothing, the entry is skipped",
-                "SlimFaas/Schedule: Default.ScaleDownTimeout[1]: it has no Time; the entry is skipped",
+                 allowed: a whole number from 0 to 10000; used instead: nothing, the entry is \
+                 skipped",
+                "SlimFaas/Schedule: Default.ScaleDownTimeout[1]: it has no Time; the entry is \
+                 skipped",
                 &format!(
-                    "SlimFaas/Schedule: Default.ScaleDownTimeout[2]: Time: found \"+7:0\"; {allowed}"
+                    "SlimFaas/Schedule: Default.ScaleDownTimeout[2]: Time: found \"+7:0\"; \
+                     {allowed}"
                 ),
-                "SlimFaas/Schedule: Default.ScaleDownTimeout[2].Value: found -1; \
-                 allowed: a whole number from 0 to 2147483647; used instead: nothing, the entry is skipped",
+                "SlimFaas/Schedule: Default.ScaleDownTimeout[2].Value: found -1; allowed: a \
+                 whole number from 0 to 2147483647; used instead: nothing, the entry is skipped",
             ],
         );
+
         check(
             &[("Schedule", "[]")],
             |_| {},
             &[
-                "SlimFaas/Schedule: found []; allowed: a JSON object; used instead: the last good schedule, else none",
+                "SlimFaas/Schedule: found []; allowed: a JSON object; used instead: the last \
+                 good schedule, else none",
             ],
         );
     }

@@ -1,3 +1,5 @@
+//! Tests of annotations whose parsers have no module, and of the rules that all annotations share.
+
 mod properties;
 
 use std::time::Duration;
@@ -6,12 +8,13 @@ use chrono::NaiveTime;
 use chrono_tz::Tz;
 use slimfaas_model::path::PathPrefix;
 use slimfaas_model::schedule::Schedule;
-use slimfaas_model::spec::{CallPolicy, Dependency};
-use slimfaas_model::visibility::{DirectAccess, EventSubscription, PathRule};
+use slimfaas_model::spec::{CallPolicy, Dependency, UpstreamProtocol};
+use slimfaas_model::visibility::{EventSubscription, PathRule, Trust, Visibility};
 
 use super::*;
+use crate::text::OVERSIZED;
 
-fn annotations(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+pub(crate) fn annotations(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs
         .iter()
         .map(|(key, text)| ((*key).to_owned(), (*text).to_owned()))
@@ -42,7 +45,9 @@ fn check_after(
         .collect();
     let mut expected = FunctionSpec::default();
     change(&mut expected);
+
     let (spec, found) = parse_with_last_good(&map, last);
+
     assert_eq!(spec, expected, "{pairs:?}");
     let found: Vec<String> = found.iter().map(ToString::to_string).collect();
     assert_eq!(found, problems, "{pairs:?}");
@@ -112,7 +117,8 @@ fn parses_a_typical_example() {
             ),
             (
                 "Configuration",
-                r#"{"DefaultAsync":{"HttpTimeout":90,"TimeoutRetries":[1,5],"HttpStatusRetries":[500,502,503,504]}}"#,
+                r#"{"DefaultAsync":{"HttpTimeout":90,"TimeoutRetries":[1,5],
+                    "HttpStatusRetries":[500,502,503,504]}}"#,
             ),
         ],
         |spec| {
@@ -155,16 +161,19 @@ fn numbers() {
         &[("ReplicasMin", "10001")],
         |_| {},
         &[
-            r#"SlimFaas/ReplicasMin: found "10001"; allowed: a whole number from 0 to 10000; used instead: 0"#,
+            "SlimFaas/ReplicasMin: found \"10001\"; allowed: a whole number from 0 to 10000; \
+             used instead: 0",
         ],
     );
     check(
         &[("ReplicasAtStart", "-1")],
         |_| {},
         &[
-            r#"SlimFaas/ReplicasAtStart: found "-1"; allowed: a whole number from 0 to 10000; used instead: 1"#,
+            "SlimFaas/ReplicasAtStart: found \"-1\"; allowed: a whole number from 0 to 10000; \
+             used instead: 1",
         ],
     );
+
     check(
         &[("TimeoutSecondBeforeSetReplicasMin", "2147483647")],
         |spec| spec.idle_timeout = Duration::from_secs(2_147_483_647),
@@ -176,19 +185,22 @@ fn numbers() {
         &["SlimFaas/TimeoutSecondBeforeSetReplicasMin: \
            found \"5m\"; allowed: a whole number from 0 to 2147483647; used instead: 300"],
     );
+
     check(
         &[("NumberParallelRequest", "1")],
         |spec| spec.concurrency.per_function = Some(1),
         &[],
     );
+
     check(
         &[("LimitSynchronousCalls", "true")],
         |_| {},
         &[
-            "SlimFaas/LimitSynchronousCalls: has no effect; set SlimFaas/NumberParallelRequest or \
-           NumberParallelRequestPerPod too",
+            "SlimFaas/LimitSynchronousCalls: has no effect; set SlimFaas/NumberParallelRequest \
+             or NumberParallelRequestPerPod too",
         ],
     );
+
     check(
         &[
             ("NumberParallelRequest", "0"),
@@ -196,10 +208,12 @@ fn numbers() {
         ],
         |_| {},
         &[
-            "SlimFaas/NumberParallelRequest: found \"0\"; allowed: a whole number from 1 to 2147483647; \
-             used instead: no limit for synchronous calls and 10 for asynchronous ones",
-            "SlimFaas/NumberParallelRequestPerPod: found \"\"; allowed: a whole number from 1 to 2147483647; \
-             used instead: no limit for synchronous calls and 10 for asynchronous ones",
+            "SlimFaas/NumberParallelRequest: found \"0\"; allowed: a whole number from 1 to \
+             2147483647; used instead: no limit for synchronous calls and 10 for asynchronous \
+             ones",
+            "SlimFaas/NumberParallelRequestPerPod: found \"\"; allowed: a whole number from 1 to \
+             2147483647; used instead: no limit for synchronous calls and 10 for asynchronous \
+             ones",
         ],
     );
 }
@@ -215,15 +229,17 @@ fn words() {
         &[("ReplicasStartAsSoonAsOneFunctionRetrieveARequest", "yes")],
         |_| {},
         &[
-            "SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest: \
-           found \"yes\"; allowed: true or false; used instead: false",
+            "SlimFaas/ReplicasStartAsSoonAsOneFunctionRetrieveARequest: found \"yes\"; allowed: \
+             true or false; used instead: false",
         ],
     );
+
     check(
         &[("DefaultVisibility", "private")],
         |spec| spec.default_visibility = Visibility::Private,
         &[],
     );
+
     check(
         &[("AppProtocol", "H2C")],
         |spec| spec.protocol = UpstreamProtocol::H2c,
@@ -239,7 +255,8 @@ fn words() {
         &[("AppProtocol", "h3")],
         |_| {},
         &[
-            r#"SlimFaas/AppProtocol: found "h3"; allowed: http1 or h2c or kubernetes.io/h2c or tcp; used instead: http1"#,
+            "SlimFaas/AppProtocol: found \"h3\"; allowed: http1 or h2c or kubernetes.io/h2c or \
+             tcp; used instead: http1",
         ],
     );
 }
@@ -256,8 +273,10 @@ fn invalid_visibility_and_trust_fail_closed() {
                 spec.trust = Trust::Untrusted;
             },
             &[
-                r#"SlimFaas/DefaultVisibility: found "Secret"; allowed: Public or Private; used instead: Private"#,
-                r#"SlimFaas/DefaultTrust: found "no"; allowed: Trusted or Untrusted; used instead: Untrusted"#,
+                "SlimFaas/DefaultVisibility: found \"Secret\"; allowed: Public or Private; used \
+                 instead: Private",
+                "SlimFaas/DefaultTrust: found \"no\"; allowed: Trusted or Untrusted; used \
+                 instead: Untrusted",
             ],
         );
     }
@@ -275,33 +294,32 @@ fn parses_direct_access() {
             &[],
         );
     }
+
     check(
         &[("DirectAccess", "closed")],
         |spec| spec.direct_access = DirectAccess::Guarded,
         &[
-            r#"SlimFaas/DirectAccess: found "closed"; allowed: ByVisibility or Open or Guarded; used instead: Guarded"#,
+            "SlimFaas/DirectAccess: found \"closed\"; allowed: ByVisibility or Open or Guarded; \
+             used instead: Guarded",
         ],
     );
 }
 
 #[test]
 fn invalid_and_surplus_exemptions_exempt_nothing() {
-    let check = |key: &str, text: &str, expected: (usize, usize)| {
-        let (spec, problems) = parse(&[(format!("{PREFIX}{key}"), text.to_owned())].into());
-        assert_eq!(
-            (
-                spec.open_ports.len() + spec.allowed_callers.len(),
-                problems.len()
-            ),
-            expected,
-            "{key}: {text}"
-        );
-    };
-    check("OpenPorts", "9090, http-metrics,", (2, 0));
-    check("OpenPorts", "0,65536,*,80-90,80", (1, 4));
-    check("OpenPorts", &"80,".repeat(17), (16, 1));
-    check("AllowedCallers", "monitoring, tools/debugger", (2, 0));
-    check("AllowedCallers", "*,tools/,/debugger,a/b/c,Tools", (0, 5));
+    for (key, text, exemptions, problem_count) in [
+        ("OpenPorts", "9090, http-metrics,", 2, 0),
+        ("OpenPorts", "0,65536,*,80-90,80", 1, 4),
+        ("OpenPorts", &"80,".repeat(17), 16, 1),
+        ("AllowedCallers", "monitoring/*, tools/debugger, web", 3, 0),
+        ("AllowedCallers", "*,tools/,/debugger,a/b/c,Tools", 0, 5),
+    ] {
+        let (spec, problems) = parse(&annotations(&[(&format!("{PREFIX}{key}"), text)]));
+
+        let found = spec.open_ports.len() + spec.allowed_callers.len();
+        assert_eq!(found, exemptions, "{key}: {text}");
+        assert_eq!(problems.len(), problem_count, "{key}: {text}");
+    }
 }
 
 #[test]
@@ -324,9 +342,12 @@ fn both_names_of_trust_are_read_and_the_stricter_wins() {
     );
 }
 
+fn workload(name: &str) -> Dependency {
+    Dependency::Workload(name.to_owned())
+}
+
 #[test]
 fn dependencies() {
-    let workload = |name: &str| Dependency::Workload(name.to_owned());
     check(
         &[("DependsOn", " mysql, processes:redis ,mysql,, ")],
         |spec| spec.depends_on = vec![workload("mysql"), Dependency::Process("redis".into())],
@@ -337,20 +358,23 @@ fn dependencies() {
         |spec| spec.depends_on = vec![workload("mysql"), Dependency::Process("redis".into())],
         &[],
     );
+
     check(
         &[("DependsOn", "a,processes:")],
         |spec| spec.depends_on = vec![workload("a")],
         &[
-            r#"SlimFaas/DependsOn: found "processes:"; allowed: processes:<name>; the entry is skipped"#,
+            "SlimFaas/DependsOn: found \"processes:\"; allowed: processes:<name>; the entry is \
+             skipped",
         ],
     );
+
     check(
         &[("DependsOn", r#"["a", 1]"#)],
         |_| {},
         &[
-            "SlimFaas/DependsOn: found \"[\\\"a\\\", 1]\" (invalid type: integer `1`, expected a string at line 1 \
-           column 7); allowed: comma-separated names, or a JSON array of names; used instead: the last good list, \
-           else none",
+            "SlimFaas/DependsOn: found \"[\\\"a\\\", 1]\" (invalid type: integer `1`, expected a \
+             string at line 1 column 7); allowed: comma-separated names, or a JSON array of \
+             names; used instead: the last good list, else none",
         ],
     );
 }
@@ -468,6 +492,7 @@ fn unmatchable_path_rules_fail_closed() {
             &[&message],
         );
     }
+
     check(
         &[("SubscribeEvents", "Private:,a")],
         |spec| spec.subscribe_events = vec![event("a", Visibility::Public)],
@@ -492,6 +517,7 @@ fn the_old_name_of_path_rules_counts_after_the_new_one() {
         },
         &[],
     );
+
     check(
         &[
             ("UrlsPathStartWithVisibility", "Private:/a"),
@@ -516,6 +542,7 @@ fn excess_path_rules_fail_closed() {
         |spec| spec.path_rules.clone_from(&rules),
         &[],
     );
+
     rules.push(rule("/", Visibility::Private));
     check(
         &[(
@@ -524,7 +551,8 @@ fn excess_path_rules_fail_closed() {
         )],
         |spec| spec.path_rules = rules,
         &[
-            "SlimFaas/PathsStartWithVisibility: found more than 256 entries; the rest is replaced by Private:/",
+            "SlimFaas/PathsStartWithVisibility: found more than 256 entries; the rest is \
+             replaced by Private:/",
         ],
     );
 }
@@ -544,8 +572,8 @@ fn upgrade_protocols_are_names_without_h2c() {
         &[("UpgradeProtocols", "SPDY/3.1, H2C,echo")],
         |spec| spec.upgrade_protocols = ["SPDY/3.1", "echo"].map(str::to_owned).into(),
         &[
-            "SlimFaas/UpgradeProtocols: found h2c, inside of which requests would bypass all rules and limits; \
-           the entry is skipped",
+            "SlimFaas/UpgradeProtocols: found h2c, inside of which requests would bypass all \
+             rules and limits; the entry is skipped",
         ],
     );
 }
@@ -561,6 +589,7 @@ fn reports_only_unknown_slimfaas_annotations() {
              did you mean SlimFaas/ReplicasMin?",
         ],
     );
+
     let (_, problems) = parse(&annotations(&[
         ("slimfaas/scale", "{}"),
         ("prometheus.io/port", "1"),
@@ -573,6 +602,26 @@ fn reports_only_unknown_slimfaas_annotations() {
             "unknown annotation, ignored; did you mean SlimFaas/Scale?"
         )]
     );
+}
+
+#[test]
+fn schedules_of_jobs_are_unknown_on_functions() {
+    check(
+        &[("Schedules", r#"[{"Schedule":"0 4 * * *"}]"#)],
+        |_| {},
+        &["SlimFaas/Schedules: unknown annotation, ignored; did you mean SlimFaas/ScheduledCalls?"],
+    );
+}
+
+#[test]
+fn only_the_migration_guide_lists_aliases() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/migration.md");
+    let migration = std::fs::read_to_string(path).unwrap();
+
+    for alias in ANNOTATIONS.iter().filter_map(Annotation::alias) {
+        assert!(migration.contains(alias), "{alias}");
+        assert!(!reference().contains(&alias[PREFIX.len()..]), "{alias}");
+    }
 }
 
 #[test]
@@ -591,6 +640,7 @@ fn a_bad_value_keeps_the_last_good_one() {
         wake_ups: vec![at(1, 2)],
         entries: vec![],
     });
+
     let bad = [
         ("ReplicasMin", "many"),
         ("NumberParallelRequestPerPod", "-"),
@@ -609,7 +659,9 @@ fn a_bad_value_keeps_the_last_good_one() {
         .iter()
         .map(|(key, text)| (format!("{PREFIX}{key}"), (*text).to_owned()))
         .collect();
+
     let (spec, problems) = parse_with_last_good(&map, Some(&good));
+
     let mut expected = good.clone();
     expected.async_calls.http_timeout = Duration::from_secs(5);
     assert_eq!(spec, expected);
@@ -625,33 +677,24 @@ fn a_bad_value_keeps_the_last_good_one() {
 #[test]
 fn oversized_values_are_reported_and_fail_closed() {
     let long = "Public:/a,".repeat(4000);
-    for annotation in ANNOTATIONS
-        .iter()
-        .filter(|annotation| ![FUNCTION, PORT].contains(&annotation.name))
-    {
-        let given = annotations(&[(annotation.name, &long), ("example.com/other", &long)]);
-        assert_eq!(
-            relevant(&given),
-            annotations(&[(annotation.name, OVERSIZED)])
-        );
+    for name in all_names().filter(|name| ![FUNCTION, PORT].contains(name)) {
+        let given = annotations(&[(name, &long), ("example.com/other", &long)]);
+        assert_eq!(relevant(&given), annotations(&[(name, OVERSIZED)]));
+
         let (_, problems) = parse(&given);
-        assert!(
-            problems
-                .iter()
-                .any(|problem| problem.message.contains("too large")),
-            "{}",
-            annotation.name
-        );
+        let is_reported = problems
+            .iter()
+            .any(|problem| problem.message.contains("too large"));
+        assert!(is_reported, "{name}");
     }
+
     let (spec, _) = parse(&annotations(&[
         ("SlimFaas/ExcludeDeploymentsFromVisibilityPrivate", &long),
         ("SlimFaas/PathsStartWithVisibility", &long),
         ("SlimFaas/ReplicasMin", "2"),
     ]));
-    assert_eq!(
-        (spec.replicas_min, spec.path_rules),
-        (2, vec![rule("/", Visibility::Private)])
-    );
+    assert_eq!(spec.replicas_min, 2);
+    assert_eq!(spec.path_rules, [rule("/", Visibility::Private)]);
     assert!(spec.excluded_callers.contains("*"));
 }
 

@@ -1,13 +1,11 @@
-//! Parses the annotations of web applications: host names, session affinity, and requests that do
-//! not wake.
+//! Parses the annotations of web applications: host names and session affinity.
 
 use http::HeaderName;
 use slimfaas_model::host;
-use slimfaas_model::path::PathPrefix;
 use slimfaas_model::spec::AffinityKey;
 
+use super::draft::{AnnotationText, SpecDraft};
 use super::lists::short_list;
-use super::{AnnotationText, SpecDraft};
 
 /// Headers that cannot carry a session, since HTTP gives their values another meaning.
 const NO_SESSION_HEADERS: [&str; 8] = [
@@ -30,43 +28,23 @@ pub(super) fn affinity(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
     if from.text.trim().eq_ignore_ascii_case("none") {
         return;
     }
-    draft.spec.web.affinity =
-        short_list(
-            draft,
-            from,
-            "Cookie, ClientIP or Header:NAME",
-            |entry| match entry.to_ascii_lowercase().split_once(':') {
-                None if entry.eq_ignore_ascii_case("cookie") => Some(AffinityKey::Cookie),
-                None if entry.eq_ignore_ascii_case("clientip") => Some(AffinityKey::ClientIp),
-                Some(("header", name)) if !NO_SESSION_HEADERS.contains(&name.trim()) => {
-                    HeaderName::try_from(name.trim())
-                        .ok()
-                        .map(AffinityKey::Header)
-                }
-                _ => None,
-            },
-        );
+
+    let allowed = "Cookie, ClientIP or Header:NAME";
+    draft.spec.web.affinity = short_list(draft, from, allowed, affinity_key);
 }
 
-pub(super) fn no_wake_paths(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.web.no_wake_paths = short_list(
-        draft,
-        from,
-        "a path such as /health, without * ? # or ;",
-        |entry| {
-            (entry.starts_with('/') && !entry.contains(['*', '?', '#', ';']))
-                .then(|| PathPrefix::new(entry))
-        },
-    );
-}
-
-pub(super) fn no_wake_user_agents(draft: &mut SpecDraft<'_>, from: AnnotationText<'_>) {
-    draft.spec.web.no_wake_user_agents = short_list(
-        draft,
-        from,
-        "a part of User-Agent, up to 64 bytes",
-        |entry| (entry.len() <= 64).then(|| entry.to_ascii_lowercase()),
-    );
+fn affinity_key(entry: &str) -> Option<AffinityKey> {
+    match entry.to_ascii_lowercase().as_str() {
+        "cookie" => Some(AffinityKey::Cookie),
+        "clientip" => Some(AffinityKey::ClientIp),
+        other => {
+            let name = other.strip_prefix("header:")?.trim();
+            if NO_SESSION_HEADERS.contains(&name) {
+                return None;
+            }
+            HeaderName::try_from(name).ok().map(AffinityKey::Header)
+        }
+    }
 }
 
 #[cfg(test)]
@@ -88,26 +66,19 @@ mod tests {
             "Hosts",
             "Shop.Example., https://a.example, a.example:80, *.example, 10.0.0.1",
         );
-        assert_eq!((web.hosts, problems), (vec!["shop.example".to_owned()], 4));
+        assert_eq!(web.hosts, ["shop.example"]);
+        assert_eq!(problems, 4);
+
         let (web, problems) = parse(
             "SessionAffinity",
             "header: Mcp-Session-Id, cookie, ClientIP, Header:, Header:Host, IP",
         );
         let header = AffinityKey::Header(HeaderName::from_static("mcp-session-id"));
         assert_eq!(
-            (web.affinity, problems),
-            (vec![header, AffinityKey::Cookie, AffinityKey::ClientIp], 3)
+            web.affinity,
+            [header, AffinityKey::Cookie, AffinityKey::ClientIp]
         );
-        let (web, problems) = parse("NoWakePaths", "/health, health, /status/*");
-        assert_eq!(
-            (web.no_wake_paths, problems),
-            (vec![PathPrefix::new("/health")], 2)
-        );
-        let (web, problems) = parse("NoWakeUserAgents", &"Kuma,,".repeat(17));
-        assert_eq!(
-            (web.no_wake_user_agents, problems),
-            (vec!["kuma".to_owned(); 16], 1)
-        );
+        assert_eq!(problems, 3);
     }
 
     #[test]

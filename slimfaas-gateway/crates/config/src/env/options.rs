@@ -7,7 +7,7 @@ use super::draft::OrchestratorKind;
 use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
 use super::values;
-use crate::annotations::lists::entries;
+use crate::text::entries;
 use crate::url_template::{POD_URL, UrlTemplate};
 use crate::{DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
 
@@ -209,7 +209,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__DirectCalls"],
+        names: &["SlimFaas__FastPath"],
         default: "true",
         doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at less than half the \
               CPU time. Set it to `false` to rule out the fast path when troubleshooting.",

@@ -11,8 +11,8 @@ use super::draft::{ConfigDraft, OtlpDraft, SamplerName, TargetDraft};
 use super::schema::OptionValue::{Integer, List, Text};
 use super::schema::{DAY_MS, EnvOption, MINUTE_MS, set};
 use super::values;
-use crate::annotations::lists::entries;
 use crate::otlp::{Otlp, OtlpProtocol, OtlpTarget, TraceSampler};
+use crate::text::entries;
 
 const LOCAL_HTTP: &str = "http://localhost:4318";
 const LOCAL_GRPC: &str = "http://localhost:4317";

@@ -82,7 +82,7 @@ fn the_defaults() {
         namespace: "default".into(),
         other_namespaces: vec![],
         pod_name: "slimfaas-0".into(),
-        cluster: ClusterSource::Kubernetes,
+        orchestrator: OrchestratorConfig::Kubernetes,
         listen: Listen {
             address: "::".parse().expect("an address"),
             ports: vec![5000],
@@ -211,7 +211,7 @@ fn every_field_has_an_option() {
         // Nothing by default, so that there is nothing to replace.
         other_namespaces: vec![],
         pod_name: "x".into(),
-        cluster: ClusterSource::Local,
+        orchestrator: OrchestratorConfig::Local,
         listen: Listen {
             address: "127.0.0.1".parse().expect("an address"),
             ports: vec![1],
@@ -590,14 +590,14 @@ fn ranges_hold_at_both_ends() {
 fn selects_the_orchestrator() {
     const LIST: &str = r#"{"Functions":[{"Name":"a","Url":"http://a:5000"}]}"#;
     let becomes = |config: &mut Config, cluster| {
-        config.cluster = cluster;
+        config.orchestrator = cluster;
         config.drain_delay = Duration::ZERO;
-        let is_fixed = config.cluster != ClusterSource::Local;
+        let is_fixed = config.orchestrator != OrchestratorConfig::Local;
         config.store_directory =
             is_fixed.then(|| std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
         (config.store_is_temporary, config.store_is_ephemeral) = (is_fixed, is_fixed);
     };
-    let fixed = || ClusterSource::Fixed(LIST.to_owned());
+    let fixed = || OrchestratorConfig::Fixed(LIST.to_owned());
     check(&[("SLIMFAAS_ORCHESTRATOR", "kubernetes")], |_| {}, &[]);
     check(
         &[
@@ -614,7 +614,7 @@ fn selects_the_orchestrator() {
     );
     for name in ["Local", "Process"] {
         let is_local = |config: &mut Config| {
-            becomes(config, ClusterSource::Local);
+            becomes(config, OrchestratorConfig::Local);
             config.cors = CorsOrigins::Listed(vec![]);
         };
         check(&[("SlimFaas__Orchestrator", name)], is_local, &[]);

@@ -10,7 +10,7 @@ use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::host;
 use slimfaas_model::network::IpNetwork;
 
-use crate::annotations::lists::entries;
+use crate::text::entries;
 use crate::{CorsOrigins, PeerNode};
 
 /// Maximum listeners per core; each is a socket and a task.

@@ -180,7 +180,11 @@ fn access(
             .into_iter()
             .filter(|name| name.len() <= NAME_MAX)
             .collect(),
-        allowed: function.allowed_callers,
+        allowed: function
+            .allowed_callers
+            .iter()
+            .map(|caller| caller.relative_to(&facts.namespace))
+            .collect(),
         passive: function
             .passive_callers
             .iter()

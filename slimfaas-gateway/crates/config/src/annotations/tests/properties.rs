@@ -10,10 +10,11 @@ use slimfaas_model::path::PathPrefix;
 use slimfaas_model::schedule::{Schedule, ScheduleEntry, ScheduleOverrides};
 use slimfaas_model::spec::{
     CallPolicy, ConcurrencyLimits, Dependency, MetricType, PolicyKind, ScaleBehavior, ScalePolicy,
-    ScaleSpec, ScaleTrigger,
+    ScaleSpec, ScaleTrigger, UpstreamProtocol,
 };
-use slimfaas_model::visibility::{DirectAccess, EventSubscription, PathRule};
+use slimfaas_model::visibility::{EventSubscription, PathRule, Trust, Visibility};
 
+use super::super::draft::{NUMBER_MAX, REPLICAS_MAX};
 use super::super::*;
 
 type Annotations = BTreeMap<String, String>;
@@ -25,12 +26,10 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         | "Port"
         | "OpenPorts"
         | "AllowedCallers"
-        | "ExcludeDeploymentsFromWake"
         | "Hosts"
         | "CallbackUrls"
         | "SessionAffinity"
-        | "NoWakePaths"
-        | "NoWakeUserAgents"
+        | "NoWake"
         | "SubscribeEvents"
         | "PathsStartWithVisibility"
         | "UpgradeProtocols"
@@ -41,7 +40,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         // They fail closed instead of keeping their last value.
         "CloseAfterRequestBody" | "Cors" => &[],
         "DependsOn" => &["[", "[1]"],
-        "Schedules" => &["", "x", "{}", "["],
+        "ScheduledCalls" => &["", "x", "{}", "["],
         _ => &["", "x", "-1", "1e3", "[]", "4294967296", "nul"],
     }
 }
@@ -81,6 +80,7 @@ fn near_json() -> impl Strategy<Value = serde_json::Value> {
         "PeriodSeconds",
         "wakeup",
     ]);
+
     let leaf = prop_oneof![
         Just(json!(null)),
         any::<i64>().prop_map(|n| json!(n)),
@@ -99,6 +99,7 @@ fn near_json() -> impl Strategy<Value = serde_json::Value> {
         ])
         .prop_map(|s| json!(s)),
     ];
+
     leaf.prop_recursive(5, 64, 8, move |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..5).prop_map(|values| json!(values)),
@@ -123,12 +124,9 @@ fn any_value() -> impl Strategy<Value = String> {
 }
 
 fn any_key() -> impl Strategy<Value = String> {
-    let known: Vec<&str> = ANNOTATIONS
-        .iter()
-        .map(|annotation| annotation.name)
-        .collect();
+    let names: Vec<&str> = all_names().collect();
     prop_oneof![
-        8 => prop::sample::select(known).prop_map(str::to_owned),
+        8 => prop::sample::select(names).prop_map(str::to_owned),
         1 => "SlimFaas/\\PC{0,20}",
         1 => "\\PC{0,20}",
     ]
@@ -203,228 +201,284 @@ fn behavior() -> impl Strategy<Value = ScaleBehavior> {
     )
 }
 
-fn scale() -> impl Strategy<Value = ScaleSpec> {
-    let metric_type = prop::sample::select(vec![MetricType::AverageValue, MetricType::Value]);
-    let trigger = (metric_type, name(), "[a-z(){}\"\\\\ ]{0,20}x", 1..=u32::MAX).prop_map(
-        // In eighths, which have an exact decimal form.
-        |(metric_type, metric_name, query, eighths)| ScaleTrigger {
-            source: None,
-            metric_type,
-            metric_name,
-            query,
-            threshold: f64::from(eighths) / 8.0,
-        },
-    );
-    let interval = (1000..=300_000_u64).prop_map(Duration::from_millis);
-    (
-        prop::option::of(1..=10_000_u32),
-        prop::option::of(interval),
-        prop::collection::vec(trigger, 0..4),
-        any::<bool>(),
-        behavior(),
-        behavior(),
-    )
-        .prop_map(
-            |(replicas_max, scrape_interval, triggers, by_demand, scale_up, scale_down)| {
-                ScaleSpec {
-                    replicas_max,
-                    by_demand,
-                    from_zero: by_demand,
-                    scrape_interval,
-                    sources: Vec::new(),
-                    triggers,
-                    scale_up,
-                    scale_down,
-                }
-            },
-        )
+prop_compose! {
+    fn trigger()(
+        metric_type in prop::sample::select(vec![MetricType::AverageValue, MetricType::Value]),
+        metric_name in name(),
+        query in "[a-z(){}\"\\\\ ]{0,20}x",
+        eighths in 1..=u32::MAX,
+    ) -> ScaleTrigger {
+        // Eighths have an exact decimal form.
+        let threshold = f64::from(eighths) / 8.0;
+        ScaleTrigger { source: None, metric_type, metric_name, query, threshold }
+    }
 }
 
-fn lists() -> impl Strategy<Value = FunctionSpec> {
-    let dependency = prop_oneof![
+prop_compose! {
+    fn scale()(
+        replicas_max in prop::option::of(1..=10_000_u32),
+        interval_millis in prop::option::of(1000..=300_000_u64),
+        triggers in prop::collection::vec(trigger(), 0..4),
+        by_demand in any::<bool>(),
+        scale_up in behavior(),
+        scale_down in behavior(),
+    ) -> ScaleSpec {
+        ScaleSpec {
+            replicas_max,
+            by_demand,
+            from_zero: by_demand,
+            scrape_interval: interval_millis.map(Duration::from_millis),
+            sources: Vec::new(),
+            triggers,
+            scale_up,
+            scale_down,
+        }
+    }
+}
+
+fn dependency() -> impl Strategy<Value = Dependency> {
+    prop_oneof![
         name().prop_map(Dependency::Workload),
         name().prop_map(Dependency::Process)
-    ];
-    let rule = ("(/[a-z]{1,6}){0,4}", visibility()).prop_map(|(path, visibility)| PathRule {
-        prefix: PathPrefix::new(&path),
-        visibility,
-    });
-    let event = (name(), visibility())
-        .prop_map(|(event, visibility)| EventSubscription { event, visibility });
-    (
-        prop::collection::btree_set(dependency, 0..5),
-        prop::collection::vec(event, 0..5),
-        prop::collection::vec(rule, 0..5),
-        prop::collection::btree_set(name(), 0..5),
-    )
-        .prop_map(
-            |(depends_on, subscribe_events, path_rules, excluded_callers)| FunctionSpec {
-                depends_on: depends_on.into_iter().collect(),
-                subscribe_events,
-                path_rules,
-                excluded_callers,
-                ..FunctionSpec::default()
-            },
-        )
+    ]
 }
 
-fn spec() -> impl Strategy<Value = FunctionSpec> {
-    let limit = || prop::option::of(1..=NUMBER_MAX);
-    let numbers = (
-        0..=10_000_u32,
-        0..=10_000_u32,
-        whole_seconds(NUMBER_MAX),
-        limit(),
-        limit(),
-    );
-    let trust = prop::sample::select(vec![Trust::Trusted, Trust::Untrusted]);
-    let protocol = prop::sample::select(vec![UpstreamProtocol::Http1, UpstreamProtocol::H2c]);
-    let access = vec![
+fn path_rule() -> impl Strategy<Value = PathRule> {
+    ("(/[a-z]{1,6}){0,4}", visibility()).prop_map(|(path, visibility)| PathRule {
+        prefix: PathPrefix::new(&path),
+        visibility,
+    })
+}
+
+fn subscription() -> impl Strategy<Value = EventSubscription> {
+    (name(), visibility()).prop_map(|(event, visibility)| EventSubscription { event, visibility })
+}
+
+fn direct_access() -> impl Strategy<Value = DirectAccess> {
+    prop::sample::select(vec![
         DirectAccess::ByVisibility,
         DirectAccess::Open,
         DirectAccess::Guarded,
-    ];
-    let words = (
-        any::<bool>(),
-        visibility(),
-        trust,
-        protocol,
-        prop::sample::select(access),
-        any::<bool>(),
-    );
-    let calls = (call_policy(), call_policy(), call_policy());
-    (
-        numbers,
-        words,
-        calls,
-        lists(),
-        prop::option::of(schedule()),
-        prop::option::of(scale()),
-    )
-        .prop_map(
-            |(numbers, words, calls, lists, schedule, scale)| FunctionSpec {
-                replicas_min: numbers.0,
-                replicas_at_start: numbers.1,
-                idle_timeout: numbers.2,
-                concurrency: ConcurrencyLimits {
-                    per_function: numbers.3,
-                    per_pod: numbers.4,
-                    includes_synchronous: numbers.3 > numbers.4,
-                },
-                wakes_with_any: words.0,
-                default_visibility: words.1,
-                trust: words.2,
-                protocol: words.3,
-                direct_access: words.4,
-                wake_on_event: words.5,
-                sync_calls: calls.0,
-                async_calls: calls.1,
-                publish_calls: calls.2,
-                schedule,
-                scale,
-                ..lists
-            },
-        )
+    ])
+}
+
+prop_compose! {
+    fn concurrency()(
+        per_function in prop::option::of(1..=NUMBER_MAX),
+        per_pod in prop::option::of(1..=NUMBER_MAX),
+    ) -> ConcurrencyLimits {
+        // Arbitrary, but never true without a limit.
+        let includes_synchronous = per_function > per_pod;
+        ConcurrencyLimits { per_function, per_pod, includes_synchronous }
+    }
+}
+
+prop_compose! {
+    fn spec_with_lists_and_choices()(
+        depends_on in prop::collection::btree_set(dependency(), 0..5),
+        subscribe_events in prop::collection::vec(subscription(), 0..5),
+        path_rules in prop::collection::vec(path_rule(), 0..5),
+        excluded_callers in prop::collection::btree_set(name(), 0..5),
+        wakes_with_any in any::<bool>(),
+        wake_on_event in any::<bool>(),
+        default_visibility in visibility(),
+        trust in prop::sample::select(vec![Trust::Trusted, Trust::Untrusted]),
+        protocol in prop::sample::select(vec![UpstreamProtocol::Http1, UpstreamProtocol::H2c]),
+        direct_access in direct_access(),
+    ) -> FunctionSpec {
+        FunctionSpec {
+            depends_on: depends_on.into_iter().collect(),
+            subscribe_events,
+            path_rules,
+            excluded_callers,
+            wakes_with_any,
+            wake_on_event,
+            default_visibility,
+            trust,
+            protocol,
+            direct_access,
+            ..FunctionSpec::default()
+        }
+    }
+}
+
+prop_compose! {
+    fn spec()(
+        base in spec_with_lists_and_choices(),
+        replicas_min in 0..=10_000_u32,
+        replicas_at_start in 0..=10_000_u32,
+        idle_timeout in whole_seconds(NUMBER_MAX),
+        concurrency in concurrency(),
+        sync_calls in call_policy(),
+        async_calls in call_policy(),
+        publish_calls in call_policy(),
+        schedule in prop::option::of(schedule()),
+        scale in prop::option::of(scale()),
+    ) -> FunctionSpec {
+        FunctionSpec {
+            replicas_min,
+            replicas_at_start,
+            idle_timeout,
+            concurrency,
+            sync_calls,
+            async_calls,
+            publish_calls,
+            schedule,
+            scale,
+            ..base
+        }
+    }
 }
 
 /// Returns the annotations of `spec`.
 fn written(spec: &FunctionSpec) -> Annotations {
-    let mut out = Annotations::new();
-    let mut put = |key: &str, text: String| {
-        out.insert(format!("{PREFIX}{key}"), text);
-    };
-    put("Function", "true".into());
-    put("ReplicasMin", spec.replicas_min.to_string());
-    put("ReplicasAtStart", spec.replicas_at_start.to_string());
-    put(
-        "TimeoutSecondBeforeSetReplicasMin",
-        spec.idle_timeout.as_secs().to_string(),
-    );
+    let mut pairs = vec![
+        ("Function", "true".to_owned()),
+        ("ReplicasMin", spec.replicas_min.to_string()),
+        ("ReplicasAtStart", spec.replicas_at_start.to_string()),
+        (
+            "TimeoutSecondBeforeSetReplicasMin",
+            spec.idle_timeout.as_secs().to_string(),
+        ),
+        (
+            "ReplicasStartAsSoonAsOneFunctionRetrieveARequest",
+            spec.wakes_with_any.to_string(),
+        ),
+        (
+            "LimitSynchronousCalls",
+            spec.concurrency.includes_synchronous.to_string(),
+        ),
+        ("WakeOnEvent", spec.wake_on_event.to_string()),
+        ("DefaultVisibility", spec.default_visibility.as_str().into()),
+        ("DefaultTrust", spec.trust.as_str().into()),
+        ("DirectAccess", spec.direct_access.as_str().into()),
+        ("AppProtocol", format!("{:?}", spec.protocol)),
+        ("DependsOn", join(&spec.depends_on, written_dependency)),
+        (
+            "SubscribeEvents",
+            join(&spec.subscribe_events, written_subscription),
+        ),
+        (
+            "PathsStartWithVisibility",
+            join(&spec.path_rules, written_rule),
+        ),
+        (
+            "ExcludeDeploymentsFromVisibilityPrivate",
+            join(&spec.excluded_callers, String::clone),
+        ),
+        ("Configuration", written_configuration(spec).to_string()),
+    ];
+
     if let Some(limit) = spec.concurrency.per_function {
-        put("NumberParallelRequest", limit.to_string());
+        pairs.push(("NumberParallelRequest", limit.to_string()));
     }
     if let Some(limit) = spec.concurrency.per_pod {
-        put("NumberParallelRequestPerPod", limit.to_string());
+        pairs.push(("NumberParallelRequestPerPod", limit.to_string()));
     }
-    put(
-        "ReplicasStartAsSoonAsOneFunctionRetrieveARequest",
-        spec.wakes_with_any.to_string(),
-    );
-    put(
-        "LimitSynchronousCalls",
-        spec.concurrency.includes_synchronous.to_string(),
-    );
-    put("WakeOnEvent", spec.wake_on_event.to_string());
-    put("DefaultVisibility", spec.default_visibility.as_str().into());
-    put("DefaultTrust", spec.trust.as_str().into());
-    put("DirectAccess", spec.direct_access.as_str().into());
-    put("AppProtocol", format!("{:?}", spec.protocol));
-    let join = |entries: Vec<String>| entries.join(", ");
-    let dependency = |d: &Dependency| match d {
-        Dependency::Workload(name) => name.clone(),
-        Dependency::Process(name) => format!("processes:{name}"),
-    };
-    put(
-        "DependsOn",
-        join(spec.depends_on.iter().map(dependency).collect()),
-    );
-    let event = |e: &EventSubscription| format!("{}:{}", e.visibility.as_str(), e.event);
-    put(
-        "SubscribeEvents",
-        join(spec.subscribe_events.iter().map(event).collect()),
-    );
-    let rule = |r: &PathRule| format!("{}:{}", r.visibility.as_str(), r.prefix);
-    put(
-        "PathsStartWithVisibility",
-        join(spec.path_rules.iter().map(rule).collect()),
-    );
-    put(
-        "ExcludeDeploymentsFromVisibilityPrivate",
-        join(spec.excluded_callers.iter().cloned().collect()),
-    );
-    let calls = |policy: &CallPolicy| {
-        let delays: Vec<u64> = policy.retry_delays.iter().map(Duration::as_secs).collect();
-        json!({ "HttpTimeout": policy.http_timeout.as_secs(), "TimeoutRetries": delays,
-                "HttpStatusRetries": policy.retry_statuses })
-    };
-    let configuration = json!({ "DefaultSync": calls(&spec.sync_calls), "DefaultAsync": calls(&spec.async_calls),
-                                "DefaultPublish": calls(&spec.publish_calls) });
-    put("Configuration", configuration.to_string());
     if let Some(schedule) = &spec.schedule {
-        put("Schedule", written_schedule(schedule).to_string());
+        pairs.push(("Schedule", written_schedule(schedule).to_string()));
     }
     if let Some(scale) = &spec.scale {
-        put("Scale", written_scale(scale).to_string());
+        pairs.push(("Scale", written_scale(scale).to_string()));
     }
-    out
+
+    pairs
+        .into_iter()
+        .map(|(key, text)| (format!("{PREFIX}{key}"), text))
+        .collect()
+}
+
+fn join<T>(items: impl IntoIterator<Item = T>, write: impl Fn(T) -> String) -> String {
+    items.into_iter().map(write).collect::<Vec<_>>().join(", ")
+}
+
+fn written_dependency(dependency: &Dependency) -> String {
+    match dependency {
+        Dependency::Workload(name) => name.clone(),
+        Dependency::Process(name) => format!("processes:{name}"),
+    }
+}
+
+fn written_subscription(entry: &EventSubscription) -> String {
+    format!("{}:{}", entry.visibility.as_str(), entry.event)
+}
+
+fn written_rule(rule: &PathRule) -> String {
+    format!("{}:{}", rule.visibility.as_str(), rule.prefix)
+}
+
+fn written_configuration(spec: &FunctionSpec) -> serde_json::Value {
+    json!({
+        "DefaultSync": written_calls(&spec.sync_calls),
+        "DefaultAsync": written_calls(&spec.async_calls),
+        "DefaultPublish": written_calls(&spec.publish_calls),
+    })
+}
+
+fn written_calls(policy: &CallPolicy) -> serde_json::Value {
+    let delays: Vec<u64> = policy.retry_delays.iter().map(Duration::as_secs).collect();
+    json!({
+        "HttpTimeout": policy.http_timeout.as_secs(),
+        "TimeoutRetries": delays,
+        "HttpStatusRetries": policy.retry_statuses,
+    })
+}
+
+fn written_time(time: &NaiveTime) -> String {
+    format!("{}:{:02}", time.hour(), time.minute())
 }
 
 fn written_schedule(schedule: &Schedule) -> serde_json::Value {
-    let time = |time: &NaiveTime| format!("{}:{:02}", time.hour(), time.minute());
-    let timeouts: Vec<_> = schedule
-        .entries
-        .iter()
-        .filter_map(|entry| Some(json!({"Time": time(&entry.from), "Value": entry.overrides.idle_timeout?.as_secs()})))
-        .collect();
-    json!({ "TimeZoneID": schedule.zone.name(),
-            "Default": { "WakeUp": schedule.wake_ups.iter().map(time).collect::<Vec<_>>(),
-                         "ScaleDownTimeout": timeouts } })
+    let wake_ups: Vec<_> = schedule.wake_ups.iter().map(written_time).collect();
+    let mut timeouts = Vec::new();
+    for entry in &schedule.entries {
+        if let Some(timeout) = entry.overrides.idle_timeout {
+            timeouts.push(json!({"Time": written_time(&entry.from), "Value": timeout.as_secs()}));
+        }
+    }
+
+    json!({
+        "TimeZoneID": schedule.zone.name(),
+        "Default": { "WakeUp": wake_ups, "ScaleDownTimeout": timeouts },
+    })
 }
 
 fn written_scale(scale: &ScaleSpec) -> serde_json::Value {
-    let policy = |p: &ScalePolicy| json!({ "Type": format!("{:?}", p.kind), "Value": p.value, "PeriodSeconds": p.period.as_secs() });
-    let behavior = |b: &ScaleBehavior| {
-        json!({ "StabilizationWindowSeconds": b.stabilization.as_secs(),
-                "Policies": b.policies.iter().map(policy).collect::<Vec<_>>() })
-    };
-    let trigger = |t: &ScaleTrigger| {
-        json!({ "MetricType": format!("{:?}", t.metric_type), "MetricName": t.metric_name, "Query": t.query,
-                "Threshold": t.threshold })
-    };
-    json!({ "ReplicaMax": scale.replicas_max, "Demand": scale.by_demand, "ScaleFromZero": scale.from_zero,
-            "ScrapeIntervalMilliseconds": scale.scrape_interval.map(|interval| interval.as_millis()),
-            "Triggers": scale.triggers.iter().map(trigger).collect::<Vec<_>>(),
-            "Behavior": { "ScaleUp": behavior(&scale.scale_up), "ScaleDown": behavior(&scale.scale_down) } })
+    json!({
+        "ReplicaMax": scale.replicas_max,
+        "Demand": scale.by_demand,
+        "ScaleFromZero": scale.from_zero,
+        "ScrapeIntervalMilliseconds": scale.scrape_interval.map(|interval| interval.as_millis()),
+        "Triggers": scale.triggers.iter().map(written_trigger).collect::<Vec<_>>(),
+        "Behavior": {
+            "ScaleUp": written_behavior(&scale.scale_up),
+            "ScaleDown": written_behavior(&scale.scale_down),
+        },
+    })
+}
+
+fn written_trigger(trigger: &ScaleTrigger) -> serde_json::Value {
+    json!({
+        "MetricType": format!("{:?}", trigger.metric_type),
+        "MetricName": trigger.metric_name,
+        "Query": trigger.query,
+        "Threshold": trigger.threshold,
+    })
+}
+
+fn written_behavior(behavior: &ScaleBehavior) -> serde_json::Value {
+    json!({
+        "StabilizationWindowSeconds": behavior.stabilization.as_secs(),
+        "Policies": behavior.policies.iter().map(written_policy).collect::<Vec<_>>(),
+    })
+}
+
+fn written_policy(policy: &ScalePolicy) -> serde_json::Value {
+    json!({
+        "Type": format!("{:?}", policy.kind),
+        "Value": policy.value,
+        "PeriodSeconds": policy.period.as_secs(),
+    })
 }
 
 proptest! {
@@ -434,9 +488,12 @@ proptest! {
         last in prop::option::of(spec()),
     ) {
         let (spec, problems) = parse_with_last_good(&annotations, last.as_ref());
+
         prop_assert!(problems.len() <= PROBLEMS_MAX + 1);
-        prop_assert!(spec.replicas_min <= REPLICAS_MAX && spec.replicas_at_start <= REPLICAS_MAX);
-        prop_assert!(spec.path_rules.len() <= 258 && spec.subscribe_events.len() <= 256);
+        prop_assert!(spec.replicas_min <= REPLICAS_MAX);
+        prop_assert!(spec.replicas_at_start <= REPLICAS_MAX);
+        prop_assert!(spec.path_rules.len() <= 258);
+        prop_assert!(spec.subscribe_events.len() <= 256);
         prop_assert!(!spec.sync_calls.http_timeout.is_zero());
         for problem in &problems {
             prop_assert!(problem.message.len() < 2000);
@@ -453,7 +510,7 @@ proptest! {
     #[test]
     fn an_invalid_value_changes_nothing_else(
         spec in spec(),
-        key in prop::sample::select(ANNOTATIONS.iter().map(|a| a.name).collect::<Vec<_>>()),
+        key in prop::sample::select(all_names().collect::<Vec<_>>()),
         which in any::<prop::sample::Index>(),
     ) {
         let bad = bad_values(key);
@@ -472,7 +529,9 @@ proptest! {
         match key {
             "SlimFaas/DefaultVisibility" => expected.default_visibility = Visibility::Private,
             "SlimFaas/DirectAccess" => expected.direct_access = DirectAccess::Guarded,
-            "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" => expected.trust = Trust::Untrusted,
+            "SlimFaas/DefaultTrust" | "SlimFaas/DefaultTrusted" => {
+                expected.trust = Trust::Untrusted;
+            }
             _ => {}
         }
         prop_assert_eq!(&read, &expected);

@@ -6,12 +6,34 @@ use slimfaas_model::address::BaseUrl;
 use slimfaas_model::visibility::Visibility;
 
 use crate::text::entries;
-use crate::url_template::{UrlTemplate, UrlValues};
+use crate::url_template::{UrlError, UrlTemplate, UrlValues};
 
 const TARGETS_MAX: usize = 256;
 
-const PRIVATE: &str = "private:";
-const PUBLIC: &str = "public:";
+const SYNTAX: &str = "allowed: event=>url;url, separated by commas";
+
+/// The reason why the list of event targets is rejected. Each string is the invalid entry.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EventTargetError {
+    /// The separator between event and URLs is missing.
+    #[error("{SYNTAX}; there is no => in {0:?}")]
+    NoSeparator(String),
+    /// The event's name is empty.
+    #[error("{SYNTAX}; there is no event in {0:?}")]
+    NoEvent(String),
+    /// The list of URLs is empty.
+    #[error("{SYNTAX}; there is no URL in {0:?}")]
+    NoUrl(String),
+    /// A URL has placeholders, which have values only for functions.
+    #[error("{SYNTAX}; a URL has placeholders in {0:?}")]
+    Placeholders(String),
+    /// A URL is malformed.
+    #[error("{SYNTAX}; a URL cannot be used ({1}) in {0:?}")]
+    Url(String, UrlError),
+    /// The list has too many targets.
+    #[error("allowed: at most {TARGETS_MAX} URLs")]
+    TooMany,
+}
 
 /// An external subscriber to one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -27,60 +49,62 @@ pub struct EventTarget {
 
 /// Parses the targets. Events without the prefix `Private:` may be published by every client of the
 /// gateway.
-pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, String> {
-    let mut targets: Vec<EventTarget> = Vec::new();
+pub(crate) fn parse(text: &str) -> Result<Vec<EventTarget>, EventTargetError> {
+    let mut targets = Vec::new();
     for entry in entries(text) {
-        let invalid =
-            |why: &str| format!("allowed: event=>url;url, separated by commas; {why} in {entry:?}");
-        let (event, urls) = entry
-            .split_once("=>")
-            .ok_or_else(|| invalid("there is no =>"))?;
-        let (visibility, event) = split_visibility(event.trim());
-        if event.is_empty() {
-            return Err(invalid("there is no event"));
-        }
-        let mut urls = urls
-            .split(';')
-            .map(str::trim)
-            .filter(|url| !url.is_empty())
-            .peekable();
-        if urls.peek().is_none() {
-            return Err(invalid("there is no URL"));
-        }
-        for url in urls {
-            let target = target(event, visibility, url).map_err(|why| invalid(&why))?;
+        for target in parse_entry(entry)? {
             if !targets.contains(&target) {
                 targets.push(target);
             }
         }
     }
+
     if targets.len() > TARGETS_MAX {
-        return Err(format!("allowed: at most {TARGETS_MAX} URLs"));
+        return Err(EventTargetError::TooMany);
     }
     Ok(targets)
 }
 
-fn target(event: &str, visibility: Visibility, url: &str) -> Result<EventTarget, String> {
-    if url.contains(['{', '}']) {
-        return Err("a URL has placeholders".to_owned());
+/// Parses `event=>url;url`.
+fn parse_entry(entry: &str) -> Result<Vec<EventTarget>, EventTargetError> {
+    let Some((event, urls)) = entry.split_once("=>") else {
+        return Err(EventTargetError::NoSeparator(entry.to_owned()));
+    };
+    let (visibility, event) = split_visibility(event.trim());
+    if event.is_empty() {
+        return Err(EventTargetError::NoEvent(entry.to_owned()));
     }
-    let target =
-        UrlTemplate::parse(url).and_then(|template| template.target(&UrlValues::default()));
-    let url = target.map_err(|error| format!("a URL cannot be used ({error})"))?;
-    Ok(EventTarget {
-        event: event.to_owned(),
-        visibility,
-        url,
-    })
+
+    let mut targets = Vec::new();
+    for url in urls.split(';').map(str::trim).filter(|url| !url.is_empty()) {
+        targets.push(EventTarget {
+            event: event.to_owned(),
+            visibility,
+            url: parse_url(url, entry)?,
+        });
+    }
+
+    if targets.is_empty() {
+        return Err(EventTargetError::NoUrl(entry.to_owned()));
+    }
+    Ok(targets)
+}
+
+fn parse_url(url: &str, entry: &str) -> Result<BaseUrl, EventTargetError> {
+    if url.contains(['{', '}']) {
+        return Err(EventTargetError::Placeholders(entry.to_owned()));
+    }
+
+    UrlTemplate::parse(url)
+        .and_then(|template| template.target(&UrlValues::default()))
+        .map_err(|error| EventTargetError::Url(entry.to_owned(), error))
 }
 
 fn split_visibility(event: &str) -> (Visibility, &str) {
-    for (prefix, visibility) in [(PRIVATE, Visibility::Private), (PUBLIC, Visibility::Public)] {
-        if let Some(start) = event.get(..prefix.len())
-            && start.eq_ignore_ascii_case(prefix)
-        {
-            return (visibility, event[prefix.len()..].trim());
-        }
+    if let Some((prefix, name)) = event.split_once(':')
+        && let Ok(visibility) = prefix.parse()
+    {
+        return (visibility, name.trim());
     }
     (Visibility::Public, event)
 }
@@ -91,30 +115,45 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn targets_of_events() {
-        let target = |event: &str, visibility, address: &str, base_path: Option<&str>| {
-            let address = match address.parse() {
-                Ok(socket) => Address::Socket(socket),
-                Err(_) => {
-                    let (host, port) = address.split_once(':').expect("a port");
-                    Address::Host(host.into(), port.parse().expect("a port"))
-                }
-            };
-            let url = BaseUrl {
-                path: base_path.map(Into::into),
-                ..BaseUrl::http(address)
-            };
-            EventTarget {
-                event: event.to_owned(),
-                visibility,
-                url,
+    fn target(
+        event: &str,
+        visibility: Visibility,
+        address: &str,
+        base_path: Option<&str>,
+    ) -> EventTarget {
+        let address = match address.parse() {
+            Ok(socket) => Address::Socket(socket),
+            Err(_) => {
+                let (host, port) = address.split_once(':').expect("a port");
+                Address::Host(host.into(), port.parse().expect("a port"))
             }
         };
+
+        let url = BaseUrl {
+            path: base_path.map(Into::into),
+            ..BaseUrl::http(address)
+        };
+        EventTarget {
+            event: event.to_owned(),
+            visibility,
+            url,
+        }
+    }
+
+    fn many(count: usize) -> String {
+        (1..=count)
+            .map(|port| format!("e=>http://h:{port},"))
+            .collect()
+    }
+
+    #[test]
+    fn targets_of_events() {
         use Visibility::{Private, Public};
+
         assert_eq!(
             parse(
-                "reload=>http://127.0.0.1:5002;http://audit/in/ , Private:pay=>http://ledger:8080/v1,"
+                "reload=>http://127.0.0.1:5002;http://audit/in/ , \
+                 Private:pay=>http://ledger:8080/v1,"
             ),
             Ok(vec![
                 target("reload", Public, "127.0.0.1:5002", None),
@@ -122,6 +161,7 @@ mod tests {
                 target("pay", Private, "ledger:8080", Some("/v1")),
             ])
         );
+
         assert_eq!(
             parse("a=>http://x;http://x/"),
             Ok(vec![target("a", Public, "x:80", None)])
@@ -130,6 +170,10 @@ mod tests {
             parse("public:a:b=>http://x"),
             Ok(vec![target("a:b", Public, "x:80", None)])
         );
+    }
+
+    #[test]
+    fn rejects_invalid_and_surplus_targets() {
         for (text, why) in [
             ("reload", "there is no =>"),
             ("=>http://x", "there is no event"),
@@ -139,15 +183,10 @@ mod tests {
             ("a=>http://x?token=1", "is not a"),
             ("a=>http://{pod_ip}", "placeholders"),
         ] {
-            let message = parse(text).expect_err(text);
+            let message = parse(text).expect_err(text).to_string();
             assert!(message.contains(why), "{text}: {message}");
         }
-        let many = |count: usize| {
-            (1..=count)
-                .map(|n| format!("e=>http://h:{n}"))
-                .collect::<Vec<_>>()
-                .join(",")
-        };
+
         assert!(parse(&many(TARGETS_MAX)).is_ok());
         assert!(parse(&many(TARGETS_MAX + 1)).is_err());
     }

@@ -10,7 +10,7 @@ use slimfaas_model::spec::{FunctionSpec, ScaleSpec};
 
 use crate::annotations;
 use crate::suggest;
-use crate::url_template::{UrlError, UrlTemplate, UrlTemplates, UrlValues};
+use crate::url_template::{UrlError, UrlTemplate, UrlTemplates, UrlValues, is_host_name};
 
 /// The name of the variable.
 pub(crate) const KEY: &str = "MOCK_KUBERNETES_FUNCTIONS";
@@ -78,6 +78,22 @@ const SCALING: [&str; 6] = [
     "SlimFaas/Scale",
 ];
 
+/// The reason why a function of the list is rejected. Each string is the function's name.
+#[derive(Debug, thiserror::Error)]
+enum FixedEntryError {
+    #[error(
+        "{0:?} is not a valid name: use letters, digits, '-', '.' and '_', at most 253 of them"
+    )]
+    Name(String),
+    #[error("the address of {0:?}: {1}")]
+    Address(String, UrlError),
+    #[error(
+        "the address of {0:?}: {1}, since a fixed list has no pods: set BASE_FUNCTION_URL to \
+         something like http://{{function_name}}:5000, or give the function a Url"
+    )]
+    NeedsPod(String, UrlError),
+}
+
 /// Parses the list. Functions without a `Url` use `templates`.
 ///
 /// # Errors
@@ -89,131 +105,158 @@ pub fn parse(
     namespace: &str,
 ) -> Result<FixedFunctions, Vec<Problem>> {
     let document: FunctionsDocument = serde_json::from_str(text).map_err(|error| {
-        vec![Problem::new(
-            KEY,
-            format!("it must look like {EXAMPLE}: {error}"),
-        )]
+        let message = format!("it must look like {EXAMPLE}: {error}");
+        vec![Problem::new(KEY, message)]
     })?;
+
     let mut functions = Vec::with_capacity(document.functions.len());
     let mut errors = Vec::new();
     let mut names = BTreeSet::new();
     for entry in document.functions {
-        if !names.insert(entry.name.clone()) {
-            errors.push(Problem::new(
-                KEY,
-                format!("there is more than one function {:?}", entry.name),
-            ));
+        let is_new = names.insert(entry.name.clone());
+        if !is_new {
+            let message = format!("there is more than one function {:?}", entry.name);
+            errors.push(Problem::new(KEY, message));
         }
-        match entry.check(templates, namespace) {
+
+        match entry.resolve(templates, namespace) {
             Ok(function) => functions.push(function),
-            Err(message) => errors.push(Problem::new(KEY, message)),
+            Err(error) => errors.push(Problem::new(KEY, error.to_string())),
         }
     }
-    let warnings = unknown_fields(KEY, &document.unknown, &DOCUMENT_FIELDS);
-    if errors.is_empty() {
-        Ok(FixedFunctions {
-            functions,
-            warnings,
-        })
-    } else {
-        Err(errors)
+    if !errors.is_empty() {
+        return Err(errors);
     }
+
+    let warnings = unknown_fields(KEY, &document.unknown, &DOCUMENT_FIELDS);
+    Ok(FixedFunctions {
+        functions,
+        warnings,
+    })
 }
 
 const EXAMPLE: &str = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}]}"#;
 
 impl FixedEntry {
-    fn check(self, templates: &UrlTemplates, namespace: &str) -> Result<FixedFunction, String> {
-        let Self {
-            name,
-            number_parallel_request,
-            mut annotations,
-            url,
-            unknown,
-        } = self;
-        if !is_name(&name) {
-            return Err(format!(
-                "{name:?} is not a valid name: use letters, digits, '-', '.' and '_', at most 253 of them"
-            ));
+    fn resolve(
+        self,
+        templates: &UrlTemplates,
+        namespace: &str,
+    ) -> Result<FixedFunction, FixedEntryError> {
+        if !is_name(&self.name) {
+            return Err(FixedEntryError::Name(self.name));
         }
-        let template = match &url {
-            None => Ok(templates.calls.clone()),
-            Some(url) => UrlTemplate::parse(url),
-        };
+
         let values = UrlValues {
-            function_name: &name,
+            function_name: &self.name,
             namespace,
             ..UrlValues::default()
         };
-        let target = template.and_then(|template| template.target(&values)).map_err(|error| match (error, &url) {
-            (error @ UrlError::NoValue(_), None) => format!(
-                "the address of {name:?}: {error}, since a fixed list has no pods: \
-                 set BASE_FUNCTION_URL to something like http://{{function_name}}:5000, or give the function a Url"
-            ),
-            (error, _) => format!("the address of {name:?}: {error}"),
-        })?;
-        if let Some(number) = number_parallel_request {
-            annotations
-                .entry("SlimFaas/NumberParallelRequest".to_owned())
-                .or_insert_with(|| number.to_string());
-        }
-        let (mut spec, mut problems) = annotations::parse(&annotations);
-        problems.extend(unknown_fields(&name, &unknown, &ENTRY_FIELDS));
-        let pod_template = templates.pods.as_ref().filter(|_| url.is_none());
-        let direct_url = match pod_template
-            .map(|template| template.target(&values))
-            .transpose()
-        {
-            Ok(direct) => direct.filter(|direct| *direct != target),
+        let target = self.target(templates, &values)?;
+        let (spec, mut problems) = self.spec();
+
+        let direct_url = match self.pod_url(templates, &values) {
+            Ok(url) => url.filter(|url| *url != target),
             Err(error) => {
                 let message = format!("ignored: {error}; events use the address of calls");
                 problems.push(Problem::new("SlimFaas__BaseFunctionPodUrl", message));
                 None
             }
         };
-        for key in SCALING
-            .into_iter()
-            .filter(|key| annotations.contains_key(*key))
-        {
-            problems.push(Problem::new(
-                key,
-                "ignored: a fixed list of functions is not scaled",
-            ));
+
+        for key in SCALING {
+            if self.annotations.contains_key(key) {
+                let message = "ignored: a fixed list of functions is not scaled";
+                problems.push(Problem::new(key, message));
+            }
         }
-        // The requested replicas equal the existing ones, so that the scaler does nothing.
-        (spec.replicas_min, spec.replicas_at_start, spec.schedule) = (1, 1, None);
-        // Triggers are still evaluated, so that queries can be tried out.
-        let with_triggers = spec.scale.filter(|scale| !scale.triggers.is_empty());
-        spec.scale = with_triggers.map(|scale| ScaleSpec {
-            replicas_max: Some(1),
-            by_demand: false,
-            ..scale
-        });
+
         Ok(FixedFunction {
-            name,
-            spec,
+            name: self.name,
+            spec: without_scaling(spec),
             problems,
             target,
             direct_url,
         })
     }
+
+    /// Returns the URL for calls.
+    fn target(
+        &self,
+        templates: &UrlTemplates,
+        values: &UrlValues<'_>,
+    ) -> Result<BaseUrl, FixedEntryError> {
+        let target = match &self.url {
+            Some(url) => UrlTemplate::parse(url).and_then(|template| template.target(values)),
+            None => templates.calls.target(values),
+        };
+
+        target.map_err(|error| match error {
+            UrlError::NoValue(_) if self.url.is_none() => {
+                FixedEntryError::NeedsPod(self.name.clone(), error)
+            }
+            _ => FixedEntryError::Address(self.name.clone(), error),
+        })
+    }
+
+    /// Expands the template for pods, unless the function's `Url` replaces both templates.
+    fn pod_url(
+        &self,
+        templates: &UrlTemplates,
+        values: &UrlValues<'_>,
+    ) -> Result<Option<BaseUrl>, UrlError> {
+        match &templates.pods {
+            Some(template) if self.url.is_none() => template.target(values).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    fn spec(&self) -> (FunctionSpec, Vec<Problem>) {
+        let mut texts = self.annotations.clone();
+        if let Some(number) = &self.number_parallel_request {
+            texts
+                .entry("SlimFaas/NumberParallelRequest".to_owned())
+                .or_insert_with(|| number.to_string());
+        }
+
+        let (spec, mut problems) = annotations::parse(&texts);
+        problems.extend(unknown_fields(&self.name, &self.unknown, &ENTRY_FIELDS));
+        (spec, problems)
+    }
+}
+
+/// Fixes a function at its one existing replica, so that the scaler does nothing.
+fn without_scaling(spec: FunctionSpec) -> FunctionSpec {
+    // Triggers are still evaluated, so that queries can be tried out.
+    let with_triggers = spec.scale.filter(|scale| !scale.triggers.is_empty());
+    let scale = with_triggers.map(|scale| ScaleSpec {
+        replicas_max: Some(1),
+        by_demand: false,
+        ..scale
+    });
+
+    FunctionSpec {
+        replicas_min: 1,
+        replicas_at_start: 1,
+        schedule: None,
+        scale,
+        ..spec
+    }
 }
 
 /// Returns whether the name fits one segment of a route.
 fn is_name(name: &str) -> bool {
-    matches!(name.len(), 1..=253)
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
+    name.starts_with(|first: char| first.is_ascii_alphanumeric()) && is_host_name(name)
 }
 
-fn unknown_fields(key: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {
-    let message = |field: &String| {
-        let hint = suggest::did_you_mean(field, known.iter().copied());
-        Problem::new(key, format!("unknown field {field:?}, ignored{hint}"))
-    };
-    unknown.keys().map(message).collect()
+fn unknown_fields(key: &str, unknown: &BTreeMap<String, Value>, expected: &[&str]) -> Vec<Problem> {
+    unknown
+        .keys()
+        .map(|field| {
+            let hint = suggest::did_you_mean(field, expected.iter().copied());
+            Problem::new(key, format!("unknown field {field:?}, ignored{hint}"))
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -226,14 +269,20 @@ mod tests {
 
     fn list(text: &str, base: &str) -> Result<FixedFunctions, Vec<String>> {
         let base = UrlTemplates::parse(base, None).expect("a template");
-        parse(text, &base, "demo")
-            .map_err(|problems| problems.iter().map(ToString::to_string).collect())
+        parse(text, &base, "demo").map_err(|problems| messages(&problems))
+    }
+
+    fn messages(problems: &[Problem]) -> Vec<String> {
+        problems.iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn parses_a_typical_example() {
-        let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
+        let text = r#"{"Functions":[{"Name":"fibonacci","NumberParallelRequest":1}],
+            "Slimfaas":[{"Name":"slimfaas-1"}]}"#;
+
         let list = list(text, BASE).expect("valid");
+
         assert_eq!(list.warnings, []);
         let [function] = &list.functions[..] else {
             panic!("one function")
@@ -242,6 +291,7 @@ mod tests {
         assert_eq!(function.problems, []);
         assert_eq!(function.target.address.to_string(), "fibonacci.demo:5000");
         assert_eq!(function.target.path.as_deref(), Some("/base"));
+
         let concurrency = ConcurrencyLimits {
             per_function: Some(1),
             ..ConcurrencyLimits::default()
@@ -259,60 +309,70 @@ mod tests {
     #[test]
     fn own_urls_and_annotations() {
         let text = r#"{"Functions":[
-            {"Name":"a","Url":"http://127.0.0.1:81","Annotations":{"SlimFaas/DefaultVisibility":"Private",
+            {"Name":"a","Url":"http://127.0.0.1:81","Annotations":{
+                "SlimFaas/DefaultVisibility":"Private",
                 "SlimFaas/Scale":"{}","SlimFaas/ReplicasMin":"x"},"NumberParalelRequest":1},
             {"Name":"b","NumberParallelRequest":"1"}], "functions": []}"#;
+
         let list = list(text, BASE).expect("valid");
-        let shown =
-            |problems: &[Problem]| problems.iter().map(ToString::to_string).collect::<Vec<_>>();
+
         assert_eq!(
-            shown(&list.warnings),
+            messages(&list.warnings),
             [
-                r#"MOCK_KUBERNETES_FUNCTIONS: unknown field "functions", ignored; did you mean Functions?"#
+                "MOCK_KUBERNETES_FUNCTIONS: unknown field \"functions\", ignored; did you mean \
+                 Functions?"
             ]
         );
+
         let [a, b] = &list.functions[..] else {
             panic!("two functions")
         };
         assert_eq!(a.target.address.to_string(), "127.0.0.1:81");
         assert_eq!(a.target.path, None);
         assert_eq!(a.spec.default_visibility.as_str(), "Private");
-        assert_eq!((a.spec.replicas_min, &a.spec.scale), (1, &None));
+        assert_eq!(a.spec.replicas_min, 1);
+        assert_eq!(a.spec.scale, None);
         assert_eq!(
-            shown(&a.problems),
+            messages(&a.problems),
             [
-                "SlimFaas/ReplicasMin: found \"x\"; allowed: a whole number from 0 to 10000; used instead: 0",
-                "a: unknown field \"NumberParalelRequest\", ignored; did you mean NumberParallelRequest?",
+                "SlimFaas/ReplicasMin: found \"x\"; allowed: a whole number from 0 to 10000; \
+                 used instead: 0",
+                "a: unknown field \"NumberParalelRequest\", ignored; did you mean \
+                 NumberParallelRequest?",
                 "SlimFaas/ReplicasMin: ignored: a fixed list of functions is not scaled",
                 "SlimFaas/Scale: ignored: a fixed list of functions is not scaled",
             ]
         );
+
         assert_eq!(b.spec.concurrency, ConcurrencyLimits::default());
         assert_eq!(b.problems.len(), 1);
     }
 
     #[test]
     fn reports_every_error_at_once() {
-        let text = r#"{"Functions":[{"Name":"a/b"},{"Name":"s","Url":"ftp://x"},{"Name":"d"},{"Name":"d"}]}"#;
+        let text = r#"{"Functions":[
+            {"Name":"a/b"},{"Name":"s","Url":"ftp://x"},{"Name":"d"},{"Name":"d"}]}"#;
         assert_eq!(
-            list(text, BASE),
-            Err(vec![
-                "MOCK_KUBERNETES_FUNCTIONS: \"a/b\" is not a valid name: use letters, digits, '-', '.' and '_', at most 253 \
-                 of them"
-                    .to_owned(),
-                "MOCK_KUBERNETES_FUNCTIONS: the address of \"s\": it must start with http:// or https://".to_owned(),
-                "MOCK_KUBERNETES_FUNCTIONS: there is more than one function \"d\"".to_owned(),
-            ])
+            list(text, BASE).unwrap_err(),
+            [
+                "MOCK_KUBERNETES_FUNCTIONS: \"a/b\" is not a valid name: use letters, digits, \
+                 '-', '.' and '_', at most 253 of them",
+                "MOCK_KUBERNETES_FUNCTIONS: the address of \"s\": it must start with http:// or \
+                 https://",
+                "MOCK_KUBERNETES_FUNCTIONS: there is more than one function \"d\"",
+            ]
         );
+
+        let without_url = r#"{"Functions":[{"Name":"a"}]}"#;
         assert_eq!(
-            list(r#"{"Functions":[{"Name":"a"}]}"#, "http://{pod_ip}:{pod_port}"),
-            Err(vec![
-                "MOCK_KUBERNETES_FUNCTIONS: the address of \"a\": {pod_ip} has no value here, since a fixed list \
-                 has no pods: set BASE_FUNCTION_URL to something like http://{function_name}:5000, or \
-                 give the function a Url"
-                    .to_owned()
-            ])
+            list(without_url, "http://{pod_ip}:{pod_port}").unwrap_err(),
+            [
+                "MOCK_KUBERNETES_FUNCTIONS: the address of \"a\": {pod_ip} has no value here, \
+                 since a fixed list has no pods: set BASE_FUNCTION_URL to something like \
+                 http://{function_name}:5000, or give the function a Url"
+            ]
         );
+
         for text in [
             "",
             "[]",

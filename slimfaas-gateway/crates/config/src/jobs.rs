@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value;
-use slimfaas_model::cron::Cron;
+use slimfaas_model::cron::{Cron, CronError};
 use slimfaas_model::job::{
     ConfiguredSchedule, DEFAULT_JOB, ENVIRONMENTS_WHITELIST, EnvVar, JobSpec, Resources,
     RestartPolicy, ScheduleRequest,
@@ -15,8 +15,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::visibility::Visibility;
 
 use crate::suggest;
-use crate::text::entries;
-use crate::text::{OVERSIZED, invalid_message, quoted, within_limit};
+use crate::text::{NAMES_SYNTAX, OVERSIZED, entries, invalid_message, names, quoted, within_limit};
 
 /// The name of the variable.
 pub(crate) const KEY: &str = "SLIMFAAS_JOBS_CONFIGURATION";
@@ -29,6 +28,16 @@ const CONCURRENCY: &str = "SlimFaas/NumberParallelJob";
 /// The annotation that lists the workloads that must be ready before a run starts.
 pub const DEPENDS_ON: &str = "SlimFaas/DependsOn";
 pub(crate) const SCHEDULES: &str = "SlimFaas/Schedules";
+
+/// The annotations that [`annotate`] reads, in that order.
+const ANNOTATIONS: [&str; 6] = [
+    WHITELIST,
+    ENVIRONMENTS_WHITELIST,
+    VISIBILITY,
+    CONCURRENCY,
+    DEPENDS_ON,
+    SCHEDULES,
+];
 
 /// Maximum comma-separated parts of an annotation, each of which may become an allocation or a
 /// problem.
@@ -110,173 +119,227 @@ const ENTRY_FIELDS: [&str; 12] = [
 const EXAMPLE: &str =
     r#"{"Configurations":{"report":{"Image":"example/report:1","Visibility":"Private"}}}"#;
 
+/// The reason why the configuration of jobs is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum JobsConfigError {
+    /// The text is not JSON of the expected shape.
+    #[error("it must look like {EXAMPLE}: {0}")]
+    Json(serde_json::Error),
+    /// This job name is invalid.
+    #[error("{0:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'")]
+    Name(String),
+    /// Two jobs have this name, ignoring case.
+    #[error("there is more than one job {0:?}")]
+    Duplicate(String),
+    /// The named field holds an unknown visibility.
+    #[error("{0}: found {found}; allowed: Public or Private", found = quoted(.1))]
+    Visibility(String, String),
+    /// The named field holds a concurrency limit that is out of range.
+    #[error("{0}: found {1}; allowed: 1 to {CONCURRENCY_MAX}")]
+    Concurrency(String, u32),
+    /// The named job keeps its finished runs for too long.
+    #[error("{0}.TtlSecondsAfterFinished: found {1}; allowed: 0 to {TTL_SECONDS_MAX}")]
+    Ttl(String, u32),
+    /// A schedule belongs to this undefined job.
+    #[error("Schedules: there is no job {0:?}")]
+    UnknownJob(String),
+    /// A schedule of the named job has an invalid cron expression.
+    #[error("Schedules.{0}: {1}")]
+    Cron(String, CronError),
+}
+
+/// The reason why an entry of `SlimFaas/Schedules` is skipped.
+#[derive(Debug, thiserror::Error)]
+enum JobScheduleError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Cron(#[from] CronError),
+}
+
 /// Parses the configuration, and returns it with warnings about ignored fields.
 ///
 /// # Errors
 ///
 /// Describes the first syntax error, invalid job name, invalid value or invalid schedule.
-pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), String> {
-    let document: JobsDocument = serde_json::from_str(text)
-        .map_err(|error| format!("it must look like {EXAMPLE}: {error}"))?;
+pub fn parse(text: &str) -> Result<(JobsConfiguration, Vec<Problem>), JobsConfigError> {
+    let document: JobsDocument = serde_json::from_str(text).map_err(JobsConfigError::Json)?;
     let mut warnings = unknown_fields("", &document.unknown, &DOCUMENT_FIELDS);
-    let mut base = JobSpec::default();
-    if let Some(concurrency) = document.default_number_parallel_request {
-        base.concurrency = checked_concurrency("DefaultNumberParallelRequest", concurrency)?;
-    }
-    if let Some(text) = &document.default_visibility {
-        base.visibility = visibility("DefaultVisibility", text)?;
-    }
-    let mut entries: BTreeMap<String, ConfiguredJob> = BTreeMap::new();
-    for (name, entry) in document.jobs.into_iter().chain(document.configurations) {
-        let lower = name.to_ascii_lowercase();
-        if lower != DEFAULT_JOB && !is_name(&lower) {
-            return Err(format!(
-                "{name:?} is not a valid job name: use 3 to 30 letters, digits, '_' and '-'"
-            ));
-        }
-        if entries.insert(lower, entry).is_some() {
-            return Err(format!("there is more than one job {name:?}"));
-        }
-    }
+
+    // The entry `Default` is not a job, but supplies the defaults of all jobs.
+    let mut defaults = document.legacy_defaults()?;
+    let mut entries = by_lower_case_name(document.jobs.into_iter().chain(document.configurations))?;
     if let Some(entry) = entries.remove(DEFAULT_JOB) {
-        base = entry.over(DEFAULT_JOB, &base, &mut warnings)?;
+        defaults = entry.into_spec(DEFAULT_JOB, defaults, &mut warnings)?;
     }
-    let mut jobs = BTreeMap::new();
+
+    let mut specs = BTreeMap::new();
     for (name, entry) in entries {
-        let spec = entry.over(&name, &base, &mut warnings)?;
-        jobs.insert(name, spec);
+        let spec = entry.into_spec(&name, defaults.clone(), &mut warnings)?;
+        specs.insert(name, spec);
     }
-    for (name, schedules) in document.schedules {
-        let lower = name.to_ascii_lowercase();
-        let job = jobs
-            .get_mut(&lower)
-            .ok_or_else(|| format!("Schedules: there is no job {name:?}"))?;
-        for request in schedules {
-            check_cron(&request).map_err(|error| format!("Schedules.{name}: {error}"))?;
-            job.schedules.push(configured(&lower, request));
-        }
+    for (name, requests) in document.schedules {
+        add_schedules(&mut specs, name, requests)?;
     }
-    let dynamic = document.allow_dynamic_job.then(|| Arc::new(base));
-    let jobs = jobs
+
+    let jobs = specs
         .into_iter()
         .map(|(name, spec)| (name, Arc::new(spec)))
         .collect();
+    let dynamic = if document.allow_dynamic_job {
+        Some(Arc::new(defaults))
+    } else {
+        None
+    };
     Ok((JobsConfiguration { jobs, dynamic }, warnings))
 }
 
+fn by_lower_case_name(
+    entries: impl Iterator<Item = (String, ConfiguredJob)>,
+) -> Result<BTreeMap<String, ConfiguredJob>, JobsConfigError> {
+    let mut by_name = BTreeMap::new();
+    for (name, entry) in entries {
+        let lower = name.to_ascii_lowercase();
+        if !is_name(&lower) {
+            return Err(JobsConfigError::Name(name));
+        }
+        if by_name.contains_key(&lower) {
+            return Err(JobsConfigError::Duplicate(name));
+        }
+        by_name.insert(lower, entry);
+    }
+    Ok(by_name)
+}
+
+fn add_schedules(
+    specs: &mut BTreeMap<String, JobSpec>,
+    name: String,
+    requests: Vec<ScheduleRequest>,
+) -> Result<(), JobsConfigError> {
+    let lower = name.to_ascii_lowercase();
+    let Some(spec) = specs.get_mut(&lower) else {
+        return Err(JobsConfigError::UnknownJob(name));
+    };
+
+    for request in requests {
+        if let Err(error) = parse_cron(&request) {
+            return Err(JobsConfigError::Cron(name, error));
+        }
+        spec.schedules.push(configured(&lower, request));
+    }
+    Ok(())
+}
+
+impl JobsDocument {
+    /// Returns the defaults that the legacy format has at the top of the document.
+    fn legacy_defaults(&self) -> Result<JobSpec, JobsConfigError> {
+        let mut defaults = JobSpec::default();
+        if let Some(limit) = self.default_number_parallel_request {
+            defaults.concurrency = checked_concurrency("DefaultNumberParallelRequest", limit)?;
+        }
+        if let Some(text) = &self.default_visibility {
+            defaults.visibility = parse_visibility("DefaultVisibility", text)?;
+        }
+        Ok(defaults)
+    }
+}
+
 impl ConfiguredJob {
-    fn over(
+    /// Validates the entry, and fills its absent fields from `defaults`.
+    fn into_spec(
         self,
         name: &str,
-        base: &JobSpec,
+        defaults: JobSpec,
         warnings: &mut Vec<Problem>,
-    ) -> Result<JobSpec, String> {
+    ) -> Result<JobSpec, JobsConfigError> {
         warnings.extend(unknown_fields(name, &self.unknown, &ENTRY_FIELDS));
-        let field = |what: &str| format!("{name}.{what}");
+
         let concurrency = match self.number_parallel_job.or(self.number_parallel_request) {
-            Some(concurrency) => checked_concurrency(&field("NumberParallelJob"), concurrency)?,
-            None => base.concurrency,
+            Some(limit) => checked_concurrency(&format!("{name}.NumberParallelJob"), limit)?,
+            None => defaults.concurrency,
         };
-        let ttl_seconds = self.ttl_seconds_after_finished.unwrap_or(base.ttl_seconds);
-        if ttl_seconds > TTL_SECONDS_MAX {
-            return Err(format!(
-                "{}: found {ttl_seconds}; allowed: 0 to {TTL_SECONDS_MAX}",
-                field("TtlSecondsAfterFinished")
-            ));
+        let ttl_seconds = match self.ttl_seconds_after_finished {
+            Some(seconds @ ..=TTL_SECONDS_MAX) => seconds,
+            Some(seconds) => return Err(JobsConfigError::Ttl(name.to_owned(), seconds)),
+            None => defaults.ttl_seconds,
+        };
+        let visibility = match &self.visibility {
+            Some(text) => parse_visibility(&format!("{name}.Visibility"), text)?,
+            None => defaults.visibility,
+        };
+
+        let variables = self
+            .environments_whitelist
+            .unwrap_or(defaults.environments_whitelist);
+        let (environments_whitelist, invalid) = split_variables(&variables);
+        for variable in invalid {
+            let reason = invalid_variable_message(&variable);
+            let message = format!("{name}.EnvironmentsWhitelist: {reason}");
+            warnings.push(Problem::new(KEY, message));
         }
-        let environments_whitelist = match self.environments_whitelist {
-            Some(names) => variables(names, |message| {
-                warnings.push(Problem::new(
-                    KEY,
-                    format!("{}: {message}", field("EnvironmentsWhitelist")),
-                ));
-            }),
-            None => base.environments_whitelist.clone(),
-        };
+
         Ok(JobSpec {
-            image: self.image.unwrap_or_else(|| base.image.clone()),
-            images_whitelist: self
-                .images_whitelist
-                .unwrap_or_else(|| base.images_whitelist.clone()),
-            resources: self.resources.unwrap_or_else(|| base.resources.clone()),
-            depends_on: self.depends_on.unwrap_or_else(|| base.depends_on.clone()),
-            environments: self
-                .environments
-                .unwrap_or_else(|| base.environments.clone()),
+            image: self.image.unwrap_or(defaults.image),
+            images_whitelist: self.images_whitelist.unwrap_or(defaults.images_whitelist),
+            resources: self.resources.unwrap_or(defaults.resources),
+            depends_on: self.depends_on.unwrap_or(defaults.depends_on),
+            environments: self.environments.unwrap_or(defaults.environments),
             environments_whitelist,
             // The image's entry point is unknown.
             last_option: None,
-            backoff_limit: self.backoff_limit.unwrap_or(base.backoff_limit),
-            visibility: match self.visibility {
-                Some(text) => visibility(&field("Visibility"), &text)?,
-                None => base.visibility,
-            },
+            backoff_limit: self.backoff_limit.unwrap_or(defaults.backoff_limit),
+            visibility,
             concurrency,
             ttl_seconds,
-            restart_policy: self.restart_policy.unwrap_or(base.restart_policy),
+            restart_policy: self.restart_policy.unwrap_or(defaults.restart_policy),
             schedules: Vec::new(),
         })
     }
 }
 
-/// Keeps the valid variable names. Others are reported, since they may be meant as patterns.
-fn variables(names: Vec<String>, mut report: impl FnMut(String)) -> Vec<String> {
-    let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
-    let is_variable = |name: &String| {
-        let is_variable = !name.is_empty() && name.bytes().all(letters);
-        if !is_variable {
-            report(format!(
-                "found {}; allowed: whole names of variables; the entry is skipped",
-                quoted(name)
-            ));
-        }
-        is_variable
-    };
+/// Returns the valid variable names, and the invalid ones, which may be meant as patterns.
+fn split_variables(names: &[String]) -> (Vec<String>, Vec<String>) {
     names
-        .into_iter()
+        .iter()
         .map(|name| name.trim().to_owned())
-        .filter(is_variable)
-        .collect()
+        .partition(|name| is_variable(name))
+}
+
+fn is_variable(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.'))
+}
+
+fn invalid_variable_message(name: &str) -> String {
+    let found = quoted(name);
+    format!("found {found}; allowed: whole names of variables; the entry is skipped")
 }
 
 /// Returns whether this is a valid job name, in lower case.
 pub fn is_name(name: &str) -> bool {
-    let letters = |byte: u8| {
-        byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'_' | b'-')
-    };
-    (3..=30).contains(&name.len()) && name.bytes().all(letters)
+    (3..=30).contains(&name.len())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
 }
 
-fn visibility(key: &str, text: &str) -> Result<Visibility, String> {
-    match visibility_of(text) {
-        Some(visibility) => Ok(visibility),
-        None => Err(format!(
-            "{key}: found {}; allowed: Public or Private",
-            quoted(text)
-        )),
+fn parse_visibility(field: &str, text: &str) -> Result<Visibility, JobsConfigError> {
+    text.trim()
+        .parse()
+        .map_err(|_unknown| JobsConfigError::Visibility(field.to_owned(), text.to_owned()))
+}
+
+fn checked_concurrency(field: &str, limit: u32) -> Result<u32, JobsConfigError> {
+    if !(1..=CONCURRENCY_MAX).contains(&limit) {
+        return Err(JobsConfigError::Concurrency(field.to_owned(), limit));
     }
+    Ok(limit)
 }
 
-fn visibility_of(text: &str) -> Option<Visibility> {
-    let all = [Visibility::Public, Visibility::Private];
-    all.into_iter()
-        .find(|visibility| visibility.as_str().eq_ignore_ascii_case(text.trim()))
-}
-
-fn checked_concurrency(key: &str, concurrency: u32) -> Result<u32, String> {
-    if (1..=CONCURRENCY_MAX).contains(&concurrency) {
-        Ok(concurrency)
-    } else {
-        Err(format!(
-            "{key}: found {concurrency}; allowed: 1 to {CONCURRENCY_MAX}"
-        ))
-    }
-}
-
-fn check_cron(request: &ScheduleRequest) -> Result<(), String> {
+fn parse_cron(request: &ScheduleRequest) -> Result<Cron, CronError> {
     Cron::parse(&request.schedule, request.time_zone.as_deref())
-        .map(drop)
-        .map_err(|error| error.to_string())
 }
 
 /// Returns a schedule of a job's definition.
@@ -290,13 +353,18 @@ pub fn configured(job: &str, request: ScheduleRequest) -> ConfiguredSchedule {
 /// Derives the id of a configured schedule from its owner and content, so that it does not change
 /// at a restart.
 pub fn schedule_id(owner: &str, content: &impl serde::Serialize) -> [u8; 16] {
+    const FNV_OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+
     let text =
         serde_json::to_string(content).expect("our own types have string keys and finite numbers");
+
     // FNV-1a with 128 bits. Collisions could only affect schedules of the same owner.
-    let mut hash: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    let mut hash = FNV_OFFSET_BASIS;
     for byte in owner.bytes().chain([0]).chain(text.bytes()) {
-        hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+        hash = (hash ^ u128::from(byte)).wrapping_mul(FNV_PRIME);
     }
+
     let mut id = hash.to_be_bytes();
     // UUID version 8, so that it differs from ids of queued requests.
     id[6] = id[6] & 0x0f | 0x80;
@@ -304,16 +372,20 @@ pub fn schedule_id(owner: &str, content: &impl serde::Serialize) -> [u8; 16] {
     id
 }
 
-fn unknown_fields(path: &str, unknown: &BTreeMap<String, Value>, known: &[&str]) -> Vec<Problem> {
+fn unknown_fields(
+    path: &str,
+    unknown: &BTreeMap<String, Value>,
+    expected: &[&str],
+) -> Vec<Problem> {
     let dot = if path.is_empty() { "" } else { "." };
-    let problem = |name: &String| {
-        let hint = suggest::did_you_mean(name, known.iter().copied());
-        Problem::new(
-            KEY,
-            format!("{path}{dot}{name}: unknown field, ignored{hint}"),
-        )
-    };
-    unknown.keys().map(problem).collect()
+    unknown
+        .keys()
+        .map(|name| {
+            let hint = suggest::did_you_mean(name, expected.iter().copied());
+            let message = format!("{path}{dot}{name}: unknown field, ignored{hint}");
+            Problem::new(KEY, message)
+        })
+        .collect()
 }
 
 /// Returns whether the object with these annotations is a job.
@@ -330,81 +402,81 @@ pub fn annotate(
     annotations: &BTreeMap<String, String>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let known = [
-        WHITELIST,
-        ENVIRONMENTS_WHITELIST,
-        VISIBILITY,
-        CONCURRENCY,
-        DEPENDS_ON,
-        SCHEDULES,
-    ];
-    let mut annotations = within_limit(annotations, |key| known.contains(&key));
-    annotations.retain(|key, text| {
-        let fits = text != OVERSIZED && entries(text).count() <= PARTS_MAX;
-        if !fits {
-            problems.push(bad(
-                key,
-                text,
-                &format!("{PARTS_MAX} comma-separated parts"),
-                "the default",
-            ));
-        }
-        fits
-    });
-    if let Some(text) = annotations.get(WHITELIST) {
+    let texts = bounded_annotations(annotations, &mut problems);
+
+    if let Some(text) = texts.get(WHITELIST) {
         spec.images_whitelist = list(text);
     }
-    if let Some(text) = annotations.get(ENVIRONMENTS_WHITELIST) {
-        let report = |message| problems.push(Problem::new(ENVIRONMENTS_WHITELIST, message));
-        spec.environments_whitelist = variables(list(text), report);
+    if let Some(text) = texts.get(ENVIRONMENTS_WHITELIST) {
+        read_environments_whitelist(spec, text, &mut problems);
     }
-    if let Some(text) = annotations.get(VISIBILITY) {
-        match visibility_of(text) {
-            Some(visibility) => spec.visibility = visibility,
-            None => problems.push(bad(
-                VISIBILITY,
-                text,
-                "Public or Private",
-                spec.visibility.as_str(),
-            )),
-        }
+    if let Some(text) = texts.get(VISIBILITY) {
+        read_visibility(spec, text, &mut problems);
     }
-    if let Some(text) = annotations.get(CONCURRENCY) {
-        match text
-            .trim()
-            .parse()
-            .ok()
-            .filter(|number| (1..=CONCURRENCY_MAX).contains(number))
-        {
-            Some(number) => spec.concurrency = number,
-            None => problems.push(bad(
-                CONCURRENCY,
-                text,
-                &format!("a whole number from 1 to {CONCURRENCY_MAX}"),
-                &spec.concurrency.to_string(),
-            )),
-        }
+    if let Some(text) = texts.get(CONCURRENCY) {
+        read_concurrency(spec, text, &mut problems);
     }
-    if let Some(text) = annotations.get(DEPENDS_ON) {
-        let names = if text.trim_start().starts_with('[') {
-            serde_json::from_str(text).ok()
-        } else {
-            Some(list(text))
-        };
-        match names {
-            Some(names) => spec.depends_on = names,
-            None => problems.push(bad(
-                DEPENDS_ON,
-                text,
-                "comma-separated names, or a JSON array of names",
-                "none",
-            )),
-        }
+    if let Some(text) = texts.get(DEPENDS_ON) {
+        read_depends_on(spec, text, &mut problems);
     }
-    if let Some(text) = annotations.get(SCHEDULES) {
+    if let Some(text) = texts.get(SCHEDULES) {
         read_schedules(name, spec, text, &mut problems);
     }
+
     problems
+}
+
+/// Returns the annotations of a job, and reports and omits those that are too large.
+fn bounded_annotations(
+    annotations: &BTreeMap<String, String>,
+    problems: &mut Vec<Problem>,
+) -> BTreeMap<String, String> {
+    let mut bounded = BTreeMap::new();
+    for (key, text) in within_limit(annotations, |key| ANNOTATIONS.contains(&key)) {
+        if text == OVERSIZED || entries(&text).count() > PARTS_MAX {
+            let allowed = format!("{PARTS_MAX} comma-separated parts");
+            problems.push(invalid(&key, &text, &allowed, "the default"));
+        } else {
+            bounded.insert(key, text);
+        }
+    }
+    bounded
+}
+
+fn read_environments_whitelist(spec: &mut JobSpec, text: &str, problems: &mut Vec<Problem>) {
+    let (valid, invalid) = split_variables(&list(text));
+    spec.environments_whitelist = valid;
+
+    for variable in invalid {
+        let message = invalid_variable_message(&variable);
+        problems.push(Problem::new(ENVIRONMENTS_WHITELIST, message));
+    }
+}
+
+fn read_visibility(spec: &mut JobSpec, text: &str, problems: &mut Vec<Problem>) {
+    if let Ok(visibility) = text.trim().parse() {
+        spec.visibility = visibility;
+    } else {
+        let fallback = spec.visibility.as_str();
+        problems.push(invalid(VISIBILITY, text, "Public or Private", fallback));
+    }
+}
+
+fn read_concurrency(spec: &mut JobSpec, text: &str, problems: &mut Vec<Problem>) {
+    if let Ok(limit @ 1..=CONCURRENCY_MAX) = text.trim().parse() {
+        spec.concurrency = limit;
+    } else {
+        let allowed = format!("a whole number from 1 to {CONCURRENCY_MAX}");
+        let fallback = spec.concurrency.to_string();
+        problems.push(invalid(CONCURRENCY, text, &allowed, &fallback));
+    }
+}
+
+fn read_depends_on(spec: &mut JobSpec, text: &str, problems: &mut Vec<Problem>) {
+    match names(text) {
+        Ok(names) => spec.depends_on = names,
+        Err(_) => problems.push(invalid(DEPENDS_ON, text, NAMES_SYNTAX, "none")),
+    }
 }
 
 fn read_schedules(name: &str, spec: &mut JobSpec, text: &str, problems: &mut Vec<Problem>) {
@@ -412,37 +484,36 @@ fn read_schedules(name: &str, spec: &mut JobSpec, text: &str, problems: &mut Vec
         Ok(entries) => entries,
         Err(error) => {
             let found = format!("{text} ({error})");
-            problems.push(bad(
-                SCHEDULES,
-                &found,
-                r#"a JSON array such as [{"Schedule":"0 4 * * *"}]"#,
-                "none",
-            ));
+            let allowed = r#"a JSON array such as [{"Schedule":"0 4 * * *"}]"#;
+            problems.push(invalid(SCHEDULES, &found, allowed, "none"));
             return;
         }
     };
+
     for entry in entries {
-        let request = serde_json::from_value::<ScheduleRequest>(entry.clone())
-            .map_err(|error| error.to_string());
-        match request.and_then(|request| check_cron(&request).map(|()| request)) {
+        match parse_schedule(&entry) {
             Ok(request) => spec.schedules.push(configured(name, request)),
             Err(error) => {
-                let message = format!(
-                    "found {} ({error}); the entry is skipped",
-                    quoted(&entry.to_string())
-                );
+                let found = quoted(&entry.to_string());
+                let message = format!("found {found} ({error}); the entry is skipped");
                 problems.push(Problem::new(SCHEDULES, message));
             }
         }
     }
 }
 
+fn parse_schedule(entry: &Value) -> Result<ScheduleRequest, JobScheduleError> {
+    let request = ScheduleRequest::deserialize(entry)?;
+    parse_cron(&request)?;
+    Ok(request)
+}
+
 fn list(text: &str) -> Vec<String> {
     entries(text).map(str::to_owned).collect()
 }
 
-fn bad(key: &str, found: &str, allowed: &str, used: &str) -> Problem {
-    Problem::new(key, invalid_message(&quoted(found), allowed, used))
+fn invalid(key: &str, found: &str, allowed: &str, fallback: &str) -> Problem {
+    Problem::new(key, invalid_message(&quoted(found), allowed, fallback))
 }
 
 #[cfg(test)]
@@ -451,73 +522,66 @@ mod tests {
 
     #[test]
     fn parses_the_current_format() {
-        let text = r#"{"Configurations": {"Fibonacci": {"Image": "fib:1", "ImagesWhitelist": ["fib:*"],
-            "Resources": {"Requests": {"cpu": "400m"}, "Limits": null}, "DependsOn": ["fibonacci1"],
-            "Environments": [{"Name": "K", "Value": "v"}], "EnvironmentsWhitelist": ["MONTH"], "BackoffLimit": 2, "Visibility": "public",
-            "NumberParallelJob": 3, "TtlSecondsAfterFinished": 5, "RestartPolicy": "OnFailure", "Imagee": 1}},
-            "Schedules": {"fibonacci": [{"Schedule": "0 0 * * *", "Args": ["42"], "TimeZone": "Europe/Paris"}]}}"#;
+        let text = r#"{
+            "Configurations": {"Fibonacci": {
+                "Image": "fib:1", "ImagesWhitelist": ["fib:*"], "DependsOn": ["fibonacci1"],
+                "Resources": {"Requests": {"cpu": "400m"}, "Limits": null},
+                "Environments": [{"Name": "K", "Value": "v"}], "EnvironmentsWhitelist": ["MONTH"],
+                "BackoffLimit": 2, "Visibility": "public", "NumberParallelJob": 3,
+                "TtlSecondsAfterFinished": 5, "RestartPolicy": "OnFailure", "Imagee": 1}},
+            "Schedules": {"fibonacci": [
+                {"Schedule": "0 0 * * *", "Args": ["42"], "TimeZone": "Europe/Paris"}]}}"#;
+
         let (configuration, warnings) = parse(text).unwrap();
+
         let job = &configuration.jobs["fibonacci"];
-        assert_eq!(
-            (
-                job.image.as_str(),
-                job.concurrency,
-                job.backoff_limit,
-                job.ttl_seconds
-            ),
-            ("fib:1", 3, 2, 5)
-        );
-        assert_eq!(
-            (job.visibility, job.restart_policy),
-            (Visibility::Public, RestartPolicy::OnFailure)
-        );
+        assert_eq!(job.image, "fib:1");
+        assert_eq!(job.concurrency, 3);
+        assert_eq!(job.backoff_limit, 2);
+        assert_eq!(job.ttl_seconds, 5);
+        assert_eq!(job.visibility, Visibility::Public);
+        assert_eq!(job.restart_policy, RestartPolicy::OnFailure);
         assert_eq!(job.resources.requests["cpu"], "400m");
         assert_eq!(job.environments_whitelist, ["MONTH"]);
-        assert_eq!(
-            job.schedules[0].request.time_zone.as_deref(),
-            Some("Europe/Paris")
-        );
-        assert_eq!(
-            job.schedules[0].request.run.args.as_deref(),
-            Some(&["42".to_owned()][..])
-        );
         assert_eq!(configuration.dynamic, None);
-        let warned: Vec<String> = warnings
-            .iter()
-            .map(|warning| warning.message.clone())
-            .collect();
-        assert_eq!(
-            warned,
-            ["fibonacci.Imagee: unknown field, ignored; did you mean Image?"]
-        );
-        let again = parse(text).unwrap().0;
+
+        let schedule = &job.schedules[0].request;
+        assert_eq!(schedule.time_zone.as_deref(), Some("Europe/Paris"));
+        assert_eq!(schedule.run.args, Some(vec!["42".to_owned()]));
+
+        let warning = "fibonacci.Imagee: unknown field, ignored; did you mean Image?";
+        assert_eq!(warnings, [Problem::new(KEY, warning)]);
+
+        let (again, _) = parse(text).unwrap();
         assert_eq!(again, configuration, "also the schedule's id");
     }
 
     #[test]
     fn parses_the_legacy_format() {
-        let text = r#"{"DefaultNumberParallelRequest": 2, "DefaultVisibility": "Private", "AllowDynamicJob": true,
+        let text = r#"{"DefaultNumberParallelRequest": 2, "DefaultVisibility": "Private",
+            "AllowDynamicJob": true,
             "Jobs": {"daisy": {"NumberParallelRequest": 1, "Visibility": "Public"}}}"#;
+
         let (configuration, warnings) = parse(text).unwrap();
+
         assert_eq!(warnings, []);
         let daisy = &configuration.jobs["daisy"];
-        assert_eq!(
-            (daisy.concurrency, daisy.visibility),
-            (1, Visibility::Public)
-        );
+        assert_eq!(daisy.concurrency, 1);
+        assert_eq!(daisy.visibility, Visibility::Public);
+
         let dynamic = configuration.dynamic.unwrap();
-        assert_eq!(
-            (dynamic.concurrency, dynamic.visibility),
-            (2, Visibility::Private)
-        );
+        assert_eq!(dynamic.concurrency, 2);
+        assert_eq!(dynamic.visibility, Visibility::Private);
     }
 
     #[test]
     fn reports_invalid_fields() {
-        let check = |text: &str, part: &str| {
-            let error = parse(text).unwrap_err();
+        #[track_caller]
+        fn check(text: &str, part: &str) {
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(part), "{text}: {error}");
-        };
+        }
+
         check("{", "it must look like");
         check(
             r#"{"Configurations": {"x": {}}}"#,
@@ -527,6 +591,7 @@ mod tests {
             r#"{"Configurations": {"job": {}}, "Jobs": {"JOB": {}}}"#,
             "more than one job",
         );
+
         check(
             r#"{"Configurations": {"job": {"Visibility": "Secret"}}}"#,
             "job.Visibility: found \"Secret\"",
@@ -539,6 +604,7 @@ mod tests {
             r#"{"Configurations": {"job": {"TtlSecondsAfterFinished": 604801}}}"#,
             "allowed: 0 to 604800",
         );
+
         check(
             r#"{"Jobs": {"job": {}}, "Schedules": {"job": [{"Schedule": "61 * * * *"}]}}"#,
             "Schedules.job: minute",
@@ -546,13 +612,14 @@ mod tests {
         check(r#"{"Schedules": {"job": []}}"#, "there is no job \"job\"");
     }
 
+    fn annotations(list: &[(&str, &str)]) -> BTreeMap<String, String> {
+        list.iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect()
+    }
+
     #[test]
     fn annotations_of_a_job() {
-        let annotations = |list: &[(&str, &str)]| -> BTreeMap<String, String> {
-            list.iter()
-                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-                .collect()
-        };
         let mut spec = JobSpec::default();
         let good = annotations(&[
             (JOB, "True"),
@@ -563,21 +630,18 @@ mod tests {
             (DEPENDS_ON, r#"["mysql"]"#),
             (SCHEDULES, r#"[{"Schedule": "* * * * *"}, 5]"#),
         ]);
-        assert!(is_job(&good) && !is_job(&annotations(&[(JOB, "no")])));
+        assert!(is_job(&good));
+        assert!(!is_job(&annotations(&[(JOB, "no")])));
+
         let problems = annotate("job", &mut spec, &good);
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert_eq!(
-            (spec.concurrency, spec.visibility, spec.schedules.len()),
-            (4, Visibility::Public, 1)
-        );
-        assert_eq!(
-            (spec.images_whitelist.as_slice(), spec.depends_on.as_slice()),
-            (
-                &["a:*".to_owned(), "b".to_owned()][..],
-                &["mysql".to_owned()][..]
-            )
-        );
+        assert_eq!(spec.concurrency, 4);
+        assert_eq!(spec.visibility, Visibility::Public);
+        assert_eq!(spec.schedules.len(), 1);
+        assert_eq!(spec.images_whitelist, ["a:*", "b"]);
+        assert_eq!(spec.depends_on, ["mysql"]);
         assert_eq!(spec.environments_whitelist, ["MONTH", "app.year"]);
+
         let mut listed = spec.clone();
         let problems = annotate(
             "job",
@@ -592,6 +656,7 @@ mod tests {
                 .starts_with("found \"REPORT_*\"; allowed: whole names"),
             "{problems:?}"
         );
+
         let wrong = annotations(&[
             (VISIBILITY, "x"),
             (CONCURRENCY, "0"),

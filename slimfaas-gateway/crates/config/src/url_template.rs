@@ -1,8 +1,9 @@
 //! Templates for the addresses of functions: `http://{pod_ip}:{pod_port}/base`. Pure.
 
-use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
+use http::uri::PathAndQuery;
 use slimfaas_model::address::{Address, BaseUrl};
 
 /// A valid template. It is split before values are inserted, so that values cannot change its
@@ -79,25 +80,24 @@ impl UrlTemplates {
     ///
     /// Fails if either template cannot be expanded.
     pub fn pod_urls(&self, values: &UrlValues<'_>) -> Result<PodUrls, UrlError> {
-        let expand = |template: &UrlTemplate| {
-            template.target(values).map(|url| BaseUrl {
-                is_service: matches!(url.address, Address::Host(..)),
-                ..url
-            })
+        let calls = self.calls.target_in_kubernetes(values)?;
+        let pod_url = match &self.pods {
+            Some(template) => template.target_in_kubernetes(values)?,
+            None if self.calls.names_pod() => calls.clone(),
+            // All pods share the URL for calls, so only its address reaches this one.
+            None => {
+                let mut template = UrlTemplate::parse(POD_URL)?;
+                template.is_https = calls.is_https;
+                template.target_in_kubernetes(values)?
+            }
         };
-        let url = expand(&self.calls)?;
-        let direct = match &self.pods {
-            Some(template) => expand(template)?,
-            None if self.calls.names_pod() => url.clone(),
-            None => expand(&UrlTemplate {
-                is_https: url.is_https,
-                ..UrlTemplate::parse(POD_URL)?
-            })?,
+
+        let direct = if pod_url == calls {
+            None
+        } else {
+            Some(pod_url)
         };
-        Ok(PodUrls {
-            direct: (direct != url).then_some(direct),
-            calls: url,
-        })
+        Ok(PodUrls { calls, direct })
     }
 }
 
@@ -133,7 +133,8 @@ pub enum UrlError {
     Path(String),
 }
 
-pub(crate) const PLACEHOLDERS: &str = "{function_name}, {namespace}, {service_name}, {pod_name}, {pod_ip}, {pod_port} or {pod_port_N}";
+pub(crate) const PLACEHOLDERS: &str = "{function_name}, {namespace}, {service_name}, {pod_name}, \
+                                       {pod_ip}, {pod_port} or {pod_port_N}";
 
 /// Sample values for validating a template.
 const SAMPLE: UrlValues<'_> = UrlValues {
@@ -161,6 +162,7 @@ impl UrlTemplate {
             "https" => true,
             _ => return Err(UrlError::Scheme),
         };
+
         let (authority, path) = match rest.find('/') {
             Some(slash) => rest.split_at(slash),
             None => (rest, ""),
@@ -168,7 +170,10 @@ impl UrlTemplate {
         if authority.contains('@') {
             return Err(UrlError::UserInfo);
         }
-        let (host, port) = split_authority(authority)?;
+        let Some((host, port)) = split_authority(authority) else {
+            return Err(UrlError::Host(authority.to_owned()));
+        };
+
         let path = path.trim_end_matches('/').to_owned();
         let template = Self {
             is_https,
@@ -176,6 +181,8 @@ impl UrlTemplate {
             port: port.map(str::to_owned),
             path,
         };
+
+        // Expanding the template once finds unknown placeholders and malformed parts.
         template.target(&SAMPLE)?;
         Ok(template)
     }
@@ -186,41 +193,49 @@ impl UrlTemplate {
     ///
     /// Fails if a placeholder has no value, or if the resulting host, port or path is invalid.
     pub fn target(&self, values: &UrlValues<'_>) -> Result<BaseUrl, UrlError> {
-        let host = filled(&self.host, values)?;
-        let port = match &self.port {
-            None if self.is_https => 443,
-            None => 80,
-            Some(port) => {
-                let port = filled(port, values)?;
-                port.parse()
-                    .ok()
-                    .filter(|port| *port != 0)
-                    .ok_or(UrlError::Port(port))?
-            }
-        };
+        let host = fill(&self.host, values)?;
+        let port = self.expand_port(values)?;
         let address = match host.parse::<IpAddr>() {
             Ok(ip) => Address::Socket(SocketAddr::new(ip, port)),
             Err(_) if is_host_name(&host) => Address::Host(host.into(), port),
             Err(_) => return Err(UrlError::Host(host)),
         };
-        let path = filled(&self.path, values)?;
-        let url = BaseUrl {
+
+        Ok(BaseUrl {
+            path: self.expand_path(values)?,
             is_https: self.is_https,
             ..BaseUrl::http(address)
+        })
+    }
+
+    /// Expands the template for Kubernetes, where a host name is that of a Service.
+    fn target_in_kubernetes(&self, values: &UrlValues<'_>) -> Result<BaseUrl, UrlError> {
+        let mut url = self.target(values)?;
+        url.is_service = matches!(url.address, Address::Host(..));
+        Ok(url)
+    }
+
+    fn expand_port(&self, values: &UrlValues<'_>) -> Result<u16, UrlError> {
+        let Some(template) = &self.port else {
+            return Ok(if self.is_https { 443 } else { 80 });
         };
+
+        let text = fill(template, values)?;
+        match text.parse() {
+            Ok(0) | Err(_) => Err(UrlError::Port(text)),
+            Ok(port) => Ok(port),
+        }
+    }
+
+    fn expand_path(&self, values: &UrlValues<'_>) -> Result<Option<Arc<str>>, UrlError> {
+        let path = fill(&self.path, values)?;
         if path.is_empty() {
-            return Ok(url);
+            return Ok(None);
         }
-        let is_path =
-            !path.contains(['?', '#']) && http::uri::PathAndQuery::try_from(path.as_str()).is_ok();
-        if is_path {
-            Ok(BaseUrl {
-                path: Some(path.into()),
-                ..url
-            })
-        } else {
-            Err(UrlError::Path(path))
+        if path.contains(['?', '#']) || PathAndQuery::try_from(path.as_str()).is_err() {
+            return Err(UrlError::Path(path));
         }
+        Ok(Some(path.into()))
     }
 
     /// Returns whether each pod gets a URL of its own.
@@ -232,55 +247,54 @@ impl UrlTemplate {
 }
 
 /// Splits an authority into host (without brackets) and port.
-fn split_authority(authority: &str) -> Result<(&str, Option<&str>), UrlError> {
-    let (host, port) = match authority.strip_prefix('[') {
-        Some(rest) => {
-            let (host, after) = rest
-                .split_once(']')
-                .ok_or_else(|| UrlError::Host(authority.to_owned()))?;
-            (host, if after.is_empty() { None } else { Some(after) })
-        }
-        None => match authority.find(':') {
-            Some(colon) => (&authority[..colon], Some(&authority[colon..])),
-            None => (authority, None),
-        },
+fn split_authority(authority: &str) -> Option<(&str, Option<&str>)> {
+    let (host, after_host) = match authority.strip_prefix('[') {
+        Some(rest) => rest.split_once(']')?,
+        None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
-    match port {
-        None => Ok((host, None)),
-        Some(port) => match port.strip_prefix(':') {
-            Some(port) if !port.contains(':') => Ok((host, Some(port))),
-            _ => Err(UrlError::Host(authority.to_owned())),
-        },
+    if after_host.is_empty() {
+        return Some((host, None));
     }
+
+    // A second colon means an IPv6 address without brackets.
+    let port = after_host.strip_prefix(':')?;
+    if port.contains(':') {
+        return None;
+    }
+    Some((host, Some(port)))
 }
 
-fn filled(part: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
-    let mut out = String::with_capacity(part.len());
+/// Replaces the placeholders in one part of a template.
+fn fill(part: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
+    let mut filled = String::with_capacity(part.len());
     let mut rest = part;
-    while let Some(open) = rest.find(['{', '}']) {
-        out.push_str(&rest[..open]);
-        let inside = rest[open..].strip_prefix('{').ok_or(UrlError::Brace)?;
+    while let Some(brace) = rest.find(['{', '}']) {
+        let inside = rest[brace..].strip_prefix('{').ok_or(UrlError::Brace)?;
         let (name, after) = inside.split_once('}').ok_or(UrlError::Brace)?;
-        let no_value = || UrlError::NoValue(name.to_owned());
-        match name {
-            "function_name" => out.push_str(values.function_name),
-            "namespace" => out.push_str(values.namespace),
-            "service_name" => out.push_str(values.service_name.ok_or_else(no_value)?),
-            "pod_name" => out.push_str(values.pod_name.ok_or_else(no_value)?),
-            "pod_ip" => write!(out, "{}", values.pod_ip.ok_or_else(no_value)?)
-                .expect("writing to a string succeeds"),
-            "pod_port" => out.push_str(&values.pod_port.ok_or_else(no_value)?.to_string()),
-            _ => {
-                let index =
-                    port_index(name).ok_or_else(|| UrlError::Placeholder(name.to_owned()))?;
-                let port = values.pod_ports.get(index).ok_or_else(no_value)?;
-                write!(out, "{port}").expect("writing to a string succeeds");
-            }
-        }
+
+        filled.push_str(&rest[..brace]);
+        filled.push_str(&placeholder_value(name, values)?);
         rest = after;
     }
-    out.push_str(rest);
-    Ok(out)
+
+    filled.push_str(rest);
+    Ok(filled)
+}
+
+fn placeholder_value(name: &str, values: &UrlValues<'_>) -> Result<String, UrlError> {
+    let value = match name {
+        "function_name" => Some(values.function_name.to_owned()),
+        "namespace" => Some(values.namespace.to_owned()),
+        "service_name" => values.service_name.map(str::to_owned),
+        "pod_name" => values.pod_name.map(str::to_owned),
+        "pod_ip" => values.pod_ip.map(|ip| ip.to_string()),
+        "pod_port" => values.pod_port.map(|port| port.to_string()),
+        _ => {
+            let index = port_index(name).ok_or_else(|| UrlError::Placeholder(name.to_owned()))?;
+            values.pod_ports.get(index).map(u16::to_string)
+        }
+    };
+    value.ok_or_else(|| UrlError::NoValue(name.to_owned()))
 }
 
 /// Returns the index in `pod_port_N`, which counts from 0.
@@ -288,11 +302,15 @@ fn port_index(name: &str) -> Option<usize> {
     name.strip_prefix("pod_port_")?.parse().ok()
 }
 
-fn is_host_name(host: &str) -> bool {
-    matches!(host.len(), 1..=253)
-        && host
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
+/// Maximum length of a domain name, in bytes (RFC 1035 §2.3.4).
+const HOST_BYTES_MAX: usize = 253;
+
+pub(crate) fn is_host_name(host: &str) -> bool {
+    (1..=HOST_BYTES_MAX).contains(&host.len()) && host.bytes().all(is_host_byte)
+}
+
+pub(crate) fn is_host_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')
 }
 
 #[cfg(test)]
@@ -342,15 +360,13 @@ mod tests {
         check("http://{pod_name}", Ok(("fib-0:80", None)));
     }
 
+    fn describe(url: BaseUrl) -> String {
+        let suffix = if url.is_service { " (Service)" } else { "" };
+        format!("{}{suffix}", url.origin())
+    }
+
     #[test]
     fn pods_behind_a_shared_url_get_a_direct_url() {
-        let show = |url: BaseUrl| {
-            format!(
-                "{}{}",
-                url.origin(),
-                if url.is_service { " (Service)" } else { "" }
-            )
-        };
         for (calls, pods, expected) in [
             ("http://{pod_ip}:81", None, &["http://10.0.0.7:81"][..]),
             (
@@ -374,18 +390,12 @@ mod tests {
                 &["https://fib (Service)", "https://10.0.0.7:5000"],
             ),
         ] {
-            let PodUrls { calls: url, direct } = UrlTemplates::parse(calls, pods)
-                .unwrap()
-                .pod_urls(&VALUES)
-                .unwrap();
-            assert_eq!(
-                [url]
-                    .into_iter()
-                    .chain(direct)
-                    .map(show)
-                    .collect::<Vec<_>>(),
-                expected
-            );
+            let templates = UrlTemplates::parse(calls, pods).unwrap();
+
+            let urls = templates.pod_urls(&VALUES).unwrap();
+
+            let both = std::iter::once(urls.calls).chain(urls.direct);
+            assert_eq!(both.map(describe).collect::<Vec<_>>(), expected);
         }
     }
 
@@ -408,6 +418,7 @@ mod tests {
         let text = str::to_owned;
         check("{pod_ip}:5000", Err(UrlError::Scheme));
         check("ftp://x", Err(UrlError::Scheme));
+
         check("http://{pod_ip:5000", Err(UrlError::Brace));
         check("http://pod_ip}:5000", Err(UrlError::Brace));
         check("http://{pod}:5000", Err(UrlError::Placeholder(text("pod"))));
@@ -423,6 +434,7 @@ mod tests {
             "http://{service_name}",
             Err(UrlError::NoValue(text("service_name"))),
         );
+
         check("http://", Err(UrlError::Host(String::new())));
         check("http://user:password@host", Err(UrlError::UserInfo));
         check("http://a/b", Ok(("a:80", Some("/b"))));
@@ -430,14 +442,16 @@ mod tests {
         check("http://::1:5000", Err(UrlError::Host(text("::1:5000"))));
         check("http://[::1", Err(UrlError::Host(text("[::1"))));
         check("http://[::1]5", Err(UrlError::Host(text("[::1]5"))));
+
         check("http://host:0", Err(UrlError::Port(text("0"))));
         check("http://host:65536", Err(UrlError::Port(text("65536"))));
         check("http://host/a?b", Err(UrlError::Path(text("/a?b"))));
         check("http://host/a b", Err(UrlError::Path(text("/a b"))));
+
         assert_eq!(
             UrlError::Placeholder(text("pod")).to_string(),
-            "unknown placeholder {pod}: use {function_name}, {namespace}, {service_name}, {pod_name}, {pod_ip}, \
-             {pod_port} or {pod_port_N}"
+            "unknown placeholder {pod}: use {function_name}, {namespace}, {service_name}, \
+             {pod_name}, {pod_ip}, {pod_port} or {pod_port_N}"
         );
     }
 

@@ -347,13 +347,13 @@ fn read_log_level(cursor: &Cursor<'_>) -> Option<&'static str> {
 }
 
 /// Reads a list with the parser of the comma-separated option.
-fn read_names<T>(cursor: &Cursor<'_>, read: fn(&str) -> Result<T, String>) -> Option<T> {
+fn read_names<T>(cursor: &Cursor<'_>, read: fn(&str) -> Result<T, env::OptionError>) -> Option<T> {
     let texts = cursor.texts();
     if texts.is_empty() {
         return None;
     }
     read(&texts.join(","))
-        .map_err(|message| cursor.problem(message))
+        .map_err(|error| cursor.problem(error.to_string()))
         .ok()
 }
 

@@ -30,7 +30,9 @@ pub(super) fn translate(
     vars: &mut BTreeMap<String, String>,
     warnings: &mut Vec<Problem>,
 ) -> Vec<ImpliedOption> {
-    let mut implied = match (take(vars, URLS), take(vars, HTTP_PORTS)) {
+    let urls = take(vars, URLS);
+    let http_ports = take(vars, HTTP_PORTS);
+    let mut implied = match (urls, http_ports) {
         (Some(urls), _) => listen_options(&urls, warnings),
         (None, Some(ports)) => {
             vec![ImpliedOption {
@@ -41,21 +43,25 @@ pub(super) fn translate(
         }
         (None, None) => Vec::new(),
     };
-    implied.extend(log_filter(vars, warnings));
+
+    if let Some(filter) = log_filter(vars, warnings) {
+        implied.push(filter);
+    }
     implied
 }
 
 /// Removes a variable in any spelling that .NET accepts.
-fn take(vars: &mut BTreeMap<String, String>, known: &str) -> Option<String> {
+fn take(vars: &mut BTreeMap<String, String>, variable: &str) -> Option<String> {
     let name = vars
         .keys()
-        .find(|name| name.replace(':', "__").eq_ignore_ascii_case(known))?
+        .find(|name| name.replace(':', "__").eq_ignore_ascii_case(variable))?
         .clone();
     vars.remove(&name)
 }
 
 fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption> {
-    let (mut first_host, mut ports) = (None, Vec::new());
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for url in urls.split(';').map(str::trim).filter(|url| !url.is_empty()) {
         let Some((host, port)) = host_and_port(url) else {
             let message = format!(
@@ -64,36 +70,46 @@ fn listen_options(urls: &str, warnings: &mut Vec<Problem>) -> Vec<ImpliedOption>
             warnings.push(Problem::new(URLS, message));
             continue;
         };
-        first_host = first_host.or(Some(host));
+
+        hosts.push(host);
         let port = port.to_string();
         if !ports.contains(&port) {
             ports.push(port);
         }
     }
-    // Kestrel binds all addresses for any other name.
-    let address: Option<IpAddr> = match first_host {
-        None => return Vec::new(),
-        Some(host) if host.eq_ignore_ascii_case("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
-        Some(host) => host.parse().ok(),
+    let Some(first_host) = hosts.first() else {
+        return Vec::new();
     };
-    let options = [(PORTS, ports.join(","))]
-        .into_iter()
-        .chain(address.map(|ip| (LISTEN_ADDRESS, ip.to_string())));
-    options
-        .map(|(option, text)| ImpliedOption {
+
+    let mut implied = vec![ImpliedOption {
+        variable: URLS,
+        option: PORTS,
+        text: ports.join(","),
+    }];
+    if let Some(address) = listen_address(first_host) {
+        implied.push(ImpliedOption {
             variable: URLS,
-            option,
-            text,
-        })
-        .collect()
+            option: LISTEN_ADDRESS,
+            text: address.to_string(),
+        });
+    }
+    implied
+}
+
+/// Returns the address that Kestrel binds for a host; `None` for a name that binds all addresses.
+fn listen_address(host: &str) -> Option<IpAddr> {
+    if host.eq_ignore_ascii_case("localhost") {
+        return Some(Ipv4Addr::LOCALHOST.into());
+    }
+    host.parse().ok()
 }
 
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
     let authority = url.strip_prefix("http://")?.trim_end_matches('/');
-    let (host, port) = authority
-        .rsplit_once(':')
-        .filter(|_| !authority.ends_with(']'))
-        .unwrap_or((authority, "80"));
+    let (host, port) = match authority.rsplit_once(':') {
+        Some(parts) if !authority.ends_with(']') => parts,
+        _ => (authority, "80"),
+    };
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
@@ -102,30 +118,44 @@ fn log_filter(
     warnings: &mut Vec<Problem>,
 ) -> Option<ImpliedOption> {
     let mut levels = BTreeMap::from([("slimfaas", "info")]);
-    let mut used = None;
+    let mut last_variable = None;
     for (variable, target) in LOG_CATEGORIES {
         let Some(text) = take(vars, variable) else {
             continue;
         };
-        let level = match text.trim().to_ascii_lowercase().as_str() {
-            "trace" => "trace",
-            "debug" => "debug",
-            "information" => "info",
-            "warning" => "warn",
-            "error" | "critical" => "error",
-            "none" => "off",
-            _ => {
-                let allowed = "Trace, Debug, Information, Warning, Error, Critical or None";
-                warnings.push(Problem::new(
-                    variable,
-                    format!("{text:?} is ignored; allowed: {allowed}"),
-                ));
-                continue;
-            }
+        let Some(level) = log_level(&text) else {
+            let allowed = "Trace, Debug, Information, Warning, Error, Critical or None";
+            let message = format!("{text:?} is ignored; allowed: {allowed}");
+            warnings.push(Problem::new(variable, message));
+            continue;
         };
+
         levels.insert(target, level);
-        used = Some(variable);
+        last_variable = Some(variable);
     }
+
+    let variable = last_variable?;
+    Some(ImpliedOption {
+        variable,
+        option: LOG_FILTER,
+        text: filter_text(&levels),
+    })
+}
+
+fn log_level(dotnet_level: &str) -> Option<&'static str> {
+    match dotnet_level.trim().to_ascii_lowercase().as_str() {
+        "trace" => Some("trace"),
+        "debug" => Some("debug"),
+        "information" => Some("info"),
+        "warning" => Some("warn"),
+        "error" | "critical" => Some("error"),
+        "none" => Some("off"),
+        _ => None,
+    }
+}
+
+/// Writes the levels of log targets in the syntax of `RUST_LOG`.
+fn filter_text(levels: &BTreeMap<&str, &str>) -> String {
     // Below `info`, libraries log every frame.
     let libraries = match levels["slimfaas"] {
         "trace" | "debug" => "info",
@@ -135,10 +165,5 @@ fn log_filter(
         .iter()
         .map(|(target, level)| format!("{target}={level}"))
         .collect();
-    let text = format!("{libraries},openraft=off,{}", directives.join(","));
-    Some(ImpliedOption {
-        variable: used?,
-        option: LOG_FILTER,
-        text,
-    })
+    format!("{libraries},openraft=off,{}", directives.join(","))
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use http::Uri;
 use slimfaas_model::problem::Problem;
 
+use super::values::OptionError;
 use crate::otlp::OtlpProtocol;
-use crate::{Config, CorsOrigins};
+use crate::settings::{Config, CorsOrigins};
 
 /// A configuration that is being built. All fields start empty; the options' defaults fill them (a
 /// test checks that).
@@ -23,8 +24,20 @@ pub(super) struct ConfigDraft {
     pub(super) cors: Option<CorsOrigins>,
     /// Telemetry, whose options depend on each other.
     pub(super) otlp: OtlpDraft,
-    /// Ignored parts of structured values.
+    /// Invalid values, which prevent startup.
+    pub(super) problems: Vec<Problem>,
+    /// Variables and parts of values that are ignored.
     pub(super) warnings: Vec<Problem>,
+}
+
+impl ConfigDraft {
+    pub(super) fn reject(&mut self, name: &str, message: impl Into<String>) {
+        self.problems.push(Problem::new(name, message));
+    }
+
+    pub(super) fn warn(&mut self, name: &str, message: impl Into<String>) {
+        self.warnings.push(Problem::new(name, message));
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,15 +50,13 @@ pub(super) enum OrchestratorKind {
 }
 
 impl OrchestratorKind {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, OptionError> {
         match text.to_ascii_lowercase().as_str() {
             "kubernetes" => Ok(Self::Kubernetes),
             "local" | "process" => Ok(Self::Local),
             "mock" => Ok(Self::Fixed),
-            "docker" => Err("Docker is not supported: list the containers in MOCK_KUBERNETES_FUNCTIONS, or run \
-                             functions as processes with `slimfaas local up`"
-                .to_owned()),
-            _ => Err("allowed: Kubernetes, Local, Process or Mock".to_owned()),
+            "docker" => Err(OptionError::Docker),
+            _ => Err(OptionError::allowed("Kubernetes, Local, Process or Mock")),
         }
     }
 }

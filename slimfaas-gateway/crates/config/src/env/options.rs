@@ -4,12 +4,14 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::draft::OrchestratorKind;
+use super::otlp::{LOGS_OPTIONS, METRICS_OPTIONS, OTLP_OPTIONS, TRACES_OPTIONS};
 use super::schema::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::schema::{DAY_MS, EnvOption, HOUR_MS, MINUTE_MS, set};
-use super::values;
+use super::values::{self, OptionError};
+use crate::settings::{DashboardAccess, LogFormat};
 use crate::text::entries;
 use crate::url_template::{POD_URL, UrlTemplate};
-use crate::{DashboardAccess, LogFormat, event_targets, fixed_functions, jobs};
+use crate::{event_targets, fixed_functions, jobs};
 
 pub(super) const FUNCTION_DOMAINS: &str = "SlimFaas__FunctionDomains";
 pub(super) const LISTEN_ADDRESS: &str = "SlimFaas__Listen__Address";
@@ -19,6 +21,26 @@ pub(super) const ORCHESTRATOR: &str = "SlimFaas__Orchestrator";
 pub(super) const PEER_NODES: &str = "SlimFaas__Peer__Nodes";
 pub(super) const PORTS: &str = "SlimFaas__Ports";
 
+/// Lists all options, in the order of the reference page.
+pub(super) fn all_options() -> impl Iterator<Item = &'static EnvOption> {
+    common_options().chain(advanced_options())
+}
+
+pub(super) fn common_options() -> impl Iterator<Item = &'static EnvOption> {
+    OPTIONS.iter().chain(OTLP_OPTIONS)
+}
+
+pub(super) fn advanced_options() -> impl Iterator<Item = &'static EnvOption> {
+    [
+        ADVANCED_OPTIONS,
+        TRACES_OPTIONS,
+        METRICS_OPTIONS,
+        LOGS_OPTIONS,
+    ]
+    .into_iter()
+    .flatten()
+}
+
 /// Converts a number that the option's range keeps within `T`.
 fn narrow<T: TryFrom<u64>>(number: u64) -> T {
     T::try_from(number)
@@ -27,10 +49,10 @@ fn narrow<T: TryFrom<u64>>(number: u64) -> T {
 }
 
 /// Parses a size that is unset by default.
-fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, String> {
+fn size(text: &str, range: RangeInclusive<u64>, allowed: &str) -> Result<Option<u64>, OptionError> {
     values::bytes(text, &range)
         .map(Some)
-        .ok_or_else(|| format!("allowed: {allowed}"))
+        .ok_or_else(|| OptionError::allowed(allowed))
 }
 
 const QUEUE_BYTES: &str = "1MiB to 1024TiB";
@@ -43,12 +65,12 @@ const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 
 /// The general options, in the order of the reference page.
-pub(super) const OPTIONS: &[EnvOption] = &[
+const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[NAMESPACE, "NAMESPACE"],
         default: "default",
-        doc: "The gateway's own namespace, whose functions are called by their plain names. When not set, a pod uses \
-              the one it runs in.",
+        doc: "The gateway's own namespace, whose functions are called by their plain names. When \
+              not set, a pod uses the one it runs in.",
         value: Text("a namespace's name", |draft, text| {
             set(&mut draft.config.namespace, values::namespace(text))
         }),
@@ -56,8 +78,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Namespaces", "SLIMFAAS_NAMESPACES"],
         default: "",
-        doc: "Further namespaces whose functions are served, as `/function/{name}.{namespace}/…`. The gateway's \
-              service account needs the same Role in each.",
+        doc: "Further namespaces whose functions are served, as \
+              `/function/{name}.{namespace}/…`. The gateway's service account needs the same Role \
+              in each.",
         value: List("namespaces, separated by commas", |draft, text| {
             set(
                 &mut draft.config.other_namespaces,
@@ -68,8 +91,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Services__Ports"],
         default: "",
-        doc: "Ports on which the gateways accept connections for [Services](services.md), one for each function. The \
-              range must not contain another port of the gateway. Without it, no Service leads to a gateway.",
+        doc: "Ports on which the gateways accept connections for [Services](services.md), one \
+              for each function. The range must not contain another port of the gateway. Without \
+              it, no Service leads to a gateway.",
         value: Text("a range such as `20000-21999`", |draft, text| {
             set(
                 &mut draft.config.service_ports,
@@ -80,8 +104,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__ReleaseRequests__Percent"],
         default: "0",
-        doc: "Percentage of their CPU and memory requests that frozen pods with `SlimFaas/ReleaseRequests` \
-              [release](freezing.md#releasing-requests). With 80, a node holds at most five times as many.",
+        doc: "Percentage of their CPU and memory requests that frozen pods with \
+              `SlimFaas/ReleaseRequests` [release](freezing.md#releasing-requests). With 80, a \
+              node holds at most five times as many.",
         value: Integer(0..=95, |draft, n| draft.config.release_percent = narrow(n)),
     },
     EnvOption {
@@ -95,9 +120,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[ORCHESTRATOR, "SLIMFAAS_ORCHESTRATOR"],
         default: "",
-        doc: "Where functions run: `Kubernetes`; `Local` or `Process`, child processes of local mode; `Mock`, the \
-              fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` if there is such a list, else \
-              `Kubernetes`.",
+        doc: "Where functions run: `Kubernetes`; `Local` or `Process`, child processes of local \
+              mode; `Mock`, the fixed list of `MOCK_KUBERNETES_FUNCTIONS`. When not set: `Mock` \
+              if there is such a list, else `Kubernetes`.",
         value: Text("`Kubernetes`, `Local`, `Process`, `Mock`", |draft, text| {
             set(&mut draft.orchestrator, OrchestratorKind::parse(text))
         }),
@@ -106,8 +131,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__MockKubernetesFunctions", fixed_functions::KEY],
         default: "",
         doc: "A fixed list of functions that run elsewhere, for docker-compose: \
-              `{\"Functions\":[{\"Name\":\"fibonacci\",\"NumberParallelRequest\":1}]}`. Each may have `Annotations` (a \
-              map) and a `Url`. They are not scaled.",
+              `{\"Functions\":[{\"Name\":\"fibonacci\",\"NumberParallelRequest\":1}]}`. Each may \
+              have `Annotations` (a map) and a `Url`. They are not scaled.",
         value: Text("JSON", |draft, text| {
             set(&mut draft.functions, Ok(Some(text.to_owned())))
         }),
@@ -115,36 +140,35 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__BaseFunctionUrl", "BASE_FUNCTION_URL"],
         default: POD_URL,
-        doc: "The address of functions, with `{function_name}`, `{namespace}`, `{service_name}`, `{pod_name}`, \
-              `{pod_ip}`, `{pod_port}` (see `SlimFaas/Port`) or `{pod_port_N}` (counted from 0). A path is \
-              prepended to the request's path. By default each pod's own address, so that the gateway balances \
-              requests and a terminating pod gets none.",
+        doc: "The address of functions, with `{function_name}`, `{namespace}`, `{service_name}`, \
+              `{pod_name}`, `{pod_ip}`, `{pod_port}` (see `SlimFaas/Port`) or `{pod_port_N}` \
+              (counted from 0). A path is prepended to the request's path. By default each pod's \
+              own address, so that the gateway balances requests and a terminating pod gets none.",
         value: Text("`http://…`, `https://…`", |draft, text| {
             // Also stored if it is invalid, so that nothing is checked against another one.
             text.clone_into(&mut draft.config.base_function_url);
-            UrlTemplate::parse(text)
-                .map(drop)
-                .map_err(|error| error.to_string())
+            UrlTemplate::parse(text)?;
+            Ok(())
         }),
     },
     EnvOption {
         names: &["SlimFaas__BaseFunctionPodUrl", "BASE_FUNCTION_POD_URL"],
         default: "",
-        doc: "The address of one replica, for events, metrics and API documents, with the same placeholders. When not \
-              set: `SlimFaas__BaseFunctionUrl`; if all pods share that, `{pod_ip}:{pod_port}` with its scheme \
-              ([function-urls.md](function-urls.md)).",
+        doc: "The address of one replica, for events, metrics and API documents, with the same \
+              placeholders. When not set: `SlimFaas__BaseFunctionUrl`; if all pods share that, \
+              `{pod_ip}:{pod_port}` with its scheme ([function-urls.md](function-urls.md)).",
         value: Text("`http://…`, `https://…`", |draft, text| {
             draft.config.base_function_pod_url = Some(text.to_owned());
-            UrlTemplate::parse(text)
-                .map(drop)
-                .map_err(|error| error.to_string())
+            UrlTemplate::parse(text)?;
+            Ok(())
         }),
     },
     EnvOption {
         names: &["SlimFaas__AllowUnsecureSsl", "SLIMFAAS_ALLOW_UNSECURE_SSL"],
         default: "false",
-        doc: "Accept any certificate from `https://` functions and event targets, which lets an attacker on the \
-              network impersonate them. Prefer naming their CA in `SSL_CERT_FILE`.",
+        doc: "Accept any certificate from `https://` functions and event targets, which lets an \
+              attacker on the network impersonate them. Prefer naming their CA in \
+              `SSL_CERT_FILE`.",
         value: Text("`true`, `false`", |draft, text| {
             set(
                 &mut draft.config.skips_tls_verification,
@@ -163,7 +187,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[LISTEN_ADDRESS],
         default: "::",
-        doc: "Address to listen on. `::` is all addresses, including IPv4; on machines without IPv6 use `0.0.0.0`.",
+        doc: "Address to listen on. `::` is all addresses, including IPv4; on machines without \
+              IPv6 use `0.0.0.0`.",
         value: Text("an IP address", |draft, text| {
             set(&mut draft.config.listen.address, values::address(text))
         }),
@@ -171,18 +196,20 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Peer__Port"],
         default: "3262",
-        doc: "Port for the traffic between gateways, on the same address as the other ports. It must be the same on \
-              all gateways. Connections are authenticated with the peer key.",
+        doc: "Port for the traffic between gateways, on the same address as the other ports. It \
+              must be the same on all gateways. Connections are authenticated with the peer key.",
         value: Integer(1..=65_535, |draft, n| draft.config.peer.port = narrow(n)),
     },
     EnvOption {
         names: &["SlimFaas__Peer__KeyFile"],
         default: "",
-        doc: "A file with the key that all gateways share, such as a mounted Secret: a line of at least 32 random \
-              characters (`openssl rand -base64 32`). When not set, gateways on Kubernetes create and share the Secret \
-              `slimfaas-peer`; nodes of `SlimFaas__Peer__Nodes` need the file. Further lines are older keys, which are \
-              accepted, and tried if a peer refuses the first. To rotate keys without downtime, insert the new key \
-              before the old one, and remove the old one when every node has reloaded the file (every 5 seconds).",
+        doc: "A file with the key that all gateways share, such as a mounted Secret: a line of \
+              at least 32 random characters (`openssl rand -base64 32`). When not set, gateways \
+              on Kubernetes create and share the Secret `slimfaas-peer`; nodes of \
+              `SlimFaas__Peer__Nodes` need the file. Further lines are older keys, which are \
+              accepted, and tried if a peer refuses the first. To rotate keys without downtime, \
+              insert the new key before the old one, and remove the old one when every node has \
+              reloaded the file (every 5 seconds).",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.config.peer.key_file, Ok(Some(text.into())))
         }),
@@ -191,9 +218,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &[PEER_NODES],
         default: "",
         doc: "All gateways, including this one, if functions are a fixed list: \
-              `slimfaas-0=gateway-a:3262,slimfaas-1=gateway-b:3262`, each with its `SlimFaas__Hostname` and the \
-              address of its peer port. All of them must run at the very first start. To remove nodes, restart all of \
-              them with the shorter list. On Kubernetes gateways discover each other.",
+              `slimfaas-0=gateway-a:3262,slimfaas-1=gateway-b:3262`, each with its \
+              `SlimFaas__Hostname` and the address of its peer port. All of them must run at the \
+              very first start. To remove nodes, restart all of them with the shorter list. On \
+              Kubernetes gateways discover each other.",
         value: List("`name=host:port`, separated by commas", |draft, text| {
             set(&mut draft.config.peer.nodes, values::nodes(text))
         }),
@@ -201,9 +229,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__TrafficThreads"],
         default: "auto",
-        doc: "Threads that serve requests, each with its own listener and connections to functions. `auto` is the \
-              number of CPUs that the process may use. With a container's CPU limit this is the limit rounded down (at \
-              least 1), which avoids throttling.",
+        doc: "Threads that serve requests, each with its own listener and connections to \
+              functions. `auto` is the number of CPUs that the process may use. With a \
+              container's CPU limit this is the limit rounded down (at least 1), which avoids \
+              throttling.",
         value: Text("`auto`, or 1 to 1024", |draft, text| {
             set(&mut draft.config.traffic_threads, values::threads(text))
         }),
@@ -211,8 +240,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__FastPath"],
         default: "true",
-        doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at less than half the \
-              CPU time. Set it to `false` to rule out the fast path when troubleshooting.",
+        doc: "Enables the fast path, which forwards ordinary HTTP/1.1 requests without hyper, at \
+              less than half the CPU time. Set it to `false` to rule out the fast path when \
+              troubleshooting.",
         value: Text("`true`, `false`", |draft, text| {
             set(&mut draft.config.fast_path, values::boolean(text))
         }),
@@ -220,11 +250,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__TrustedProxies"],
         default: "",
-        doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. Memory, disk and \
-              connections are shared fairly between client addresses. For requests from these proxies, the client is \
-              the last address of `X-Forwarded-For`; otherwise all clients behind a proxy count as one. The header \
-              never makes a caller internal. All requests from a listed address are external, and so are those from \
-              a listed network that have a [forwarding header](kubernetes.md#behind-an-ingress).",
+        doc: "Ingresses and load balancers in front of the gateway: `10.0.0.7,10.244.0.0/16`. \
+              Memory, disk and connections are shared fairly between client addresses. For \
+              requests from these proxies, the client is the last address of `X-Forwarded-For`; \
+              otherwise all clients behind a proxy count as one. The header never makes a caller \
+              internal. All requests from a listed address are external, and so are those from a \
+              listed network that have a [forwarding header](kubernetes.md#behind-an-ingress).",
         value: List(
             "IP addresses and networks, separated by commas",
             |draft, text| set(&mut draft.config.trusted_proxies, values::networks(text)),
@@ -233,9 +264,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__HidePrivateFunctions"],
         default: "false",
-        doc: "Hides private functions and jobs from external callers in the status and wake routes, which include \
-              them by default as in SlimFaas (.NET). `/metrics` then needs the viewer's or administrator's token \
-              ([api.md](api.md#hiding-private-functions)).",
+        doc: "Hides private functions and jobs from external callers in the status and wake \
+              routes, which include them by default as in SlimFaas (.NET). `/metrics` then needs \
+              the viewer's or administrator's token ([api.md](api.md#hiding-private-functions)).",
         value: Text("`true`, `false`", |draft, text| {
             set(&mut draft.config.hides_private, values::boolean(text))
         }),
@@ -243,10 +274,11 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__CorsAllowOrigin", "SLIMFAAS_CORS_ALLOW_ORIGIN"],
         default: "",
-        doc: "Origins whose pages may call functions and read the responses, as browsers send them, separated by \
-              commas; `*` is any. When not set: `*`, and in local mode none, so that web pages cannot reach processes \
-              on a developer's machine. A page of another origin never has the permissions of the pod whose browser \
-              shows it, unless its origin is listed here (`*` is not enough).",
+        doc: "Origins whose pages may call functions and read the responses, as browsers send \
+              them, separated by commas; `*` is any. When not set: `*`, and in local mode none, \
+              so that web pages cannot reach processes on a developer's machine. A page of \
+              another origin never has the permissions of the pod whose browser shows it, unless \
+              its origin is listed here (`*` is not enough).",
         value: Text("`*`, or origins", |draft, text| {
             set(&mut draft.cors, values::origins(text).map(Some))
         }),
@@ -254,10 +286,11 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__AllowedHosts"],
         default: "",
-        doc: "Further host names of the gateway, separated by commas; `.example.com` includes all subdomains. Always \
-              allowed: IP addresses, `localhost`, and in a cluster the names of Services. The local mode rejects \
-              requests for other names, and in a cluster they cannot administer queues. This prevents DNS rebinding, \
-              where a web page makes its own domain resolve to the gateway. No function can take these names.",
+        doc: "Further host names of the gateway, separated by commas; `.example.com` includes \
+              all subdomains. Always allowed: IP addresses, `localhost`, and in a cluster the \
+              names of Services. The local mode rejects requests for other names, and in a \
+              cluster they cannot administer queues. This prevents DNS rebinding, where a web \
+              page makes its own domain resolve to the gateway. No function can take these names.",
         value: List("names, separated by commas", |draft, text| {
             set(&mut draft.config.allowed_hosts, values::hosts(text))
         }),
@@ -265,9 +298,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &[FUNCTION_DOMAINS],
         default: "",
-        doc: "Domains whose host names belong to functions: each is served at the root of `NAME.DOMAIN` and \
-              `NAME.NAMESPACE.DOMAIN` ([host routing](web-applications.md#host-routing)). Other names in these domains \
-              get 404, unless they are in `SlimFaas__AllowedHosts`. The local mode always has `localhost`.",
+        doc: "Domains whose host names belong to functions: each is served at the root of \
+              `NAME.DOMAIN` and `NAME.NAMESPACE.DOMAIN` ([host \
+              routing](web-applications.md#host-routing)). Other names in these domains get 404, \
+              unless they are in `SlimFaas__AllowedHosts`. The local mode always has `localhost`.",
         value: List("domains, separated by commas", |draft, text| {
             set(&mut draft.config.function_domains, values::domains(text))
         }),
@@ -289,8 +323,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__MetricsScraping__ScrapeIntervalMilliseconds"],
         default: "5000",
-        doc: "Interval at which the leader scrapes the metrics that triggers of `SlimFaas/Scale` use, unless the \
-              annotation names another one.",
+        doc: "Interval at which the leader scrapes the metrics that triggers of `SlimFaas/Scale` \
+              use, unless the annotation names another one.",
         value: Integer(1000..=300_000, |draft, millis| {
             draft.config.scrape_interval = Duration::from_millis(millis);
         }),
@@ -298,12 +332,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DrainDelaySeconds"],
         default: "",
-        doc: "How long new connections are accepted after SIGTERM, while `/ready` fails and responses close their \
-              connections: until the cluster's nodes have removed this pod from their routes. When not set: 5 on \
-              Kubernetes, else 0.",
+        doc: "How long new connections are accepted after SIGTERM, while `/ready` fails and \
+              responses close their connections: until the cluster's nodes have removed this pod \
+              from their routes. When not set: 5 on Kubernetes, else 0.",
         value: Text("0 to 3600 seconds", |draft, text| {
-            let delay =
-                values::duration(text, &(0..=HOUR_MS)).ok_or("allowed: 0 to 3600 seconds")?;
+            let delay = values::duration(text, &(0..=HOUR_MS))
+                .ok_or_else(|| OptionError::allowed("0 to 3600 seconds"))?;
             draft.drain_delay = Some(delay);
             Ok(())
         }),
@@ -311,16 +345,16 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__DrainTimeoutSeconds"],
         default: "30",
-        doc: "Time after the drain delay until in-flight requests are aborted. Kubernetes kills a pod 30 seconds after \
-              SIGTERM unless its `terminationGracePeriodSeconds` is longer: it must cover both, and 30 seconds more \
-              for queued requests.",
+        doc: "Time after the drain delay until in-flight requests are aborted. Kubernetes kills \
+              a pod 30 seconds after SIGTERM unless its `terminationGracePeriodSeconds` is \
+              longer: it must cover both, and 30 seconds more for queued requests.",
         value: Seconds(0..=HOUR_MS, |draft, time| draft.config.drain_timeout = time),
     },
     EnvOption {
         names: &["SlimFaas__Limits__MemoryBytes"],
         default: "",
-        doc: "Memory from which the gateway derives its budgets ([sizing.md](sizing.md)). When not set: the \
-              container's memory limit, if it has one.",
+        doc: "Memory from which the gateway derives its budgets ([sizing.md](sizing.md)). When \
+              not set: the container's memory limit, if it has one.",
         value: Text("60MiB to 1TiB", |draft, text| {
             set(
                 &mut draft.config.limits.memory_bytes,
@@ -334,40 +368,16 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             "Kestrel__Limits__MaxConcurrentConnections",
         ],
         default: "",
-        doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 connection; a head over 16 \
-              KiB counts as one more for each 40 KiB. When not set: derived from the memory limit, and at most 16384. \
-              The effective limit is logged at start, and is at most 3 for each 8 open files. At the limit, the client \
-              address with most connections loses some, idle ones first.",
+        doc: "Concurrent client connections, plus requests beyond the first on each HTTP/2 \
+              connection; a head over 16 KiB counts as one more for each 40 KiB. When not set: \
+              derived from the memory limit, and at most 16384. The effective limit is logged at \
+              start, and is at most 3 for each 8 open files. At the limit, the client address \
+              with most connections loses some, idle ones first.",
         value: Text("1 to 1000000", |draft, text| {
-            let connections =
-                values::integer(text, &(1..=1_000_000)).ok_or("allowed: 1 to 1000000")?;
+            let connections = values::integer(text, &(1..=1_000_000))
+                .ok_or_else(|| OptionError::allowed("1 to 1000000"))?;
             draft.config.limits.connections = Some(connections);
             Ok(())
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__HeadersTimeoutSeconds",
-            "Kestrel__Limits__RequestHeadersTimeout",
-        ],
-        default: "30",
-        doc: "Timeout for all headers of a request: from its first byte, and for the first request of a connection \
-              (also over HTTP/2) from the start of the connection. Headers fit into a few packets, so slower clients \
-              are most likely attacks.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| {
-            draft.config.limits.headers_timeout = time
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__KeepAliveTimeoutSeconds",
-            "Kestrel__Limits__KeepAliveTimeout",
-        ],
-        default: "300",
-        doc: "How long a connection may be idle between two requests. Longer than in load balancers (often 60 \
-              seconds), so that the gateway does not close a connection while they send a request on it.",
-        value: Seconds(1000..=DAY_MS, |draft, time| {
-            draft.config.limits.keep_alive_timeout = time
         }),
     },
     EnvOption {
@@ -376,8 +386,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             "Kestrel__Limits__MaxRequestHeadersTotalSize",
         ],
         default: "64KiB",
-        doc: "Maximum total size of a request's headers. Twice Kestrel's limit, for tokens and cookies; each \
-              connection may buffer as much.",
+        doc: "Maximum total size of a request's headers. Twice Kestrel's limit, for tokens and \
+              cookies; each connection may buffer as much.",
         // hyper requires a buffer of at least 8 KiB.
         value: Bytes(8 * KIB..=MIB, |draft, n| {
             draft.config.limits.header_bytes = narrow(n)
@@ -391,95 +401,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             "SLIMFASS_MAX_REQUEST_BODY_SIZE",
         ],
         default: "16GiB",
-        doc: "Maximum size of a request body. Bodies are streamed and need no memory, so this only stops endless ones.",
+        doc: "Maximum size of a request body. Bodies are streamed and need no memory, so this \
+              only stops endless ones.",
         value: Bytes(0..=1024 * TIB, |draft, n| {
             draft.config.limits.body_bytes = n
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__BodyBytesPerSecond",
-            "Kestrel__Limits__MinRequestBodyDataRate__BytesPerSecond",
-        ],
-        default: "240",
-        doc: "Minimum average rate at which a client must send a body: Kestrel's limit. Slower clients would block a \
-              slot of a function. `0` is no limit.",
-        value: Bytes(0..=GIB, |draft, n| {
-            draft.config.limits.body_bytes_per_second = n
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__BodyRateGraceSeconds",
-            "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod",
-        ],
-        default: "10",
-        doc: "Grace period at the start of a body before the minimum body rate applies: Kestrel's value, enough for a \
-              pause of a mobile network.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| {
-            draft.config.limits.body_rate_grace = time
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Limits__BufferedBytes"],
-        default: "",
-        doc: "Memory for bodies that are buffered: of asynchronous calls, events, jobs, and calls that may be retried. \
-              When it is full, stalled bodies and those of the client with most of them are rejected with 503, \
-              asynchronous calls with 429. Copies take as much again. When not set: derived from the memory limit, and \
-              at most 24 MiB.",
-        value: Text("4MiB to 1TiB", |draft, text| {
-            set(
-                &mut draft.config.limits.buffered_bytes,
-                size(text, 4 * MIB..=TIB, "4MiB to 1TiB"),
-            )
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__ResponseBytesPerSecond",
-            "Kestrel__Limits__MinResponseDataRate__BytesPerSecond",
-        ],
-        default: "240",
-        doc: "Minimum rate at which a client must read a response: Kestrel's limit. Connections of slower clients are \
-              closed, since they block a slot of a function. Time spent waiting for the function does not count. `0` \
-              is no limit.",
-        value: Bytes(0..=GIB, |draft, n| {
-            draft.config.limits.response_bytes_per_second = n
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__ResponseRateGraceSeconds",
-            "Kestrel__Limits__MinResponseDataRate__GracePeriod",
-        ],
-        default: "30",
-        doc: "Grace period in which a client may read below the minimum response rate. Kestrel has 5 seconds, plus the \
-              time that the pending bytes need at that rate, which is minutes; 30 cover a phone's change of networks. \
-              A client that disappeared without closing its connection, also one of a quiet WebSocket, is detected \
-              within twice this time.",
-        value: Seconds(1000..=HOUR_MS, |draft, time| {
-            draft.config.limits.response_rate_grace = time
-        }),
-    },
-    EnvOption {
-        names: &[
-            "SlimFaas__Limits__H2Streams",
-            "Kestrel__Limits__Http2__MaxStreamsPerConnection",
-        ],
-        default: "256",
-        doc: "Concurrent requests on one HTTP/2 connection. HTTP/2 recommends at least 100; a gRPC client uses one \
-              connection for all its calls.",
-        value: Integer(1..=10_000, |draft, n| {
-            draft.config.limits.h2_streams = narrow(n)
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Limits__WaitingPerFunction"],
-        default: "10000",
-        doc: "Requests that wait for one function to wake or for a free slot; further ones get 503 at once. At most \
-              half of the effective number of connections, so that one slow function cannot use all of them.",
-        value: Integer(0..=1_000_000, |draft, n| {
-            draft.config.limits.waiting_per_function = narrow(n)
         }),
     },
     EnvOption {
@@ -488,11 +413,11 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             "TIME_MAXIMUM_WAIT_FOR_AT_LEAST_ONE_POD_STARTED_FOR_SYNC_FUNCTION",
         ],
         default: "",
-        doc: "The longest wait of a synchronous call for its function to start. When not set: the function's \
-              `HttpTimeout`.",
+        doc: "The longest wait of a synchronous call for its function to start. When not set: \
+              the function's `HttpTimeout`.",
         value: Text("0 to 86400000", |draft, text| {
             let millis = values::integer(text, &(0..=DAY_MS))
-                .ok_or("allowed: 0 to 86400000 milliseconds")?;
+                .ok_or_else(|| OptionError::allowed("0 to 86400000 milliseconds"))?;
             draft.config.limits.wake_timeout = Some(Duration::from_millis(millis));
             Ok(())
         }),
@@ -500,37 +425,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Limits__SlotTimeoutSeconds"],
         default: "120",
-        doc: "The longest wait for a free slot of a running function. The default of `HttpTimeout`, after which \
-              callers give up.",
+        doc: "The longest wait for a free slot of a running function. The default of \
+              `HttpTimeout`, after which callers give up.",
         value: Seconds(0..=DAY_MS, |draft, time| {
             draft.config.limits.slot_timeout = time
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Limits__ConnectTimeoutSeconds"],
-        default: "2",
-        doc: "Timeout for connecting to a pod, after which another pod is tried. Within a cluster it takes less than a \
-              millisecond; 2 seconds allow for one lost packet, which is sent again after 1 second.",
-        value: Seconds(10..=MINUTE_MS, |draft, time| {
-            draft.config.limits.connect_timeout = time
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Limits__IdleUpstream"],
-        default: "128",
-        doc: "Idle connections per pod and traffic thread: as many requests can start at once without connecting. `0` \
-              keeps none.",
-        value: Integer(0..=10_000, |draft, n| {
-            draft.config.limits.idle_upstream = narrow(n)
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
-        default: "4",
-        doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and uvicorn, which could \
-              otherwise close one while a request is sent.",
-        value: Seconds(0..=HOUR_MS, |draft, time| {
-            draft.config.limits.idle_upstream_timeout = time
         }),
     },
     EnvOption {
@@ -540,10 +438,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             "SLIMDATA_DIRECTORY",
         ],
         default: "",
-        doc: "A directory for queued requests, used by this process only. When not set: `/var/lib/slimfaas` on \
-              Kubernetes, a part of the state directory in local mode, and for a fixed list \
-              `slimfaas-{hostname}-{port}` in the temporary directory. With `none`, a fixed list has no store, and \
-              asynchronous calls get 503.",
+        doc: "A directory for queued requests, used by this process only. When not set: \
+              `/var/lib/slimfaas` on Kubernetes, a part of the state directory in local mode, and \
+              for a fixed list `slimfaas-{hostname}-{port}` in the temporary directory. With \
+              `none`, a fixed list has no store, and asynchronous calls get 503.",
         value: Text("a directory", |draft, text| {
             set(&mut draft.config.store_directory, Ok(Some(text.into())))
         }),
@@ -551,8 +449,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Store__VolumeBytes"],
         default: "",
-        doc: "Space that the directory may use, if less than its file system has. On Kubernetes, the limits in the \
-              pod's spec apply too, such as the `sizeLimit` of an `emptyDir`.",
+        doc: "Space that the directory may use, if less than its file system has. On Kubernetes, \
+              the limits in the pod's spec apply too, such as the `sizeLimit` of an `emptyDir`.",
         value: Text(VOLUME_BYTES, |draft, text| {
             set(
                 &mut draft.config.store_volume_bytes,
@@ -561,34 +459,24 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Store__Ephemeral"],
-        default: "false",
-        doc: "Declares that the directory is deleted when the gateway ends. The last gateway then delivers queued \
-              requests before it stops. On Kubernetes, this is detected from the pod's spec.",
-        value: Text("`true`, `false`", |draft, text| {
-            set(&mut draft.config.store_is_ephemeral, values::boolean(text))
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__Store__MaxClusterVersion"],
         default: "",
-        doc: "Latest cluster version to which this gateway agrees. Set it to `slimfaas_store_version` before an \
-              upgrade, to keep a rollback possible. When not set: the latest version of this release.",
+        doc: "Latest cluster version to which this gateway agrees. Set it to \
+              `slimfaas_store_version` before an upgrade, to keep a rollback possible. When not \
+              set: the latest version of this release.",
         value: Text("1 or more", |draft, text| {
-            let version = text.parse::<u32>().ok().filter(|version| *version > 0);
-            set(
-                &mut draft.config.store_version_max,
-                version
-                    .map(Some)
-                    .ok_or_else(|| "allowed: 1 or more".to_owned()),
-            )
+            let Ok(version @ 1..) = text.parse::<u32>() else {
+                return Err(OptionError::allowed("1 or more"));
+            };
+            draft.config.store_version_max = Some(version);
+            Ok(())
         }),
     },
     EnvOption {
         names: &["SlimFaas__Queue__ElementsPerFunction"],
         default: "1000000",
-        doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. They need disk space, not \
-              memory.",
+        doc: "Maximum unfinished queued requests of one function; beyond it callers get 429. \
+              They need disk space, not memory.",
         value: Integer(1..=1_000_000_000, |draft, n| {
             draft.config.queue.function_requests = n
         }),
@@ -596,9 +484,10 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BytesPerFunction"],
         default: "",
-        doc: "Maximum bytes of one function's unfinished requests, with their headers. Its dead letters may use as \
-              much in addition, or more if there is only one. When not set: half of \
-              `SlimFaas__Queue__Bytes`. In any case a function may not store more than it leaves free for others.",
+        doc: "Maximum bytes of one function's unfinished requests, with their headers. Its dead \
+              letters may use as much in addition, or more if there is only one. When not set: \
+              half of `SlimFaas__Queue__Bytes`. In any case a function may not store more than it \
+              leaves free for others.",
         value: Text(QUEUE_BYTES, |draft, text| {
             set(
                 &mut draft.config.queue.function_bytes,
@@ -607,33 +496,13 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Queue__Elements"],
-        default: "4000000",
-        doc: "Maximum queued requests of all functions, including dead letters.",
-        value: Integer(1..=1_000_000_000, |draft, n| {
-            draft.config.queue.total_requests = n
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Queue__Bytes"],
-        default: "",
-        doc: "Maximum stored bytes of all functions, of which dead letters may use half. When not set: an eighth of \
-              the volume, and at most 8 GiB. More than an eighth can fill the volume, and is logged as a warning \
-              ([sizing.md](sizing.md)). The smallest value among the gateways applies.",
-        value: Text(QUEUE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.queue.total_bytes,
-                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
-            )
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__Queue__CallbackNetworks"],
         default: "",
-        doc: "Addresses that [result callbacks](durable-calls.md#result-callbacks) may connect to: \
-              `public,10.96.7.1/32`. The default is `public`, which excludes the cluster's own networks, and in local \
-              mode this machine too. `none` allows only callbacks to functions. Link-local addresses and the pods \
-              and Services of private functions are never allowed.",
+        doc: "Addresses that [result callbacks](durable-calls.md#result-callbacks) may connect \
+              to: `public,10.96.7.1/32`. The default is `public`, which excludes the cluster's \
+              own networks, and in local mode this machine too. `none` allows only callbacks to \
+              functions. Link-local addresses and the pods and Services of private functions are \
+              never allowed.",
         value: List(
             "`public`, IP addresses and networks, separated by commas; or `none`",
             |draft, text| {
@@ -647,8 +516,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__IdentityHeaders"],
         default: "",
-        doc: "Headers in which your ingress names the user, besides [those that are recognized](durable-calls.md#idempotency). \
-              Users with different values do not share idempotency keys.",
+        doc: "Headers in which your ingress names the user, besides [those that are \
+              recognized](durable-calls.md#idempotency). Users with different values do not share \
+              idempotency keys.",
         value: List("names of headers, separated by commas", |draft, text| {
             set(
                 &mut draft.config.identity_headers,
@@ -659,8 +529,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__DeadLetters"],
         default: "10000",
-        doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it the oldest are \
-              deleted.",
+        doc: "Maximum dead letters (requests whose last attempt failed) per function; beyond it \
+              the oldest are deleted.",
         value: Integer(0..=1_000_000_000, |draft, n| {
             draft.config.queue.dead_letters = n
         }),
@@ -676,31 +546,21 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Queue__BodyBytes"],
         default: "1GiB",
-        doc: "Maximum body size of an asynchronous call; beyond it callers get 413. Bodies over 192 KiB are streamed \
-              to files on every gateway and need no memory. `SlimFaas__Limits__BodyBytes` applies too, and no body may \
-              be larger than all bytes that a function may store.",
+        doc: "Maximum body size of an asynchronous call; beyond it callers get 413. Bodies over \
+              192 KiB are streamed to files on every gateway and need no memory. \
+              `SlimFaas__Limits__BodyBytes` applies too, and no body may be larger than all bytes \
+              that a function may store.",
         value: Bytes(192 * KIB..=1024 * TIB, |draft, n| {
             draft.config.queue.body_bytes = n
         }),
     },
     EnvOption {
-        names: &["SlimFaas__Queue__DiskReserveBytes"],
-        default: "",
-        doc: "Space on the store's volume that is reserved for the log and for accepted requests. Asynchronous calls \
-              that would use it get 507. When not set: a sixteenth of the volume, and at most 256 MiB.",
-        value: Text(FILE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.queue.disk_reserve,
-                size(text, 0..=1024 * TIB, FILE_BYTES),
-            )
-        }),
-    },
-    EnvOption {
         names: &["SlimFaas__AdminTokenFile"],
         default: "",
-        doc: "A file whose first line is a token of at least 32 characters, such as a mounted Secret. Requests with it \
-              (`Authorization: Bearer …`) may use `/async-functions/…` of every function, also from outside. It is \
-              reloaded every 5 seconds. Without it only internal callers may.",
+        doc: "A file whose first line is a token of at least 32 characters, such as a mounted \
+              Secret. Requests with it (`Authorization: Bearer …`) may use `/async-functions/…` \
+              of every function, also from outside. It is reloaded every 5 seconds. Without it \
+              only internal callers may.",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.config.admin_token_file, Ok(Some(text.into())))
         }),
@@ -708,8 +568,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__ViewerTokenFile"],
         default: "",
-        doc: "A file with a read-only token, in the format of `SlimFaas__AdminTokenFile`. The token grants access to \
-              everything on the dashboard except logs and the content of queued requests.",
+        doc: "A file with a read-only token, in the format of `SlimFaas__AdminTokenFile`. The \
+              token grants access to everything on the dashboard except logs and the content of \
+              queued requests.",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.config.viewer_token_file, Ok(Some(text.into())))
         }),
@@ -728,11 +589,12 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Dashboard__Port"],
         default: "",
-        doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions have another origin. \
-              When not set: 5001, in local mode 30019, or any free one if that is in use.",
+        doc: "The dashboard's port. It is not one of the gateway's, so that pages of functions \
+              have another origin. When not set: 5001, in local mode 30019, or any free one if \
+              that is in use.",
         value: Text("0 to 65535", |draft, text| {
             let port = values::integer(text, &(0..=65_535))
-                .ok_or("allowed: 0 (any free port) to 65535")?;
+                .ok_or_else(|| OptionError::allowed("0 (any free port) to 65535"))?;
             draft.config.dashboard.port = Some(narrow(port));
             Ok(())
         }),
@@ -740,49 +602,28 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Dashboard__Access"],
         default: "Token",
-        doc: "`Everyone`: the dashboard's port needs no token and grants administrator access to every client. Use it \
-              only if the port is reachable solely through an authenticating proxy.",
+        doc: "`Everyone`: the dashboard's port needs no token and grants administrator access to \
+              every client. Use it only if the port is reachable solely through an authenticating \
+              proxy.",
         value: Text("`Token`, `Everyone`", |draft, text| {
             draft.config.dashboard.access = match text.to_ascii_lowercase().as_str() {
                 "token" => DashboardAccess::Token,
                 "everyone" => DashboardAccess::Everyone,
-                _ => return Err("allowed: Token or Everyone".to_owned()),
+                _ => return Err(OptionError::allowed("Token or Everyone")),
             };
             Ok(())
         }),
     },
     EnvOption {
-        names: &["SlimFaas__StatusStream__MaxSseClients"],
-        default: "100",
-        doc: "Concurrent readers of `/status-functions-stream`; further ones get 429. `0` is 10,000.",
-        value: Integer(0..=10_000, |draft, n| {
-            draft.config.dashboard.viewers = if n == 0 { 10_000 } else { narrow(n) };
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
-        default: "1000",
-        doc: "Interval between messages of `/status-functions-stream`.",
-        value: Integer(100..=60_000, |draft, n| {
-            draft.config.dashboard.interval = Duration::from_millis(n)
-        }),
-    },
-    EnvOption {
         names: &[LOG_FILTER, "RUST_LOG"],
         default: "info,openraft=off",
-        doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; `slimfaas` covers all of the \
-              gateway. `openraft` logs each attempt \
-              to reach an unavailable node; the gateway logs the relevant events itself. The local mode shows \
+        doc: "Log levels: one for all, or per module as in `info,slimfaas_store=debug`; \
+              `slimfaas` covers all of the gateway. `openraft` logs each attempt to reach an \
+              unavailable node; the gateway logs the relevant events itself. The local mode shows \
               only warnings and changes of replicas by default.",
         value: Text(
             "`error`, `warn`, `info`, `debug`, `trace`, `off`, `part=level`",
-            |draft, text| {
-                let filter =
-                    tracing_subscriber::EnvFilter::try_new(text).map(|_filter| text.to_owned());
-                let invalid =
-                    |_error| "allowed: a level, or part=level, separated by commas".to_owned();
-                set(&mut draft.config.log.filter, filter.map_err(invalid))
-            },
+            |draft, text| set(&mut draft.config.log.filter, values::log_filter(text)),
         ),
     },
     EnvOption {
@@ -793,7 +634,7 @@ pub(super) const OPTIONS: &[EnvOption] = &[
             draft.config.log.format = match text.to_ascii_lowercase().as_str() {
                 "text" => LogFormat::Text,
                 "json" => LogFormat::Json,
-                _ => return Err("allowed: text or json".to_owned()),
+                _ => return Err(OptionError::allowed("text or json")),
             };
             Ok(())
         }),
@@ -809,27 +650,20 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__SubscribeEvents", "SLIMFAAS_SUBSCRIBE_EVENTS"],
         default: "",
-        doc: "Addresses that get events besides functions: `reload=>http://10.0.0.9:5002;http://audit/in,paid=>…`. An \
-              event's path and query are appended to the URL. Every client of the gateway may publish to them; with \
+        doc: "Addresses that get events besides functions: \
+              `reload=>http://10.0.0.9:5002;http://audit/in,paid=>…`. An event's path and query \
+              are appended to the URL. Every client of the gateway may publish to them; with \
               `Private:paid=>…` only internal callers of its own namespace may.",
         value: List("`event=>url;url`, separated by commas", |draft, text| {
-            set(&mut draft.config.event_targets, event_targets::parse(text))
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Events__AtOnce"],
-        default: "1024",
-        doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
-              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 events.",
-        value: Integer(1..=100_000, |draft, n| {
-            draft.config.events.at_once = narrow(n)
+            draft.config.event_targets = event_targets::parse(text)?;
+            Ok(())
         }),
     },
     EnvOption {
         names: &["SlimFaas__Events__Deliveries"],
         default: "1024",
-        doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may need a file descriptor \
-              and 128 KiB.",
+        doc: "Concurrent deliveries of events, at most 16 to one replica; others wait. Each may \
+              need a file descriptor and 128 KiB.",
         value: Integer(1..=100_000, |draft, n| {
             draft.config.events.deliveries = narrow(n)
         }),
@@ -837,37 +671,15 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Events__BodyBytes"],
         default: "500MiB",
-        doc: "Maximum size of an event body; beyond it publishers get 413. It is kept until its last delivery has \
-              ended. `SlimFaas__Limits__BodyBytes` applies too.",
+        doc: "Maximum size of an event body; beyond it publishers get 413. It is kept until its \
+              last delivery has ended. `SlimFaas__Limits__BodyBytes` applies too.",
         value: Bytes(0..=TIB, |draft, n| draft.config.events.body_bytes = n),
-    },
-    EnvOption {
-        names: &["SlimFaas__Events__MemoryBytes"],
-        default: "64KiB",
-        doc: "Maximum size of an event body that is kept in memory. Larger bodies are kept in files: in the store's \
-              directory, or without a store in the system's temporary directory.",
-        value: Bytes(0..=GIB, |draft, n| {
-            draft.config.events.memory_bytes = narrow(n)
-        }),
-    },
-    EnvOption {
-        names: &["SlimFaas__Events__FileBytes"],
-        default: "",
-        doc: "Disk budget for event bodies; beyond it publishers get 429. A client may not use more than it leaves \
-              free for others. When not set: 1/32 of the store's volume, or without a store half of the disk, and at \
-              most 2 GiB. `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",
-        value: Text(FILE_BYTES, |draft, text| {
-            set(
-                &mut draft.config.events.file_bytes,
-                size(text, 0..=1024 * TIB, FILE_BYTES),
-            )
-        }),
     },
     EnvOption {
         names: &["SlimFaas__Events__StructuredBytes"],
         default: "16MiB",
-        doc: "Maximum size of a structured CloudEvent, or of a batch, which has to be parsed; beyond it publishers get \
-              413.",
+        doc: "Maximum size of a structured CloudEvent, or of a batch, which has to be parsed; \
+              beyond it publishers get 413.",
         value: Bytes(KIB..=GIB, |draft, n| {
             draft.config.events.structured_bytes = n
         }),
@@ -876,7 +688,8 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         names: &["SlimFaas__JobsConfiguration", jobs::KEY],
         default: "",
         doc: "Jobs and their schedules ([jobs.md](jobs.md)): \
-              `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The legacy format is accepted too.",
+              `{\"Configurations\":{\"report\":{\"Image\":\"example/report:1\"}}}`. The legacy \
+              format is accepted too.",
         value: Text("JSON", |draft, text| {
             let (configuration, warnings) = jobs::parse(text)?;
             draft.config.jobs_configuration = configuration;
@@ -887,8 +700,9 @@ pub(super) const OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["SlimFaas__Jobs__RequestBytes"],
         default: "64KiB",
-        doc: "Maximum body size of a request for a run or a schedule; beyond it callers get 413. It is stored in the \
-              log of every gateway, so large input belongs where the run can download it.",
+        doc: "Maximum body size of a request for a run or a schedule; beyond it callers get 413. \
+              It is stored in the log of every gateway, so large input belongs where the run can \
+              download it.",
         value: Bytes(KIB..=128 * KIB, |draft, n| {
             draft.config.jobs.request_bytes = n
         }),
@@ -923,6 +737,248 @@ pub(super) const OPTIONS: &[EnvOption] = &[
         doc: "Schedules of all jobs that were created over HTTP.",
         value: Integer(1..=10_000, |draft, n| {
             draft.config.jobs.schedules = narrow(n)
+        }),
+    },
+];
+
+/// The options that no guide or manifest needs.
+const ADVANCED_OPTIONS: &[EnvOption] = &[
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__HeadersTimeoutSeconds",
+            "Kestrel__Limits__RequestHeadersTimeout",
+        ],
+        default: "30",
+        doc: "Timeout for all headers of a request: from its first byte, and for the first \
+              request of a connection (also over HTTP/2) from the start of the connection. \
+              Headers fit into a few packets, so slower clients are most likely attacks.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.headers_timeout = time
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__KeepAliveTimeoutSeconds",
+            "Kestrel__Limits__KeepAliveTimeout",
+        ],
+        default: "300",
+        doc: "How long a connection may be idle between two requests. Longer than in load \
+              balancers (often 60 seconds), so that the gateway does not close a connection while \
+              they send a request on it.",
+        value: Seconds(1000..=DAY_MS, |draft, time| {
+            draft.config.limits.keep_alive_timeout = time
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__BodyBytesPerSecond",
+            "Kestrel__Limits__MinRequestBodyDataRate__BytesPerSecond",
+        ],
+        default: "240",
+        doc: "Minimum average rate at which a client must send a body: Kestrel's limit. Slower \
+              clients would block a slot of a function. `0` is no limit.",
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.limits.body_bytes_per_second = n
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__BodyRateGraceSeconds",
+            "Kestrel__Limits__MinRequestBodyDataRate__GracePeriod",
+        ],
+        default: "10",
+        doc: "Grace period at the start of a body before the minimum body rate applies: \
+              Kestrel's value, enough for a pause of a mobile network.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.body_rate_grace = time
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__BufferedBytes"],
+        default: "",
+        doc: "Memory for bodies that are buffered: of asynchronous calls, events, jobs, and \
+              calls that may be retried. When it is full, stalled bodies and those of the client \
+              with most of them are rejected with 503, asynchronous calls with 429. Copies take \
+              as much again. When not set: derived from the memory limit, and at most 24 MiB.",
+        value: Text("4MiB to 1TiB", |draft, text| {
+            set(
+                &mut draft.config.limits.buffered_bytes,
+                size(text, 4 * MIB..=TIB, "4MiB to 1TiB"),
+            )
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__ResponseBytesPerSecond",
+            "Kestrel__Limits__MinResponseDataRate__BytesPerSecond",
+        ],
+        default: "240",
+        doc: "Minimum rate at which a client must read a response: Kestrel's limit. Connections \
+              of slower clients are closed, since they block a slot of a function. Time spent \
+              waiting for the function does not count. `0` is no limit.",
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.limits.response_bytes_per_second = n
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__ResponseRateGraceSeconds",
+            "Kestrel__Limits__MinResponseDataRate__GracePeriod",
+        ],
+        default: "30",
+        doc: "Grace period in which a client may read below the minimum response rate. Kestrel \
+              has 5 seconds, plus the time that the pending bytes need at that rate, which is \
+              minutes; 30 cover a phone's change of networks. A client that disappeared without \
+              closing its connection, also one of a quiet WebSocket, is detected within twice \
+              this time.",
+        value: Seconds(1000..=HOUR_MS, |draft, time| {
+            draft.config.limits.response_rate_grace = time
+        }),
+    },
+    EnvOption {
+        names: &[
+            "SlimFaas__Limits__H2Streams",
+            "Kestrel__Limits__Http2__MaxStreamsPerConnection",
+        ],
+        default: "256",
+        doc: "Concurrent requests on one HTTP/2 connection. HTTP/2 recommends at least 100; a \
+              gRPC client uses one connection for all its calls.",
+        value: Integer(1..=10_000, |draft, n| {
+            draft.config.limits.h2_streams = narrow(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__WaitingPerFunction"],
+        default: "10000",
+        doc: "Requests that wait for one function to wake or for a free slot; further ones get \
+              503 at once. At most half of the effective number of connections, so that one slow \
+              function cannot use all of them.",
+        value: Integer(0..=1_000_000, |draft, n| {
+            draft.config.limits.waiting_per_function = narrow(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__ConnectTimeoutSeconds"],
+        default: "2",
+        doc: "Timeout for connecting to a pod, after which another pod is tried. Within a \
+              cluster it takes less than a millisecond; 2 seconds allow for one lost packet, \
+              which is sent again after 1 second.",
+        value: Seconds(10..=MINUTE_MS, |draft, time| {
+            draft.config.limits.connect_timeout = time
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__IdleUpstream"],
+        default: "128",
+        doc: "Idle connections per pod and traffic thread: as many requests can start at once \
+              without connecting. `0` keeps none.",
+        value: Integer(0..=10_000, |draft, n| {
+            draft.config.limits.idle_upstream = narrow(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Limits__IdleUpstreamTimeoutSeconds"],
+        default: "4",
+        doc: "Lifetime of an idle connection to a pod. Shorter than the 5 seconds of Node and \
+              uvicorn, which could otherwise close one while a request is sent.",
+        value: Seconds(0..=HOUR_MS, |draft, time| {
+            draft.config.limits.idle_upstream_timeout = time
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Store__Ephemeral"],
+        default: "false",
+        doc: "Declares that the directory is deleted when the gateway ends. The last gateway \
+              then delivers queued requests before it stops. On Kubernetes, this is detected from \
+              the pod's spec.",
+        value: Text("`true`, `false`", |draft, text| {
+            set(&mut draft.config.store_is_ephemeral, values::boolean(text))
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__Elements"],
+        default: "4000000",
+        doc: "Maximum queued requests of all functions, including dead letters.",
+        value: Integer(1..=1_000_000_000, |draft, n| {
+            draft.config.queue.total_requests = n
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__Bytes"],
+        default: "",
+        doc: "Maximum stored bytes of all functions, of which dead letters may use half. When \
+              not set: an eighth of the volume, and at most 8 GiB. More than an eighth can fill \
+              the volume, and is logged as a warning ([sizing.md](sizing.md)). The smallest value \
+              among the gateways applies.",
+        value: Text(QUEUE_BYTES, |draft, text| {
+            set(
+                &mut draft.config.queue.total_bytes,
+                size(text, MIB..=1024 * TIB, QUEUE_BYTES),
+            )
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Queue__DiskReserveBytes"],
+        default: "",
+        doc: "Space on the store's volume that is reserved for the log and for accepted \
+              requests. Asynchronous calls that would use it get 507. When not set: a sixteenth \
+              of the volume, and at most 256 MiB.",
+        value: Text(FILE_BYTES, |draft, text| {
+            set(
+                &mut draft.config.queue.disk_reserve,
+                size(text, 0..=1024 * TIB, FILE_BYTES),
+            )
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__StatusStream__MaxSseClients"],
+        default: "100",
+        doc: "Concurrent readers of `/status-functions-stream`; further ones get 429. `0` is \
+              10,000.",
+        value: Integer(0..=10_000, |draft, n| {
+            draft.config.dashboard.viewers = if n == 0 { 10_000 } else { narrow(n) };
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__StatusStream__StateIntervalMilliseconds"],
+        default: "1000",
+        doc: "Interval between messages of `/status-functions-stream`.",
+        value: Integer(100..=60_000, |draft, n| {
+            draft.config.dashboard.interval = Duration::from_millis(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__AtOnce"],
+        default: "1024",
+        doc: "Maximum number of events in delivery; beyond it publishers get 429. Each may need \
+              `SlimFaas__Events__MemoryBytes`: 64 MiB in all. A stuck replica blocks at most 272 \
+              events.",
+        value: Integer(1..=100_000, |draft, n| {
+            draft.config.events.at_once = narrow(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__MemoryBytes"],
+        default: "64KiB",
+        doc: "Maximum size of an event body that is kept in memory. Larger bodies are kept in \
+              files: in the store's directory, or without a store in the system's temporary \
+              directory.",
+        value: Bytes(0..=GIB, |draft, n| {
+            draft.config.events.memory_bytes = narrow(n)
+        }),
+    },
+    EnvOption {
+        names: &["SlimFaas__Events__FileBytes"],
+        default: "",
+        doc: "Disk budget for event bodies; beyond it publishers get 429. A client may not use \
+              more than it leaves free for others. When not set: 1/32 of the store's volume, or \
+              without a store half of the disk, and at most 2 GiB. \
+              `SlimFaas__Queue__DiskReserveBytes` applies too: below it publishers get 507.",
+        value: Text(FILE_BYTES, |draft, text| {
+            set(
+                &mut draft.config.events.file_bytes,
+                size(text, 0..=1024 * TIB, FILE_BYTES),
+            )
         }),
     },
 ];

@@ -5,13 +5,12 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::PathAndQuery;
 use slimfaas_model::percent;
-use slimfaas_model::problem::Problem;
 
 use super::draft::{ConfigDraft, OtlpDraft, SamplerName, TargetDraft};
 use super::schema::OptionValue::{Integer, List, Text};
 use super::schema::{DAY_MS, EnvOption, MINUTE_MS, set};
-use super::values;
-use crate::otlp::{Otlp, OtlpProtocol, OtlpTarget, TraceSampler};
+use super::values::{self, OptionError};
+use crate::otlp::{OtlpProtocol, OtlpTarget, TraceSampler};
 use crate::text::entries;
 
 const LOCAL_HTTP: &str = "http://localhost:4318";
@@ -28,8 +27,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OpenTelemetry__Enable"],
         default: "",
-        doc: "Whether traces, metrics and logs are exported over OTLP ([telemetry.md](telemetry.md)). When not set: \
-              those with an endpoint.",
+        doc: "Whether traces, metrics and logs are exported over OTLP \
+              ([telemetry.md](telemetry.md)). When not set: those with an endpoint.",
         value: Text("`true`, `false`", |draft, text| {
             set(&mut draft.otlp.is_enabled, values::boolean(text).map(Some))
         }),
@@ -54,8 +53,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_ENDPOINT"],
         default: "",
-        doc: "A collector for all signals. With `http/protobuf`, `/v1/traces` and so on are appended. When not set: \
-              with `OpenTelemetry__Enable=true` one on this machine.",
+        doc: "A collector for all signals. With `http/protobuf`, `/v1/traces` and so on are \
+              appended. When not set: with `OpenTelemetry__Enable=true` one on this machine.",
         value: Text(URL, |draft, text| {
             set(&mut draft.otlp.all.endpoint, endpoint(text))
         }),
@@ -63,8 +62,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_PROTOCOL"],
         default: "",
-        doc: "The OTLP transport. When not set: `grpc` for port 4317 and for `OpenTelemetry__Endpoint`, else \
-              `http/protobuf`.",
+        doc: "The OTLP transport. When not set: `grpc` for port 4317 and for \
+              `OpenTelemetry__Endpoint`, else `http/protobuf`.",
         value: Text(PROTOCOLS, |draft, text| {
             set(&mut draft.otlp.all.protocol, protocol(text))
         }),
@@ -72,7 +71,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_HEADERS"],
         default: "",
-        doc: "Headers of each export, percent-encoded, such as the token of a collector. They are not logged.",
+        doc: "Headers of each export, percent-encoded, such as the token of a collector. They \
+              are not logged.",
         value: Text(PAIRS, |draft, text| {
             check_headers(draft, "OTEL_EXPORTER_OTLP_HEADERS", text)
         }),
@@ -80,7 +80,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_TIMEOUT"],
         default: "10000",
-        doc: "Timeout of one export, in milliseconds. A failed export is retried after 1 to 30 seconds.",
+        doc: "Timeout of one export, in milliseconds. A failed export is retried after 1 to 30 \
+              seconds.",
         value: Text(TIMEOUT, |draft, text| {
             set(&mut draft.otlp.all.timeout, timeout(text))
         }),
@@ -88,7 +89,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_EXPORTER_OTLP_CERTIFICATE"],
         default: "",
-        doc: "A PEM file with the CA certificates that verify the collector. When not set: the system's CA store.",
+        doc: "A PEM file with the CA certificates that verify the collector. When not set: the \
+              system's CA store.",
         value: Text("a file's path", |draft, text| {
             set(&mut draft.otlp.all.certificate, Ok(Some(text.into())))
         }),
@@ -96,7 +98,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OpenTelemetry__ServiceName", "OTEL_SERVICE_NAME"],
         default: "",
-        doc: "The resource's `service.name`. When not set: as in `OTEL_RESOURCE_ATTRIBUTES`, else `slimfaas`.",
+        doc: "The resource's `service.name`. When not set: as in `OTEL_RESOURCE_ATTRIBUTES`, \
+              else `slimfaas`.",
         value: Text("any", |draft, text| {
             set(&mut draft.otlp.service_name, Ok(Some(text.to_owned())))
         }),
@@ -104,7 +107,8 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
     EnvOption {
         names: &["OTEL_RESOURCE_ATTRIBUTES"],
         default: "",
-        doc: "Further attributes of the resource, such as `deployment.environment.name=test`, percent-encoded.",
+        doc: "Further attributes of the resource, such as `deployment.environment.name=test`, \
+              percent-encoded.",
         value: Text(PAIRS, |draft, text| {
             set(&mut draft.config.otlp.resource, pairs(text))
         }),
@@ -139,15 +143,16 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
             if matches!(text, "gzip" | "none") {
                 Ok(())
             } else {
-                Err("allowed: `gzip`, `none`".to_owned())
+                Err(OptionError::allowed("`gzip`, `none`"))
             }
         }),
     },
     EnvOption {
         names: &["OTEL_TRACES_SAMPLER"],
         default: "",
-        doc: "The trace sampler. When not set: the caller's sampling decision, else up to 100 new traces per second \
-              and gateway, and 1 % beyond that. Cold starts and errors are always recorded, up to 50 per second.",
+        doc: "The trace sampler. When not set: the caller's sampling decision, else up to 100 \
+              new traces per second and gateway, and 1 % beyond that. Cold starts and errors are \
+              always recorded, up to 50 per second.",
         value: Text(SAMPLERS, |draft, text| {
             set(&mut draft.otlp.sampler, sampler(text).map(Some))
         }),
@@ -157,14 +162,11 @@ pub(super) const OTLP_OPTIONS: &[EnvOption] = &[
         default: "",
         doc: "The share of traces that `traceidratio` records. When not set: `1`.",
         value: Text("0 to 1", |draft, text| {
-            let ratio = text
-                .parse()
-                .ok()
-                .filter(|ratio| (0.0..=1.0).contains(ratio));
-            set(
-                &mut draft.otlp.ratio,
-                ratio.ok_or_else(|| "allowed: 0 to 1".to_owned()).map(Some),
-            )
+            let Ok(ratio @ 0.0..=1.0) = text.parse::<f64>() else {
+                return Err(OptionError::allowed("0 to 1"));
+            };
+            draft.otlp.ratio = Some(ratio);
+            Ok(())
         }),
     },
     EnvOption {
@@ -261,7 +263,7 @@ pub(super) const LOGS_OPTIONS: &[EnvOption] = signal_options!(logs, "LOGS");
 const SAMPLERS: &str =
     "`always_on`, `always_off`, `traceidratio`, or one of them after `parentbased_`";
 
-fn sampler(text: &str) -> Result<SamplerName, String> {
+fn sampler(text: &str) -> Result<SamplerName, OptionError> {
     let (name, follows_caller) = match text.strip_prefix("parentbased_") {
         Some(name) => (name, true),
         None => (text, false),
@@ -270,7 +272,7 @@ fn sampler(text: &str) -> Result<SamplerName, String> {
         "always_on" => Some(1.0),
         "always_off" => Some(0.0),
         "traceidratio" => None,
-        _ => return Err(format!("allowed: {SAMPLERS}")),
+        _ => return Err(OptionError::allowed(SAMPLERS)),
     };
     Ok(SamplerName {
         ratio,
@@ -279,146 +281,165 @@ fn sampler(text: &str) -> Result<SamplerName, String> {
 }
 
 /// Returns whether the signal is off.
-fn exporter(text: &str) -> Result<bool, String> {
+fn exporter(text: &str) -> Result<bool, OptionError> {
     match text {
         "otlp" => Ok(false),
         "none" => Ok(true),
-        _ => Err(format!("allowed: {EXPORTERS}")),
+        _ => Err(OptionError::allowed(EXPORTERS)),
     }
 }
 
 /// Parses a collector URL and strips `user:password@`, which is unused and would be logged.
-fn endpoint(text: &str) -> Result<Option<Uri>, String> {
-    let url = || {
-        let mut parts = text.parse::<Uri>().ok()?.into_parts();
-        let host = parts.authority.as_ref()?.as_str().rsplit('@').next()?;
-        parts.authority = Some(host.parse().ok()?);
-        Uri::from_parts(parts).ok()
-    };
-    let url = url()
-        .filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
-    url.map(Some)
-        .ok_or_else(|| "allowed: a URL such as http://collector:4318".to_owned())
-}
-
-fn protocol(text: &str) -> Result<Option<OtlpProtocol>, String> {
-    match text {
-        "grpc" => Ok(Some(OtlpProtocol::Grpc)),
-        "http/protobuf" => Ok(Some(OtlpProtocol::HttpProtobuf)),
-        _ => Err(format!("allowed: {PROTOCOLS}")),
+fn endpoint(text: &str) -> Result<Option<Uri>, OptionError> {
+    match without_credentials(text) {
+        Some(url) if is_collector_url(&url) => Ok(Some(url)),
+        _ => Err(OptionError::allowed("a URL such as http://collector:4318")),
     }
 }
 
-fn timeout(text: &str) -> Result<Option<Duration>, String> {
+fn without_credentials(url: &str) -> Option<Uri> {
+    let mut parts = url.parse::<Uri>().ok()?.into_parts();
+    let host = parts.authority.as_ref()?.as_str().rsplit('@').next()?;
+    parts.authority = Some(host.parse().ok()?);
+    Uri::from_parts(parts).ok()
+}
+
+fn is_collector_url(url: &Uri) -> bool {
+    matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none()
+}
+
+fn protocol(text: &str) -> Result<Option<OtlpProtocol>, OptionError> {
+    match text {
+        "grpc" => Ok(Some(OtlpProtocol::Grpc)),
+        "http/protobuf" => Ok(Some(OtlpProtocol::HttpProtobuf)),
+        _ => Err(OptionError::allowed(PROTOCOLS)),
+    }
+}
+
+fn timeout(text: &str) -> Result<Option<Duration>, OptionError> {
     let ms = values::integer(text, &(1..=60 * MINUTE_MS));
     ms.map(|ms| Some(Duration::from_millis(ms)))
-        .ok_or_else(|| format!("allowed: {TIMEOUT}"))
+        .ok_or_else(|| OptionError::allowed(TIMEOUT))
 }
 
 /// Checks headers, which the exporter reads from the environment itself. An invalid value is only a
 /// warning, because an error would quote it and it may be secret.
-fn check_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Result<(), String> {
+fn check_headers(draft: &mut ConfigDraft, name: &str, text: &str) -> Result<(), OptionError> {
     if !are_headers(text) {
-        draft.warnings.push(Problem::new(
-            name,
-            format!("invalid entries are ignored; allowed: headers as {PAIRS}"),
-        ));
+        let message = format!("invalid entries are ignored; allowed: headers as {PAIRS}");
+        draft.warn(name, message);
     }
     Ok(())
 }
 
 fn are_headers(text: &str) -> bool {
-    let is_header = |(name, value): &(String, String)| {
-        http::HeaderName::try_from(name).is_ok() && http::HeaderValue::try_from(value).is_ok()
+    let Ok(headers) = pairs(text) else {
+        return false;
     };
-    pairs(text).is_ok_and(|headers| headers.iter().all(is_header))
+    headers.iter().all(|(name, value)| {
+        http::HeaderName::try_from(name).is_ok() && http::HeaderValue::try_from(value).is_ok()
+    })
 }
 
 /// Parses `name=value,name=value`, with percent-encoded values (W3C Baggage).
-fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
-    let pair = |entry: &str| {
-        let (name, value) = entry
-            .split_once('=')
-            .filter(|(name, _)| !name.trim().is_empty())?;
-        Some((name.trim().to_owned(), percent::decode(value.trim())?))
-    };
+fn pairs(text: &str) -> Result<Vec<(String, String)>, OptionError> {
     entries(text)
         .map(pair)
         .collect::<Option<_>>()
-        .ok_or_else(|| format!("allowed: {PAIRS}"))
+        .ok_or_else(|| OptionError::allowed(PAIRS))
+}
+
+fn pair(entry: &str) -> Option<(String, String)> {
+    let (name, value) = entry.split_once('=')?;
+    let name = name.trim();
+    if name.is_empty() {
+        return None;
+    }
+    Some((name.to_owned(), percent::decode(value.trim())?))
 }
 
 /// Merges the raw options into the configuration.
 pub(super) fn finish(draft: &mut ConfigDraft) {
-    let given = std::mem::take(&mut draft.otlp);
-    let Otlp {
-        traces,
-        metrics,
-        logs,
-        sampler,
-        service_name,
-        resource,
-        ..
-    } = &mut draft.config.otlp;
-    let named = resource
-        .extract_if(.., |(name, _)| name == "service.name")
-        .last()
-        .map(|(_, value)| value);
-    *service_name = given
-        .service_name
-        .clone()
-        .or(named)
-        .unwrap_or_else(|| "slimfaas".to_owned());
-    *traces = given.target(&given.traces, "/v1/traces");
-    *metrics = given.target(&given.metrics, "/v1/metrics");
-    *logs = given.target(&given.logs, "/v1/logs");
-    *sampler = given
-        .sampler
-        .map_or(TraceSampler::Limited, |named| TraceSampler::Ratio {
-            ratio: named.ratio.or(given.ratio).unwrap_or(1.0),
-            follows_caller: named.follows_caller,
-        });
+    let options = std::mem::take(&mut draft.otlp);
+    let otlp = &mut draft.config.otlp;
+
+    otlp.traces = options.target(&options.traces, "/v1/traces");
+    otlp.metrics = options.target(&options.metrics, "/v1/metrics");
+    otlp.logs = options.target(&options.logs, "/v1/logs");
+
+    otlp.sampler = match options.sampler {
+        Some(sampler) => TraceSampler::Ratio {
+            ratio: sampler.ratio.or(options.ratio).unwrap_or(1.0),
+            follows_caller: sampler.follows_caller,
+        },
+        None => TraceSampler::Limited,
+    };
+
+    let from_attributes = take_service_name(&mut otlp.resource);
+    let service_name = options.service_name.or(from_attributes);
+    otlp.service_name = service_name.unwrap_or_else(|| "slimfaas".to_owned());
+}
+
+/// Removes `service.name` from the attributes, and returns its last value.
+fn take_service_name(attributes: &mut Vec<(String, String)>) -> Option<String> {
+    let removed = attributes.extract_if(.., |(name, _)| name == "service.name");
+    removed.last().map(|(_, value)| value)
 }
 
 impl OtlpDraft {
     /// Returns the target of one signal, or `None` if the signal is not exported.
-    fn target(&self, own: &TargetDraft, path: &str) -> Option<OtlpTarget> {
-        if self.is_disabled || self.is_enabled == Some(false) || own.is_off {
+    fn target(&self, signal: &TargetDraft, path: &str) -> Option<OtlpTarget> {
+        let is_enabled = self.is_enabled.unwrap_or(self.endpoint(signal).is_some());
+        if !is_enabled || self.is_disabled || signal.is_off {
             return None;
         }
-        let all = &self.all;
-        let common = self.dotnet_endpoint.as_ref().or(all.endpoint.as_ref());
-        let given = own.endpoint.as_ref().or(common);
-        if given.is_none() && self.is_enabled.is_none() {
-            return None;
+
+        let protocol = self.protocol(signal);
+        let timeout = signal.timeout.or(self.all.timeout);
+        let certificate = signal
+            .certificate
+            .as_ref()
+            .or(self.all.certificate.as_ref());
+        Some(OtlpTarget {
+            url: self.url(signal, protocol, path),
+            protocol,
+            timeout: timeout.expect("the common timeout has a default"),
+            certificate: certificate.cloned(),
+        })
+    }
+
+    /// Returns the most specific endpoint that is configured for a signal.
+    fn endpoint<'a>(&'a self, signal: &'a TargetDraft) -> Option<&'a Uri> {
+        let common = self.dotnet_endpoint.as_ref().or(self.all.endpoint.as_ref());
+        signal.endpoint.as_ref().or(common)
+    }
+
+    fn protocol(&self, signal: &TargetDraft) -> OtlpProtocol {
+        if let Some(configured) = signal.protocol.or(self.all.protocol) {
+            return configured;
         }
-        let is_dotnet = own.endpoint.is_none() && self.dotnet_endpoint.is_some();
-        let is_grpc = is_dotnet || given.is_some_and(|url| url.port_u16() == Some(GRPC_PORT));
-        let by_default = if is_grpc {
+
+        let uses_dotnet_endpoint = signal.endpoint.is_none() && self.dotnet_endpoint.is_some();
+        let port = self.endpoint(signal).and_then(Uri::port_u16);
+        if uses_dotnet_endpoint || port == Some(GRPC_PORT) {
             OtlpProtocol::Grpc
         } else {
             OtlpProtocol::HttpProtobuf
-        };
-        let protocol = own.protocol.or(all.protocol).unwrap_or(by_default);
-        let url = match (given, protocol) {
+        }
+    }
+
+    fn url(&self, signal: &TargetDraft, protocol: OtlpProtocol, path: &str) -> Uri {
+        match (self.endpoint(signal), protocol) {
             (Some(url), OtlpProtocol::Grpc) => with_path(url, "/"),
-            (Some(url), OtlpProtocol::HttpProtobuf) if own.endpoint.is_some() => url.clone(),
+            // The specification appends the signal's path only to an endpoint for all signals.
+            (Some(url), OtlpProtocol::HttpProtobuf) if signal.endpoint.is_some() => url.clone(),
             (Some(url), OtlpProtocol::HttpProtobuf) => {
-                with_path(url, &format!("{}{path}", url.path().trim_end_matches('/')))
+                let base = url.path().trim_end_matches('/');
+                with_path(url, &format!("{base}{path}"))
             }
             (None, OtlpProtocol::Grpc) => Uri::from_static(LOCAL_GRPC),
             (None, OtlpProtocol::HttpProtobuf) => with_path(&Uri::from_static(LOCAL_HTTP), path),
-        };
-        Some(OtlpTarget {
-            url,
-            protocol,
-            timeout: own.timeout.or(all.timeout).expect("it has a default"),
-            certificate: own
-                .certificate
-                .as_ref()
-                .or(all.certificate.as_ref())
-                .cloned(),
-        })
+        }
     }
 }
 
@@ -432,6 +453,7 @@ fn with_path(url: &Uri, path: &str) -> Uri {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::otlp::Otlp;
 
     fn load(pairs: &[(&str, &str)]) -> Otlp {
         let vars = pairs
@@ -458,10 +480,14 @@ mod tests {
         );
     }
 
+    fn all_grpc(url: &str) -> [Option<(&str, OtlpProtocol)>; 3] {
+        [Some((url, OtlpProtocol::Grpc)); 3]
+    }
+
     #[test]
     fn targets_follow_the_most_specific_option() {
-        use OtlpProtocol::{Grpc, HttpProtobuf as Http};
-        let all = |url| [Some((url, Grpc)); 3];
+        use OtlpProtocol::HttpProtobuf as Http;
+
         check(&[], [None; 3]);
         check(
             &[("OpenTelemetry__Enable", "true")],
@@ -471,14 +497,16 @@ mod tests {
                 Some(("http://localhost:4318/v1/logs", Http)),
             ],
         );
+
         check(
             &[("OpenTelemetry__Endpoint", "http://c:9")],
-            all("http://c:9/"),
+            all_grpc("http://c:9/"),
         );
         check(
             &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317")],
-            all("http://c:4317/"),
+            all_grpc("http://c:4317/"),
         );
+
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://c/otlp/");
         check(
             &[
@@ -494,10 +522,12 @@ mod tests {
         );
         check(
             &[endpoint, ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")],
-            all("https://c/"),
+            all_grpc("https://c/"),
         );
+
         let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://user:s3cret@t");
         check(&[traces], [Some(("http://t/", Http)), None, None]);
+
         check(
             &[
                 endpoint,
@@ -523,6 +553,7 @@ mod tests {
                 .expect("serializable")
                 .contains("s3cret")
         );
+
         for bad in ["a", "=b", "a=%", "a=%zz", "a b=c", "a=%0a", "a=%é"] {
             assert!(!are_headers(bad), "{bad}");
         }
@@ -530,13 +561,15 @@ mod tests {
 
     #[test]
     fn samplers() {
-        let check = |sampler, argument, expected| {
+        #[track_caller]
+        fn check(sampler: &str, argument: &str, expected: TraceSampler) {
             let otlp = load(&[
                 ("OTEL_TRACES_SAMPLER", sampler),
                 ("OTEL_TRACES_SAMPLER_ARG", argument),
             ]);
             assert_eq!(otlp.sampler, expected, "{sampler} {argument}");
-        };
+        }
+
         check("", "0.5", TraceSampler::Limited);
         check(
             "always_off",

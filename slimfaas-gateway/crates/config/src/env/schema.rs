@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use self::OptionValue::{Bytes, Integer, List, Seconds, Text};
 use super::draft::ConfigDraft;
-use super::values;
+use super::values::{self, OptionError};
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 pub(super) const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -21,6 +21,13 @@ pub(super) struct EnvOption {
     pub(super) value: OptionValue,
 }
 
+impl EnvOption {
+    /// Returns the current name.
+    pub(super) fn name(&self) -> &'static str {
+        self.names[0]
+    }
+}
+
 /// The type of an option, with a setter that stores the parsed value.
 pub(super) enum OptionValue {
     Integer(RangeInclusive<u64>, fn(&mut ConfigDraft, u64)),
@@ -30,22 +37,21 @@ pub(super) enum OptionValue {
     /// Free text, with a description of the allowed values and a parser.
     Text(
         &'static str,
-        fn(&mut ConfigDraft, &str) -> Result<(), String>,
+        fn(&mut ConfigDraft, &str) -> Result<(), OptionError>,
     ),
     /// A list, parsed like `Text`, that may also be given as `Name__0`, `Name__1`, ….
     List(
         &'static str,
-        fn(&mut ConfigDraft, &str) -> Result<(), String>,
+        fn(&mut ConfigDraft, &str) -> Result<(), OptionError>,
     ),
 }
 
 impl OptionValue {
-    pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), String> {
-        let invalid = || format!("allowed: {}", self.allowed());
+    pub(super) fn parse(&self, draft: &mut ConfigDraft, text: &str) -> Result<(), OptionError> {
         match self {
-            Integer(range, set) => set(draft, values::integer(text, range).ok_or_else(invalid)?),
-            Seconds(range, set) => set(draft, values::duration(text, range).ok_or_else(invalid)?),
-            Bytes(range, set) => set(draft, values::bytes(text, range).ok_or_else(invalid)?),
+            Integer(range, set) => set(draft, self.require(values::integer(text, range))?),
+            Seconds(range, set) => set(draft, self.require(values::duration(text, range))?),
+            Bytes(range, set) => set(draft, self.require(values::bytes(text, range))?),
             // The default of options that are not set.
             Text(..) | List(..) if text.is_empty() => {}
             Text(_, set) | List(_, set) => set(draft, text)?,
@@ -53,21 +59,27 @@ impl OptionValue {
         Ok(())
     }
 
+    fn require<T>(&self, parsed: Option<T>) -> Result<T, OptionError> {
+        parsed.ok_or_else(|| OptionError::Allowed(self.allowed()))
+    }
+
+    /// Describes the allowed values.
     pub(super) fn allowed(&self) -> String {
-        let show = |range: &RangeInclusive<u64>, show: fn(u64) -> String| {
-            format!("{} to {}", show(*range.start()), show(*range.end()))
-        };
         match self {
-            Integer(range, _) => show(range, |number| number.to_string()),
-            Seconds(range, _) => show(range, values::show_seconds) + " seconds",
-            Bytes(range, _) => show(range, values::show_bytes),
+            Integer(range, _) => show_range(range, |number| number.to_string()),
+            Seconds(range, _) => show_range(range, values::show_seconds) + " seconds",
+            Bytes(range, _) => show_range(range, values::show_bytes),
             Text(allowed, _) | List(allowed, _) => (*allowed).to_owned(),
         }
     }
 }
 
+fn show_range(range: &RangeInclusive<u64>, show: fn(u64) -> String) -> String {
+    format!("{} to {}", show(*range.start()), show(*range.end()))
+}
+
 /// Stores a parsed value.
-pub(super) fn set<T>(field: &mut T, parsed: Result<T, String>) -> Result<(), String> {
+pub(super) fn set<T>(field: &mut T, parsed: Result<T, OptionError>) -> Result<(), OptionError> {
     *field = parsed?;
     Ok(())
 }

@@ -1,12 +1,16 @@
+//! Tests of loading a whole environment.
+
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
+use super::schema::OptionValue;
 use super::*;
 use crate::jobs::JobsConfiguration;
 use crate::otlp::{Otlp, TraceSampler};
 use crate::{
     CorsOrigins, DashboardAccess, DashboardOptions, EventLimits, JobLimits, Limits, Listen, Log,
-    LogFormat, PeerConfig, QueueLimits,
+    LogFormat, OrchestratorConfig, PeerConfig, QueueLimits,
 };
 
 fn vars(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
@@ -16,7 +20,7 @@ fn vars(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         .collect()
 }
 
-fn shown(problems: &[Problem]) -> Vec<String> {
+fn messages(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(ToString::to_string).collect()
 }
 
@@ -29,15 +33,17 @@ fn defaults() -> Config {
 fn check(pairs: &[(&str, &str)], change: impl FnOnce(&mut Config), warnings: &[&str]) {
     let mut expected = defaults();
     change(&mut expected);
+
     let loaded = load(vars(pairs)).expect("valid");
+
     assert_eq!(loaded.config, expected, "{pairs:?}");
-    assert_eq!(shown(&loaded.warnings), warnings, "{pairs:?}");
+    assert_eq!(messages(&loaded.warnings), warnings, "{pairs:?}");
 }
 
 #[track_caller]
 fn check_invalid(pairs: &[(&str, &str)], problems: &[&str]) {
     let invalid = load(vars(pairs)).expect_err("invalid");
-    assert_eq!(shown(&invalid.problems), problems, "{pairs:?}");
+    assert_eq!(messages(&invalid.problems), problems, "{pairs:?}");
 }
 
 fn default_limits() -> Limits {
@@ -167,6 +173,7 @@ fn the_defaults() {
         drain_delay: Duration::from_secs(5),
         drain_timeout: Duration::from_secs(30),
     };
+
     assert_eq!(
         load([]),
         Ok(Loaded {
@@ -203,7 +210,6 @@ fn other_limits() -> Limits {
 
 /// The options' defaults replace every field of the draft.
 #[test]
-#[expect(clippy::too_many_lines, reason = "it lists all fields")]
 fn every_field_has_an_option() {
     let second = Duration::from_secs(1);
     let config = Config {
@@ -306,6 +312,7 @@ fn every_field_has_an_option() {
         drain_delay: second,
         drain_timeout: second,
     };
+
     let other = ConfigDraft {
         config,
         ..ConfigDraft::default()
@@ -327,6 +334,7 @@ fn flat_and_hierarchical_names() {
             &[],
         );
     }
+
     check(
         &[
             ("SlimFaas__Ports__1", "6000"),
@@ -336,6 +344,7 @@ fn flat_and_hierarchical_names() {
         |config| config.listen.ports = vec![5000, 6000, 7000],
         &[],
     );
+
     check(
         &[
             ("NAMESPACE", "demo"),
@@ -392,6 +401,7 @@ fn legacy_limits_take_effect() {
         |config| config.limits.wake_timeout = Some(Duration::from_secs(10)),
         &[],
     );
+
     check(
         &[("SLIMFASS_MAX_REQUEST_BODY_SIZE", "100")],
         |config| config.limits.body_bytes = 100,
@@ -411,6 +421,7 @@ fn translates_variables_of_the_dotnet_host() {
         |config| config.listen.ports = vec![81, 82],
         &[],
     );
+
     check(
         &[("ASPNETCORE_URLS", "https://+;http://localhost:81")],
         |config| {
@@ -420,9 +431,11 @@ fn translates_variables_of_the_dotnet_host() {
             }
         },
         &[
-            "ASPNETCORE_URLS: \"https://+\" is ignored; allowed: http://host:port (terminate TLS at an ingress)",
+            "ASPNETCORE_URLS: \"https://+\" is ignored; allowed: http://host:port (terminate TLS \
+             at an ingress)",
         ],
     );
+
     let both = [
         ("ASPNETCORE_URLS", "http://+:81"),
         ("SLIMFAAS_PORTS", "5000"),
@@ -432,6 +445,7 @@ fn translates_variables_of_the_dotnet_host() {
         |_| {},
         &["ASPNETCORE_URLS: overridden by SlimFaas__Ports"],
     );
+
     check(
         &[
             ("Logging:LogLevel:Default", "DEBUG"),
@@ -440,6 +454,7 @@ fn translates_variables_of_the_dotnet_host() {
         |config| config.log.filter = "info,openraft=off,slimfaas=debug,slimfaas_store=warn".into(),
         &[],
     );
+
     for name in [
         "Logging__LogLevel__Default",
         "Logging__LogLevel__DotNext",
@@ -462,6 +477,7 @@ fn function_domains_must_leave_names_for_functions() {
         |config| config.function_domains = vec!["apps.example".into(), "b".into()],
         &[],
     );
+
     for (domain, allowed, reason) in [
         ("*.apps.example", "", "without port or wildcard"),
         ("10.0.0.1", "", "without port or wildcard"),
@@ -508,10 +524,12 @@ fn the_current_name_takes_precedence() {
         ],
         |config| config.listen.ports = vec![7000],
         &[
-            "slimfaas__ports: ignored: SlimFaas__Ports is set to another value and takes precedence",
+            "slimfaas__ports: ignored: SlimFaas__Ports is set to another value and takes \
+             precedence",
             "SLIMFAAS_PORTS: ignored: SlimFaas__Ports is set to another value and takes precedence",
         ],
     );
+
     check(
         &[("SLIMFAAS_PORTS", "7000"), ("SlimFaas__Ports", " 7000")],
         |config| config.listen.ports = vec![7000],
@@ -536,19 +554,23 @@ fn reports_every_problem_at_once() {
             ("SLIMFAAS_ORCHESTRATOR", "Docker"),
         ],
         &[
-            "NAMESPACE: found \"My Space\"; allowed: lower-case letters, digits and inner '-', at most 63 of them",
-            "SLIMFAAS_ORCHESTRATOR: found \"Docker\"; Docker is not supported: list the containers in \
-             MOCK_KUBERNETES_FUNCTIONS, or run functions as processes with `slimfaas local up`",
+            "NAMESPACE: found \"My Space\"; allowed: lower-case letters, digits and inner '-', \
+             at most 63 of them",
+            "SLIMFAAS_ORCHESTRATOR: found \"Docker\"; Docker is not supported: list the \
+             containers in MOCK_KUBERNETES_FUNCTIONS, or run functions as processes with \
+             `slimfaas local up`",
             "BASE_FUNCTION_URL: found \"ftp://{pod_ip}\"; it must start with http:// or https://",
-            "SLIMFAAS_PORTS: found \"http\"; \
-             allowed: ports from 0 (any free one) to 65535, separated by commas; \"http\" is not one",
+            "SLIMFAAS_PORTS: found \"http\"; allowed: ports from 0 (any free one) to 65535, \
+             separated by commas; \"http\" is not one",
             "SlimFaas__Listen__Address: found \"localhost\"; \
              allowed: an IP address such as :: or 0.0.0.0 or 127.0.0.1",
-            "SlimFaas__TrafficThreads: found \"-1\"; allowed: auto, or a whole number from 1 to 1024",
+            "SlimFaas__TrafficThreads: found \"-1\"; allowed: auto, or a whole number from 1 to \
+             1024",
             "SlimFaas__DrainTimeoutSeconds: found \"1h\"; allowed: 0 to 3600 seconds",
             "SlimFaas__Limits__Connections: found \"0\"; allowed: 1 to 1000000",
             "SlimFaas__Limits__HeaderBytes: found \"4KiB\"; allowed: 8KiB to 1MiB",
-            "SlimFaas__Log__Filter: found \"a=b=c\"; allowed: a level, or part=level, separated by commas",
+            "SlimFaas__Log__Filter: found \"a=b=c\"; allowed: a level, or part=level, separated \
+             by commas",
             "SlimFaas__Log__Format: found \"xml\"; allowed: text or json",
         ],
     );
@@ -566,38 +588,40 @@ fn ranges_hold_at_both_ends() {
             OptionValue::Seconds(range, _) => (range, values::show_seconds),
             OptionValue::Text(..) | OptionValue::List(..) => continue,
         };
-        for good in [*range.start(), *range.end()] {
-            assert!(
-                load(vars(&[(option.names[0], &show(good))])).is_ok(),
-                "{} {good}",
-                option.names[0]
-            );
+
+        let name = option.name();
+        for inside in [*range.start(), *range.end()] {
+            let loaded = load(vars(&[(name, &show(inside))]));
+            assert!(loaded.is_ok(), "{name} {inside}");
         }
-        for bad in [range.start().checked_sub(1), range.end().checked_add(1)]
-            .into_iter()
-            .flatten()
-        {
-            assert!(
-                load(vars(&[(option.names[0], &show(bad))])).is_err(),
-                "{} {bad}",
-                option.names[0]
-            );
+
+        let neighbours = [range.start().checked_sub(1), range.end().checked_add(1)];
+        for outside in neighbours.into_iter().flatten() {
+            let loaded = load(vars(&[(name, &show(outside))]));
+            assert!(loaded.is_err(), "{name} {outside}");
         }
     }
 }
 
+const LIST: &str = r#"{"Functions":[{"Name":"a","Url":"http://a:5000"}]}"#;
+
+fn expect_local(config: &mut Config) {
+    config.orchestrator = OrchestratorConfig::Local;
+    config.drain_delay = Duration::ZERO;
+    config.store_directory = None;
+    config.cors = CorsOrigins::Listed(vec![]);
+}
+
+fn expect_fixed(config: &mut Config) {
+    config.orchestrator = OrchestratorConfig::Fixed(LIST.to_owned());
+    config.drain_delay = Duration::ZERO;
+    config.store_directory = Some(std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
+    config.store_is_temporary = true;
+    config.store_is_ephemeral = true;
+}
+
 #[test]
 fn selects_the_orchestrator() {
-    const LIST: &str = r#"{"Functions":[{"Name":"a","Url":"http://a:5000"}]}"#;
-    let becomes = |config: &mut Config, cluster| {
-        config.orchestrator = cluster;
-        config.drain_delay = Duration::ZERO;
-        let is_fixed = config.orchestrator != OrchestratorConfig::Local;
-        config.store_directory =
-            is_fixed.then(|| std::env::temp_dir().join("slimfaas-slimfaas-0-5000"));
-        (config.store_is_temporary, config.store_is_ephemeral) = (is_fixed, is_fixed);
-    };
-    let fixed = || OrchestratorConfig::Fixed(LIST.to_owned());
     check(&[("SLIMFAAS_ORCHESTRATOR", "kubernetes")], |_| {}, &[]);
     check(
         &[
@@ -612,21 +636,15 @@ fn selects_the_orchestrator() {
         },
         &[],
     );
+
     for name in ["Local", "Process"] {
-        let is_local = |config: &mut Config| {
-            becomes(config, OrchestratorConfig::Local);
-            config.cors = CorsOrigins::Listed(vec![]);
-        };
-        check(&[("SlimFaas__Orchestrator", name)], is_local, &[]);
+        check(&[("SlimFaas__Orchestrator", name)], expect_local, &[]);
     }
-    check(
-        &[("MOCK_KUBERNETES_FUNCTIONS", LIST)],
-        |config| becomes(config, fixed()),
-        &[],
-    );
+
+    check(&[("MOCK_KUBERNETES_FUNCTIONS", LIST)], expect_fixed, &[]);
     check(
         &[("SlimFaas__MockKubernetesFunctions", LIST)],
-        |config| becomes(config, fixed()),
+        expect_fixed,
         &[],
     );
     check(
@@ -634,9 +652,10 @@ fn selects_the_orchestrator() {
             ("MOCK_KUBERNETES_FUNCTIONS", LIST),
             ("SLIMFAAS_ORCHESTRATOR", "Mock"),
         ],
-        |config| becomes(config, fixed()),
+        expect_fixed,
         &[],
     );
+
     check(
         &[
             ("MOCK_KUBERNETES_FUNCTIONS", LIST),
@@ -644,14 +663,16 @@ fn selects_the_orchestrator() {
         ],
         |_| {},
         &[
-            "MOCK_KUBERNETES_FUNCTIONS: ignored: another orchestrator is configured; \
-           to use the list, set SLIMFAAS_ORCHESTRATOR to Mock",
+            "MOCK_KUBERNETES_FUNCTIONS: ignored: another orchestrator is configured; to use the \
+             list, set SLIMFAAS_ORCHESTRATOR to Mock",
         ],
     );
+
     check_invalid(
         &[("SLIMFAAS_ORCHESTRATOR", "Mock")],
         &[
-            "SlimFaas__Orchestrator: the orchestrator is Mock, but MOCK_KUBERNETES_FUNCTIONS is not set",
+            "SlimFaas__Orchestrator: the orchestrator is Mock, but MOCK_KUBERNETES_FUNCTIONS is \
+             not set",
         ],
     );
     check_invalid(
@@ -673,11 +694,12 @@ fn the_fixed_list_is_checked_with_the_rest() {
         &[
             "SLIMFAAS_PORTS: found \"x\"; \
              allowed: ports from 0 (any free one) to 65535, separated by commas; \"x\" is not one",
-            "MOCK_KUBERNETES_FUNCTIONS: the address of \"a\": {pod_ip} has no value here, since a fixed \
-             list has no pods: set BASE_FUNCTION_URL to something like http://{function_name}:5000, or give the \
-             function a Url",
+            "MOCK_KUBERNETES_FUNCTIONS: the address of \"a\": {pod_ip} has no value here, since \
+             a fixed list has no pods: set BASE_FUNCTION_URL to something like \
+             http://{function_name}:5000, or give the function a Url",
         ],
     );
+
     // A bad template is one problem, not one for each function.
     check_invalid(
         &[
@@ -714,6 +736,20 @@ fn warns_about_unknown_names() {
 }
 
 #[test]
+fn the_fast_path_has_one_name() {
+    check(
+        &[("SlimFaas__FastPath", "false")],
+        |config| config.fast_path = false,
+        &[],
+    );
+    check(
+        &[("SlimFaas__DirectCalls", "false")],
+        |_| {},
+        &["SlimFaas__DirectCalls: unknown option, ignored"],
+    );
+}
+
+#[test]
 fn variables_of_kubernetes_services_are_not_unknown() {
     for (name, text) in [
         ("SLIMFAAS_SERVICE_HOST", "10.96.0.7"),
@@ -729,6 +765,7 @@ fn variables_of_kubernetes_services_are_not_unknown() {
     ] {
         check(&[(name, text)], |_| {}, &[]);
     }
+
     for name in [
         "SLIMFAAS_PORT_5000",
         "SLIMFAAS_PORT_X_TCP",
@@ -754,7 +791,8 @@ fn warns_about_options_without_effect() {
         |_| {},
         &[
             "SLIMDATA_CONFIGURATION: this option has no effect: the store has no such setting",
-            "SLIM_WORKER_DELAY_MILLISECONDS: this option has no effect: changes are watched instead of polled",
+            "SLIM_WORKER_DELAY_MILLISECONDS: this option has no effect: changes are watched \
+             instead of polled",
             "SlimFaas__WebSocketPort: this option has no effect: there are no WebSocket functions",
             "slimdata__batchmode: this option has no effect: the store has no such setting",
         ],
@@ -774,19 +812,21 @@ fn option_names_are_unique() {
 
 #[test]
 fn reports_invalid_utf8_only_for_known_options() {
-    let bad = || OsString::from_vec(vec![b'a', 0xff]);
+    let not_utf8 = OsString::from_vec(vec![b'a', 0xff]);
+
     let (texts, problems) = decode([
-        ("SLIMFAAS_PORTS".into(), bad()),
-        ("OTHER".into(), bad()),
-        (bad(), "x".into()),
+        ("SLIMFAAS_PORTS".into(), not_utf8.clone()),
+        ("OTHER".into(), not_utf8.clone()),
+        (not_utf8, "x".into()),
         ("NAMESPACE".into(), "demo".into()),
     ]);
+
     assert_eq!(
         texts.into_iter().collect::<Vec<_>>(),
         vars(&[("NAMESPACE", "demo")])
     );
     assert_eq!(
-        shown(&problems),
+        messages(&problems),
         ["SLIMFAAS_PORTS: the value is not UTF-8 text"]
     );
 }
@@ -807,6 +847,7 @@ fn a_pod_uses_its_own_namespace_by_default() {
             "{given:?}"
         );
     }
+
     let mut none = BTreeMap::new();
     add_pod_namespace(&mut none, None);
     assert_eq!(none, BTreeMap::new());
@@ -819,6 +860,7 @@ fn an_invalid_environment_reads_as_a_list() {
         ("SlimFaas__Log__Format", "xml"),
     ]))
     .expect_err("invalid");
+
     assert_eq!(
         invalid.to_string(),
         "the environment has invalid options\n  \

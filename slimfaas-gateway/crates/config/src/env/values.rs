@@ -8,16 +8,83 @@ use std::time::Duration;
 use slimfaas_model::address::Address;
 use slimfaas_model::callback::CallbackNetworks;
 use slimfaas_model::host;
-use slimfaas_model::network::IpNetwork;
+use slimfaas_model::network::{IpNetwork, NotANetwork};
 
+use crate::event_targets::EventTargetError;
+use crate::jobs::JobsConfigError;
+use crate::settings::{CorsOrigins, PeerNode};
 use crate::text::entries;
-use crate::{CorsOrigins, PeerNode};
+use crate::url_template::{UrlError, is_host_byte};
 
 /// Maximum listeners per core; each is a socket and a task.
 const PORTS_MAX: usize = 64;
 
 /// Maximum number of gateways. A larger Raft quorum waits for more disks.
 const NODES_MAX: usize = 9;
+
+/// Unprivileged ports below those that Linux gives to outgoing connections.
+const SERVICE_PORTS: RangeInclusive<u16> = 1024..=32_767;
+
+const ORIGINS: &str = "* or origins such as https://app.example.com";
+
+/// The reason why the value of an option is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionError {
+    /// The value is not among the described ones.
+    #[error("allowed: {0}")]
+    Allowed(String),
+    /// One entry of a list is invalid.
+    #[error("allowed: {allowed}; found {found:?}")]
+    Entry {
+        /// Description of the valid entries.
+        allowed: &'static str,
+        /// The invalid entry.
+        found: String,
+    },
+    /// This entry is not a port.
+    #[error("allowed: ports from 0 (any free one) to 65535, separated by commas; {0:?} is not one")]
+    Port(String),
+    /// This port is listed twice.
+    #[error("port {0} is repeated")]
+    RepeatedPort(u16),
+    /// This entry does not describe a peer.
+    #[error("allowed: name=host:port, separated by commas; {0:?} is not one")]
+    Node(String),
+    /// This entry has the name or the address of an earlier peer.
+    #[error("the name or the address of {0:?} is repeated")]
+    RepeatedNode(String),
+    /// This entry is not an IP network.
+    #[error("{0:?} {1}")]
+    Network(String, NotANetwork),
+    /// The value selects the Docker orchestrator of SlimFaas (.NET).
+    #[error(
+        "Docker is not supported: list the containers in MOCK_KUBERNETES_FUNCTIONS, or run \
+         functions as processes with `slimfaas local up`"
+    )]
+    Docker,
+    /// A URL template is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// The list of event targets is invalid.
+    #[error(transparent)]
+    EventTargets(#[from] EventTargetError),
+    /// The configuration of jobs is invalid.
+    #[error(transparent)]
+    Jobs(#[from] JobsConfigError),
+}
+
+impl OptionError {
+    pub(super) fn allowed(values: &str) -> Self {
+        Self::Allowed(values.to_owned())
+    }
+
+    fn entry(allowed: &'static str, found: &str) -> Self {
+        Self::Entry {
+            allowed,
+            found: found.to_owned(),
+        }
+    }
+}
 
 pub(super) fn integer(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
     text.parse().ok().filter(|number| range.contains(number))
@@ -29,12 +96,9 @@ const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 
 pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
     for (unit, shift) in UNITS {
         if let Some(number) = text.strip_suffix(unit) {
-            let bytes = number
-                .trim_end()
-                .parse::<u64>()
-                .ok()?
-                .checked_mul(1 << shift)?;
-            return range.contains(&bytes).then_some(bytes);
+            let number: u64 = number.trim_end().parse().ok()?;
+            let bytes = number.checked_mul(1 << shift);
+            return bytes.filter(|bytes| range.contains(bytes));
         }
     }
     integer(text, range)
@@ -42,14 +106,12 @@ pub(super) fn bytes(text: &str, range: &RangeInclusive<u64>) -> Option<u64> {
 
 /// Formats a size in the largest unit that divides it.
 pub(super) fn show_bytes(bytes: u64) -> String {
-    let unit = UNITS
-        .iter()
-        .rev()
-        .find(|(_, shift)| bytes != 0 && bytes.is_multiple_of(1 << shift));
-    unit.map_or_else(
-        || bytes.to_string(),
-        |(unit, shift)| format!("{}{unit}", bytes >> shift),
-    )
+    for (unit, shift) in UNITS.into_iter().rev() {
+        if bytes != 0 && bytes.is_multiple_of(1 << shift) {
+            return format!("{}{unit}", bytes >> shift);
+        }
+    }
+    bytes.to_string()
 }
 
 /// Parses seconds with at most three decimals, or a .NET time span. `range` is in milliseconds.
@@ -59,9 +121,11 @@ pub(super) fn duration(text: &str, range: &RangeInclusive<u64>) -> Option<Durati
     } else {
         decimal_millis(text)?
     };
-    range
-        .contains(&millis)
-        .then(|| Duration::from_millis(millis))
+
+    if !range.contains(&millis) {
+        return None;
+    }
+    Some(Duration::from_millis(millis))
 }
 
 pub(super) fn show_seconds(millis: u64) -> String {
@@ -74,11 +138,16 @@ pub(super) fn show_seconds(millis: u64) -> String {
 
 fn decimal_millis(text: &str) -> Option<u64> {
     let (seconds, decimals) = text.split_once('.').unwrap_or((text, "0"));
-    // .NET writes seven decimals; beyond milliseconds only zeros.
-    let (kept, rest) = decimals.split_at_checked(3).unwrap_or((decimals, ""));
-    if decimals.is_empty() || !all_digits(decimals) || !rest.bytes().all(|b| b == b'0') {
+    if decimals.is_empty() || !all_digits(decimals) {
         return None;
     }
+
+    // .NET writes seven decimals; beyond milliseconds only zeros.
+    let (kept, rest) = decimals.split_at_checked(3).unwrap_or((decimals, ""));
+    if rest.bytes().any(|digit| digit != b'0') {
+        return None;
+    }
+
     let millis: u64 = format!("{kept:0<3}").parse().ok()?;
     digits(seconds)?.checked_mul(1000)?.checked_add(millis)
 }
@@ -90,12 +159,17 @@ fn time_span(text: &str) -> Option<u64> {
         Some((days, hours)) => (digits(days)?, digits(hours)?),
         None => (0, digits(day_hour)?),
     };
+
     let (minutes, seconds) = rest.split_once(':').unwrap_or((rest, "0"));
-    let (minutes, millis) = (digits(minutes)?, decimal_millis(seconds)?);
+    let minutes = digits(minutes)?;
+    let millis = decimal_millis(seconds)?;
     if hours > 23 || minutes > 59 || millis >= 60_000 {
         return None;
     }
-    let total_minutes = days.checked_mul(1440)?.checked_add(hours * 60 + minutes)?;
+
+    let total_minutes = days
+        .checked_mul(24 * 60)?
+        .checked_add(hours * 60 + minutes)?;
     total_minutes.checked_mul(60_000)?.checked_add(millis)
 }
 
@@ -111,110 +185,122 @@ fn all_digits(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_digit())
 }
 
-pub(super) fn boolean(text: &str) -> Result<bool, String> {
+pub(super) fn boolean(text: &str) -> Result<bool, OptionError> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),
-        _ => Err("allowed: true or false".to_owned()),
+        _ => Err(OptionError::allowed("true or false")),
     }
 }
 
-pub(super) fn address(text: &str) -> Result<IpAddr, String> {
+pub(super) fn address(text: &str) -> Result<IpAddr, OptionError> {
     text.parse()
-        .map_err(|_error| "allowed: an IP address such as :: or 0.0.0.0 or 127.0.0.1".to_owned())
+        .map_err(|_error| OptionError::allowed("an IP address such as :: or 0.0.0.0 or 127.0.0.1"))
 }
 
-pub(super) fn ports(text: &str) -> Result<Vec<u16>, String> {
+pub(super) fn ports(text: &str) -> Result<Vec<u16>, OptionError> {
     let mut ports = Vec::new();
     for item in text.split(',') {
         let item = item.trim();
         let Ok(port) = u16::from_str(item) else {
-            return Err(format!(
-                "allowed: ports from 0 (any free one) to 65535, separated by commas; {item:?} is not one"
-            ));
+            return Err(OptionError::Port(item.to_owned()));
         };
         if port != 0 && ports.contains(&port) {
-            return Err(format!("port {port} is repeated"));
+            return Err(OptionError::RepeatedPort(port));
         }
         ports.push(port);
     }
+
     if ports.len() > PORTS_MAX {
-        return Err(format!("allowed: at most {PORTS_MAX} ports"));
+        return Err(OptionError::Allowed(format!("at most {PORTS_MAX} ports")));
     }
     Ok(ports)
 }
 
 /// Parses `name=host:port,…`; a host is an address or a name.
-pub(super) fn nodes(text: &str) -> Result<Vec<PeerNode>, String> {
+pub(super) fn nodes(text: &str) -> Result<Vec<PeerNode>, OptionError> {
     let mut nodes: Vec<PeerNode> = Vec::new();
     for item in entries(text) {
-        let invalid =
-            || format!("allowed: name=host:port, separated by commas; {item:?} is not one");
-        let (name, address) = item.split_once('=').ok_or_else(invalid)?;
-        let address = host_and_port(address)
-            .filter(|_| !name.is_empty())
-            .ok_or_else(invalid)?;
-        if nodes
+        let node = node(item).ok_or_else(|| OptionError::Node(item.to_owned()))?;
+        let is_repeated = nodes
             .iter()
-            .any(|node| node.name == name || node.address == address)
-        {
-            return Err(format!("the name or the address of {item:?} is repeated"));
+            .any(|other| other.name == node.name || other.address == node.address);
+        if is_repeated {
+            return Err(OptionError::RepeatedNode(item.to_owned()));
         }
-        nodes.push(PeerNode {
-            name: name.to_owned(),
-            address,
-        });
+        nodes.push(node);
     }
+
     if nodes.len() > NODES_MAX {
-        return Err(format!("allowed: at most {NODES_MAX} nodes"));
+        return Err(OptionError::Allowed(format!("at most {NODES_MAX} nodes")));
     }
     Ok(nodes)
 }
 
+fn node(text: &str) -> Option<PeerNode> {
+    let (name, address) = text.split_once('=')?;
+    let address = host_and_port(address)?;
+    if name.is_empty() || address.port() == 0 {
+        return None;
+    }
+    Some(PeerNode {
+        name: name.to_owned(),
+        address,
+    })
+}
+
 fn host_and_port(text: &str) -> Option<Address> {
     if let Ok(address) = text.parse::<SocketAddr>() {
-        return Some(Address::Socket(address)).filter(|_| address.port() != 0);
+        return Some(Address::Socket(address));
     }
+
     let (host, port) = text.rsplit_once(':')?;
-    let is_name = !host.is_empty()
-        && host
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
-    let port = port.parse().ok().filter(|port| *port != 0)?;
-    is_name.then(|| Address::Host(host.into(), port))
+    if host.is_empty() || !host.bytes().all(is_host_byte) {
+        return None;
+    }
+    Some(Address::Host(host.into(), port.parse().ok()?))
 }
 
 /// Parses comma-separated IP addresses and networks.
-pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, String> {
-    let items = entries(text);
-    items
-        .map(|item| item.parse().map_err(|error| format!("{item:?} {error}")))
-        .collect()
+pub(super) fn networks(text: &str) -> Result<Vec<IpNetwork>, OptionError> {
+    entries(text).map(network).collect()
 }
 
-/// Parses a range of unprivileged ports below those that Linux gives to outgoing connections.
-pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let port = |text: &str| {
-        text.trim()
-            .parse()
-            .ok()
-            .filter(|port| (1024..32_768).contains(port))
-    };
-    let range = text
-        .split_once('-')
-        .and_then(|(first, last)| Some(port(first)?..=port(last)?));
-    range
-        .filter(|range| !range.is_empty())
-        .ok_or_else(|| "allowed: FIRST-LAST, from 1024 to 32767".to_owned())
+fn network(text: &str) -> Result<IpNetwork, OptionError> {
+    text.parse()
+        .map_err(|error| OptionError::Network(text.to_owned(), error))
 }
 
-pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, String> {
+/// Parses a range within [`SERVICE_PORTS`].
+pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, OptionError> {
+    let (first, last) = text.split_once('-').unwrap_or_default();
+    match (service_port(first), service_port(last)) {
+        (Some(first), Some(last)) if first <= last => Ok(first..=last),
+        _ => Err(OptionError::allowed("FIRST-LAST, from 1024 to 32767")),
+    }
+}
+
+fn service_port(text: &str) -> Option<u16> {
+    let port = text.trim().parse().ok();
+    port.filter(|port| SERVICE_PORTS.contains(port))
+}
+
+pub(super) fn log_filter(text: &str) -> Result<String, OptionError> {
+    match tracing_subscriber::EnvFilter::try_new(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err(OptionError::allowed(
+            "a level, or part=level, separated by commas",
+        )),
+    }
+}
+
+pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, OptionError> {
     let mut allowed = CallbackNetworks::default();
     for item in entries(text).filter(|item| !item.eq_ignore_ascii_case("none")) {
         if item.eq_ignore_ascii_case("public") {
             allowed.has_public = true;
         } else {
-            allowed.networks.append(&mut networks(item)?);
+            allowed.networks.push(network(item)?);
         }
     }
     Ok(allowed)
@@ -225,31 +311,32 @@ pub(super) fn callback_networks(text: &str) -> Result<CallbackNetworks, String> 
 /// # Errors
 ///
 /// Fails if the list is empty or an entry is not an HTTP or HTTPS origin.
-pub fn origins(text: &str) -> Result<CorsOrigins, String> {
+pub fn origins(text: &str) -> Result<CorsOrigins, OptionError> {
     let mut origins = Vec::new();
     for item in entries(text) {
         if item == "*" {
             return Ok(CorsOrigins::Any);
         }
+
         // Browsers send scheme and host in lower case and no path.
         let origin = item.trim_end_matches('/').to_ascii_lowercase();
-        let host = origin.split_once("://").map_or("", |(_scheme, host)| host);
-        let is_origin = origin.starts_with("http://") || origin.starts_with("https://");
-        if !is_origin
-            || host.is_empty()
-            || host.contains(['/', '?', '#', '@', '*'])
-            || !origin.is_ascii()
-        {
-            return Err(format!(
-                "allowed: * or origins such as https://app.example.com; found {item:?}"
-            ));
+        if !is_origin(&origin) {
+            return Err(OptionError::entry(ORIGINS, item));
         }
         origins.push(origin);
     }
+
     if origins.is_empty() {
-        return Err("allowed: * or origins such as https://app.example.com".to_owned());
+        return Err(OptionError::allowed(ORIGINS));
     }
     Ok(CorsOrigins::Listed(origins))
+}
+
+fn is_origin(text: &str) -> bool {
+    let Some(("http" | "https", host)) = text.split_once("://") else {
+        return false;
+    };
+    !host.is_empty() && host.is_ascii() && !host.contains(['/', '?', '#', '@', '*'])
 }
 
 /// Parses comma-separated host names to lower case.
@@ -257,70 +344,69 @@ pub fn origins(text: &str) -> Result<CorsOrigins, String> {
 /// # Errors
 ///
 /// Fails if an entry is not a host name, for example because it has a scheme or a port.
-pub fn hosts(text: &str) -> Result<Vec<String>, String> {
-    let letters = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    let read = |name: &str| {
-        let is_name = name.bytes().all(letters) && name.bytes().any(|byte| byte != b'.');
-        let invalid =
-            || format!("allowed: names without port such as gateway.example.com; found {name:?}");
-        is_name
-            .then(|| name.trim_end_matches('.').to_ascii_lowercase())
-            .ok_or_else(invalid)
-    };
-    entries(text).map(read).collect()
+pub fn hosts(text: &str) -> Result<Vec<String>, OptionError> {
+    entries(text).map(host_name).collect()
+}
+
+fn host_name(entry: &str) -> Result<String, OptionError> {
+    let name = entry.trim_end_matches('.');
+    if name.is_empty() || !name.bytes().all(is_host_byte) {
+        let allowed = "names without port such as gateway.example.com";
+        return Err(OptionError::entry(allowed, entry));
+    }
+    Ok(name.to_ascii_lowercase())
 }
 
 /// Parses comma-separated names of HTTP headers to lower case.
-pub(super) fn header_names(text: &str) -> Result<Vec<String>, String> {
-    let is_name = |name: &str| {
-        name.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-    };
-    let invalid = |name| format!("allowed: names of headers such as X-Member; found {name:?}");
-    entries(text)
-        .map(|name| {
-            is_name(name)
-                .then(|| name.to_ascii_lowercase())
-                .ok_or_else(|| invalid(name))
-        })
-        .collect()
+pub(super) fn header_names(text: &str) -> Result<Vec<String>, OptionError> {
+    entries(text).map(header_name).collect()
+}
+
+fn header_name(name: &str) -> Result<String, OptionError> {
+    let is_valid = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    if !is_valid {
+        return Err(OptionError::entry(
+            "names of headers such as X-Member",
+            name,
+        ));
+    }
+    Ok(name.to_ascii_lowercase())
 }
 
 /// Parses comma-separated domains to lower case.
-pub(super) fn domains(text: &str) -> Result<Vec<String>, String> {
-    let invalid = |name| {
-        format!(
-            "allowed: domains without port or wildcard such as apps.example.com; found {name:?}"
-        )
-    };
+pub(super) fn domains(text: &str) -> Result<Vec<String>, OptionError> {
+    let allowed = "domains without port or wildcard such as apps.example.com";
     entries(text)
-        .map(|name| host::domain_name(name).ok_or_else(|| invalid(name)))
+        .map(|name| host::domain_name(name).ok_or_else(|| OptionError::entry(allowed, name)))
         .collect()
 }
 
 /// Parses a Kubernetes namespace name (an RFC 1123 label).
-pub(super) fn namespace(text: &str) -> Result<String, String> {
-    let is_label = matches!(text.len(), 1..=63)
-        && text
-            .bytes()
-            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-        && !text.starts_with('-')
-        && !text.ends_with('-');
-    if is_label {
+pub(super) fn namespace(text: &str) -> Result<String, OptionError> {
+    let has_valid_bytes = text
+        .bytes()
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let has_outer_hyphen = text.starts_with('-') || text.ends_with('-');
+
+    if matches!(text.len(), 1..=63) && has_valid_bytes && !has_outer_hyphen {
         Ok(text.to_owned())
     } else {
-        Err("allowed: lower-case letters, digits and inner '-', at most 63 of them".to_owned())
+        Err(OptionError::allowed(
+            "lower-case letters, digits and inner '-', at most 63 of them",
+        ))
     }
 }
 
 /// Parses a thread count. `auto` considers CPU affinity and the cgroup's CPU quota.
-pub(super) fn threads(text: &str) -> Result<usize, String> {
+pub(super) fn threads(text: &str) -> Result<usize, OptionError> {
     if text.eq_ignore_ascii_case("auto") {
         return Ok(std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
     }
     integer(text, &(1..=1024))
         .and_then(|number| usize::try_from(number).ok())
-        .ok_or_else(|| "allowed: auto, or a whole number from 1 to 1024".to_owned())
+        .ok_or_else(|| OptionError::allowed("auto, or a whole number from 1 to 1024"))
 }
 
 #[cfg(test)]
@@ -363,6 +449,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert_eq!(duration("2", &(0..=1999)), None);
         assert_eq!(show_seconds(1500), "1.500");
         assert_eq!(show_seconds(3000), "3");
@@ -383,6 +470,7 @@ mod tests {
         ] {
             assert_eq!(bytes(text, &range), expected, "{text}");
         }
+
         for (number, text) in [
             (0, "0"),
             (1, "1"),
@@ -394,42 +482,56 @@ mod tests {
         }
     }
 
+    /// Returns a list of `count` entries, in which `#` stands for the entry's number.
+    fn numbered_list(entry: &str, count: usize) -> String {
+        let entries = (1..=count).map(|number| entry.replace('#', &number.to_string()));
+        entries.collect::<Vec<_>>().join(",")
+    }
+
+    fn peer(name: &str, address: Address) -> PeerNode {
+        PeerNode {
+            name: name.to_owned(),
+            address,
+        }
+    }
+
     #[test]
     fn lists_of_ports() {
-        assert_eq!(ports("5000"), Ok(vec![5000]));
-        assert_eq!(ports("5000, 6000,7000"), Ok(vec![5000, 6000, 7000]));
-        assert_eq!(ports("0,0"), Ok(vec![0, 0]));
-        assert_eq!(ports("5000,5000"), Err("port 5000 is repeated".to_owned()));
+        assert_eq!(ports("5000").unwrap(), [5000]);
+        assert_eq!(ports("5000, 6000,7000").unwrap(), [5000, 6000, 7000]);
+        assert_eq!(ports("0,0").unwrap(), [0, 0]);
+        assert_eq!(
+            ports("5000,5000").unwrap_err().to_string(),
+            "port 5000 is repeated"
+        );
+
         for text in ["", "5000,", "65536", "-1", "http"] {
             assert!(ports(text).is_err(), "{text}");
         }
-        let many = |count: usize| {
-            (1..=count)
-                .map(|port| port.to_string())
-                .collect::<Vec<_>>()
-                .join(",")
-        };
-        assert!(ports(&many(PORTS_MAX)).is_ok());
-        assert!(ports(&many(PORTS_MAX + 1)).is_err());
+
+        assert!(ports(&numbered_list("#", PORTS_MAX)).is_ok());
+        assert!(ports(&numbered_list("#", PORTS_MAX + 1)).is_err());
     }
 
     #[test]
     fn lists_of_origins() {
         assert_eq!(
-            hosts("Gateway.Example.com, .corp"),
-            Ok(vec!["gateway.example.com".into(), ".corp".into()])
+            hosts("Gateway.Example.com, .corp").unwrap(),
+            ["gateway.example.com", ".corp"]
         );
         for bad in ["a:80", "*", "http://a", ".", "a, b c"] {
             assert!(hosts(bad).is_err(), "{bad}");
         }
-        assert_eq!(origins("*"), Ok(CorsOrigins::Any));
+
+        assert_eq!(origins("*").unwrap(), CorsOrigins::Any);
         assert_eq!(
-            origins("https://App.example.com/, http://localhost:3000"),
-            Ok(CorsOrigins::Listed(vec![
+            origins("https://App.example.com/, http://localhost:3000").unwrap(),
+            CorsOrigins::Listed(vec![
                 "https://app.example.com".into(),
                 "http://localhost:3000".into()
-            ]))
+            ])
         );
+
         for text in [
             "app.example.com",
             "https://",
@@ -444,19 +546,15 @@ mod tests {
 
     #[test]
     fn lists_of_nodes() {
-        let node = |name: &str, address| PeerNode {
-            name: name.to_owned(),
-            address,
-        };
-        let socket = |text: &str| Address::Socket(text.parse().expect("an address"));
         assert_eq!(
-            nodes("a=127.0.0.1:1, b=[::1]:2,c=gateway-c.local:3"),
-            Ok(vec![
-                node("a", socket("127.0.0.1:1")),
-                node("b", socket("[::1]:2")),
-                node("c", Address::Host("gateway-c.local".into(), 3)),
-            ])
+            nodes("a=127.0.0.1:1, b=[::1]:2,c=gateway-c.local:3").unwrap(),
+            [
+                peer("a", Address::Socket("127.0.0.1:1".parse().unwrap())),
+                peer("b", Address::Socket("[::1]:2".parse().unwrap())),
+                peer("c", Address::Host("gateway-c.local".into(), 3)),
+            ]
         );
+
         for text in [
             "a",
             "=b:1",
@@ -470,14 +568,9 @@ mod tests {
         ] {
             assert!(nodes(text).is_err(), "{text}");
         }
-        let many = |count: usize| {
-            (1..=count)
-                .map(|n| format!("n{n}=h:{n}"))
-                .collect::<Vec<_>>()
-                .join(",")
-        };
-        assert!(nodes(&many(NODES_MAX)).is_ok());
-        assert!(nodes(&many(NODES_MAX + 1)).is_err());
+
+        assert!(nodes(&numbered_list("n#=h:#", NODES_MAX)).is_ok());
+        assert!(nodes(&numbered_list("n#=h:#", NODES_MAX + 1)).is_err());
     }
 
     #[test]

@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use slimfaas_store::{StoreAdmin, filesystem};
 use tokio::sync::Semaphore;
 
-pub use self::status::{StoreStatusView, format_bytes};
+pub(crate) use self::status::store_status;
+pub use self::status::{format_bytes, format_status};
 
 const SOCKET_FILE: &str = "admin.sock";
 
@@ -61,7 +62,7 @@ pub struct AdminRequest {
     pub force: bool,
 }
 
-/// The server's message. A [`StoreStatusView`] or a backup follows it, if the request was for one.
+/// The server's message. The status or a backup follows it, if the request was for one.
 pub type AdminReply = Result<(), String>;
 
 /// Writes a message.
@@ -100,24 +101,30 @@ pub fn connect(dir: &Path) -> io::Result<Option<UnixStream>> {
 /// address (`unix(7)`).
 fn with_address<T>(dir: &Path, open: impl FnOnce(&str) -> io::Result<T>) -> io::Result<T> {
     let path = dir.join(SOCKET_FILE);
-    if let Some(path) = path
-        .to_str()
-        .filter(|path| std::os::unix::net::SocketAddr::from_pathname(path).is_ok())
+    if std::os::unix::net::SocketAddr::from_pathname(&path).is_ok()
+        && let Some(path) = path.to_str()
     {
         return open(path);
     }
+
     let dir = File::open(dir)?;
     open(&format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd()))
 }
 
 /// Serves the socket until it is aborted.
 pub(crate) async fn run(admin: StoreAdmin) {
-    let (permits, mut has_warned) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), false);
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut has_warned = false;
+
     loop {
         if let Err(error) = listen(&admin, &permits).await
-            && !std::mem::replace(&mut has_warned, true)
+            && !has_warned
         {
-            tracing::warn!(%error, "failed to listen on {SOCKET_FILE} for `slimfaas store`; will retry");
+            has_warned = true;
+            tracing::warn!(
+                %error,
+                "failed to listen on {SOCKET_FILE} for `slimfaas store`; will retry"
+            );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -128,21 +135,29 @@ async fn listen(admin: &StoreAdmin, permits: &Arc<Semaphore>) -> io::Result<()> 
         .spawn(|admin| with_address(&admin.volume().dir, bind))
         .await??;
     let listener = tokio::net::UnixListener::from_std(listener)?;
+
     loop {
         let permit = Arc::clone(permits)
             .acquire_owned()
             .await
-            .expect("it is never closed");
+            .expect("the semaphore is never closed");
         let (stream, _) = listener.accept().await?;
+
         // Another user may have connected before the mode was set.
-        if [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid()) {
-            let stream = stream.into_std()?;
-            admin.spawn(move |admin| {
-                let _permit = permit;
-                serve_connection(admin, &stream);
-            });
+        if !is_root_or_current_user(stream.peer_cred()?.uid()) {
+            continue;
         }
+
+        let stream = stream.into_std()?;
+        admin.spawn(move |admin| {
+            let _permit = permit;
+            serve_connection(admin, &stream);
+        });
     }
+}
+
+fn is_root_or_current_user(uid: u32) -> bool {
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
 /// Replaces the socket of a former process: this one has the lock on the directory.
@@ -165,23 +180,36 @@ fn execute(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
-    let reply = |reply: AdminReply| send(stream, &reply);
+
     let mut input = BufReader::new(stream);
     let AdminRequest { operation, force } = receive(&mut input)?;
-    let outcome = match operation {
+
+    match operation {
         AdminOperation::Status => {
-            return reply(Ok(()))
-                .and_then(|()| send(stream, &StoreStatusView::of(&admin.status())));
+            send(stream, &AdminReply::Ok(()))?;
+            send(stream, &store_status(&admin.status()))
         }
-        AdminOperation::Backup => match admin.backup() {
-            Ok(backup) => return reply(Ok(())).map(|()| backup.write_to(stream)),
-            Err(error) => Err(error),
-        },
-        AdminOperation::Restore => admin.restore(input, force),
-        AdminOperation::Recover => admin.recover(force),
-        AdminOperation::Reset => admin.reset(force),
-    };
-    reply(outcome.map_err(|error| error.to_string()))
+        AdminOperation::Backup => send_backup(admin, stream),
+        AdminOperation::Restore => send_reply(stream, admin.restore(input, force)),
+        AdminOperation::Recover => send_reply(stream, admin.recover(force)),
+        AdminOperation::Reset => send_reply(stream, admin.reset(force)),
+    }
+}
+
+fn send_backup(admin: &StoreAdmin, stream: &UnixStream) -> io::Result<()> {
+    match admin.backup() {
+        Ok(backup) => {
+            send(stream, &AdminReply::Ok(()))?;
+            backup.write_to(stream);
+            Ok(())
+        }
+        Err(error) => send_reply(stream, Err(error)),
+    }
+}
+
+fn send_reply(stream: &UnixStream, outcome: Result<(), impl ToString>) -> io::Result<()> {
+    let reply: AdminReply = outcome.map_err(|error| error.to_string());
+    send(stream, &reply)
 }
 
 #[cfg(test)]
@@ -194,16 +222,12 @@ mod tests {
         let dir = scratch.path().join("d".repeat(200));
         std::fs::create_dir(&dir).unwrap();
         assert!(connect(&dir).unwrap().is_none());
+
         drop(with_address(&dir, bind).unwrap());
         let _listener = with_address(&dir, bind).unwrap();
+
         assert!(connect(&dir).unwrap().is_some());
-        assert_eq!(
-            std::fs::metadata(dir.join(SOCKET_FILE))
-                .unwrap()
-                .permissions()
-                .mode()
-                & 0o777,
-            0o600
-        );
+        let socket = std::fs::metadata(dir.join(SOCKET_FILE)).unwrap();
+        assert_eq!(socket.permissions().mode() & 0o777, 0o600);
     }
 }

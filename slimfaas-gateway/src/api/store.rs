@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::{Api, json, text};
-use crate::store_admin::{IDLE_TIMEOUT, StoreStatusView};
+use crate::store_admin::{IDLE_TIMEOUT, store_status};
 
 /// Accepts only the token itself, which the dashboard's port removes: a page must not be able to
 /// read a backup.
@@ -33,7 +33,7 @@ pub(super) async fn status(admin: &StoreAdmin) -> Result<Response<Body>, Rejecti
         .spawn(StoreAdmin::status)
         .await
         .map_err(|_stopped| Rejection::QueueUnavailable)?;
-    Ok(json(&StoreStatusView::of(&status)))
+    Ok(json(&store_status(&status)))
 }
 
 pub(super) async fn backup(admin: &StoreAdmin) -> Result<Response<Body>, Rejection> {

@@ -1,179 +1,157 @@
-//! The status of all members of the store, as JSON and as a table.
+//! The status of all members of the store, as a model and as a table.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::io::Write;
 
-use serde::{Deserialize, Serialize};
+use slimfaas_api::store::{MemberRole, StoreMember, StoreStatus};
 use slimfaas_store::ClusterStatus;
 use slimfaas_store::status::MemberStatus;
+use tabwriter::TabWriter;
 
 const COLUMNS: [&str; 12] = [
     "NAME", "ROLE", "CLUSTER", "TERM", "LOG", "APPLIED", "REQUESTS", "QUEUED", "FREE", "RELEASE",
     "VERSION", "PROBLEMS",
 ];
 
-/// The output of `slimfaas store status`. `Display` formats it as a table, followed by the
-/// problems.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct StoreStatusView {
-    /// See [`ClusterStatus::is_healthy`].
-    pub healthy: bool,
-    members: Vec<StoreMemberView>,
-    unreachable: BTreeSet<String>,
-}
+pub(crate) fn store_status(status: &ClusterStatus) -> StoreStatus {
+    let mut members: Vec<_> = status.members().map(store_member).collect();
+    members.sort_by(|left, right| left.name.cmp(&right.name));
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct StoreMemberView {
-    name: String,
-    role: String,
-    /// Ids are hexadecimal, as JSON numbers have 53 bits. `None` while the files are closed.
-    node: Option<String>,
-    cluster: Option<String>,
-    term: u64,
-    log: u64,
-    applied: u64,
-    requests: u64,
-    request_bytes: u64,
-    free_bytes: Option<u64>,
-    release: String,
-    version: u32,
-    max_version: u32,
-    /// Messages by kind.
-    problems: BTreeMap<String, String>,
-}
-
-impl StoreStatusView {
-    pub(crate) fn of(status: &ClusterStatus) -> Self {
-        let mut members: Vec<_> = status.members().map(StoreMemberView::of).collect();
-        members.sort_by(|one, other| one.name.cmp(&other.name));
-        Self {
-            healthy: status.is_healthy(),
-            members,
-            unreachable: status.silent.clone(),
-        }
+    StoreStatus {
+        healthy: status.is_healthy(),
+        members,
+        unreachable: status.silent.clone(),
     }
 }
 
-impl StoreMemberView {
-    fn of(member: &MemberStatus) -> Self {
-        let id = |id: u64| (id != 0).then(|| format!("{id:016x}"));
-        let role = match member {
-            MemberStatus { node: 0, .. } => "closed",
-            MemberStatus { has_log: false, .. } => "empty",
-            MemberStatus {
-                leader: Some(leader),
-                name,
-                ..
-            } if leader == name => "leader",
-            MemberStatus { votes: false, .. } => "learner",
-            MemberStatus {
-                leader: Some(_), ..
-            } => "follower",
-            MemberStatus { leader: None, .. } => "leaderless",
-        };
-        let problems = member
-            .problems
-            .iter()
-            .map(|problem| (problem.kind.as_str().into(), problem.message.clone()));
-        Self {
-            name: member.name.clone(),
-            role: role.to_owned(),
-            node: id(member.node),
-            cluster: id(member.cluster),
-            term: member.last_term,
-            log: member.last_log,
-            applied: member.applied,
-            requests: member.requests,
-            request_bytes: member.request_bytes,
-            free_bytes: member.free_bytes,
-            release: member.release.clone(),
-            version: member.version,
-            max_version: member.version_max,
-            problems: problems.collect(),
-        }
-    }
+fn store_member(member: &MemberStatus) -> StoreMember {
+    let problems = member
+        .problems
+        .iter()
+        .map(|problem| (problem.kind.as_str().into(), problem.message.clone()))
+        .collect();
 
-    fn cells(&self) -> Vec<String> {
-        // Zeros would suggest that closed files are empty.
-        let if_open = |text: String| {
-            if self.node.is_some() {
-                text
-            } else {
-                "?".to_owned()
-            }
-        };
-        vec![
-            self.name.clone(),
-            self.role.clone(),
-            if_open(self.cluster.clone().unwrap_or_default()),
-            if_open(self.term.to_string()),
-            if_open(self.log.to_string()),
-            if_open(self.applied.to_string()),
-            if_open(self.requests.to_string()),
-            if_open(format_bytes(self.request_bytes)),
-            self.free_bytes.map(format_bytes).unwrap_or_default(),
-            self.release.clone(),
-            format!("{}/{}", if_open(self.version.to_string()), self.max_version),
-            Vec::from_iter(self.problems.keys().map(String::as_str)).join(","),
-        ]
+    StoreMember {
+        name: member.name.clone(),
+        role: member_role(member),
+        node: format_id(member.node),
+        cluster: format_id(member.cluster),
+        term: member.last_term,
+        log: member.last_log,
+        applied: member.applied,
+        requests: member.requests,
+        request_bytes: member.request_bytes,
+        free_bytes: member.free_bytes,
+        release: member.release.clone(),
+        version: member.version,
+        max_version: member.version_max,
+        problems,
     }
 }
 
-impl fmt::Display for StoreStatusView {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
-        rows.extend(self.members.iter().map(StoreMemberView::cells));
-        rows.extend(
-            self.unreachable
-                .iter()
-                .map(|name| vec![name.clone(), "unreachable".to_owned()]),
-        );
-        let padded = |(column, cell): (usize, &String)| {
-            let width = rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(String::len)
-                .max()
-                .unwrap_or(0);
-            format!(
-                "{:width$}  ",
-                if cell.is_empty() { "-" } else { cell.as_str() }
-            )
-        };
-        for row in &rows {
-            writeln!(
-                f,
-                "{}",
-                row.iter()
-                    .enumerate()
-                    .map(padded)
-                    .collect::<String>()
-                    .trim_end()
-            )?;
+fn member_role(member: &MemberStatus) -> MemberRole {
+    if member.node == 0 {
+        MemberRole::Closed
+    } else if !member.has_log {
+        MemberRole::Empty
+    } else if member.leader.as_ref() == Some(&member.name) {
+        MemberRole::Leader
+    } else if !member.votes {
+        MemberRole::Learner
+    } else if member.leader.is_some() {
+        MemberRole::Follower
+    } else {
+        MemberRole::Leaderless
+    }
+}
+
+/// Formats the id of a node or cluster; 0 means that there is none.
+fn format_id(id: u64) -> Option<String> {
+    match id {
+        0 => None,
+        _ => Some(format!("{id:016x}")),
+    }
+}
+
+/// Formats the status for people: a table of the members, followed by their problems.
+pub fn format_status(status: &StoreStatus) -> String {
+    let mut text = member_table(status);
+
+    for member in &status.members {
+        for (kind, message) in &member.problems {
+            text += &format!("\n{} ({kind}): {message}\n", member.name);
         }
-        for StoreMemberView { name, problems, .. } in &self.members {
-            problems
-                .iter()
-                .try_for_each(|(kind, message)| writeln!(f, "\n{name} ({kind}): {message}"))?;
-        }
-        let advice = "no answer: check that it runs, and is reachable on the peer port";
-        self.unreachable
-            .iter()
-            .try_for_each(|name| writeln!(f, "\n{name}: {advice}"))
+    }
+
+    let advice = "no answer: check that it runs, and is reachable on the peer port";
+    for name in &status.unreachable {
+        text += &format!("\n{name}: {advice}\n");
+    }
+    text
+}
+
+fn member_table(status: &StoreStatus) -> String {
+    let mut rows = vec![COLUMNS.join("\t")];
+    for member in &status.members {
+        rows.push(member_cells(member).map(dash_if_empty).join("\t"));
+    }
+    for name in &status.unreachable {
+        // A cell widens its column only if a tab ends it.
+        rows.push(format!("{name}\tunreachable\t"));
+    }
+
+    let mut writer = TabWriter::new(Vec::new());
+    writeln!(writer, "{}", rows.join("\n")).expect("writing to memory succeeds");
+    let aligned = writer.into_inner().expect("writing to memory succeeds");
+
+    String::from_utf8_lossy(&aligned)
+        .lines()
+        .map(|line| format!("{}\n", line.trim_end()))
+        .collect()
+}
+
+fn member_cells(member: &StoreMember) -> [String; COLUMNS.len()] {
+    let problems: Vec<&str> = member.problems.keys().map(String::as_str).collect();
+    [
+        member.name.clone(),
+        member.role.to_string(),
+        if_open(member, member.cluster.as_deref().unwrap_or_default()),
+        if_open(member, member.term),
+        if_open(member, member.log),
+        if_open(member, member.applied),
+        if_open(member, member.requests),
+        if_open(member, format_bytes(member.request_bytes)),
+        member.free_bytes.map(format_bytes).unwrap_or_default(),
+        member.release.clone(),
+        format!("{}/{}", if_open(member, member.version), member.max_version),
+        problems.join(","),
+    ]
+}
+
+/// Formats a value from the member's files. Zeros would suggest that closed files are empty.
+fn if_open(member: &StoreMember, value: impl ToString) -> String {
+    if member.role == MemberRole::Closed {
+        "?".to_owned()
+    } else {
+        value.to_string()
+    }
+}
+
+fn dash_if_empty(cell: String) -> String {
+    if cell.is_empty() {
+        "-".to_owned()
+    } else {
+        cell
     }
 }
 
 /// Formats a size for people, such as `1.5 MiB`.
 pub fn format_bytes(bytes: u64) -> String {
-    match [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")]
-        .into_iter()
-        .find(|(unit, _)| bytes >= *unit)
-    {
-        Some((unit, name)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
-        None => format!("{bytes} B"),
+    for (unit, name) in [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
+        if bytes >= unit {
+            return format!("{:.1} {name}", bytes as f64 / unit as f64);
+        }
     }
+    format!("{bytes} B")
 }
 
 #[cfg(test)]
@@ -182,13 +160,16 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn shows_closed_and_unreachable_members_with_their_next_step() {
-        let member = |name: &str| MemberStatus {
+    fn member(name: &str) -> MemberStatus {
+        MemberStatus {
             name: name.to_owned(),
             has_log: true,
             ..MemberStatus::default()
-        };
+        }
+    }
+
+    #[test]
+    fn shows_closed_and_unreachable_members_with_their_next_step() {
         let me = MemberStatus {
             node: 1,
             cluster: 10,
@@ -204,11 +185,10 @@ mod tests {
             problems,
             ..member("b")
         }];
-        let view = StoreStatusView::of(&ClusterStatus {
-            me,
-            peers,
-            silent: ["c".to_owned()].into(),
-        });
+        let silent = ["c".to_owned()].into();
+
+        let status = store_status(&ClusterStatus { me, peers, silent });
+
         let expected = "\
 NAME  ROLE         CLUSTER           TERM  LOG  APPLIED  REQUESTS  QUEUED   FREE  RELEASE  VERSION  PROBLEMS
 a     leader       000000000000000a  0     0    0        0         1.5 KiB  -     -        0/0      -
@@ -219,6 +199,6 @@ b (log_conflict): recover it
 
 c: no answer: check that it runs, and is reachable on the peer port
 ";
-        assert_eq!(view.to_string(), expected);
+        assert_eq!(format_status(&status), expected);
     }
 }

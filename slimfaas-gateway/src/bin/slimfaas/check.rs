@@ -11,8 +11,7 @@ use slimfaas_scaler::dependency_problems;
 use slimfaas_scaler::scraper::query_problems;
 
 use crate::connection::ClusterOptions;
-use crate::output::{OutputOptions, note, printable};
-use crate::why::wrap;
+use crate::output::{OutputOptions, note, printable, wrap};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

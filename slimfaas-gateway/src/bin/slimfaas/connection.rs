@@ -11,7 +11,8 @@ use clap::Args;
 use http::{Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use slimfaas_kubernetes::remote::{RemoteCluster, RemoteError};
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net::client::{self, OpenResponse};
@@ -19,8 +20,9 @@ use slimfaas_platform::net::{self, TcpListener};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::local::{self, LocalEndpoint};
 use crate::output::{note, print, printable};
+use crate::project::{self, LocalEndpoint};
+use crate::received;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,10 +31,11 @@ const BODY_BYTES_MAX: usize = 256 << 20;
 
 const DEFAULT_URL: &str = "http://localhost:30021";
 
+const HELP_HEADING: &str =
+    "Gateway (by default the one started in this directory, else that of the kubeconfig)";
+
 #[derive(Args)]
-#[command(
-    next_help_heading = "Gateway (by default the one started in this directory, else that of the kubeconfig)"
-)]
+#[command(next_help_heading = HELP_HEADING)]
 pub(super) struct GatewayOptions {
     /// The gateway, as http://host:port.
     #[arg(long, alias = "to", global = true, env = "SLIMFAAS_URL")]
@@ -65,7 +68,7 @@ impl ClusterOptions {
     }
 }
 
-/// The way to a gateway.
+/// The address of a gateway, and the token for it.
 pub(super) struct GatewayConnection {
     pub(super) url: Uri,
     pub(super) token: Option<String>,
@@ -82,57 +85,73 @@ impl GatewayOptions {
 
     /// Returns the gateway that was started in this directory, unless the options select another.
     pub(super) fn local(&self) -> Option<LocalEndpoint> {
-        LocalEndpoint::find().filter(|_| self.url.is_none() && !self.cluster.is_given())
+        if self.url.is_some() || self.cluster.is_given() {
+            return None;
+        }
+        LocalEndpoint::find()
     }
 
-    /// On Kubernetes, `port` names the pod's port.
+    /// Selects the gateway: by `--namespace` or `--context`, by `--url`, the local one, or that of
+    /// the kubeconfig. On Kubernetes, `port` names the pod's port.
     pub(super) async fn connect_to(&self, port: &'static str) -> Result<GatewayConnection> {
-        let direct = |url: Uri| {
-            let token = token(self.token_file.as_deref(), &url)?;
-            Ok(GatewayConnection {
-                name: url.to_string(),
-                url,
-                token,
-                forwarding: JoinSet::new(),
-            })
-        };
-        if let Some(url) = self
-            .url
-            .clone()
-            .filter(|_| !self.cluster.is_given())
-            .or_else(|| self.local()?.urls.first()?.parse().ok())
-        {
-            return direct(url);
+        if self.cluster.is_given() {
+            let cluster = self.cluster.connect().await?;
+            return self.forward_port(cluster, port).await;
         }
+
+        if let Some(url) = self.url.clone().or_else(local_url) {
+            return self.connect_directly(url);
+        }
+
         // A command in a project's directory must not reach a cluster just because the local
         // gateway has stopped.
         ensure!(
-            self.cluster.is_given() || local::project().is_none() && !LocalEndpoint::has_run_here(),
-            "no gateway runs for this directory; start it with `slimfaas local up` or `slimfaas local run`, \
-             or select one with --namespace or --url"
+            !project::exists_here(),
+            "no gateway runs for this directory; start it with `slimfaas local up` or \
+             `slimfaas local run`, or select one with --namespace or --url"
         );
-        let cluster = match self.cluster.connect().await {
-            Err(RemoteError::Config(_)) if !self.cluster.is_given() => {
-                return direct(Uri::from_static(DEFAULT_URL));
-            }
-            cluster => cluster?,
-        };
+
+        match self.cluster.connect().await {
+            Ok(cluster) => self.forward_port(cluster, port).await,
+            // There is no usable kubeconfig.
+            Err(RemoteError::Config(_)) => self.connect_directly(Uri::from_static(DEFAULT_URL)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn connect_directly(&self, url: Uri) -> Result<GatewayConnection> {
+        Ok(GatewayConnection {
+            name: url.to_string(),
+            token: token(self.token_file.as_deref(), &url)?,
+            url,
+            forwarding: JoinSet::new(),
+        })
+    }
+
+    /// Forwards a free local port to `port` of a gateway's pod.
+    async fn forward_port(
+        &self,
+        cluster: RemoteCluster,
+        port: &'static str,
+    ) -> Result<GatewayConnection> {
         let gateway = timeout(TIMEOUT, cluster.gateway())
             .await
             .context("the Kubernetes API server does not respond")??;
+        let name = format!("the namespace {}", gateway.namespace());
         let token = match &self.token_file {
             Some(file) => Some(read_token(file)?),
             None => gateway.token().await,
         };
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let url = format!("http://localhost:{}", listener.local_addr()?.port()).parse()?;
-        let (name, mut forwarding) = (
-            format!("the namespace {}", gateway.namespace()),
-            JoinSet::new(),
-        );
+        let local_port = listener.local_addr()?.port();
+        let url = format!("http://localhost:{local_port}").parse()?;
+
+        let mut forwarding = JoinSet::new();
         forwarding.spawn(gateway.forward(port, listener, |error| {
             note(&format!("port-forward failed: {error}"))
         }));
+
         Ok(GatewayConnection {
             url,
             token,
@@ -142,15 +161,21 @@ impl GatewayOptions {
     }
 }
 
+fn local_url() -> Option<Uri> {
+    LocalEndpoint::find()?.urls.first()?.parse().ok()
+}
+
 /// Returns the admin token for `url`. That of a local gateway is sent only to its own ports on this
 /// machine.
 pub(super) fn token(file: Option<&Path>, url: &Uri) -> Result<Option<String>> {
     if let Some(file) = file {
         return read_token(file).map(Some);
     }
-    Ok(LocalEndpoint::find()
-        .filter(|local| local.serves(url))
-        .and_then(|local| read_token(&local.token_file).ok()))
+
+    match LocalEndpoint::find() {
+        Some(local) if local.serves(url) => Ok(read_token(&local.token_file).ok()),
+        _ => Ok(None),
+    }
 }
 
 fn read_token(file: &Path) -> Result<String> {
@@ -165,155 +190,174 @@ pub(super) fn encoded(name: &str) -> impl std::fmt::Display {
     utf8_percent_encode(name, RESERVED)
 }
 
+/// In all requests, `subject` names what does not exist if the response is 404.
 impl GatewayConnection {
-    /// Sends a request, and returns a successful response. `subject` names what a 404 means.
-    async fn open(
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, subject: &str) -> Result<T> {
+        self.send(Method::GET, path, subject).await
+    }
+
+    /// Sends a request without a body, and parses the response.
+    pub(super) async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
-        body: Option<&Value>,
         subject: &str,
-    ) -> Result<OpenResponse> {
-        let (address, host) = client::target(&self.url)?;
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, host);
-        if let Some(token) = &self.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let body = Full::new(
-            body.map(|body| Bytes::from(body.to_string()))
-                .unwrap_or_default(),
-        );
-        let request = request
-            .body(body)
-            .context("the token has invalid characters")?;
-        let stream = net::connect(&address, TIMEOUT).await.with_context(|| {
-            format!(
-                "no gateway at {}; start one with `slimfaas local up`, or select one with --namespace or --url",
-                self.name
-            )
-        })?;
-        let response = timeout(
-            TIMEOUT,
-            client::open(
-                stream,
-                UpstreamProtocol::Http1,
-                client::BUFFER_BYTES,
-                request,
-            ),
-        )
-        .await;
-        let mut response = response
-            .map_err(anyhow::Error::from)
-            .and_then(|it| Ok(it?))
-            .with_context(|| format!("no response from the gateway at {}", self.name))?;
-        match response.status {
-            status if status.is_success() => Ok(response),
-            StatusCode::NOT_FOUND if self.token.is_none() => {
-                bail!(
-                    "{}; or {subject} does not exist at {}",
-                    self.no_token(),
-                    self.name
-                )
-            }
-            StatusCode::NOT_FOUND => {
-                let remedy = match path {
-                    _ if path.starts_with("/job") => "see `slimfaas job`",
-                    _ if path.contains("/logs?") => {
-                        "see `slimfaas status`, and `slimfaas wake` if it is asleep"
-                    }
-                    _ => "see `slimfaas status`",
-                };
-                bail!(
-                    "{subject} does not exist at {}, or the token does not allow this; {remedy}",
-                    self.name
-                )
-            }
-            status => {
-                let problem: Value = serde_json::from_slice(&response.bytes(BODY_BYTES_MAX).await?)
-                    .unwrap_or_default();
-                bail!(
-                    "the gateway answered {status}: {}",
-                    printable(problem["detail"].as_str().unwrap_or("no details"))
-                )
-            }
-        }
+    ) -> Result<T> {
+        let response = self.open(method, path, Bytes::new(), subject).await?;
+        read_model(response).await
     }
 
-    /// Explains how to get the token.
-    pub(super) fn no_token(&self) -> &'static str {
-        match self.forwarding.is_empty() {
-            true => "this needs the admin token: pass --token-file",
-            false => {
-                "this needs the admin token: pass --token-file, or create the Secret slimfaas-admin (docs/dashboard.md)"
-            }
-        }
-    }
-
-    /// Sends a request, and returns the JSON of its response; null if it has no body.
-    pub(super) async fn send(
+    /// Posts `body` as JSON, and parses the response.
+    pub(super) async fn post<T: DeserializeOwned>(
         &self,
-        method: Method,
         path: &str,
-        body: Option<&Value>,
+        body: &impl Serialize,
         subject: &str,
-    ) -> Result<Value> {
-        let mut response = self.open(method, path, body, subject).await?;
-        let body = timeout(TIMEOUT, response.bytes(BODY_BYTES_MAX))
-            .await
-            .context("the response is incomplete")??;
-        if body.is_empty() {
-            Ok(Value::Null)
-        } else {
-            serde_json::from_slice(&body).context("the response is not from a gateway")
-        }
-    }
-
-    pub(super) async fn get(&self, path: &str, subject: &str) -> Result<Value> {
-        self.send(Method::GET, path, None, subject).await
+    ) -> Result<T> {
+        let json = serde_json::to_vec(body)?;
+        let response = self.open(Method::POST, path, json.into(), subject).await?;
+        read_model(response).await
     }
 
     /// Copies a response to standard output as it arrives.
-    pub(super) async fn copy(&self, path: &str, subject: &str) -> Result<()> {
-        let mut response = self.open(Method::GET, path, None, subject).await?;
+    pub(super) async fn copy_to_stdout(&self, path: &str, subject: &str) -> Result<()> {
+        let mut response = self.open(Method::GET, path, Bytes::new(), subject).await?;
         while let Some(chunk) = response.chunk().await? {
             print(&chunk)?;
         }
         Ok(())
     }
 
-    /// Returns what the dashboard shows: the first event of the status stream.
-    pub(super) async fn state(&self) -> Result<Value> {
+    /// Parses the first event of the status stream.
+    pub(super) async fn first_status_event<T: DeserializeOwned>(&self) -> Result<T> {
+        let path = "/status-functions-stream";
         let mut response = self
-            .open(Method::GET, "/status-functions-stream", None, "the status")
+            .open(Method::GET, path, Bytes::new(), "the status")
             .await?;
-        let mut received = Vec::new();
-        while received.len() < BODY_BYTES_MAX {
+
+        let mut buffer = Vec::new();
+        while buffer.len() < BODY_BYTES_MAX {
             let chunk = timeout(TIMEOUT, response.chunk())
                 .await??
                 .context("the status stream has ended")?;
-            received.extend_from_slice(&chunk);
-            if !chunk.contains(&b'\n') {
-                continue;
-            }
-            let lines = received.split_inclusive(|byte| *byte == b'\n');
-            if let Some(data) = lines
-                .filter(|line| line.ends_with(b"\n"))
-                .find_map(|line| line.strip_prefix(b"data:"))
+            buffer.extend_from_slice(&chunk);
+
+            // The event is one long line, so the buffer is searched only when a line has ended.
+            if chunk.contains(&b'\n')
+                && let Some(data) = first_event_data(&buffer)
             {
-                let state: Value =
-                    serde_json::from_slice(data).context("the response is not from a gateway")?;
-                if state["Access"] == "None" {
-                    note(&format!(
-                        "Only public functions are shown. To see more, {}.",
-                        self.no_token()
-                    ));
-                }
-                return Ok(state);
+                return received::parse(data);
             }
         }
         bail!("the status is too large")
     }
+
+    /// Explains how to get the token.
+    pub(super) fn token_advice(&self) -> &'static str {
+        if self.forwarding.is_empty() {
+            "this needs the admin token: pass --token-file"
+        } else {
+            "this needs the admin token: pass --token-file, or create the Secret slimfaas-admin \
+             (docs/dashboard.md)"
+        }
+    }
+
+    /// Sends a request, and turns an unsuccessful status into an error.
+    async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+        subject: &str,
+    ) -> Result<OpenResponse> {
+        let mut response = self.exchange(method, path, body).await?;
+        let status = response.status;
+        if status.is_success() {
+            return Ok(response);
+        }
+        if status == StatusCode::NOT_FOUND {
+            bail!(self.explain_not_found(path, subject));
+        }
+
+        let problem = response.bytes(BODY_BYTES_MAX).await?;
+        let detail = received::error_detail(&problem[..]);
+        let detail = printable(detail.as_deref().unwrap_or("no details"));
+        bail!("the gateway answered {status}: {detail}")
+    }
+
+    /// Sends a request on a new connection, and waits for the head of the response.
+    async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<OpenResponse> {
+        let name = &self.name;
+        let (address, host) = client::target(&self.url)?;
+
+        let mut builder = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(header::HOST, host);
+        if let Some(token) = &self.token {
+            builder = builder.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request = builder
+            .body(Full::new(body))
+            .context("the token has invalid characters")?;
+
+        let stream = net::connect(&address, TIMEOUT).await.with_context(|| {
+            format!(
+                "no gateway at {name}; start one with `slimfaas local up`, or select one with \
+                 --namespace or --url"
+            )
+        })?;
+
+        send_request(stream, request, TIMEOUT)
+            .await
+            .with_context(|| format!("no response from the gateway at {name}"))
+    }
+
+    /// Explains a 404, which the gateway also sends to callers without permission.
+    fn explain_not_found(&self, path: &str, subject: &str) -> String {
+        let name = &self.name;
+        if self.token.is_none() {
+            let advice = self.token_advice();
+            return format!("{advice}; or {subject} does not exist at {name}");
+        }
+
+        let remedy = if path.starts_with("/job") {
+            "see `slimfaas job`"
+        } else if path.contains("/logs?") {
+            "see `slimfaas status`, and `slimfaas wake` if it is asleep"
+        } else {
+            "see `slimfaas status`"
+        };
+        format!("{subject} does not exist at {name}, or the token does not allow this; {remedy}")
+    }
+}
+
+/// Sends an HTTP/1 request, and waits up to `limit` for the head of the response.
+pub(super) async fn send_request(
+    stream: net::TcpStream,
+    request: Request<Full<Bytes>>,
+    limit: Duration,
+) -> Result<OpenResponse> {
+    let response = client::open(
+        stream,
+        UpstreamProtocol::Http1,
+        client::BUFFER_BYTES,
+        request,
+    );
+    Ok(timeout(limit, response).await??)
+}
+
+async fn read_model<T: DeserializeOwned>(mut response: OpenResponse) -> Result<T> {
+    let body = timeout(TIMEOUT, response.bytes(BODY_BYTES_MAX))
+        .await
+        .context("the response is incomplete")??;
+    received::parse(&body)
+}
+
+/// Returns the first complete `data:` line of a stream of server-sent events.
+fn first_event_data(stream: &[u8]) -> Option<&[u8]> {
+    stream
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"))
+        .find_map(|line| line.strip_prefix(b"data:"))
 }

@@ -4,38 +4,45 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
-use http::Uri;
-use serde::{Deserialize, Serialize};
+use slimfaas_config::Config;
 use slimfaas_config::env::{self, Loaded};
-use slimfaas_gateway::app::{App, BuildError, source};
+use slimfaas_gateway::app::source::{self, FunctionSource};
+use slimfaas_gateway::app::{App, BuildError};
 use slimfaas_local::manifest::{self, Manifest};
 use slimfaas_local::starter::{self, Starter};
 use slimfaas_local::{ManifestReload, schema};
 use slimfaas_model::problem::Problem;
+use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::net;
-use slimfaas_registry::view::stable_hash;
 
+use crate::exit::{CliFailure, EXIT_MANIFEST, problems_error};
+use crate::gateway;
 use crate::output::{print, table};
-use crate::{CliFailure, EXIT_MANIFEST, control_runtime, invalid, listed, serve, start_log, warn};
+use crate::project::{self, LocalEndpoint};
 
-/// The port of `local run` if it is free, and the step to the next candidate.
-const RUN_PORT: (u16, usize) = (30_021, 10);
+/// The port of `local run` if it is free.
+const RUN_PORT: u16 = 30_021;
 
-/// The file in the state directory by which other commands find a running gateway.
-const ENDPOINT_FILE: &str = "endpoint.json";
+/// Distance to the next candidate if a port is in use.
+const RUN_PORT_STEP: usize = 10;
+
+/// Gateway ports that would collide with the default port range of functions.
+const FUNCTION_PORTS: RangeInclusive<u16> = 5000..=6000;
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  slimfaas local run -- python3 -m http.server {port}
+  slimfaas local run -- node server.js";
 
 #[derive(Subcommand)]
 pub(super) enum LocalCommand {
     /// Serve one command as a function, without a manifest; Ctrl-C stops it.
-    #[command(
-        after_help = "Examples:\n  slimfaas local run -- python3 -m http.server {port}\n  slimfaas local run -- node server.js"
-    )]
+    #[command(after_help = RUN_EXAMPLES)]
     Run {
         #[command(flatten)]
         function: StarterArguments,
@@ -87,7 +94,7 @@ pub(super) struct StarterArguments {
     #[arg(long, value_name = "PATH")]
     health: Option<String>,
     /// An annotation, such as SlimFaas/ReplicasMin=1; may be repeated.
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = annotation)]
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = parse_annotation)]
     annotation: Vec<(String, String)>,
 }
 
@@ -111,10 +118,9 @@ pub(super) struct ManifestFiles {
     env_file: Vec<PathBuf>,
 }
 
-fn annotation(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=')
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .ok_or("expected NAME=VALUE")
+fn parse_annotation(text: &str) -> Result<(String, String)> {
+    let (name, value) = text.split_once('=').context("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 impl StarterArguments {
@@ -135,27 +141,35 @@ impl StarterArguments {
     }
 }
 
+impl ManifestFiles {
+    /// Returns the variables that the files may refer to. The first file locates the project.
+    fn variables(&self) -> BTreeMap<String, String> {
+        let dir = self.file.first().and_then(|file| file.parent());
+        project::variables(dir.unwrap_or(Path::new("")))
+    }
+
+    /// Returns the manifest and its warnings.
+    fn load(
+        &self,
+        variables: &BTreeMap<String, String>,
+    ) -> Result<(Manifest, Vec<Problem>), CliFailure> {
+        manifest::load(&self.file, &self.env_file, variables)
+            .map_err(|problems| manifest_failure("cannot load the manifest", &problems))
+    }
+}
+
+/// Parses a manifest that was generated from arguments, and returns it with its warnings.
+fn parse_generated(text: &str) -> Result<(Manifest, Vec<Problem>), CliFailure> {
+    let variables = project::variables(Path::new(""));
+    manifest::parse(text, &variables)
+        .map_err(|problems| manifest_failure("invalid arguments", &problems))
+}
+
+fn manifest_failure(title: &str, problems: &[Problem]) -> CliFailure {
+    CliFailure::new(EXIT_MANIFEST, problems_error(title, problems))
+}
+
 pub(super) fn run(command: LocalCommand) -> Result<(), CliFailure> {
-    let first = match &command {
-        LocalCommand::Up { files, .. } | LocalCommand::Validate { files } => files.file.first(),
-        _ => None,
-    };
-    let variables = variables(
-        first
-            .and_then(|file| file.parent())
-            .unwrap_or(Path::new("")),
-    );
-    let title = if first.is_some() {
-        "cannot load the manifest"
-    } else {
-        "invalid arguments"
-    };
-    let loaded = |result: Result<(Manifest, Vec<Problem>), Vec<Problem>>| {
-        result.map_err(|problems| CliFailure {
-            code: EXIT_MANIFEST,
-            error: listed(title, &problems),
-        })
-    };
     match command {
         LocalCommand::Run {
             function,
@@ -163,321 +177,197 @@ pub(super) fn run(command: LocalCommand) -> Result<(), CliFailure> {
             serving,
             command,
         } => {
-            let text = function.manifest(command) + &run_settings(port, serving.listen)?;
-            up(loaded(manifest::parse(&text, &variables))?, None, &serving)
+            let text = function.manifest(command) + &port_settings(port, serving.listen)?;
+            run_generated(&text, &serving)
         }
-        LocalCommand::Init { function, command } => {
-            let text = function.manifest(command);
-            loaded(manifest::parse(&text, &variables))?;
-            let file = fs::File::create_new(manifest::DEFAULT_FILE);
-            file.and_then(|mut file| file.write_all(text.as_bytes()))
-                .with_context(|| format!("cannot create {}", manifest::DEFAULT_FILE))?;
-            Ok(print(&format!(
-                "Wrote {}. Run it with `slimfaas local up`.\n",
-                manifest::DEFAULT_FILE
-            ))?)
-        }
-        LocalCommand::Up {
-            files: ManifestFiles { file, env_file },
-            serving,
-        } => {
-            let manifest = loaded(manifest::load(&file, &env_file, &variables))?;
-            let applied = Box::new(|manifest: &Manifest| _ = print(&functions(manifest)));
-            up(
-                manifest,
-                Some(ManifestReload {
-                    files: file,
-                    env_files: env_file,
-                    env: variables,
-                    applied,
-                }),
-                &serving,
-            )
-        }
-        LocalCommand::Validate { files } => {
-            let (
-                Manifest {
-                    name,
-                    functions,
-                    processes,
-                    ..
-                },
-                warnings,
-            ) = loaded(manifest::load(&files.file, &files.env_file, &variables))?;
-            let warnings: String = warnings
-                .iter()
-                .map(|warning| format!("warning: {warning}\n"))
-                .collect();
-            Ok(print(&format!(
-                "{warnings}{name}: ok, {} functions, {} processes\n",
-                functions.len(),
-                processes.len()
-            ))?)
-        }
+        LocalCommand::Init { function, command } => init(&function.manifest(command)),
+        LocalCommand::Up { files, serving } => up(files, &serving),
+        LocalCommand::Validate { files } => validate(&files),
         LocalCommand::Schema => Ok(print(&format!("{:#}\n", schema::json_schema()))?),
     }
 }
 
-/// Returns the port of `local run`, as part of a manifest.
-fn run_settings(port: Option<u16>, address: IpAddr) -> Result<String> {
-    let is_free = |port: &u16| net::check_unused(SocketAddr::new(address, *port)).is_ok();
-    let port = port
-        .or_else(|| (RUN_PORT.0..u16::MAX).step_by(RUN_PORT.1).find(is_free))
-        .context("no port is free")?;
-    // The range of functions must not contain the gateway's port.
-    let pool = if (5000..=6000).contains(&port) {
-        "processPorts: {from: 15000, to: 15999}\n"
-    } else {
-        ""
-    };
-    Ok(format!(
-        "cluster: {{entrypointPort: {port}, nodeHttpPortBase: {port}}}\n{pool}"
-    ))
+/// Serves the manifest of `local run`.
+fn run_generated(text: &str, serving: &ServingArguments) -> Result<(), CliFailure> {
+    let (manifest, warnings) = parse_generated(text)?;
+    let config = configure(&manifest, serving)?;
+    gateway::log_warnings(&warnings);
+
+    serve(manifest, None, serving, &config).map_err(|error| with_port_advice(error, "--port"))
 }
 
-/// Returns the variables for a manifest in the directory `project`: the environment, and
-/// [`starter::STATE_VARIABLE`].
-pub(super) fn variables(project: &Path) -> BTreeMap<String, String> {
-    let is_usable = |dir: &PathBuf| {
-        dir.parent()
-            .is_some_and(|it| source::create_private_directory(it).is_ok())
-    };
-    let state = state_directories(project)
-        .find(is_usable)
-        .map(|dir| dir.display().to_string());
-    state
-        .map(|dir| (starter::STATE_VARIABLE.to_owned(), dir))
-        .into_iter()
-        .chain(env::process_variables())
-        .collect()
+fn init(text: &str) -> Result<(), CliFailure> {
+    // Invalid arguments must not leave a file behind.
+    parse_generated(text)?;
+
+    let path = manifest::DEFAULT_FILE;
+    fs::File::create_new(path)
+        .and_then(|mut file| file.write_all(text.as_bytes()))
+        .with_context(|| format!("cannot create {path}"))?;
+
+    print(&format!("Wrote {path}. Run it with `slimfaas local up`.\n"))?;
+    Ok(())
 }
 
-/// Lists the possible state directories for a project. They are outside of it, since a file server
-/// would otherwise serve the admin token.
-fn state_directories(project: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let variables = env::process_variables();
-    let path = |name: &str| {
-        variables
-            .get(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
+fn up(files: ManifestFiles, serving: &ServingArguments) -> Result<(), CliFailure> {
+    let variables = files.variables();
+    let (manifest, warnings) = files.load(&variables)?;
+    let config = configure(&manifest, serving)?;
+    gateway::log_warnings(&warnings);
+
+    let reload = ManifestReload {
+        files: files.file,
+        env_files: files.env_file,
+        env: variables,
+        applied: Box::new(|changed| announce(&function_table(changed))),
     };
-    let state = path("XDG_STATE_HOME").or_else(|| Some(path("HOME")?.join(".local/state")));
-    let temporary = std::env::temp_dir().join(format!(
-        "slimfaas-run-{}",
-        rustix::process::geteuid().as_raw()
-    ));
-    let project = Path::new(".")
-        .join(project)
-        .canonicalize()
-        .unwrap_or_default();
-    let name = format!("{:016x}", stable_hash(&[project.as_os_str().as_bytes()]));
-    state
-        .map(|state| state.join("slimfaas"))
-        .into_iter()
-        .chain([temporary])
-        .map(move |parent| parent.join(&name))
+    let port_settings = "cluster.entrypointPort and cluster.nodeHttpPortBase";
+    serve(manifest, Some(reload), serving, &config)
+        .map_err(|error| with_port_advice(error, port_settings))
 }
 
-fn up(
-    (manifest, manifest_warnings): (Manifest, Vec<Problem>),
-    reload: Option<ManifestReload>,
-    serving: &ServingArguments,
-) -> Result<(), CliFailure> {
+fn validate(files: &ManifestFiles) -> Result<(), CliFailure> {
+    let (manifest, warnings) = files.load(&files.variables())?;
+
+    for warning in warnings {
+        print(&format!("warning: {warning}\n"))?;
+    }
+    print(&format!(
+        "{}: ok, {} functions, {} processes\n",
+        manifest.name,
+        manifest.functions.len(),
+        manifest.processes.len()
+    ))?;
+    Ok(())
+}
+
+/// Returns the ports of `local run`, as part of a manifest.
+fn port_settings(port: Option<u16>, address: IpAddr) -> Result<String> {
+    let port = match port {
+        Some(port) => port,
+        None => find_free_port(address).context("no port is free")?,
+    };
+
+    let mut settings = format!("cluster: {{entrypointPort: {port}, nodeHttpPortBase: {port}}}\n");
+    if FUNCTION_PORTS.contains(&port) {
+        settings += "processPorts: {from: 15000, to: 15999}\n";
+    }
+    Ok(settings)
+}
+
+fn find_free_port(address: IpAddr) -> Option<u16> {
+    (RUN_PORT..u16::MAX)
+        .step_by(RUN_PORT_STEP)
+        .find(|port| net::check_unused(SocketAddr::new(address, *port)).is_ok())
+}
+
+/// Reads the gateway's options, and starts the log.
+fn configure(manifest: &Manifest, serving: &ServingArguments) -> Result<Config, CliFailure> {
     let Loaded {
         mut config,
         warnings,
-    } = env::from_process_for_local().map_err(invalid)?;
+    } = env::from_process_for_local().map_err(CliFailure::invalid_config)?;
+
     config.listen.address = serving.listen;
     if let Some(level) = manifest.log_level {
         config.log.filter = level.to_owned();
     }
-    start_log(&config, &warnings)?;
-    warn(&manifest_warnings);
-    let (overview, file) = (
-        functions(&manifest),
-        manifest.state.directory.join(ENDPOINT_FILE),
-    );
-    let ports = (manifest.node_http_port..)
-        .take(manifest.nodes.into())
-        .chain([manifest.entrypoint_port]);
-    let host = if serving.listen.is_unspecified() {
-        Ipv4Addr::LOCALHOST.into()
-    } else {
-        serving.listen
+
+    gateway::start_log(&config, &warnings)?;
+    Ok(config)
+}
+
+/// Runs the gateways of a manifest until a termination signal.
+fn serve(
+    manifest: Manifest,
+    reload: Option<ManifestReload>,
+    serving: &ServingArguments,
+    config: &Config,
+) -> Result<()> {
+    let functions = function_table(&manifest);
+    let state_dir = manifest.state.directory.clone();
+    let urls = gateway_urls(&manifest, serving.listen);
+
+    let gateways = source::local(manifest, reload, serving.clean, config)?;
+    let mut endpoint = LocalEndpoint {
+        urls,
+        token_file: admin_token_file(&gateways).unwrap_or_default(),
+        dashboard: None,
     };
-    let urls = ports
-        .map(|port| format!("http://{}", SocketAddr::new(host, port)))
-        .collect();
-    let setting = if reload.is_some() {
-        "cluster.entrypointPort and cluster.nodeHttpPortBase"
-    } else {
-        "--port"
-    };
-    let nodes =
-        source::local(manifest, reload, serving.clean, &config).map_err(anyhow::Error::from)?;
-    let token_file = nodes
-        .first()
-        .and_then(|(config, _)| std::path::absolute(config.admin_token_file.as_ref()?).ok());
-    let mut lock = None;
-    let started = |app: &App| {
-        let dashboard = app.dashboard_link();
-        let link = dashboard
-            .as_ref()
-            .map(|link| format!("Dashboard: {link}\n"))
-            .unwrap_or_default();
-        match (LocalEndpoint {
-            urls,
-            token_file: token_file.unwrap_or_default(),
-            dashboard,
-        })
-        .write(&file)
-        {
-            Ok(file) => lock = Some(file),
-            Err(error) => {
-                tracing::warn!(%error, "failed to record the gateway's address; other commands need --url")
-            }
-        }
-        print(&format!(
-            "{overview}{link}Functions start on their first call. Ctrl-C stops everything.\n"
-        ))
-        .ok();
-    };
-    serve(control_runtime()?, nodes, started).map_err(|failure| {
-        match failure.error.downcast_ref() {
-            Some(BuildError::Listen { address, source }) => {
-                anyhow!("cannot listen on {address}: {source}; choose other ports with {setting}")
-                    .into()
-            }
-            _ => failure,
-        }
+
+    // Other commands trust the endpoint file only while this handle keeps it locked.
+    let mut endpoint_lock = None;
+    gateway::serve(gateway::control_runtime()?, gateways, |app: &App| {
+        endpoint.dashboard = app.dashboard_link();
+        endpoint_lock = record_endpoint(&endpoint, &state_dir);
+        announce(&banner(&functions, &endpoint));
     })
 }
 
-/// Returns a table of the manifest's functions.
-fn functions(manifest: &Manifest) -> String {
+fn gateway_urls(manifest: &Manifest, listen: IpAddr) -> Vec<String> {
+    let host = if listen.is_unspecified() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        listen
+    };
+
+    let node_ports = (manifest.node_http_port..).take(manifest.nodes.into());
+    node_ports
+        .chain([manifest.entrypoint_port])
+        .map(|port| format!("http://{}", SocketAddr::new(host, port)))
+        .collect()
+}
+
+/// Returns an absolute path, since other commands may run in another directory.
+fn admin_token_file(gateways: &[(Config, FunctionSource)]) -> Option<PathBuf> {
+    let (config, _source) = gateways.first()?;
+    std::path::absolute(config.admin_token_file.as_ref()?).ok()
+}
+
+fn record_endpoint(endpoint: &LocalEndpoint, state_dir: &Path) -> Option<fs::File> {
+    match endpoint.write(state_dir) {
+        Ok(lock) => Some(lock),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "failed to record the gateway's address; other commands need --url"
+            );
+            None
+        }
+    }
+}
+
+fn banner(function_table: &str, endpoint: &LocalEndpoint) -> String {
+    let mut text = function_table.to_owned();
+    if let Some(link) = &endpoint.dashboard {
+        text += &format!("Dashboard: {link}\n");
+    }
+    text + "Functions start on their first call. Ctrl-C stops everything.\n"
+}
+
+/// Prints `text`. The gateway keeps serving if standard output is closed.
+fn announce(text: &str) {
+    let _ = print(text);
+}
+
+/// If a port could not be bound, adds the `settings` that choose another one.
+fn with_port_advice(error: anyhow::Error, settings: &str) -> CliFailure {
+    let Some(BuildError::Listen { address, source }) = error.downcast_ref() else {
+        return error.into();
+    };
+    anyhow!("cannot listen on {address}: {source}; choose other ports with {settings}").into()
+}
+
+/// Returns a table of the manifest's functions and their URLs.
+fn function_table(manifest: &Manifest) -> String {
     let port = manifest.node_http_port;
     let rows = manifest.functions.iter().map(|(name, entry)| {
-        match entry.spec.default_visibility.as_str() {
-            "Private" => [
-                name.clone(),
-                format!("http://localhost:{port}/function/{name}/"),
-                "(private)".to_owned(),
-            ],
-            _ => [
-                name.clone(),
-                format!("http://localhost:{port}/function/{name}/"),
-                format!("http://{name}.localhost:{port}/"),
-            ],
-        }
+        let prefix_url = format!("http://localhost:{port}/function/{name}/");
+        let host_url = match entry.spec.default_visibility {
+            Visibility::Public => format!("http://{name}.localhost:{port}/"),
+            Visibility::Private => "(private)".to_owned(),
+        };
+        [name.clone(), prefix_url, host_url]
     });
     table(["FUNCTION", "URL", "OWN HOST"], rows) + "\n"
-}
-
-/// Returns the closest directory with a manifest, from the working directory upwards.
-pub(super) fn project() -> Option<PathBuf> {
-    let here = std::env::current_dir().ok()?;
-    here.ancestors()
-        .find(|dir| dir.join(manifest::DEFAULT_FILE).is_file())
-        .map(Path::to_owned)
-}
-
-/// The addresses of a running local gateway.
-#[derive(Serialize, Deserialize)]
-pub(super) struct LocalEndpoint {
-    pub(super) urls: Vec<String>,
-    pub(super) token_file: PathBuf,
-    /// The link to the dashboard, with the token.
-    pub(super) dashboard: Option<String>,
-}
-
-impl LocalEndpoint {
-    /// Finds the gateway that this user has started in the working directory, or in the project
-    /// above it.
-    pub(super) fn find() -> Option<Self> {
-        let in_directory = |project: &Path| {
-            let loaded = manifest::load(
-                &[project.join(manifest::DEFAULT_FILE)],
-                &[],
-                &env::process_variables(),
-            );
-            // The manifest may have another name, or be invalid at the moment.
-            let defaults = fs::read_dir(project.join(".slimfaas"))
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|it| it.path());
-            let directories = loaded
-                .ok()
-                .map(|(manifest, _)| manifest.state.directory)
-                .into_iter()
-                .chain(defaults);
-            directories
-                .chain(state_directories(project))
-                .find_map(|it| Self::read(&it.join(ENDPOINT_FILE)))
-        };
-        in_directory(Path::new(".")).or_else(|| in_directory(&project()?))
-    }
-
-    /// Returns whether `url` is one of this gateway's, on the loopback interface.
-    pub(super) fn serves(&self, url: &Uri) -> bool {
-        let has_port = |own: &String| {
-            own.parse::<Uri>()
-                .is_ok_and(|own| own.port_u16() == url.port_u16())
-        };
-        matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]"))
-            && self.urls.iter().any(has_port)
-    }
-
-    /// Returns whether `local run` has ever served in the working directory.
-    pub(super) fn has_run_here() -> bool {
-        state_directories(Path::new(".")).any(|it| it.join(ENDPOINT_FILE).is_file())
-    }
-
-    /// Writes the file, which is valid until the returned handle is closed.
-    fn write(&self, path: &Path) -> Result<fs::File> {
-        let file = fs::File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(path)?;
-        file.lock()?;
-        serde_json::to_writer(&file, self)?;
-        Ok(file)
-    }
-
-    /// Reads the file if it is this user's and a gateway holds its lock. Otherwise it is stale or
-    /// came with a repository, and could have any file sent to any address as a token.
-    fn read(path: &Path) -> Option<Self> {
-        let is_own =
-            |it: fs::Metadata| it.is_file() && it.uid() == rustix::process::geteuid().as_raw();
-        let file = path
-            .symlink_metadata()
-            .is_ok_and(is_own)
-            .then(|| fs::File::open(path))?
-            .ok()?;
-        let is_held = matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
-        is_held.then(|| serde_json::from_reader(std::io::BufReader::new(file)).ok())?
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_local_token_is_only_for_the_gateways_own_ports() {
-        let urls = vec!["http://127.0.0.1:30021".to_owned()];
-        let endpoint = LocalEndpoint {
-            urls,
-            token_file: PathBuf::new(),
-            dashboard: None,
-        };
-        let serves = ["localhost:30021", "localhost:8080", "gateway.example:30021"];
-        assert_eq!(
-            serves.map(|host| endpoint.serves(&format!("http://{host}").parse().unwrap())),
-            [true, false, false]
-        );
-    }
 }

@@ -4,8 +4,18 @@ use std::io::{self, Write};
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use serde::Serialize;
 use serde_json::Value;
 use tabwriter::TabWriter;
+
+/// The content of a table cell without a value.
+pub(super) const EMPTY_CELL: &str = "-";
+
+/// Spaces between the columns of a table.
+const COLUMN_GAP: usize = 3;
+
+/// Width of wrapped text, in columns.
+const WIDTH: usize = 80;
 
 #[derive(Args)]
 pub(super) struct OutputOptions {
@@ -21,28 +31,32 @@ enum OutputFormat {
 }
 
 impl OutputOptions {
-    pub(super) fn is_json(&self) -> bool {
-        self.output == OutputFormat::Json
-    }
-
     /// Prints `value` as JSON, or the result of `text`.
-    pub(super) fn print(&self, value: &Value, text: impl FnOnce() -> String) -> Result<()> {
-        print(&if self.is_json() {
-            format!("{value:#}\n")
-        } else {
-            text()
-        })
+    pub(super) fn print(
+        &self,
+        value: &impl Serialize,
+        text: impl FnOnce() -> String,
+    ) -> Result<()> {
+        match self.output {
+            OutputFormat::Text => print(&text()),
+            OutputFormat::Json => print(&pretty_json(value)?),
+        }
     }
 
-    /// Prints an array as JSON, or as a table with a `row` for each item.
-    pub(super) fn list<const N: usize>(
+    /// Prints `items` as JSON, or as a table with a `row` for each.
+    pub(super) fn list<T: Serialize, const N: usize>(
         &self,
-        list: &Value,
+        items: &[T],
         titles: [&str; N],
-        row: impl Fn(&Value) -> [String; N],
+        row: impl Fn(&T) -> [String; N],
     ) -> Result<()> {
-        self.print(list, || table(titles, items(list).map(row)))
+        self.print(&items, || table(titles, items.iter().map(row)))
     }
+}
+
+/// Formats indented JSON with sorted keys.
+pub(super) fn pretty_json(value: &impl Serialize) -> Result<String> {
+    Ok(format!("{:#}\n", serde_json::to_value(value)?))
 }
 
 /// Standard output is a pipe without a reader.
@@ -51,18 +65,21 @@ impl OutputOptions {
 pub(super) struct ClosedOutput;
 
 pub(super) fn print(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<()> {
-    match io::stdout()
+    let mut stdout = io::stdout();
+    let written = stdout
         .write_all(text.as_ref())
-        .and_then(|()| io::stdout().flush())
-    {
+        .and_then(|()| stdout.flush());
+
+    match written {
+        Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ClosedOutput.into()),
-        written => Ok(written?),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Prints a remark that is not part of the result.
 pub(super) fn note(text: &str) {
-    writeln!(io::stderr(), "{text}").ok();
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Aligns columns. Cells may come from a cluster, so control characters are removed.
@@ -70,30 +87,51 @@ pub(super) fn table<const N: usize>(
     titles: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let mut writer = TabWriter::new(Vec::new()).padding(3);
+    let mut writer = TabWriter::new(Vec::new()).padding(COLUMN_GAP);
     for row in std::iter::once(titles.map(str::to_owned)).chain(rows) {
-        writeln!(writer, "{}", row.map(|cell| printable(&cell)).join("\t"))
-            .expect("writing to memory");
+        let line = row.map(|cell| printable(&cell)).join("\t");
+        writeln!(writer, "{line}").expect("writing to memory succeeds");
     }
-    String::from_utf8(writer.into_inner().expect("writing to memory")).expect("the cells are UTF-8")
+
+    let aligned = writer.into_inner().expect("writing to memory succeeds");
+    String::from_utf8(aligned).expect("the cells are UTF-8")
 }
 
 pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Formats a scalar for a table, with a dash for null.
-pub(super) fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => text.clone(),
+/// Formats a field of a model for a table: as in JSON, but without quotes, and with a dash for a
+/// missing or empty value.
+pub(super) fn cell(field: &impl Serialize) -> String {
+    match serde_json::to_value(field).expect("the models have string keys") {
+        Value::Null => EMPTY_CELL.to_owned(),
+        Value::String(text) if text.is_empty() => EMPTY_CELL.to_owned(),
+        Value::String(text) => text,
         other => other.to_string(),
     }
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+/// Appends `text` to `out`, wrapped at [`WIDTH`] columns.
+pub(super) fn wrap(text: &str, indent: &str, out: &mut String) {
+    let mut column = indent.len();
+    for (index, word) in text.split_whitespace().enumerate() {
+        let width_with_space = word.chars().count() + 1;
+        if index == 0 {
+            out.push_str(indent);
+        } else if column + width_with_space > WIDTH {
+            out.push('\n');
+            out.push_str(indent);
+            column = indent.len();
+        } else {
+            out.push(' ');
+        }
+
+        // Messages from the cluster are untrusted and may contain terminal escape sequences.
+        out.extend(word.chars().filter(|symbol| !symbol.is_control()));
+        column += width_with_space;
+    }
+    out.push('\n');
 }
 
 #[cfg(test)]

@@ -1,17 +1,18 @@
 //! `slimfaas publish`: publishes a CloudEvent and shows the result of each delivery.
 
 use std::io::{self, Read as _, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use http::StatusCode;
-use serde_json::Value;
+use slimfaas_api::events::{DeliveryOutcome, DeliveryReport, PublishReport};
 use slimfaas_platform::clock;
 use slimfaas_proxy::events::publisher::{self, CloudEvent};
 
 use crate::connection::GatewayOptions;
+use crate::received;
 
 /// The default content type.
 const JSON: &str = "application/json";
@@ -49,101 +50,116 @@ pub(super) struct PublishArguments {
     gateway: GatewayOptions,
 }
 
-pub(super) async fn run(event: PublishArguments) -> anyhow::Result<()> {
-    let (gateway, timeout) = (
-        event.gateway.connect().await?,
-        Duration::from_secs(event.timeout),
-    );
-    let (status, body) = publisher::publish(&gateway.url, cloud_event(event)?, timeout).await?;
-    show(status, &body)
-}
+pub(super) async fn run(arguments: PublishArguments) -> Result<()> {
+    let gateway = arguments.gateway.connect().await?;
+    let event = arguments.event()?;
+    let timeout = Duration::from_secs(arguments.timeout);
 
-fn cloud_event(event: PublishArguments) -> anyhow::Result<CloudEvent> {
-    let data = match (event.data, event.data_file) {
-        (Some(text), _) => Some(text.into_bytes()),
-        (None, Some(path)) => {
-            Some(read(&path).with_context(|| format!("cannot read {}", path.display()))?)
-        }
-        (None, None) => None,
-    };
-    let id = event
-        .id
-        .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-    let time = clock::utc().to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
-    let mut attributes = vec![
-        ("type".to_owned(), event.event_type),
-        ("source".to_owned(), event.source),
-        ("id".to_owned(), id),
-        ("time".to_owned(), time),
-    ];
-    attributes.extend(event.subject.map(|subject| ("subject".to_owned(), subject)));
-    for attribute in event.attributes {
-        let (name, value) = attribute
-            .split_once('=')
-            .context("an attribute is written NAME=VALUE")?;
-        attributes.push((name.to_owned(), value.to_owned()));
+    let (status, body) = publisher::publish(&gateway.url, event, timeout).await?;
+    let deliveries = parse_report(status, &body)?.deliveries;
+
+    for delivery in &deliveries {
+        writeln!(io::stdout(), "{}", describe_delivery(delivery))?;
     }
-    let content_type = event
-        .content_type
-        .or_else(|| data.is_some().then(|| JSON.to_owned()));
-    Ok(CloudEvent {
-        attributes,
-        content_type,
-        data: data.unwrap_or_default().into(),
-    })
+
+    let total = deliveries.len();
+    let failed = deliveries
+        .iter()
+        .filter(|delivery| delivery.outcome != DeliveryOutcome::Delivered)
+        .count();
+    ensure!(failed == 0, "{failed} of {total} deliveries failed");
+    Ok(())
 }
 
-fn read(path: &PathBuf) -> io::Result<Vec<u8>> {
+impl PublishArguments {
+    fn event(&self) -> Result<CloudEvent> {
+        let data = self.read_data()?;
+        let content_type = match &self.content_type {
+            Some(content_type) => Some(content_type.clone()),
+            None if data.is_some() => Some(JSON.to_owned()),
+            None => None,
+        };
+
+        Ok(CloudEvent {
+            attributes: self.event_attributes()?,
+            content_type,
+            data: data.unwrap_or_default().into(),
+        })
+    }
+
+    fn read_data(&self) -> Result<Option<Vec<u8>>> {
+        let Some(path) = &self.data_file else {
+            return Ok(self.data.clone().map(String::into_bytes));
+        };
+        let data =
+            read_file_or_stdin(path).with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(Some(data))
+    }
+
+    /// Returns the name and value of each CloudEvents attribute.
+    fn event_attributes(&self) -> Result<Vec<(String, String)>> {
+        let id = match &self.id {
+            Some(id) => id.clone(),
+            None => format!("{:032x}", rand::random::<u128>()),
+        };
+        let time = clock::utc().to_rfc3339_opts(chrono::SecondsFormat::Millis, true);
+
+        let mut attributes = vec![
+            ("type".to_owned(), self.event_type.clone()),
+            ("source".to_owned(), self.source.clone()),
+            ("id".to_owned(), id),
+            ("time".to_owned(), time),
+        ];
+        if let Some(subject) = &self.subject {
+            attributes.push(("subject".to_owned(), subject.clone()));
+        }
+
+        for attribute in &self.attributes {
+            let (name, value) = attribute
+                .split_once('=')
+                .context("an attribute is written NAME=VALUE")?;
+            attributes.push((name.to_owned(), value.to_owned()));
+        }
+        Ok(attributes)
+    }
+}
+
+fn read_file_or_stdin(path: &Path) -> io::Result<Vec<u8>> {
     if path.as_os_str() != "-" {
         return std::fs::read(path);
     }
+
     let mut data = Vec::new();
     io::stdin().read_to_end(&mut data)?;
     Ok(data)
 }
 
-/// Prints a line for each delivery. Fails unless all succeeded.
-fn show(status: StatusCode, body: &[u8]) -> anyhow::Result<()> {
-    let response: Value = serde_json::from_slice(body).unwrap_or_default();
-    ensure!(
-        status != StatusCode::NOT_FOUND,
-        "no subscriber of this event accepts it from this caller"
-    );
-    let detail = response["detail"]
-        .as_str()
-        .unwrap_or("the response has no details");
-    ensure!(
-        status == StatusCode::OK,
-        "the gateway answered {status}: {detail}"
-    );
-    let deliveries = response["Deliveries"]
-        .as_array()
-        .context("the response is not from a gateway")?;
-    let mut out = io::stdout();
-    let mut failed = 0;
-    for delivery in deliveries {
-        let text = |name: &str| delivery[name].as_str().unwrap_or_default();
-        // Reports for external callers have neither replicas nor external addresses.
-        let named = [text("Target"), text("Function"), "external address"];
-        let target = named
-            .into_iter()
-            .find(|name| !name.is_empty())
-            .unwrap_or_default();
-        let status = delivery["Status"]
-            .as_u64()
-            .map_or_else(String::new, |status| format!(" {status}"));
-        let (attempts, millis) = (&delivery["Attempts"], &delivery["Milliseconds"]);
-        writeln!(
-            out,
-            "{target}: {}{status} ({attempts} attempts, {millis} ms)",
-            text("Outcome")
-        )?;
-        failed += usize::from(text("Outcome") != "delivered");
+fn parse_report(status: StatusCode, body: &[u8]) -> Result<PublishReport> {
+    match status {
+        StatusCode::OK => received::parse(body),
+        StatusCode::NOT_FOUND => bail!("no subscriber of this event accepts it from this caller"),
+        _ => {
+            let detail = received::error_detail(body);
+            let detail = detail.as_deref().unwrap_or("the response has no details");
+            bail!("the gateway answered {status}: {detail}")
+        }
     }
-    ensure!(
-        failed == 0,
-        "{failed} of {} deliveries failed",
-        deliveries.len()
-    );
-    Ok(())
+}
+
+fn describe_delivery(delivery: &DeliveryReport) -> String {
+    // Reports for external callers have neither replicas nor external addresses.
+    let target = delivery
+        .target
+        .as_deref()
+        .or(delivery.function.as_deref())
+        .unwrap_or("external address");
+    let result = match delivery.status {
+        Some(status) => format!("{} {status}", delivery.outcome),
+        None => delivery.outcome.to_string(),
+    };
+
+    format!(
+        "{target}: {result} ({} attempts, {:?} ms)",
+        delivery.attempts, delivery.milliseconds
+    )
 }

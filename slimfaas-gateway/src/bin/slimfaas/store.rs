@@ -1,29 +1,26 @@
-//! `slimfaas store`: inspects, backs up and repairs the store. `target` finds it.
+//! `slimfaas store`: inspects, backs up and repairs the store. `target` finds the store, and
+//! `backup` reads and writes backup files.
 
+mod backup;
 mod target;
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use clap::{Args, Subcommand};
-use slimfaas_gateway::store_admin::{AdminOperation, StoreStatusView, format_bytes};
+use slimfaas_api::store::StoreStatus;
+use slimfaas_gateway::store_admin::{AdminOperation, AdminRequest, format_status};
 use slimfaas_platform::clock;
-use slimfaas_store::backup::{BackupError, BackupHeader, BackupSummary, verify};
-use slimfaas_store::filesystem;
+use slimfaas_store::backup::BackupSummary;
 use tokio::runtime::Runtime;
 
-use self::target::{LocalTarget, StoreTarget, pause, reply};
-use super::CliFailure;
-
-/// Exit code of `status` for a store with a problem, and of `backup` and `verify` for missing
-/// bodies.
-const EXIT_UNHEALTHY: u8 = 3;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+use self::target::{LocalTarget, StoreTarget, await_reply, pause};
+use crate::exit::{CliFailure, EXIT_UNHEALTHY};
+use crate::output::pretty_json;
+use crate::received::Received;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -40,16 +37,7 @@ pub(super) enum StoreCommand {
     ///
     /// The exit code is 0 if all members are healthy voters, 3 if not, and 1 if the status is
     /// unavailable.
-    Status {
-        /// Print JSON instead of a table.
-        #[arg(long)]
-        json: bool,
-        /// Wait up to this long for the store to become healthy.
-        #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-        wait: u32,
-        #[command(flatten)]
-        target: StoreTarget,
-    },
+    Status(StatusArguments),
     /// Save all queued requests and jobs while the gateway keeps serving.
     ///
     /// The backup contains the callers' credentials. A former backup in FILE is kept as
@@ -87,6 +75,18 @@ pub(super) enum StoreCommand {
 }
 
 #[derive(Args)]
+pub(super) struct StatusArguments {
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+    /// Wait up to this long for the store to become healthy.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    wait: u32,
+    #[command(flatten)]
+    target: StoreTarget,
+}
+
+#[derive(Args)]
 pub(super) struct RepairArguments {
     /// Skip the safety checks; acknowledged requests may be lost.
     #[arg(long)]
@@ -95,279 +95,124 @@ pub(super) struct RepairArguments {
     target: LocalTarget,
 }
 
+impl RepairArguments {
+    fn request(&self, operation: AdminOperation) -> AdminRequest {
+        AdminRequest {
+            operation,
+            force: self.force,
+        }
+    }
+
+    /// Executes an operation that needs no input.
+    fn execute(&self, runtime: &Runtime, operation: AdminOperation) -> Result<()> {
+        let stream = self.target.send(runtime, &self.request(operation))?;
+        await_reply(stream)?;
+        Ok(())
+    }
+}
+
 pub(super) fn run(runtime: &Runtime, command: StoreCommand) -> Result<(), CliFailure> {
-    let execute = |operation, repair: RepairArguments| {
-        reply(repair.target.send(runtime, operation, repair.force)?)
-    };
-    let done = match command {
-        StoreCommand::Status { json, wait, target } => return status(runtime, &target, json, wait),
+    match command {
+        StoreCommand::Status(arguments) => print_status(runtime, &arguments)?,
         StoreCommand::Backup { file, target } => {
-            return report(&backup(runtime, &target, &file)?, io::stderr());
+            let summary = backup::save(runtime, &target, &file)?;
+            // Standard output may carry the backup itself.
+            report_backup(&summary, io::stderr())?;
         }
         StoreCommand::Verify { file } => {
-            return report(&copy(open(&file)?, io::sink())?, io::stdout());
+            let summary = backup::copy(backup::open(&file)?, io::sink())?;
+            report_backup(&summary, io::stdout())?;
         }
         StoreCommand::Restore { file, repair } => {
-            restore(runtime, &repair, &file).map(|()| "Restored the backup")?
+            restore(runtime, &repair, &file)?;
+            confirm_repair("Restored the backup");
         }
         StoreCommand::Recover(repair) => {
-            execute(AdminOperation::Recover, repair).map(|_| "Recovered the store")?
+            repair.execute(runtime, AdminOperation::Recover)?;
+            confirm_repair("Recovered the store");
         }
         StoreCommand::Reset(repair) => {
-            execute(AdminOperation::Reset, repair).map(|_| "Deleted this gateway's store")?
+            repair.execute(runtime, AdminOperation::Reset)?;
+            confirm_repair("Deleted this gateway's store");
         }
-    };
-    writeln!(
-        io::stdout(),
-        "{done}. `slimfaas store status --wait 120` waits until all gateways have joined."
-    )
-    .ok();
+    }
+
     Ok(())
 }
 
-fn status(
-    runtime: &Runtime,
-    target: &StoreTarget,
-    json: bool,
-    wait_secs: u32,
-) -> Result<(), CliFailure> {
-    let deadline = clock::now() + Duration::from_secs(wait_secs.into());
-    let fetch = || -> Result<StoreStatusView> {
-        serde_json::from_reader(target.read(runtime, AdminOperation::Status)?)
-            .context("cannot read the status")
-    };
-    // Opening the files meanwhile would keep a gateway from starting.
-    while clock::now() < deadline
-        && !(target.may_run()? && fetch().is_ok_and(|status| status.healthy))
-    {
-        pause(runtime);
-    }
-    let status = fetch()?;
-    let text = if json {
-        format!("{:#}\n", serde_json::json!(status))
+fn print_status(runtime: &Runtime, arguments: &StatusArguments) -> Result<(), CliFailure> {
+    let timeout = Duration::from_secs(arguments.wait.into());
+    wait_until_healthy(runtime, &arguments.target, timeout)?;
+
+    let status = fetch_status(runtime, &arguments.target)?;
+    let text = if arguments.json {
+        pretty_json(&status)?
     } else {
-        status.to_string()
+        format_status(&status)
     };
     io::stdout()
         .write_all(text.as_bytes())
         .context("cannot write to standard output")?;
-    if status.healthy {
-        return Ok(());
+
+    if !status.healthy {
+        let error = anyhow!("the store is not healthy; see docs/operations.md");
+        return Err(CliFailure::new(EXIT_UNHEALTHY, error));
     }
-    Err(CliFailure {
-        code: EXIT_UNHEALTHY,
-        error: anyhow!("the store is not healthy; see docs/operations.md"),
-    })
+    Ok(())
 }
 
-fn backup(runtime: &Runtime, target: &StoreTarget, file: &Path) -> Result<BackupSummary> {
-    if file.as_os_str() == "-" {
-        let advice = "redirect it to a file, and run `kubectl exec` without -t";
-        ensure!(
-            !io::stdout().is_terminal(),
-            "refusing to write a backup to a terminal: {advice}"
-        );
-        return copy(
-            target.read(runtime, AdminOperation::Backup)?,
-            io::stdout().lock(),
-        );
-    }
-    let is_special = file
-        .symlink_metadata()
-        .is_ok_and(|metadata| !metadata.is_file());
-    ensure!(
-        !is_special,
-        "{} is not a regular file: name one, or - for standard output",
-        file.display()
-    );
-    let unwritable = || format!("cannot write {}; - selects standard output", file.display());
-    let dir = file
-        .parent()
-        .filter(|dir| !dir.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    // Its mode is 0600.
-    let mut partial = tempfile::NamedTempFile::new_in(dir).with_context(unwritable)?;
-    let former =
-        former_backup(file).with_context(|| format!("refusing to replace {}", file.display()))?;
-    let summary = copy(target.read(runtime, AdminOperation::Backup)?, &mut partial)?;
-    partial.as_file().sync_all().with_context(unwritable)?;
-    if let Some((reason, suffix)) = former.and_then(|former| reason_to_keep(&former, &summary)) {
-        let mut kept = file.to_owned();
-        kept.as_mut_os_string().push(suffix);
-        std::fs::rename(file, &kept).with_context(unwritable)?;
-        writeln!(
-            io::stderr(),
-            "warning: the new backup {reason}; kept the former one as {}",
-            kept.display()
-        )
-        .ok();
-    }
-    partial.persist(file).with_context(unwritable)?;
-    File::open(dir)?.sync_all().with_context(unwritable)?;
-    Ok(summary)
-}
-
-/// Describes the backup in `file`; `None` if it is missing, empty or unusable. Fails for any other
-/// content.
-fn former_backup(file: &Path) -> Result<Option<BackupSummary>> {
-    let Some(input) = filesystem::if_exists(File::open(file))? else {
-        return Ok(None);
-    };
-    match verify(input, |_| {}) {
-        Err(BackupError::Truncated(_) | BackupError::Corrupt(_) | BackupError::Aborted(_)) => {
-            Ok(None)
+/// Returns once the store is healthy or `timeout` has passed.
+fn wait_until_healthy(runtime: &Runtime, target: &StoreTarget, timeout: Duration) -> Result<()> {
+    let deadline = clock::now() + timeout;
+    while clock::now() < deadline {
+        // Without a gateway, this process would open the files, and so keep one from starting.
+        if target.has_gateway()?
+            && let Ok(status) = fetch_status(runtime, target)
+            && status.healthy
+        {
+            break;
         }
-        Err(BackupError::NotABackup) => Err(anyhow!("it is not a backup; name another file")),
-        verified => Ok(Some(verified?)),
+        pause(runtime);
     }
+    Ok(())
 }
 
-/// Returns why `new` must not overwrite `former`, and the suffix under which to keep that. Each
-/// quality has its own, so that the number of files is bounded and a good backup is never
-/// overwritten by a worse one.
-fn reason_to_keep(former: &BackupSummary, new: &BackupSummary) -> Option<(&'static str, String)> {
-    let reasons = [
-        (
-            new.header.cluster != former.header.cluster,
-            "is of another cluster",
-        ),
-        (new.missing_bodies > former.missing_bodies, "lacks bodies"),
-        (
-            !new.header.is_linearizable && former.header.is_linearizable,
-            "was taken without a leader",
-        ),
-        (new.header.index < former.header.index, "has an older state"),
-    ];
-    let (_, reason) = reasons.into_iter().find(|(applies, _)| *applies)?;
-    let quality = match (former.missing_bodies, former.header.is_linearizable) {
-        (0, true) => "",
-        (0, false) => ".leaderless",
-        _ => ".incomplete",
-    };
-    Some((reason, format!(".{:016x}{quality}", former.header.cluster)))
+fn fetch_status(runtime: &Runtime, target: &StoreTarget) -> Result<Received<StoreStatus>> {
+    let stream = target.read(runtime, AdminOperation::Status)?;
+    serde_json::from_reader(stream).context("cannot read the status")
 }
 
 fn restore(runtime: &Runtime, repair: &RepairArguments, file: &Path) -> Result<()> {
-    let input = open(file)?;
-    let stream = repair
-        .target
-        .send(runtime, AdminOperation::Restore, repair.force)?;
-    let copied = copy(input, &stream);
-    let _closed = stream.shutdown(Shutdown::Write).is_err();
+    let input = backup::open(file)?;
+    let request = repair.request(AdminOperation::Restore);
+    let stream = repair.target.send(runtime, &request)?;
+
+    let copied = backup::copy(input, &stream);
+    let _ = stream.shutdown(Shutdown::Write);
+
     // The gateway's error comes first: a refusal also breaks the transfer.
-    reply(stream)?;
-    describe(&copied?, io::stdout())
-}
-
-fn open(file: &Path) -> Result<Box<dyn Read>> {
-    if file.as_os_str() != "-" {
-        ensure!(
-            !file.is_dir(),
-            "{} is a directory: name a file that `slimfaas store backup` wrote",
-            file.display()
-        );
-        return Ok(Box::new(
-            File::open(file).with_context(|| format!("cannot read {}", file.display()))?,
-        ));
-    }
-    ensure!(
-        !io::stdin().is_terminal(),
-        "standard input is a terminal: redirect it from the backup with <"
-    );
-    Ok(Box::new(io::stdin()))
-}
-
-/// Copies a backup, verifies it on the way, and reports the progress on standard error.
-fn copy(input: impl Read, output: impl Write) -> Result<BackupSummary> {
-    let (mut tee, mut shown) = (Tee { input, output }, clock::now());
-    let summary = verify(&mut tee, |read| {
-        if clock::now() >= shown + PROGRESS_INTERVAL {
-            shown = clock::now();
-            let total = read.header.request_bytes.max(read.bytes);
-            writeln!(
-                io::stderr(),
-                "{} of about {}",
-                format_bytes(read.bytes),
-                format_bytes(total)
-            )
-            .ok();
-        }
-    })?;
-    tee.output.flush()?;
-    Ok(summary)
-}
-
-struct Tee<R, W> {
-    input: R,
-    output: W,
-}
-
-impl<R: Read, W: Write> Read for Tee<R, W> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.input.read(buffer)?;
-        self.output.write_all(&buffer[..read]).map(|()| read)
-    }
+    await_reply(stream)?;
+    backup::describe(&copied?, io::stdout())
 }
 
 /// Describes a backup, and fails if it lacks bodies.
-fn report(summary: &BackupSummary, out: impl Write) -> Result<(), CliFailure> {
-    describe(summary, out)?;
-    if summary.missing_bodies == 0 {
-        return Ok(());
-    }
-    let error = anyhow!(
-        "the backup can be restored, but lacks bodies: keep older backups, and try another gateway"
-    );
-    Err(CliFailure {
-        code: EXIT_UNHEALTHY,
-        error,
-    })
-}
+fn report_backup(summary: &BackupSummary, out: impl Write) -> Result<(), CliFailure> {
+    backup::describe(summary, out)?;
 
-fn describe(summary: &BackupSummary, mut out: impl Write) -> Result<()> {
-    let BackupSummary {
-        header,
-        entries,
-        bodies,
-        missing_bodies,
-        bytes,
-    } = summary;
-    let BackupHeader {
-        name,
-        cluster,
-        version,
-        index,
-        requests,
-        ..
-    } = header;
-    let time = chrono::DateTime::from_timestamp_millis(header.created_ms.cast_signed())
-        .unwrap_or_default();
-    writeln!(
-        out,
-        "Verified a backup of {}: {requests} requests, {bodies} large bodies.",
-        format_bytes(*bytes)
-    )?;
-    writeln!(
-        out,
-        "Taken on {name} at {time}: cluster {cluster:016x}, version {version}, log index {index}."
-    )?;
-    if *entries > 0 {
-        writeln!(
-            out,
-            "It also has {entries} later log entries, which may add or complete requests when restored."
-        )?;
-    }
-    if !header.is_linearizable {
-        writeln!(
-            out,
-            "Taken without a leader: it has all that {name} had. If there are peers, they may have more."
-        )?;
-    }
-    if *missing_bodies > 0 {
-        writeln!(
-            out,
-            "warning: {missing_bodies} bodies were not found; their requests cannot be delivered"
-        )?;
+    if summary.missing_bodies > 0 {
+        let error = anyhow!(
+            "the backup can be restored, but lacks bodies: keep older backups, and try another \
+             gateway"
+        );
+        return Err(CliFailure::new(EXIT_UNHEALTHY, error));
     }
     Ok(())
+}
+
+fn confirm_repair(outcome: &str) {
+    // The repair has succeeded even if standard output is closed.
+    let _ = writeln!(
+        io::stdout(),
+        "{outcome}. `slimfaas store status --wait 120` waits until all gateways have joined."
+    );
 }

@@ -1,280 +1,265 @@
-//! `slimfaas why`: prints a function's state, the reason for it, and its recent history.
+//! Renders the output of `slimfaas why`: a function's state, the reason for it, and its history.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use anyhow::Context;
-use serde::Deserialize;
+use slimfaas_api::history::{ColdStartTimings, FunctionHistory, HistoryEntry};
+use slimfaas_model::status::{DeniedCaller, FunctionState};
+use slimfaas_model::trigger::TriggerStatus;
 use slimfaas_platform::clock;
 use slimfaas_scaler::explain::span;
 
-const ENTRIES_SHOWN: usize = 12;
+use crate::output::wrap;
 
-const WIDTH: usize = 80;
+/// Maximum number of events, and of failing triggers.
+const ITEMS_MAX: usize = 12;
 
 /// Width of the cold start chart, in columns.
-const BAR: f64 = 40.0;
+const CHART_WIDTH: usize = 40;
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct HistoryResponse {
-    state: String,
-    reason: String,
-    cold_start: Option<ColdStartTimings>,
-    protection: Option<ProtectionText>,
-    #[serde(default)]
-    denied: Vec<DeniedEntry>,
-    entries: Vec<Entry>,
-    #[serde(default)]
-    triggers: Vec<TriggerEntry>,
+const INDENT: &str = "  ";
+
+/// The column at which the text of an event starts, after its age.
+const EVENT_COLUMN: usize = 20;
+
+/// A text style, with its ANSI SGR code.
+#[derive(Clone, Copy)]
+enum Style {
+    Bold = 1,
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+    Cyan = 36,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TriggerEntry {
-    name: String,
-    problem: Option<String>,
+/// Renders a history for standard output. `name` is the function as the user wrote it.
+pub(super) fn render(name: &str, history: &FunctionHistory) -> String {
+    let page = WhyPage {
+        has_colors: io::stdout().is_terminal(),
+        now_ms: clock::unix_millis(),
+        text: String::new(),
+    };
+    page.render(name, history)
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ProtectionText {
-    message: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct DeniedEntry {
-    at: u64,
-    count: u64,
-    caller: String,
-    reason: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ColdStartTimings {
-    at: u64,
-    milliseconds: f64,
-    own_milliseconds: f64,
-    parts: Vec<PhaseTiming>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct PhaseTiming {
-    name: String,
-    milliseconds: f64,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Entry {
-    at: u64,
-    count: u64,
+struct WhyPage {
+    has_colors: bool,
+    now_ms: u64,
     text: String,
-    details: Option<String>,
 }
 
-/// Renders the response of `/status-function/{name}/history` for a terminal.
-pub(super) fn render(name: &str, history: &serde_json::Value) -> anyhow::Result<String> {
-    let history =
-        HistoryResponse::deserialize(history).context("the response is not from a gateway")?;
-    Ok(Page {
-        colors: io::stdout().is_terminal(),
-        now: clock::unix_millis(),
-    }
-    .render(name, &history))
-}
+impl WhyPage {
+    fn render(mut self, name: &str, history: &FunctionHistory) -> String {
+        self.push_title(name, history.state);
+        self.push_paragraph(&history.reason);
+        self.push_failing_triggers(&history.triggers);
 
-struct Page {
-    colors: bool,
-    now: u64,
-}
-
-impl Page {
-    fn render(&self, name: &str, history: &HistoryResponse) -> String {
-        let (symbol, color) = match &*history.state {
-            "Attention" => ("▲", 31),
-            "Starting" => ("◐", 33),
-            "Awake" => ("●", 32),
-            _ => ("☾", 36),
-        };
-        let state = history.state.to_lowercase();
-        let mut text = format!(
-            "{} {} {state}\n",
-            self.paint(symbol, color),
-            self.paint(name, 1)
-        );
-        wrap(&history.reason, "  ", &mut text);
-        let failing = history
-            .triggers
-            .iter()
-            .filter_map(|trigger| Some((&trigger.name, trigger.problem.as_ref()?)));
-        for (trigger, problem) in failing.take(ENTRIES_SHOWN) {
-            wrap(
-                &format!("Trigger {trigger} has no value: {problem}."),
-                "  ",
-                &mut text,
-            );
-        }
         if let Some(protection) = &history.protection {
-            text.push_str("\nProtection\n");
-            wrap(&protection.message, "  ", &mut text);
+            self.push_heading("Protection");
+            self.push_paragraph(&protection.message);
         }
         if !history.denied.is_empty() {
-            text.push_str("\nDenied callers\n");
-        }
-        for DeniedEntry {
-            at,
-            count,
-            caller,
-            reason,
-        } in &history.denied
-        {
-            text.push_str(&self.event(*at, &format!("{caller}: {reason}"), *count));
+            self.push_denied_callers(&history.denied);
         }
         if let Some(start) = &history.cold_start {
-            text.push_str(&self.waterfall(start));
+            self.push_cold_start(start);
         }
         if !history.entries.is_empty() {
-            text.push_str("\nWhat happened\n");
+            self.push_entries(&history.entries);
         }
-        for entry in history.entries.iter().take(ENTRIES_SHOWN) {
-            let details = entry
-                .details
-                .as_ref()
-                .map_or_else(String::new, |details| format!(": {details}"));
-            text.push_str(&self.event(entry.at, &format!("{}{details}", entry.text), entry.count));
-        }
-        text
+
+        self.text
     }
 
-    /// Renders an event that occurred `count` times, last `at` Unix milliseconds.
-    fn event(&self, at: u64, text: &str, count: u64) -> String {
-        let count = if count > 1 {
-            format!(" ({count} times)")
-        } else {
-            String::new()
+    fn push_title(&mut self, name: &str, state: FunctionState) {
+        let symbol = match state {
+            FunctionState::Attention => self.paint("▲", Style::Red),
+            FunctionState::Starting => self.paint("◐", Style::Yellow),
+            FunctionState::Awake => self.paint("●", Style::Green),
+            FunctionState::Asleep => self.paint("☾", Style::Cyan),
         };
-        let mut lines = String::new();
-        wrap(&format!("{text}{count}"), &" ".repeat(20), &mut lines);
-        format!("  {:>13} ago {}", self.age(at), lines.trim_start())
+        let name = self.paint(name, Style::Bold);
+        self.text += &format!("{symbol} {name} {}\n", state.as_str().to_lowercase());
     }
 
-    /// Renders a cold start as a waterfall chart, with one bar for each phase that took time.
-    fn waterfall(&self, start: &ColdStartTimings) -> String {
-        let total = start.milliseconds.max(f64::MIN_POSITIVE);
-        let mut text = format!(
-            "\nLast cold start, {} ago: {}, of which the gateway took {}\n",
-            self.age(start.at),
-            time(start.milliseconds),
-            time(start.own_milliseconds)
-        );
-        let mut reached = 0.0;
-        for part in start.parts.iter().filter(|part| part.milliseconds > 0.0) {
-            let begin = (reached / total * BAR).floor();
-            reached += part.milliseconds;
-            let end = (reached / total * BAR).ceil().min(BAR);
-            let bar = " ".repeat(begin as usize) + &"▇".repeat((end - begin).max(1.0) as usize);
-            let bar = format!("{bar:<width$}", width = BAR as usize);
-            text.push_str(&format!(
-                "  {:<12} {} {:>9}\n",
-                part.name,
-                self.paint(&bar, 36),
-                time(part.milliseconds)
-            ));
+    fn push_failing_triggers(&mut self, triggers: &[TriggerStatus]) {
+        let messages = triggers.iter().filter_map(|trigger| {
+            let problem = trigger.problem.as_ref()?;
+            Some(format!("Trigger {} has no value: {problem}.", trigger.name))
+        });
+        for message in messages.take(ITEMS_MAX) {
+            self.push_paragraph(&message);
         }
-        text
     }
 
-    fn age(&self, at: u64) -> String {
-        span(Duration::from_millis(self.now.saturating_sub(at)))
+    fn push_denied_callers(&mut self, denials: &[DeniedCaller]) {
+        self.push_heading("Denied callers");
+        for denial in denials {
+            let message = format!("{}: {}", denial.caller, denial.reason);
+            self.push_event(denial.at, message, denial.count);
+        }
     }
 
-    fn paint(&self, text: &str, color: u8) -> String {
-        if self.colors {
-            format!("\x1b[{color}m{text}\x1b[0m")
+    /// Adds a waterfall chart, with one bar for each phase that took time.
+    fn push_cold_start(&mut self, start: &ColdStartTimings) {
+        self.push_heading(&format!(
+            "Last cold start, {} ago: {}, of which the gateway took {}",
+            self.age(start.at),
+            format_millis(start.milliseconds),
+            format_millis(start.gateway_milliseconds)
+        ));
+
+        let total_ms = start.milliseconds.max(f64::MIN_POSITIVE);
+        let mut begin_ms = 0.0;
+        for phase in start.parts.iter().filter(|phase| phase.milliseconds > 0.0) {
+            let end_ms = begin_ms + phase.milliseconds;
+            let bar = chart_bar(begin_ms / total_ms, end_ms / total_ms);
+            let bar = self.paint(&bar, Style::Cyan);
+            let duration = format_millis(phase.milliseconds);
+
+            self.text += &format!("{INDENT}{:<12} {bar} {duration:>9}\n", phase.name);
+            begin_ms = end_ms;
+        }
+    }
+
+    fn push_entries(&mut self, entries: &[HistoryEntry]) {
+        self.push_heading("What happened");
+        for entry in entries.iter().take(ITEMS_MAX) {
+            let message = match &entry.details {
+                Some(details) => format!("{}: {details}", entry.text),
+                None => entry.text.clone(),
+            };
+            self.push_event(entry.at, message, entry.count.into());
+        }
+    }
+
+    /// Adds an event that occurred `count` times, last at the Unix time `at_ms`.
+    fn push_event(&mut self, at_ms: u64, mut message: String, count: u64) {
+        if count > 1 {
+            message += &format!(" ({count} times)");
+        }
+        let mut lines = String::new();
+        wrap(&message, &" ".repeat(EVENT_COLUMN), &mut lines);
+
+        // The age replaces the indentation of the first line.
+        let age = self.age(at_ms);
+        self.text += &format!("{INDENT}{age:>13} ago {}", lines.trim_start());
+    }
+
+    fn push_heading(&mut self, heading: &str) {
+        self.text += &format!("\n{heading}\n");
+    }
+
+    fn push_paragraph(&mut self, paragraph: &str) {
+        wrap(paragraph, INDENT, &mut self.text);
+    }
+
+    fn age(&self, at_ms: u64) -> String {
+        span(Duration::from_millis(self.now_ms.saturating_sub(at_ms)))
+    }
+
+    fn paint(&self, text: &str, style: Style) -> String {
+        if self.has_colors {
+            format!("\x1b[{}m{text}\x1b[0m", style as u8)
         } else {
             text.to_owned()
         }
     }
 }
 
-fn time(milliseconds: f64) -> String {
-    match milliseconds {
-        ms if ms >= 1000.0 => format!("{:.1} s", ms / 1000.0),
-        ms if ms >= 10.0 => format!("{ms:.0} ms"),
-        ms => format!("{ms:.1} ms"),
-    }
+/// Draws a bar of at least one column between two fractions of the chart's width.
+fn chart_bar(begin: f64, end: f64) -> String {
+    let first_column = (begin * CHART_WIDTH as f64).floor() as usize;
+    let end_column = (end.min(1.0) * CHART_WIDTH as f64).ceil() as usize;
+    let length = end_column.saturating_sub(first_column).max(1);
+
+    let bar = " ".repeat(first_column) + &"▇".repeat(length);
+    format!("{bar:<CHART_WIDTH$}")
 }
 
-/// Appends `text`, wrapped at [`WIDTH`] columns.
-pub(super) fn wrap(text: &str, indent: &str, out: &mut String) {
-    let mut width = WIDTH;
-    for (index, word) in text.split_whitespace().enumerate() {
-        let length = word.chars().count() + 1;
-        if width + length > WIDTH {
-            if index > 0 {
-                out.push('\n');
-            }
-            out.push_str(indent);
-            width = indent.len();
-        } else {
-            out.push(' ');
-        }
-        // Messages from the cluster are untrusted and may contain terminal escape sequences.
-        out.extend(word.chars().filter(|symbol| !symbol.is_control()));
-        width += length;
+fn format_millis(ms: f64) -> String {
+    if ms >= 1000.0 {
+        format!("{:.1} s", ms / 1000.0)
+    } else if ms >= 10.0 {
+        format!("{ms:.0} ms")
+    } else {
+        format!("{ms:.1} ms")
     }
-    out.push('\n');
 }
 
 #[cfg(test)]
 mod tests {
+    use slimfaas_api::history::{HistoryKind, PhaseTiming};
+
     use super::*;
+
+    fn phase(name: &str, milliseconds: f64) -> PhaseTiming {
+        PhaseTiming {
+            name: name.to_owned(),
+            milliseconds,
+        }
+    }
+
+    fn cold_start() -> ColdStartTimings {
+        ColdStartTimings {
+            at: 1_000,
+            milliseconds: 1800.5,
+            gateway_milliseconds: 1.1,
+            parts: vec![
+                phase("decision", 0.3),
+                phase("scale", 0.0),
+                phase("started", 1500.2),
+                phase("listening", 300.0),
+            ],
+        }
+    }
+
+    fn entries() -> Vec<HistoryEntry> {
+        let scaled = HistoryEntry {
+            at: 600_000,
+            first: 600_000,
+            count: 1,
+            kind: HistoryKind::Scaled,
+            text: "Scaled from 0 to 1".to_owned(),
+            details: Some("a request waits for it".to_owned()),
+        };
+        let failed = HistoryEntry {
+            at: 100_000,
+            first: 1_000,
+            count: 12,
+            kind: HistoryKind::Replica,
+            text: "Image registry.example.com/team/reports:2.4 not found, as far as is known."
+                .to_owned(),
+            details: None,
+        };
+        vec![scaled, failed]
+    }
 
     #[test]
     fn page_fits_a_terminal() {
-        let part = |name: &str, milliseconds| PhaseTiming {
-            name: name.to_owned(),
-            milliseconds,
-        };
-        let entry = |at, count, text: &str, details: Option<&str>| Entry {
-            at,
-            count,
-            text: text.to_owned(),
-            details: details.map(str::to_owned),
-        };
-        let history = HistoryResponse {
-            state: "Attention".to_owned(),
-            reason: "Cannot start for 11 min: image registry.example.com/team/reports:2.4 not found. 4 requests wait."
-                .to_owned(),
-            cold_start: Some(ColdStartTimings {
-                at: 1_000,
-                milliseconds: 1800.5,
-                own_milliseconds: 1.1,
-                parts: vec![
-                    part("decision", 0.3),
-                    part("scale", 0.0),
-                    part("started", 1500.2),
-                    part("listening", 300.0),
-                ],
-            }),
+        let reason = "Cannot start for 11 min: image registry.example.com/team/reports:2.4 \
+                      not found. 4 requests wait.";
+        let history = FunctionHistory {
+            name: "reports".to_owned(),
+            namespace: "shop".to_owned(),
+            state: FunctionState::Attention,
+            reason: reason.to_owned(),
+            since: None,
+            until: None,
+            demand: None,
             triggers: Vec::new(),
             protection: None,
             denied: Vec::new(),
-            entries: vec![
-                entry(600_000, 1, "Scaled from 0 to 1", Some("a request waits for it")),
-                entry(100_000, 12, "Image registry.example.com/team/reports:2.4 not found, as far as is known.", None),
-            ],
+            steps: Vec::new(),
+            cold_start: Some(cold_start()),
+            entries: entries(),
         };
-        insta::assert_snapshot!(
-            Page {
-                colors: false,
-                now: 661_000
-            }
-            .render("reports", &history)
-        );
+        let page = WhyPage {
+            has_colors: false,
+            now_ms: 661_000,
+            text: String::new(),
+        };
+
+        insta::assert_snapshot!(page.render("reports", &history));
     }
 }

@@ -16,12 +16,12 @@ use slimfaas_config::{Config, env};
 use slimfaas_gateway::app::{self, AsynchronousError, source};
 use slimfaas_gateway::store_admin::{self, AdminOperation, AdminReply, AdminRequest};
 use slimfaas_local::manifest;
-use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::net::client::{self, OpenResponse};
 use slimfaas_platform::{clock, net};
 use tokio::runtime::Runtime;
 
-use crate::{connection, listed, local};
+use crate::exit::problems_error;
+use crate::{connection, project, received};
 
 /// Maximum wait for a connection, which includes the start of a gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,11 +58,35 @@ impl StoreTarget {
         runtime: &'a Runtime,
         operation: AdminOperation,
     ) -> Result<Box<dyn Read + 'a>> {
-        let Some(url) = &self.url else {
-            return Ok(Box::new(reply(
-                self.local.send(runtime, operation, false)?,
-            )?));
+        if let Some(url) = &self.url {
+            return Ok(Box::new(self.download(runtime, url, operation)?));
+        }
+
+        let request = AdminRequest {
+            operation,
+            force: false,
         };
+        let stream = self.local.send(runtime, &request)?;
+        Ok(Box::new(await_reply(stream)?))
+    }
+
+    /// Returns whether the target is remote, or a gateway listens in the store's directory.
+    pub(super) fn has_gateway(&self) -> Result<bool> {
+        if self.url.is_some() {
+            return Ok(true);
+        }
+
+        let config = self.local.gateway_config()?;
+        let dir = self.local.store_directory(&config)?;
+        Ok(connect(&dir)?.is_some())
+    }
+
+    fn download<'a>(
+        &self,
+        runtime: &'a Runtime,
+        url: &Uri,
+        operation: AdminOperation,
+    ) -> Result<Download<'a>> {
         let token = connection::token(self.token_file.as_deref(), url)?
             .context("--url needs the admin token: --token-file")?;
         let path = if operation == AdminOperation::Backup {
@@ -70,96 +94,103 @@ impl StoreTarget {
         } else {
             "/store/status"
         };
-        let (status, body) =
-            get(runtime, url, path, &token).with_context(|| format!("no answer from {url}"))?;
-        ensure!(
-            status != StatusCode::NOT_FOUND,
-            "the gateway at {url} rejects the admin token, or has no store"
-        );
-        if status != StatusCode::OK {
-            let problem: serde_json::Value = serde_json::from_reader(body).unwrap_or_default();
-            bail!(
-                "the gateway at {url} answered {status}: {}",
-                problem["detail"].as_str().unwrap_or("no details")
-            );
-        }
-        Ok(Box::new(body))
-    }
 
-    /// Returns false if no gateway listens in the store's directory.
-    pub(super) fn may_run(&self) -> Result<bool> {
-        Ok(self.url.is_some() || connect(&self.local.locate()?.1)?.is_some())
+        let response = runtime
+            .block_on(get(url, path, &token))
+            .with_context(|| format!("no answer from {url}"))?;
+        let status = response.status;
+        let body = Download {
+            runtime,
+            response,
+            chunk: Bytes::new(),
+        };
+
+        match status {
+            StatusCode::OK => Ok(body),
+            StatusCode::NOT_FOUND => {
+                bail!("the gateway at {url} rejects the admin token, or has no store")
+            }
+            _ => {
+                let detail = received::error_detail(body);
+                let detail = detail.as_deref().unwrap_or("no details");
+                bail!("the gateway at {url} answered {status}: {detail}")
+            }
+        }
     }
 }
 
 impl LocalTarget {
     /// Sends a request to the gateway or, if none runs, to a thread that serves it in the same way.
-    pub(super) fn send(
-        &self,
-        runtime: &Runtime,
-        operation: AdminOperation,
-        force: bool,
-    ) -> Result<UnixStream> {
-        let (config, dir) = self.locate()?;
-        let creates = operation == AdminOperation::Restore && self.directory.is_none();
+    pub(super) fn send(&self, runtime: &Runtime, request: &AdminRequest) -> Result<UnixStream> {
+        let config = self.gateway_config()?;
+        let dir = self.store_directory(&config)?;
+
+        // A restore creates the configured directory, but not a mistyped `--directory`.
+        let may_create = request.operation == AdminOperation::Restore && self.directory.is_none();
         ensure!(
-            creates || dir.try_exists()?,
+            may_create || dir.try_exists()?,
             "{} does not exist: select the store with --directory",
             dir.display()
         );
-        // In a gateway's container, locking the directory would make the gateway's start fail.
-        let is_starting = self.directory.is_none()
-            && std::fs::read("/proc/1/cmdline")
-                .is_ok_and(|command| command.ends_with(b"slimfaas\0gateway\0"));
-        let deadline = clock::now() + CONNECT_TIMEOUT;
-        let stream = loop {
-            if let Some(stream) = connect(&dir)? {
-                break stream;
-            }
-            if !is_starting && let Some(stream) = serve_offline(runtime, &config, &dir)? {
-                break stream;
-            }
-            let advice = "see the gateway's log, or wait for the other command to end";
-            ensure!(
-                clock::now() < deadline,
-                "the process that uses {} does not answer: {advice}",
-                dir.display()
-            );
-            pause(runtime);
-        };
+
+        let stream = self.open_stream(runtime, &config, &dir)?;
         stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
         stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
-        store_admin::send(&stream, &AdminRequest { operation, force })?;
+        store_admin::send(&stream, request)?;
         Ok(stream)
     }
 
-    /// Returns the configuration that a gateway would have here, and the store's directory.
-    fn locate(&self) -> Result<(Config, PathBuf)> {
-        let config = if self.directory.is_none() && Path::new(manifest::DEFAULT_FILE).is_file() {
-            let (manifest, _) = manifest::load(
-                &[manifest::DEFAULT_FILE.into()],
-                &[],
-                &local::variables(Path::new("")),
-            )
-            .map_err(|problems| {
-                listed(
-                    "cannot load the manifest; select the store with --directory",
-                    &problems,
-                )
-            })?;
-            source::local_node(0, &manifest, &env::from_process_for_local()?.config)
-        } else {
-            env::from_process()?.config
-        };
-        let dir = self
-            .directory
-            .clone()
-            .or_else(|| config.store_directory.clone());
-        Ok((
-            config,
-            dir.context("no store is configured: select it with --directory")?,
-        ))
+    /// Waits until a gateway listens in `dir`, or this process can lock it.
+    fn open_stream(&self, runtime: &Runtime, config: &Config, dir: &Path) -> Result<UnixStream> {
+        // In a gateway's container, locking the directory would make the gateway's start fail.
+        let may_lock = self.directory.is_some() || !is_gateway_container();
+        let deadline = clock::now() + CONNECT_TIMEOUT;
+
+        loop {
+            if let Some(stream) = connect(dir)? {
+                return Ok(stream);
+            }
+            if may_lock && let Some(stream) = serve_offline(runtime, config, dir)? {
+                return Ok(stream);
+            }
+
+            ensure!(
+                clock::now() < deadline,
+                "the process that uses {} does not answer: see the gateway's log, or wait for the \
+                 other command to end",
+                dir.display()
+            );
+            pause(runtime);
+        }
     }
+
+    /// Returns the configuration that a gateway would have here.
+    fn gateway_config(&self) -> Result<Config> {
+        let file = PathBuf::from(manifest::DEFAULT_FILE);
+        if self.directory.is_some() || !file.is_file() {
+            return Ok(env::from_process()?.config);
+        }
+
+        let variables = project::variables(Path::new(""));
+        let title = "cannot load the manifest; select the store with --directory";
+        let (manifest, _warnings) = manifest::load(&[file], &[], &variables)
+            .map_err(|problems| problems_error(title, &problems))?;
+
+        let config = env::from_process_for_local()?.config;
+        Ok(source::local_node(0, &manifest, &config))
+    }
+
+    fn store_directory(&self, config: &Config) -> Result<PathBuf> {
+        self.directory
+            .clone()
+            .or_else(|| config.store_directory.clone())
+            .context("no store is configured: select it with --directory")
+    }
+}
+
+/// Returns whether the init process is `slimfaas gateway`.
+fn is_gateway_container() -> bool {
+    std::fs::read("/proc/1/cmdline").is_ok_and(|command| command.ends_with(b"slimfaas\0gateway\0"))
 }
 
 fn connect(dir: &Path) -> Result<Option<UnixStream>> {
@@ -174,30 +205,43 @@ fn connect(dir: &Path) -> Result<Option<UnixStream>> {
 /// Locks the directory, and serves one request. Returns `None` if the directory is in use.
 fn serve_offline(runtime: &Runtime, config: &Config, dir: &Path) -> Result<Option<UnixStream>> {
     // The gateway could not open the files that root would create.
-    let owner = [dir.join("store.redb"), dir.to_owned()]
-        .iter()
-        .find_map(|path| Some(path.metadata().ok()?.uid()));
-    if let Some(owner) = owner.filter(|owner| *owner != 0 && rustix::process::geteuid().is_root()) {
+    if rustix::process::geteuid().is_root()
+        && let Some(owner) = store_owner(dir)
+        && owner != rustix::process::Uid::ROOT.as_raw()
+    {
         bail!(
             "no gateway answers, and {} belongs to user {owner}: run this as that user",
             dir.display()
         );
     }
+
     let admin = match runtime.block_on(app::open_offline_store(config, dir.to_owned())) {
         Err(AsynchronousError::InUse(_)) => return Ok(None),
         opened => opened?,
     };
+
     let (client, server) = UnixStream::pair()?;
     admin.spawn(move |admin| store_admin::serve_connection(admin, &server));
     Ok(Some(client))
 }
 
+/// Returns the user id of the store's database, or of its directory if there is no database yet.
+fn store_owner(dir: &Path) -> Option<u32> {
+    let database = dir.join("store.redb");
+    let metadata = database.metadata().or_else(|_| dir.metadata()).ok()?;
+    Some(metadata.uid())
+}
+
 /// Waits for a successful reply, and returns the stream that follows it.
-pub(super) fn reply(stream: UnixStream) -> Result<BufReader<UnixStream>> {
+pub(super) fn await_reply(stream: UnixStream) -> Result<BufReader<UnixStream>> {
     let mut stream = BufReader::new(stream);
     let reply: AdminReply = store_admin::receive(&mut stream)
         .context("the gateway did not answer, and may still execute the command; see its log")?;
-    reply.map(|()| stream).map_err(|reason| anyhow!(reason))
+
+    match reply {
+        Ok(()) => Ok(stream),
+        Err(reason) => Err(anyhow!(reason)),
+    }
 }
 
 /// Waits before the next poll.
@@ -205,35 +249,15 @@ pub(super) fn pause(runtime: &Runtime) {
     runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
 }
 
-fn get<'a>(
-    runtime: &'a Runtime,
-    url: &Uri,
-    path: &str,
-    token: &str,
-) -> Result<(StatusCode, Download<'a>)> {
+async fn get(url: &Uri, path: &str, token: &str) -> Result<OpenResponse> {
     let (address, host) = client::target(url)?;
     let request = Request::get(path)
         .header(header::HOST, host)
-        .header(header::AUTHORIZATION, format!("Bearer {token}"));
-    let request = request.body(Full::default())?;
-    runtime.block_on(async {
-        let stream = net::connect(&address, CONNECT_TIMEOUT).await?;
-        let response = client::open(
-            stream,
-            UpstreamProtocol::Http1,
-            client::BUFFER_BYTES,
-            request,
-        );
-        let response = tokio::time::timeout(IDLE_TIMEOUT, response).await??;
-        anyhow::Ok((
-            response.status,
-            Download {
-                runtime,
-                response,
-                chunk: Bytes::new(),
-            },
-        ))
-    })
+        .header(header::AUTHORIZATION, format!("Bearer {token}"))
+        .body(Full::default())?;
+
+    let stream = net::connect(&address, CONNECT_TIMEOUT).await?;
+    connection::send_request(stream, request, IDLE_TIMEOUT).await
 }
 
 /// A response body for a blocking reader.

@@ -1,0 +1,112 @@
+//! The commands that address a running gateway: what the dashboard shows and does.
+//!
+//! `overview` lists functions, callers and gateways; `function` acts on one function; `queue` and
+//! `job` are the commands of those names.
+
+mod function;
+mod job;
+mod overview;
+mod queue;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+
+use self::function::{FunctionName, LogArguments};
+use self::job::JobArguments;
+use self::queue::QueueArguments;
+use crate::connection::GatewayOptions;
+use crate::output::{OutputOptions, note, print};
+
+/// The arguments of a command that addresses a gateway.
+#[derive(Args)]
+pub(super) struct Remote<T: Args> {
+    #[command(flatten)]
+    arguments: T,
+    #[command(flatten)]
+    output: OutputOptions,
+    #[command(flatten)]
+    gateway: GatewayOptions,
+}
+
+#[derive(Subcommand)]
+pub(super) enum RemoteCommand {
+    /// List the functions, each with its state and the reason for it.
+    Status(Remote<NoArguments>),
+    /// Explain why a function is awake, asleep or failing, and show its recent history.
+    Why(Remote<FunctionName>),
+    /// Start a function without calling it.
+    Wake(Remote<FunctionName>),
+    /// Print the output of a function's replica.
+    Logs(Remote<LogArguments>),
+    /// List the queues of asynchronous calls, or inspect and change one.
+    Queue(Remote<QueueArguments>),
+    /// List the jobs, or start, inspect and stop their runs.
+    Job(Remote<JobArguments>),
+    /// List who calls which function.
+    Callers(Remote<NoArguments>),
+    /// List the gateways, with their roles in the store.
+    Gateways(Remote<NoArguments>),
+    /// Print a link to the dashboard; for a cluster, forward it until Ctrl-C.
+    Dashboard(GatewayOptions),
+}
+
+#[derive(Args)]
+pub(super) struct NoArguments;
+
+pub(super) async fn run(command: RemoteCommand) -> Result<()> {
+    match command {
+        RemoteCommand::Status(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            overview::list_functions(&gateway, &remote.output).await
+        }
+        RemoteCommand::Why(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            function::explain(&remote.arguments, &gateway, &remote.output).await
+        }
+        RemoteCommand::Wake(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            function::wake(&remote.arguments, &gateway, &remote.output).await
+        }
+        RemoteCommand::Logs(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            function::print_logs(&remote.arguments, &gateway).await
+        }
+        RemoteCommand::Queue(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            queue::run(remote.arguments, &gateway, &remote.output).await
+        }
+        RemoteCommand::Job(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            job::run(remote.arguments, &gateway, &remote.output).await
+        }
+        RemoteCommand::Callers(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            overview::list_callers(&gateway, &remote.output).await
+        }
+        RemoteCommand::Gateways(remote) => {
+            let gateway = remote.gateway.connect().await?;
+            overview::list_gateways(&gateway, &remote.output).await
+        }
+        RemoteCommand::Dashboard(options) => open_dashboard(&options).await,
+    }
+}
+
+/// Prints the link to the dashboard. For a cluster, it then serves the port-forward.
+async fn open_dashboard(options: &GatewayOptions) -> Result<()> {
+    if let Some(local) = options.local() {
+        let link = local.dashboard.context("the dashboard is disabled")?;
+        return print(&format!("{link}\n"));
+    }
+
+    let mut gateway = options.connect_to("dashboard").await?;
+    ensure!(
+        !gateway.forwarding.is_empty(),
+        "run this where the gateway was started, or select a cluster with --namespace"
+    );
+    let token = gateway.token.as_deref().context(gateway.token_advice())?;
+    print(&format!("{}#token={token}\n", gateway.url))?;
+
+    note("Forwarding until Ctrl-C.");
+    gateway.forwarding.join_next().await;
+    Ok(())
+}

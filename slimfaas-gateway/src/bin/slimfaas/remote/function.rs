@@ -1,0 +1,103 @@
+//! `slimfaas why`, `wake` and `logs`.
+
+use anyhow::Result;
+use clap::Args;
+use http::Method;
+use slimfaas_api::history::FunctionHistory;
+
+use crate::connection::{GatewayConnection, encoded};
+use crate::output::OutputOptions;
+use crate::received::Received;
+use crate::why;
+
+#[derive(Args)]
+pub(crate) struct FunctionName {
+    /// The function: NAME, or NAME.NAMESPACE.
+    function: String,
+}
+
+#[derive(Args)]
+pub(crate) struct LogArguments {
+    #[command(flatten)]
+    name: FunctionName,
+    /// Keep printing new lines.
+    #[arg(short, long)]
+    follow: bool,
+    /// Print only this many past lines.
+    #[arg(long, value_name = "LINES", default_value_t = 200)]
+    tail: u32,
+    /// The replica; by default a failing one or else any, and in local mode all.
+    #[arg(long)]
+    pod: Option<String>,
+    /// The container; by default the one that receives calls.
+    #[arg(short, long)]
+    container: Option<String>,
+    /// Print the output from before the container's last restart.
+    #[arg(short, long)]
+    previous: bool,
+}
+
+impl FunctionName {
+    /// Names the function in an error message.
+    pub(super) fn subject(&self) -> String {
+        format!("function {:?}", self.function)
+    }
+
+    /// Returns `/{route}/{function}{rest}`.
+    pub(super) fn path(&self, route: &str, rest: &str) -> String {
+        format!("/{route}/{}{rest}", encoded(&self.function))
+    }
+}
+
+pub(super) async fn explain(
+    name: &FunctionName,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let path = name.path("status-function", "/history");
+    let history: Received<FunctionHistory> = gateway.get(&path, &name.subject()).await?;
+
+    output.print(&history, || why::render(&name.function, &history))
+}
+
+pub(super) async fn wake(
+    name: &FunctionName,
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let path = name.path("wake-function", "");
+    gateway
+        .send::<()>(Method::POST, &path, &name.subject())
+        .await?;
+
+    let function = &name.function;
+    output.print(&serde_json::json!({}), || {
+        format!("waking {function}; `slimfaas why {function}` shows the progress\n")
+    })
+}
+
+pub(super) async fn print_logs(
+    arguments: &LogArguments,
+    gateway: &GatewayConnection,
+) -> Result<()> {
+    let LogArguments {
+        name,
+        follow,
+        tail,
+        pod,
+        container,
+        previous,
+    } = arguments;
+
+    let mut path = name.path("status-function", "/logs");
+    path += &format!("?follow={follow}&tail={tail}&previous={previous}");
+    if let Some(pod) = pod {
+        path += &format!("&pod={}", encoded(pod));
+    }
+    if let Some(container) = container {
+        path += &format!("&container={}", encoded(container));
+    }
+
+    let subject = format!("a replica of {}", name.subject());
+    gateway.copy_to_stdout(&path, &subject).await
+}

@@ -1,0 +1,143 @@
+//! The lists that come from the status stream: functions, queues, callers and gateways.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use serde::Serialize;
+use slimfaas_api::stream::{
+    Age, CallEdge, FunctionOverview, GatewayOverview, QueueOverview, StateEvent, StreamMessage,
+};
+use slimfaas_model::caller::Access;
+use slimfaas_scaler::explain::span;
+
+use crate::connection::GatewayConnection;
+use crate::output::{EMPTY_CELL, OutputOptions, cell, note};
+use crate::received::Received;
+
+type ReceivedFunction = Received<FunctionOverview<Received<QueueOverview>>>;
+type ReceivedState = StateEvent<ReceivedFunction, Received<CallEdge>, Received<GatewayOverview>>;
+
+/// An item of `slimfaas queue`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct NamedQueue<'a> {
+    name: String,
+    #[serde(flatten)]
+    queue: &'a Received<QueueOverview>,
+}
+
+pub(super) async fn list_functions(
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let functions = fetch_state(gateway).await?.functions;
+
+    let titles = ["NAME", "STATE", "READY", "REQUESTS/S", "QUEUED", "REASON"];
+    output.list(&functions, titles, |function| {
+        let queued = function.queue.as_deref().map_or(0, QueueOverview::length);
+        [
+            display_name(function, &functions),
+            function.state.to_string(),
+            format!("{}/{}", function.number_ready, function.number_requested),
+            cell(&function.requests_per_second),
+            queued.to_string(),
+            cell(&function.reason),
+        ]
+    })
+}
+
+pub(super) async fn list_queues(gateway: &GatewayConnection, output: &OutputOptions) -> Result<()> {
+    let functions = fetch_state(gateway).await?.functions;
+
+    let mut queues = Vec::new();
+    for function in &functions {
+        if let Some(queue) = &function.queue {
+            let name = display_name(function, &functions);
+            queues.push(NamedQueue { name, queue });
+        }
+    }
+
+    let titles = [
+        "FUNCTION", "READY", "RUNNING", "RETRYING", "DELAYED", "DEAD", "PAUSED", "OLDEST",
+    ];
+    output.list(&queues, titles, |NamedQueue { name, queue }| {
+        [
+            name.clone(),
+            queue.ready.to_string(),
+            queue.running.to_string(),
+            queue.waiting.to_string(),
+            queue.delayed.to_string(),
+            queue.dead.to_string(),
+            queue.paused.to_string(),
+            cell(&queue.oldest_seconds.map(format_age)),
+        ]
+    })
+}
+
+pub(super) async fn list_callers(
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let edges = fetch_state(gateway).await?.edges;
+
+    let titles = ["CALLER", "FUNCTION", "REQUESTS/S", "ERROR RATIO", "LAST"];
+    output.list(&edges, titles, |edge| {
+        [
+            cell(&edge.source),
+            cell(&edge.target),
+            cell(&edge.requests_per_second),
+            cell(&edge.error_ratio),
+            format_age(edge.last_seconds),
+        ]
+    })
+}
+
+pub(super) async fn list_gateways(
+    gateway: &GatewayConnection,
+    output: &OutputOptions,
+) -> Result<()> {
+    let members = fetch_state(gateway).await?.gateways;
+
+    let titles = ["NAME", "ROLE", "BEHIND", "SILENT (S)", "STORE PROBLEMS"];
+    output.list(&members, titles, |member| {
+        let problems = if member.store_problems.is_empty() {
+            EMPTY_CELL.to_owned()
+        } else {
+            cell(&member.store_problems)
+        };
+        [
+            cell(&member.name),
+            member.role.to_string(),
+            cell(&member.behind),
+            cell(&member.silent_seconds),
+            problems,
+        ]
+    })
+}
+
+/// Returns the first event of the status stream, which is always a whole state.
+async fn fetch_state(gateway: &GatewayConnection) -> Result<ReceivedState> {
+    let message: StreamMessage<ReceivedState> = gateway.first_status_event().await?;
+
+    if message.access == Access::None {
+        let advice = gateway.token_advice();
+        note(&format!(
+            "Only public functions are shown. To see more, {advice}."
+        ));
+    }
+    Ok(message.event)
+}
+
+/// Returns a function's name, with its namespace if the list has several.
+fn display_name(function: &ReceivedFunction, list: &[ReceivedFunction]) -> String {
+    let namespace = &function.namespace;
+    if list.iter().all(|other| other.namespace == *namespace) {
+        function.name.clone()
+    } else {
+        format!("{}.{namespace}", function.name)
+    }
+}
+
+fn format_age(age: Age) -> String {
+    span(Duration::from_secs(age.seconds()))
+}

@@ -119,3 +119,18 @@ pub enum ScaleError {
     #[error("{0}")]
     Denied(String),
 }
+
+impl ScaleError {
+    /// Returns whether later events have overtaken the decision. That is no failure: the scaler
+    /// decides again.
+    pub fn is_superseded(&self) -> bool {
+        match self {
+            Self::ReplicasChanged
+            | Self::NotLeader
+            | Self::FunctionRemoved
+            | Self::CalledMeanwhile
+            | Self::CannotSwitchServices => true,
+            Self::Unsupported | Self::Unknown(_) | Self::Refused(_) | Self::Denied(_) => false,
+        }
+    }
+}

@@ -42,6 +42,11 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Shortens [`Self::next`] to `time`, if that is sooner.
+    pub fn recheck_within(&mut self, time: Option<Duration>) {
+        self.next = [self.next, time].into_iter().flatten().min();
+    }
+
     /// Returns whether the function should have at least one replica.
     pub fn wants_replicas(&self) -> bool {
         self.replicas > 0
@@ -107,6 +112,14 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// Returns the dependency that the function waits for, if that is the reason.
+    pub fn blocker(&self) -> Option<&Blocker> {
+        match self {
+            Self::BlockedByDependency(blocker) => Some(blocker),
+            _ => None,
+        }
+    }
+
     /// Returns the stable value of the metric label `reason`.
     pub fn as_str(&self) -> &'static str {
         self.into()

@@ -2,6 +2,7 @@
 
 use tokio::sync::watch;
 
+use crate::changes::ScalerRole;
 use crate::decide::{Decision, Reason};
 
 /// The current role of this gateway among its peers.
@@ -30,6 +31,14 @@ impl Authority {
         *self.leads.borrow()
     }
 
+    pub(crate) fn role(&self) -> ScalerRole {
+        if self.leads() {
+            ScalerRole::Leader
+        } else {
+            ScalerRole::Follower
+        }
+    }
+
     /// Returns whether this gateway acts on a decision. The leader does, but scales nothing down
     /// while a peer is silent, since that peer may be calling the function. Any gateway wakes
     /// functions that requests wait for.
@@ -37,6 +46,7 @@ impl Authority {
         if self.leads() {
             return decision.replicas > from || *self.knows_all.borrow();
         }
+
         let is_awaited = matches!(
             decision.reason,
             Reason::WaitingRequests | Reason::DependentWaiting(_)
@@ -68,48 +78,45 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn leader_scales_and_every_gateway_wakes() {
-        let decision = |replicas, reason: &Reason| Decision {
+    const EVERY_GATEWAY: &[&str] = &["sole", "leader", "blind leader", "follower"];
+    const EVERY_LEADER: &[&str] = &["sole", "leader", "blind leader"];
+
+    fn constant(value: bool) -> watch::Receiver<bool> {
+        watch::Sender::new(value).subscribe()
+    }
+
+    /// Returns the kinds of gateways that act on a decision.
+    fn actors(from: u32, replicas: u32, reason: Reason) -> Vec<&'static str> {
+        let decision = Decision {
             replicas,
-            reason: reason.clone(),
+            reason,
             ..Decision::default()
         };
-        let of = |leads, knows_all| {
-            Authority::new(
-                watch::Sender::new(leads).subscribe(),
-                watch::Sender::new(knows_all).subscribe(),
-            )
-        };
+        let gateways = [
+            ("sole", Authority::sole()),
+            ("leader", Authority::new(constant(true), constant(true))),
+            (
+                "blind leader",
+                Authority::new(constant(true), constant(false)),
+            ),
+            ("follower", Authority::new(constant(false), constant(true))),
+        ];
+
+        gateways
+            .into_iter()
+            .filter(|(_, authority)| authority.allows(from, &decision))
+            .map(|(name, _)| name)
+            .collect()
+    }
+
+    #[test]
+    fn leader_scales_and_every_gateway_wakes() {
         let dependent = Reason::DependentWaiting(FunctionId::new("demo", "a"));
-        for (from, to, reason, leader, blind_leader, follower) in [
-            (0, 1, &Reason::WaitingRequests, true, true, true),
-            (0, 1, &dependent, true, true, true),
-            (0, 1, &Reason::Schedule, true, true, false),
-            (1, 2, &Reason::WaitingRequests, true, true, false),
-            (2, 0, &Reason::Idle, true, false, false),
-        ] {
-            let decision = decision(to, reason);
-            assert_eq!(
-                of(true, true).allows(from, &decision),
-                leader,
-                "{decision:?}"
-            );
-            assert_eq!(
-                of(true, false).allows(from, &decision),
-                blind_leader,
-                "{decision:?}"
-            );
-            assert_eq!(
-                of(false, true).allows(from, &decision),
-                follower,
-                "{decision:?}"
-            );
-            assert_eq!(
-                Authority::sole().allows(from, &decision),
-                leader,
-                "{decision:?}"
-            );
-        }
+
+        assert_eq!(actors(0, 1, Reason::WaitingRequests), EVERY_GATEWAY);
+        assert_eq!(actors(0, 1, dependent), EVERY_GATEWAY);
+        assert_eq!(actors(0, 1, Reason::Schedule), EVERY_LEADER);
+        assert_eq!(actors(1, 2, Reason::WaitingRequests), EVERY_LEADER);
+        assert_eq!(actors(2, 0, Reason::Idle), ["sole", "leader"]);
     }
 }

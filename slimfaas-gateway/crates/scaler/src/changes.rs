@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
@@ -35,6 +34,14 @@ const SCALE_UP_BACKOFF: Duration = Duration::from_secs(30);
 /// Minimum interval between contested scale-downs.
 const SCALE_DOWN_BACKOFF: Duration = Duration::from_secs(600);
 
+/// The role of this gateway at the time of a decision.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ScalerRole {
+    Leader,
+    #[default]
+    Follower,
+}
+
 /// The recent changes of one function's replica count.
 #[derive(Default)]
 pub(crate) struct ReplicaChanges {
@@ -42,15 +49,33 @@ pub(crate) struct ReplicaChanges {
     start: Option<Start>,
     /// End of the wait of a wake whose dependencies are not ready.
     wake_until: Option<Tick>,
-    /// Time of the last change and whether it added replicas, if a gateway made it.
-    by_gateway: Option<(Tick, bool)>,
+    /// The last change, if a gateway made it.
+    by_gateway: Option<GatewayChange>,
     reverts: Option<Reverts>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Up,
+    Down,
+}
+
+impl Direction {
+    fn of(from: u32, to: u32) -> Self {
+        if to > from { Self::Up } else { Self::Down }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct GatewayChange {
+    at: Tick,
+    direction: Direction,
 }
 
 /// A summary of this gateway's decisions since the last change.
 #[derive(Default)]
 struct Intent {
-    leads: bool,
+    role: ScalerRole,
     up: bool,
     down: bool,
     /// The function was in use, as opposed to started by a minimum or by triggers.
@@ -65,13 +90,22 @@ struct Start {
     replicas: u32,
 }
 
+impl Start {
+    fn begin(replicas: u32, now: Tick) -> Self {
+        Self {
+            ends: now + START_MAX,
+            replicas,
+        }
+    }
+}
+
 /// The number of reverts, and details of the last one.
 struct Reverts {
     count: u32,
     at: Tick,
     /// Time of the gateway's change that was reverted.
     reverted: Tick,
-    is_up: bool,
+    direction: Direction,
     replicas: u32,
     manager: Option<Arc<str>>,
     /// It may be a wake by a peer whose call this gateway has not learned of yet.
@@ -81,73 +115,82 @@ struct Reverts {
 impl ReplicaChanges {
     /// Starts to follow a function, which may be in the middle of a start.
     pub(crate) fn new(function: &Function, now: Tick) -> Self {
-        let is_starting = function.replicas_requested > 0 && function.replicas_ready() == 0;
-        Self {
-            start: is_starting.then_some(Start {
-                ends: now + START_MAX,
-                replicas: 0,
-            }),
-            ..Self::default()
+        let mut changes = Self::default();
+        if function.replicas_requested > 0 && function.replicas_ready() == 0 {
+            changes.start = Some(Start::begin(0, now));
         }
+        changes
     }
 
     /// Records that the requested replicas are no longer `from`. `manager` names the writer if it
     /// is another client.
-    pub(crate) fn scaled(
+    pub(crate) fn record_scaling(
         &mut self,
         from: u32,
         function: &Function,
         manager: Option<Arc<str>>,
         now: Tick,
     ) {
-        let (to, intent) = (
-            function.replicas_requested,
-            std::mem::take(&mut self.intent),
-        );
-        let is_up = to > from;
-        let was_intended = if is_up { intent.up } else { intent.down };
-        let decides = |autoscaler: &Autoscaler| autoscaler.decides_zero() || from.min(to) > 0;
-        let is_foreign = (manager.is_some() || (intent.leads && !was_intended))
-            && !function.autoscaler.as_deref().is_some_and(decides);
+        let to = function.replicas_requested;
+        let direction = Direction::of(from, to);
+        let intent = std::mem::take(&mut self.intent);
+        let was_intended = match direction {
+            Direction::Up => intent.up,
+            Direction::Down => intent.down,
+        };
+
+        let surprises_leader = intent.role == ScalerRole::Leader && !was_intended;
+        let is_other_writer = manager.is_some() || surprises_leader;
+        let is_foreign = is_other_writer && !is_autoscaled(function, from);
+
+        // A start that this gateway did not intend is a wake by a peer.
         let is_wake = from == 0 && (intent.was_needed || !was_intended);
         self.wake_until = None;
-        if is_wake || (is_up && is_foreign) {
-            self.start = Some(Start {
-                ends: now + START_MAX,
-                replicas: if is_foreign { to } else { 0 },
-            });
+        if is_foreign && direction == Direction::Up {
+            self.start = Some(Start::begin(to, now));
+        } else if is_wake {
+            self.start = Some(Start::begin(0, now));
         } else if to == 0 {
             self.start = None;
         }
-        let former = std::mem::replace(&mut self.by_gateway, (!is_foreign).then_some((now, is_up)));
+
+        // A later use can explain only the latest change.
         if let Some(reverts) = &mut self.reverts {
             reverts.may_be_wake = false;
         }
-        if let Some((reverted, was_up)) = former
-            && is_foreign
-            && was_up != is_up
-            && reverted.until(now) < REVERT_TTL
-        {
-            let count = self
-                .reverts
-                .as_ref()
-                .map_or(1, |reverts| reverts.count.saturating_add(1));
-            let may_be_wake = from == 0 && manager.is_none();
-            self.reverts = Some(Reverts {
-                count,
-                at: now,
-                reverted,
-                is_up,
-                replicas: to,
-                manager,
-                may_be_wake,
-            });
+        if is_foreign {
+            self.record_foreign_change(from, to, manager, now);
+        } else {
+            self.by_gateway = Some(GatewayChange { at: now, direction });
         }
+    }
+
+    /// Counts a change by another client as a revert if it undoes a recent one of a gateway.
+    fn record_foreign_change(&mut self, from: u32, to: u32, manager: Option<Arc<str>>, now: Tick) {
+        let Some(previous) = self.by_gateway.take() else {
+            return;
+        };
+        let direction = Direction::of(from, to);
+        if direction == previous.direction || previous.at.until(now) >= REVERT_TTL {
+            return;
+        }
+
+        let count = self.reverts.as_ref().map_or(0, |reverts| reverts.count);
+        self.reverts = Some(Reverts {
+            count: count.saturating_add(1),
+            at: now,
+            reverted: previous.at,
+            direction,
+            replicas: to,
+            may_be_wake: from == 0 && manager.is_none(),
+            manager,
+        });
     }
 
     /// Ends a start once its replicas are ready or one has failed.
     pub(crate) fn follow_pods(&mut self, function: &Function, now: Tick) {
         let Some(start) = &mut self.start else { return };
+
         let awaited = start
             .replicas
             .max(function.spec.replicas_to_be_ready())
@@ -163,61 +206,70 @@ impl ReplicaChanges {
 
     /// Records the age of the last use. A use after a scale-down explains the start that followed
     /// it.
-    pub(crate) fn used(&mut self, age: Duration, now: Tick) {
+    pub(crate) fn record_use(&mut self, age: Duration, now: Tick) {
         if let Some(reverts) = &mut self.reverts
             && reverts.may_be_wake
             && age <= reverts.reverted.until(now)
         {
-            self.by_gateway = Some((reverts.at, true));
+            self.by_gateway = Some(GatewayChange {
+                at: reverts.at,
+                direction: Direction::Up,
+            });
             self.reverts = None;
         }
     }
 
-    /// Records a decision for a function with `requested` replicas, and adds the conflict to it if
-    /// there is one.
-    pub(crate) fn decided(
+    /// Records a decision for a function with `requested` replicas.
+    pub(crate) fn record_decision(
         &mut self,
         requested: u32,
-        decision: &mut Decision,
-        leads: bool,
+        decision: &Decision,
+        role: ScalerRole,
         now: Tick,
     ) {
-        let (up, down) = (decision.replicas > requested, decision.replicas < requested);
         let is_needed = decision.needed_for.is_some();
-        self.intent.leads = leads;
-        self.intent.up |= up;
-        self.intent.down |= down;
-        self.intent.was_needed |= up && is_needed;
-        let is_blocked = matches!(&decision.reason, Reason::BlockedByDependency(by) if by.kind != BlockerKind::Unknown);
-        if is_blocked && is_needed && requested == 0 && self.pending_wake(now).is_none() {
+
+        self.intent.role = role;
+        if decision.replicas > requested {
+            self.intent.up = true;
+            if is_needed {
+                self.intent.was_needed = true;
+            }
+        } else if decision.replicas < requested {
+            self.intent.down = true;
+        }
+
+        // A wake outlasts the inactivity timeout while it waits for a dependency that exists.
+        let blocker = decision.reason.blocker();
+        let is_blocked = blocker.is_some_and(|blocker| blocker.kind != BlockerKind::Unknown);
+        let is_wake = is_needed && requested == 0;
+        if is_wake && is_blocked && self.pending_wake(now).is_none() {
             self.wake_until = Some(now + START_MAX);
         }
+    }
+
+    /// Adds the conflict to a decision if there is one, and forgets reverts that have expired.
+    pub(crate) fn add_conflict(&mut self, requested: u32, decision: &mut Decision, now: Tick) {
         let Some(reverts) = &self.reverts else { return };
+
         // After a scale-up, the next round begins only when its grace period has ended.
-        let grace = if reverts.is_up {
-            decision.idle_timeout
-        } else {
-            Duration::ZERO
+        let grace = match reverts.direction {
+            Direction::Up => decision.idle_timeout,
+            Direction::Down => Duration::ZERO,
         };
         let Some(expires_in) = time_left(reverts.at + grace + REVERT_TTL, now) else {
             self.reverts = None;
             return;
         };
-        decision.next = Some(
-            decision
-                .next
-                .map_or(expires_in, |next| next.min(expires_in)),
-        );
-        let (undoes, interval) = if reverts.is_up {
-            (down, SCALE_DOWN_BACKOFF)
-        } else {
-            (up, SCALE_UP_BACKOFF)
-        };
-        decision.conflict = (reverts.count >= REVERTS_MIN).then(|| ReplicaConflict {
-            manager: reverts.manager.clone(),
-            replicas: reverts.replicas,
-            backoff: time_left(reverts.reverted + interval, now).filter(|_| undoes),
-        });
+        decision.recheck_within(Some(expires_in));
+
+        if reverts.count >= REVERTS_MIN {
+            decision.conflict = Some(ReplicaConflict {
+                manager: reverts.manager.clone(),
+                replicas: reverts.replicas,
+                backoff: reverts.backoff(requested, decision.replicas, now),
+            });
+        }
     }
 
     /// Returns the time until the deadline of a start that is in progress.
@@ -238,6 +290,27 @@ impl ReplicaChanges {
     pub(crate) fn pending_wake(&self, now: Tick) -> Option<Duration> {
         time_left(self.wake_until?, now)
     }
+}
+
+impl Reverts {
+    /// Returns the wait before a change, if it would undo the last revert.
+    fn backoff(&self, from: u32, to: u32, now: Tick) -> Option<Duration> {
+        let interval = match self.direction {
+            Direction::Up if to < from => SCALE_DOWN_BACKOFF,
+            Direction::Down if to > from => SCALE_UP_BACKOFF,
+            _ => return None,
+        };
+        time_left(self.reverted + interval, now)
+    }
+}
+
+/// Returns whether the function's autoscaler is responsible for the change `from` other replicas.
+fn is_autoscaled(function: &Function, from: u32) -> bool {
+    let Some(autoscaler) = &function.autoscaler else {
+        return false;
+    };
+    let involves_zero = from == 0 || function.replicas_requested == 0;
+    !involves_zero || autoscaler.decides_zero()
 }
 
 fn time_left(until: Tick, now: Tick) -> Option<Duration> {

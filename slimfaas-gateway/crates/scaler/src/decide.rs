@@ -13,11 +13,10 @@ use slimfaas_model::freeze::{FrozenPods, MayFreeze, REPORT_GRACE};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::schedule::ScheduleOverrides;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_registry::decision::Blocker;
 pub use slimfaas_registry::decision::{Decision, Reason, ReplicaConflict};
 
 use crate::demand::{DemandSummary, Needed};
-use crate::depends::{self, OwnActivity};
+use crate::depends::{self, Blocker, OwnActivity};
 use crate::forecast::ExpectedCall;
 
 /// The end of a request is not reported to the scaler, so a busy function is checked again after
@@ -95,6 +94,13 @@ pub(crate) struct ScheduleAges {
     pub change_in: Option<Duration>,
 }
 
+impl ScheduleAges {
+    /// Returns the inactivity timeout that is in force.
+    pub(crate) fn idle_timeout(&self, spec: &FunctionSpec) -> Duration {
+        self.overrides.idle_timeout.unwrap_or(spec.idle_timeout)
+    }
+}
+
 /// Activity of the functions that depend, directly or not, on this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dependents {
@@ -104,246 +110,263 @@ pub(crate) struct Dependents {
     pub called: Option<(Duration, FunctionId)>,
 }
 
-/// Decides for one function.
-pub(crate) fn decide(reading: &ScaleInput<'_>) -> Decision {
-    let requested = reading.replicas_requested;
-    // An autoscaler with a minimum would raise a lower number at once.
-    let autoscaler_min = reading
-        .autoscaler
-        .map_or(0, |autoscaler| autoscaler.replicas_min);
-    let floor = reading.replicas_when_needed().max(autoscaler_min);
-    let need = reading.need();
-    let needed = need.is_some();
-    let demand = reading
-        .demand
-        .map(|demand| (demand.replicas.max(floor), demand.because));
-    let demand = if needed {
-        demand
-    } else {
-        demand.map(|(_, because)| (reading.replicas_when_unneeded().0, because))
-    };
-    let (wanted, reason, lasts) = by_use(reading, need, demand, floor);
-    let kept = reading
-        .grace
-        .map_or(0, |grace| grace.replicas.min(requested));
-    let (wanted, reason) = if wanted < kept {
-        (kept, Reason::RecentStart)
-    } else {
-        (wanted, reason)
-    };
-    let stays_up = reading.must_stay_up && wanted == 0;
-    let (wanted, reason) = if stays_up {
-        (1, Reason::ServiceObstacle)
-    } else {
-        (wanted, reason)
-    };
-    let grace = reading.grace.map(|grace| grace.left);
-    let may_freeze = reading.may_freeze(&reason);
-    let is_starved = reading.has_starved_pod
-        && may_freeze == MayFreeze::No
-        && wanted > 0
-        && reading.autoscaler.is_none();
-    let (wanted, reason) = match is_starved && wanted <= floor {
-        true => (floor.saturating_add(1), Reason::Replacement),
-        false => (wanted, reason),
-    };
-    let (needed_for, frozen_for) = if reason == Reason::Frozen {
-        (None, lasts)
-    } else {
-        (lasts.and(lasts.max(grace)), None)
-    };
-    let awaits_call = (!needed
-        && (wanted < floor || may_freeze == MayFreeze::Yes || reason == Reason::RecentStart))
-        || stays_up
-        || reason == Reason::ExpectedCall
-        || reading.demand.is_some_and(|demand| demand.next.is_none());
-    let by_demand = reading.demand.and_then(|demand| demand.next);
-    let call_in = match reading.expected {
-        Some(ExpectedCall::In(time)) => Some(time),
-        Some(ExpectedCall::Now(_)) | None => None,
-    };
-    let is_reported = reading
-        .frozen
-        .as_ref()
-        .is_some_and(|pods| pods.unreported + pods.awaited == 0);
-    let frozen_recheck = (may_freeze != MayFreeze::No).then_some(if is_reported {
-        FROZEN_RECHECK
-    } else {
-        REPORT_GRACE
-    });
-    let next = [
-        lasts,
-        grace,
-        reading.schedule.change_in,
-        by_demand,
-        call_in,
-        frozen_recheck,
-    ]
-    .into_iter()
-    .flatten()
-    .min();
-    let decision = Decision {
-        replicas: wanted,
-        reason,
-        next,
-        awaits_call,
-        needed_for,
-        frozen_for,
-        may_freeze,
-        has_surge: is_starved && wanted == requested,
-        idle_timeout: reading.idle_timeout(),
-        demand,
-        scheduled_min: reading.schedule.overrides.replicas_min,
-        ..Decision::default()
-    };
-    if wanted <= requested {
-        decision
-    } else {
-        unless_blocked(reading, decision)
-    }
-}
-
-/// Returns the replicas that the function's use calls for, why, and for how long. A needed function
-/// has at least `floor`.
-fn by_use(
-    reading: &ScaleInput<'_>,
-    need: Option<Need>,
-    demand: Option<(u32, DemandSummary)>,
-    floor: u32,
-) -> (u32, Reason, Option<Duration>) {
-    let requested = reading.replicas_requested;
-    match (need, reading.autoscaler.filter(|_| requested > 0), demand) {
-        (_, Some(autoscaler), _) if autoscaler.decides_zero() || reading.replicas_min() > 0 => {
-            (requested, Reason::Autoscaler(autoscaler.clone()), None)
-        }
-        (Some(need), Some(_), _) => (requested, need.reason, Some(need.lasts)),
-        (Some(need), None, None)
-            if reading.was_replacing && requested == floor.saturating_add(1) =>
-        {
-            (
-                floor.max(reading.triggers.unwrap_or(0)),
-                Reason::Replacement,
-                Some(need.lasts),
-            )
-        }
-        (Some(need), None, None) if reading.triggers.is_none() || requested == 0 => {
-            // Replicas above the floor were requested by the owner: they stay while the function is
-            // needed.
-            (requested.max(floor), need.reason, Some(need.lasts))
-        }
-        (Some(need), None, demand) => {
-            let by_triggers = reading.triggers.unwrap_or(0);
-            let (wanted, reason) = match demand {
-                Some((wanted, because)) if wanted > by_triggers => {
-                    (wanted, Reason::Demand(because))
-                }
-                _ => (by_triggers.max(floor), Reason::Triggers),
-            };
-            let is_change = requested > 0 && wanted != requested;
-            (
-                wanted,
-                if is_change { reason } else { need.reason },
-                Some(need.lasts),
-            )
-        }
-        // Metrics keep a function up, or start it.
-        (None, ..)
-            if reading
-                .triggers
-                .is_some_and(|wanted| wanted > reading.replicas_min()) =>
-        {
-            (reading.triggers.unwrap_or(0), Reason::Triggers, None)
-        }
-        (None, ..) => reading
-            .frozen_replicas(floor)
-            .unwrap_or_else(|| reading.replicas_when_unneeded()),
-    }
-}
-
-/// Postpones a scale-up while a dependency is not ready or a pod cannot be scheduled.
-fn unless_blocked(reading: &ScaleInput<'_>, decision: Decision) -> Decision {
-    let requested = reading.replicas_requested;
-    if let Some(blocker) = &reading.blocked_by {
-        let next = [decision.next, depends::recheck_interval(blocker)]
-            .into_iter()
-            .flatten()
-            .min();
-        let reason = Reason::BlockedByDependency(blocker.clone());
-        return Decision {
-            replicas: requested,
-            reason,
-            next,
-            ..decision
-        };
-    }
-    if reading.unschedulable && requested > 0 {
-        return Decision {
-            replicas: requested,
-            reason: Reason::Unschedulable,
-            ..decision
-        };
-    }
-    decision
-}
-
-/// Returns the function's own activity, which keeps its dependencies awake.
-pub(crate) fn own(reading: &ScaleInput<'_>) -> OwnActivity {
-    let busy = reading.waiting > 0 || reading.in_flight > 0 || reading.is_connected;
-    let since_used = reading.uses().filter_map(|(age, _)| age).min();
-    let is_expected = matches!(reading.expected, Some(ExpectedCall::Now(_)));
-    let is_wanted = reading
-        .triggers
-        .is_some_and(|wanted| wanted > reading.replicas_min());
-    let used = busy
-        || is_expected
-        || is_wanted
-        || since_used.is_some_and(|age| age < reading.idle_timeout());
-    let wanted = if used {
-        reading.replicas_when_needed()
-    } else {
-        reading.replicas_min()
-    };
-    let starting =
-        wanted > 0 && (reading.replicas_requested < wanted || reading.replicas_ready == 0);
-    let is_slow =
-        reading.pending_wake.is_some() || (reading.grace.is_some() && reading.replicas_ready == 0);
-    OwnActivity {
-        busy,
-        starting: starting || is_slow,
-        since_used,
-    }
-}
-
-/// Returns whether a call would make the function start, or need its dependencies for a start that
-/// goes on.
-pub(crate) fn would_start(reading: &ScaleInput<'_>) -> bool {
-    let is_up =
-        reading.replicas_requested >= reading.replicas_when_needed() && reading.replicas_ready > 0;
-    !is_up && !own(reading).starting
-}
-
-/// Returns the time until the function's own activity stops keeping its dependencies awake; `None`:
-/// it does not.
-pub(crate) fn unused_in(reading: &ScaleInput<'_>) -> Option<Duration> {
-    let since_used = reading.uses().filter_map(|(age, _)| age).min()?;
-    reading
-        .idle_timeout()
-        .checked_sub(since_used)
-        .filter(|left| !left.is_zero())
-}
-
+/// The reason why a function is needed.
 struct Need {
     reason: Reason,
     /// Time for which the function stays needed without further calls.
     lasts: Duration,
 }
 
+/// A number of replicas, while the rules are applied one after another.
+struct Target {
+    replicas: u32,
+    reason: Reason,
+    /// Time until the use that it is based on ends; `None`: it has no end.
+    lasts: Option<Duration>,
+}
+
+impl Target {
+    fn indefinite(replicas: u32, reason: Reason) -> Self {
+        Self {
+            replicas,
+            reason,
+            lasts: None,
+        }
+    }
+
+    fn lasting(replicas: u32, reason: Reason, time: Duration) -> Self {
+        Self {
+            replicas,
+            reason,
+            lasts: Some(time),
+        }
+    }
+
+    /// Enforces a minimum, which becomes the reason if it adds replicas.
+    fn raise_to(&mut self, replicas: u32, reason: Reason) {
+        if self.replicas < replicas {
+            self.replicas = replicas;
+            self.reason = reason;
+        }
+    }
+}
+
+/// Decides for one function.
+pub(crate) fn decide(input: &ScaleInput<'_>) -> Decision {
+    let need = input.need();
+    let mut target = target_by_use(input, need.as_ref());
+    target.raise_to(input.replicas_in_grace(), Reason::RecentStart);
+
+    let is_up_for_services = input.must_stay_up && target.replicas == 0;
+    if is_up_for_services {
+        target.raise_to(1, Reason::ServiceObstacle);
+    }
+
+    // A starved pod matters only while it has to run. An autoscaler would remove the extra replica.
+    let may_freeze = input.may_freeze(&target.reason);
+    let has_to_run = target.replicas > 0 && may_freeze == MayFreeze::No;
+    let needs_surge = input.has_starved_pod && has_to_run && input.autoscaler.is_none();
+    if needs_surge {
+        target.raise_to(input.floor_with_surge(), Reason::Replacement);
+    }
+
+    let mut decision = Decision {
+        replicas: target.replicas,
+        reason: target.reason,
+        may_freeze,
+        has_surge: needs_surge && target.replicas == input.replicas_requested,
+        idle_timeout: input.idle_timeout(),
+        demand: demand_recommendation(input, need.as_ref()),
+        scheduled_min: input.schedule.overrides.replicas_min,
+        ..Decision::default()
+    };
+    decision.awaits_call = is_up_for_services || awaits_call(input, need.as_ref(), &decision);
+    set_deadlines(input, target.lasts, &mut decision);
+    postpone_if_blocked(input, &mut decision);
+    decision
+}
+
+/// Returns the replicas that the function's use calls for.
+fn target_by_use(input: &ScaleInput<'_>, need: Option<&Need>) -> Target {
+    let requested = input.replicas_requested;
+
+    // Above zero an autoscaler sets the replicas. At most the step to zero is left to the gateway.
+    if let Some(autoscaler) = input.autoscaler
+        && requested > 0
+    {
+        if autoscaler.decides_zero() || input.replicas_min() > 0 {
+            return Target::indefinite(requested, Reason::Autoscaler(autoscaler.clone()));
+        }
+        if let Some(need) = need {
+            return Target::lasting(requested, need.reason.clone(), need.lasts);
+        }
+    }
+
+    if let Some(need) = need {
+        return target_when_needed(input, need);
+    }
+
+    // Metrics keep a function up, or start it.
+    if let Some(replicas) = input.triggers_above_minimum() {
+        return Target::indefinite(replicas, Reason::Triggers);
+    }
+
+    input
+        .target_when_frozen()
+        .unwrap_or_else(|| input.target_when_unneeded())
+}
+
+/// Returns the replicas of a needed function that no external autoscaler controls.
+fn target_when_needed(input: &ScaleInput<'_>, need: &Need) -> Target {
+    let requested = input.replicas_requested;
+    let floor = input.floor();
+    let by_triggers = input.triggers.unwrap_or(0);
+
+    if input.demand.is_none() {
+        // Nothing else would remove the extra replica of a finished replacement.
+        if input.was_replacing && requested == input.floor_with_surge() {
+            return Target::lasting(floor.max(by_triggers), Reason::Replacement, need.lasts);
+        }
+
+        // Replicas above the floor were requested by the owner: they stay while the function is
+        // needed.
+        if input.triggers.is_none() || requested == 0 {
+            return Target::lasting(requested.max(floor), need.reason.clone(), need.lasts);
+        }
+    }
+
+    let mut target = match demand_recommendation(input, Some(need)) {
+        Some((replicas, summary)) if replicas > by_triggers => {
+            Target::lasting(replicas, Reason::Demand(summary), need.lasts)
+        }
+        _ => Target::lasting(by_triggers.max(floor), Reason::Triggers, need.lasts),
+    };
+
+    // Load explains only a change of a running function. A wake keeps the reason that allows any
+    // gateway to act.
+    if requested == 0 || target.replicas == requested {
+        target.reason = need.reason.clone();
+    }
+    target
+}
+
+/// Returns the demand rule's replicas within the function's other rules, with its measurements.
+fn demand_recommendation(
+    input: &ScaleInput<'_>,
+    need: Option<&Need>,
+) -> Option<(u32, DemandSummary)> {
+    let demand = input.demand?;
+    let replicas = match need {
+        Some(_) => demand.replicas.max(input.floor()),
+        None => input.target_when_unneeded().replicas,
+    };
+    Some((replicas, demand.because))
+}
+
+/// Returns whether the scaler must learn of the next call at once.
+fn awaits_call(input: &ScaleInput<'_>, need: Option<&Need>, decision: &Decision) -> bool {
+    // The forecast needs the time of that call, and a paused demand rule resumes with it.
+    let is_demand_paused = input.demand.is_some_and(|demand| demand.next.is_none());
+    if decision.reason == Reason::ExpectedCall || is_demand_paused {
+        return true;
+    }
+    if need.is_some() {
+        return false;
+    }
+
+    let would_add_replicas = decision.replicas < input.floor();
+    let would_thaw = decision.may_freeze == MayFreeze::Yes;
+    would_add_replicas || would_thaw || decision.reason == Reason::RecentStart
+}
+
+/// Sets for how long a decision holds, given the time that the function's use `lasts`.
+fn set_deadlines(input: &ScaleInput<'_>, lasts: Option<Duration>, decision: &mut Decision) {
+    let grace = input.grace.map(|grace| grace.left);
+    if decision.reason == Reason::Frozen {
+        decision.frozen_for = lasts;
+    } else {
+        decision.needed_for = lasts.map(|lasts| lasts.max(grace.unwrap_or_default()));
+    }
+
+    decision.recheck_within(lasts);
+    decision.recheck_within(grace);
+    decision.recheck_within(input.schedule.change_in);
+    decision.recheck_within(input.demand.and_then(|demand| demand.next));
+    if let Some(ExpectedCall::In(time)) = input.expected {
+        decision.recheck_within(Some(time));
+    }
+    if decision.may_freeze != MayFreeze::No {
+        decision.recheck_within(Some(input.freeze_recheck_interval()));
+    }
+}
+
+/// Postpones a scale-up while a dependency is not ready or a pod cannot be scheduled.
+fn postpone_if_blocked(input: &ScaleInput<'_>, decision: &mut Decision) {
+    let requested = input.replicas_requested;
+    if decision.replicas <= requested {
+        return;
+    }
+
+    if let Some(blocker) = &input.blocked_by {
+        decision.replicas = requested;
+        decision.reason = Reason::BlockedByDependency(blocker.clone());
+        decision.recheck_within(depends::recheck_interval(blocker));
+    } else if input.unschedulable && requested > 0 {
+        decision.replicas = requested;
+        decision.reason = Reason::Unschedulable;
+    }
+}
+
+/// Returns the function's own activity, which keeps its dependencies awake.
+pub(crate) fn own_activity(input: &ScaleInput<'_>) -> OwnActivity {
+    let busy = input.waiting > 0 || input.in_flight > 0 || input.is_connected;
+    let since_used = input.since_own_use();
+
+    let was_used_recently = since_used.is_some_and(|age| age < input.idle_timeout());
+    let expects_call = matches!(input.expected, Some(ExpectedCall::Now(_)));
+    let is_triggered = input.triggers_above_minimum().is_some();
+    let wanted = if busy || was_used_recently || expects_call || is_triggered {
+        input.replicas_when_needed()
+    } else {
+        input.replicas_min()
+    };
+    let lacks_replicas = wanted > 0 && !input.is_up_with(wanted);
+
+    // A slow start goes on after the use that caused it has expired.
+    let awaits_readiness = input.grace.is_some() && input.replicas_ready == 0;
+    let awaits_dependencies = input.pending_wake.is_some();
+
+    OwnActivity {
+        busy,
+        starting: lacks_replicas || awaits_readiness || awaits_dependencies,
+        since_used,
+    }
+}
+
+/// Extends the decision for a function with dependencies, so that it is renewed whenever its
+/// [`own_activity`] changes. The function itself may stay up for its dependents meanwhile.
+pub(crate) fn follow_own_activity(input: &ScaleInput<'_>, decision: &mut Decision) {
+    let unused_in = input
+        .since_own_use()
+        .and_then(|age| remaining(input.idle_timeout(), age));
+    decision.recheck_within(unused_in);
+    decision.recheck_within(input.pending_wake);
+
+    let call_would_start =
+        !input.is_up_with(input.replicas_when_needed()) && !own_activity(input).starting;
+    if call_would_start {
+        decision.awaits_call = true;
+    }
+}
+
+/// Returns the rest of a period after `elapsed`, or `None` if it is over.
+fn remaining(period: Duration, elapsed: Duration) -> Option<Duration> {
+    period.checked_sub(elapsed).filter(|left| !left.is_zero())
+}
+
 impl ScaleInput<'_> {
-    pub(crate) fn idle_timeout(&self) -> Duration {
-        self.schedule
-            .overrides
-            .idle_timeout
-            .unwrap_or(self.spec.idle_timeout)
+    fn idle_timeout(&self) -> Duration {
+        self.schedule.idle_timeout(self.spec)
     }
 
     fn replicas_min(&self) -> u32 {
@@ -364,55 +387,98 @@ impl ScaleInput<'_> {
         at_start.max(self.replicas_min()).max(1)
     }
 
-    /// Lists the function's own uses, with the age of each.
-    fn uses(&self) -> impl Iterator<Item = (Option<Duration>, Reason)> {
-        let never_called = self.awake_when_never_called && self.since_call.is_none();
-        [
-            (self.since_call, Reason::Call),
-            (self.schedule.since_wake, Reason::Schedule),
-            (
-                self.since_any_call.filter(|_| self.spec.wakes_with_any),
-                Reason::AnyCalled,
-            ),
-            (never_called.then_some(self.since_seen), Reason::NeverCalled),
-        ]
-        .into_iter()
+    /// Returns [`Self::replicas_when_needed`], or an autoscaler's higher minimum, which it would
+    /// restore at once.
+    fn floor(&self) -> u32 {
+        let autoscaler_min = self
+            .autoscaler
+            .map_or(0, |autoscaler| autoscaler.replicas_min);
+        self.replicas_when_needed().max(autoscaler_min)
     }
 
+    fn floor_with_surge(&self) -> u32 {
+        self.floor().saturating_add(1)
+    }
+
+    /// Returns the replicas of another client that may not be removed yet.
+    fn replicas_in_grace(&self) -> u32 {
+        self.grace
+            .map_or(0, |grace| grace.replicas.min(self.replicas_requested))
+    }
+
+    fn triggers_above_minimum(&self) -> Option<u32> {
+        self.triggers
+            .filter(|replicas| *replicas > self.replicas_min())
+    }
+
+    /// Returns whether this many replicas are requested, and at least one is ready.
+    fn is_up_with(&self, replicas: u32) -> bool {
+        self.replicas_requested >= replicas && self.replicas_ready > 0
+    }
+
+    /// Lists the function's own uses, with the age of each.
+    fn own_uses(&self) -> impl Iterator<Item = (Duration, Reason)> {
+        let since_any_call = if self.spec.wakes_with_any {
+            self.since_any_call
+        } else {
+            None
+        };
+        let since_assumed_call = match self.since_call {
+            None if self.awake_when_never_called => Some(self.since_seen),
+            _ => None,
+        };
+
+        let uses = [
+            (self.since_call, Reason::Call),
+            (self.schedule.since_wake, Reason::Schedule),
+            (since_any_call, Reason::AnyCalled),
+            (since_assumed_call, Reason::NeverCalled),
+        ];
+        uses.into_iter()
+            .filter_map(|(age, reason)| Some((age?, reason)))
+    }
+
+    fn since_own_use(&self) -> Option<Duration> {
+        self.own_uses().map(|(age, _)| age).min()
+    }
+
+    /// Returns the latest use of the function or of a dependent, with its age.
+    fn latest_use(&self) -> Option<(Duration, Reason)> {
+        let called = self.dependents.called.clone();
+        let by_dependent = called.map(|(age, dependent)| (age, Reason::DependentCalled(dependent)));
+        self.own_uses()
+            .chain(by_dependent)
+            .min_by_key(|(age, _)| *age)
+    }
+
+    /// Returns the time since the function or a dependent was last used.
+    pub(crate) fn unused_for(&self) -> Duration {
+        self.latest_use().map_or(self.since_seen, |(age, _)| age)
+    }
+
+    /// Returns the most immediate reason why the function is needed, if there is one.
     fn need(&self) -> Option<Need> {
         let timeout = self.idle_timeout();
         if let Some(reason) = self.needed_now() {
-            return Some(Need {
-                reason,
-                lasts: timeout.max(BUSY_RECHECK_MIN),
-            });
+            let lasts = timeout.max(BUSY_RECHECK_MIN);
+            return Some(Need { reason, lasts });
         }
-        let dependent = self.dependents.called.as_ref();
-        let dependent = dependent
-            .map(|(age, function)| (Some(*age), Reason::DependentCalled(function.clone())));
-        let uses = self
-            .uses()
-            .chain(dependent)
-            .filter_map(|(age, reason)| Some((age?, reason)));
-        if let Some((age, reason)) = uses
-            .filter(|(age, _)| *age < timeout)
-            .min_by_key(|(age, _)| *age)
+
+        if let Some((age, reason)) = self.latest_use()
+            && let Some(lasts) = remaining(timeout, age)
         {
-            return Some(Need {
-                reason,
-                lasts: timeout - age,
-            });
+            return Some(Need { reason, lasts });
         }
-        match self.expected {
-            Some(ExpectedCall::Now(lasts)) => Some(Need {
-                reason: Reason::ExpectedCall,
-                lasts,
-            }),
-            Some(ExpectedCall::In(_)) | None => self.pending_wake.map(|lasts| Need {
-                reason: Reason::RecentStart,
-                lasts,
-            }),
+
+        if let Some(ExpectedCall::Now(lasts)) = self.expected {
+            let reason = Reason::ExpectedCall;
+            return Some(Need { reason, lasts });
         }
+
+        self.pending_wake.map(|lasts| Need {
+            reason: Reason::RecentStart,
+            lasts,
+        })
     }
 
     fn needed_now(&self) -> Option<Reason> {
@@ -442,60 +508,62 @@ impl ScaleInput<'_> {
     }
 
     fn can_freeze(&self) -> bool {
-        let is_awaited = || self.unused_for() < self.idle_timeout().saturating_add(REPORT_GRACE);
-        let can =
-            |pods: &FrozenPods| pods.obstacle.is_none() && (pods.unreported == 0 || is_awaited());
-        self.frozen.as_ref().is_some_and(can)
+        let Some(pods) = &self.frozen else {
+            return false;
+        };
+        if pods.obstacle.is_some() {
+            return false;
+        }
+
+        // Agents get a moment after the inactivity timeout to report the remaining pods.
+        let report_deadline = self.idle_timeout().saturating_add(REPORT_GRACE);
+        pods.unreported == 0 || self.unused_for() < report_deadline
     }
 
-    /// Returns the time since the function or a dependent was last used.
-    pub(crate) fn unused_for(&self) -> Duration {
-        let uses = self
-            .uses()
-            .filter_map(|(age, _)| age)
-            .chain(self.dependents.called.as_ref().map(|(age, _)| *age));
-        uses.min().unwrap_or(self.since_seen)
+    fn freeze_recheck_interval(&self) -> Duration {
+        match &self.frozen {
+            Some(pods) if pods.unreported + pods.awaited == 0 => FROZEN_RECHECK,
+            _ => REPORT_GRACE,
+        }
     }
 
     /// Keeps as many replicas of an unneeded function as a call would start, if they can be frozen.
-    fn frozen_replicas(&self, floor: u32) -> Option<(u32, Reason, Option<Duration>)> {
+    fn target_when_frozen(&self) -> Option<Target> {
         let freeze_for = self.spec.freeze_for?;
-        if !self.can_freeze()
-            || self.replicas_when_unneeded().1 != Reason::Idle
-            || self.replicas_requested == 0
-        {
+        let would_stop =
+            self.replicas_requested > 0 && self.target_when_unneeded().reason == Reason::Idle;
+        if !would_stop || !self.can_freeze() {
             return None;
         }
-        let left = self
-            .idle_timeout()
-            .saturating_add(freeze_for)
-            .checked_sub(self.unused_for());
-        let left = left.filter(|left| !left.is_zero())?;
-        Some((
-            self.replicas_requested.min(floor),
-            Reason::Frozen,
-            Some(left),
-        ))
+
+        let stops_after = self.idle_timeout().saturating_add(freeze_for);
+        let left = remaining(stops_after, self.unused_for())?;
+        let replicas = self.replicas_requested.min(self.floor());
+        Some(Target::lasting(replicas, Reason::Frozen, left))
     }
 
-    /// Replicas of a function that is not needed, why, and for how long.
-    fn replicas_when_unneeded(&self) -> (u32, Reason, Option<Duration>) {
+    fn target_when_unneeded(&self) -> Target {
+        let requested = self.replicas_requested;
         let min = self.replicas_min();
-        let found = self
-            .idle_timeout()
-            .checked_sub(self.since_seen)
-            .filter(|left| !left.is_zero());
-        match (found, self.grace) {
-            (Some(left), _) if self.since_call.is_none() && self.replicas_requested > min => {
-                (self.replicas_requested, Reason::FoundRunning, Some(left))
-            }
-            (_, Some(grace)) if self.replicas_requested > min => (
-                self.replicas_requested,
-                Reason::RecentStart,
-                Some(grace.left),
-            ),
-            _ if min > 0 && self.replicas_requested <= min => (min, Reason::ReplicasMin, None),
-            _ => (min, Reason::Idle, None),
+        if requested <= min {
+            let reason = if min > 0 {
+                Reason::ReplicasMin
+            } else {
+                Reason::Idle
+            };
+            return Target::indefinite(min, reason);
+        }
+
+        // The function may have been called just before this gateway first saw it.
+        if self.since_call.is_none()
+            && let Some(left) = remaining(self.idle_timeout(), self.since_seen)
+        {
+            return Target::lasting(requested, Reason::FoundRunning, left);
+        }
+
+        match self.grace {
+            Some(grace) => Target::lasting(requested, Reason::RecentStart, grace.left),
+            None => Target::indefinite(min, Reason::Idle),
         }
     }
 }

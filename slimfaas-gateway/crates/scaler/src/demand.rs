@@ -53,6 +53,19 @@ const PEER_WINDOW: Duration = Duration::from_secs(3);
 const DECISION_INTERVAL: Duration = Duration::from_secs(1);
 /// Load, in busy slots, above which square-root staffing replaces the exact formula.
 const LOAD_EXACT_MAX: f64 = 500.0;
+/// Shortest call duration that is estimated, in seconds.
+const DURATION_MIN: f64 = 0.001;
+/// Largest change of the calls in flight, as a fraction of the completed ones, in a steady state.
+const STEADY_CHANGE_MAX: f64 = 0.1;
+/// Fraction of the ideal throughput from which a replica counts as not saturated.
+const UNSATURATED_EFFICIENCY: f64 = 0.75;
+/// Assumed concurrency of a replica that was never saturated, as a multiple of the highest one
+/// seen.
+const UNSATURATED_HEADROOM: f64 = 2.0;
+/// Number of buckets of [`Throughput`].
+const LOAD_CLASSES: usize = 14;
+/// Values below this are rounding errors.
+const EPSILON: f64 = 1e-9;
 
 /// The load of one function at one moment, summed over all gateways.
 #[derive(Clone, Debug, Default)]
@@ -99,93 +112,113 @@ pub struct Needed {
     pub next: Option<Duration>,
 }
 
+/// The estimated load of a function, and the capacity of its replicas.
+struct Estimate {
+    /// Calls per second.
+    rate: f64,
+    /// Duration of a call, in seconds.
+    duration: f64,
+    /// Effective concurrency of one replica.
+    slots: u32,
+    start_up: Duration,
+}
+
+impl Estimate {
+    /// Returns the offered load: the number of slots that are busy on average.
+    fn offered(&self) -> f64 {
+        self.rate * self.duration
+    }
+
+    fn summary(&self, reason: DemandReason) -> DemandSummary {
+        DemandSummary {
+            reason,
+            calls_per_minute: round(self.rate * 60.0),
+            call_millis: round(self.duration * 1000.0),
+            slots_per_replica: self.slots,
+        }
+    }
+}
+
+/// A number of replicas, with the last step that changed it.
+struct Recommendation {
+    replicas: u32,
+    reason: DemandReason,
+}
+
+impl Recommendation {
+    fn adjust(&mut self, replicas: u32, reason: DemandReason) {
+        if replicas != self.replicas {
+            *self = Self { replicas, reason };
+        }
+    }
+}
+
 /// Decides for one function, once a second while it has calls, and at once when calls begin to
 /// wait.
 pub fn needed(load: &Demand, memory: &mut DemandMemory) -> Needed {
     let now = memory.record(load);
-    let start_up = load.start_up.unwrap_or(START_UP_UNKNOWN).max(RISE_MIN);
+    let estimate = memory.estimate(load);
 
     // The load needs the slots that are busy on average, and spare ones for the latency objective.
-    let duration = memory.duration;
-    let rate = memory.arrival_rate(start_up.min(RISE_MAX));
-    let offered = rate * duration;
-    let slots = memory.throughput.slots(duration, load.slots_per_replica);
-    let for_load = replicas_for(offered, duration, slots);
-
-    // The backlog, at the gateways and in overloaded replicas, should clear within one start-up
-    // time.
-    let ready_slots = slots.saturating_mul(load.replicas_ready.max(1));
-    let waiting = f64::from(load.waiting) + f64::from(load.in_flight.saturating_sub(ready_slots));
-    let to_clear = waiting * (duration / start_up.as_secs_f64()).min(1.0);
-    let clearing = ceil((offered + to_clear) / f64::from(slots) - 1e-9);
-
-    let wanted = for_load.max(clearing.min(for_load.saturating_mul(BACKLOG_FACTOR_MAX)));
-    let reason = if wanted > for_load {
-        DemandReason::Waiting
-    } else {
-        DemandReason::Load
-    };
-    let may_start = load
-        .replicas_ready
-        .saturating_add(load.replicas_ready.max(STARTING_MAX));
-    let allowed = may_start.max(load.replicas_requested);
-    let (wanted, reason) = if wanted > allowed {
-        (allowed, DemandReason::Starting)
-    } else {
-        (wanted, reason)
+    let for_load = replicas_for(estimate.offered(), estimate.duration, estimate.slots);
+    let mut wanted = Recommendation {
+        replicas: for_load,
+        reason: DemandReason::Load,
     };
 
-    // Scale up immediately, and down after stabilization.
-    let held = memory
-        .for_load
-        .update(now, for_load)
-        .max(memory.for_clearing.update(now, wanted));
-    let (wanted, reason) = if wanted >= load.replicas_requested {
-        (wanted, reason)
-    } else if held >= load.replicas_requested
-        || memory
-            .lowered
-            .is_some_and(|at| now - at < SCALE_DOWN_INTERVAL)
-    {
-        (load.replicas_requested, DemandReason::Hold)
-    } else {
-        (
-            held,
-            if held > wanted {
-                DemandReason::Hold
-            } else {
-                reason
-            },
-        )
-    };
+    let backlog_max = for_load.saturating_mul(BACKLOG_FACTOR_MAX);
+    let for_backlog = replicas_for_backlog(load, &estimate).clamp(for_load, backlog_max);
+    wanted.adjust(for_backlog, DemandReason::Waiting);
 
+    let startable = wanted.replicas.min(startable_replicas(load));
+    wanted.adjust(startable, DemandReason::Starting);
+
+    let stabilized = memory.stabilize(for_load, wanted.replicas, now);
+    wanted.adjust(stabilized, DemandReason::Hold);
+
+    let bounded = within_bounds(wanted.replicas, load, estimate.slots);
+    wanted.adjust(bounded, DemandReason::Bounds);
+
+    let is_at_rest = memory.is_quiet(load) && wanted.replicas <= load.replicas_min;
+    let next = if is_at_rest {
+        None
+    } else {
+        Some(DECISION_INTERVAL)
+    };
+    Needed {
+        replicas: wanted.replicas,
+        because: estimate.summary(wanted.reason),
+        next,
+    }
+}
+
+/// Returns the replicas that serve the load and also clear the backlog, at the gateways and in
+/// overloaded replicas, within one start-up time.
+fn replicas_for_backlog(load: &Demand, estimate: &Estimate) -> u32 {
+    let ready_slots = estimate.slots.saturating_mul(load.replicas_ready.max(1));
+    let backlog = f64::from(load.waiting) + f64::from(load.in_flight.saturating_sub(ready_slots));
+
+    let slots_per_call = (estimate.duration / estimate.start_up.as_secs_f64()).min(1.0);
+    let slots = estimate.offered() + backlog * slots_per_call;
+    ceil(slots / f64::from(estimate.slots) - EPSILON)
+}
+
+/// Returns the most replicas that the limit of concurrent starts allows.
+fn startable_replicas(load: &Demand) -> u32 {
+    let starting = load.replicas_ready.max(STARTING_MAX);
+    let allowed = load.replicas_ready.saturating_add(starting);
+    allowed.max(load.replicas_requested)
+}
+
+fn within_bounds(replicas: u32, load: &Demand, slots: u32) -> u32 {
     // More replicas than the function has slots could not work.
     let useful = load
         .slots_per_function
         .map_or(u32::MAX, |all| all.max(1).div_ceil(slots));
-    let replicas = wanted
+    replicas
         .min(load.replicas_max)
         .min(useful)
-        .max(load.replicas_min);
-    let reason = if replicas == wanted {
-        reason
-    } else {
-        DemandReason::Bounds
-    };
-    let is_quiet =
-        load.in_flight == 0 && load.waiting == 0 && memory.since(LONG_WINDOW).arrived == 0.0;
-    let next = (!is_quiet || replicas > load.replicas_min).then_some(DECISION_INTERVAL);
-    let because = DemandSummary {
-        reason,
-        calls_per_minute: round(rate * 60.0),
-        call_millis: round(duration * 1000.0),
-        slots_per_replica: slots,
-    };
-    Needed {
-        replicas,
-        because,
-        next,
-    }
+        .max(load.replicas_min)
 }
 
 /// The rule's state for one function. Every gateway keeps its own, so that a new leader knows as
@@ -230,52 +263,31 @@ struct WindowCounts {
 }
 
 impl DemandMemory {
-    /// Records a sample; returns its time, which is monotonic.
+    /// Records a sample and updates the estimates; returns the sample's time, which is monotonic.
     fn record(&mut self, load: &Demand) -> Duration {
-        let first = DemandSample {
-            at: load.at,
-            ..DemandSample::default()
-        };
-        let last = self.samples.back().copied().unwrap_or(first);
-        let now = load.at.max(last.at);
         if self.samples.is_empty() {
-            self.samples.push_back(first);
-            // The replicas that are found were requested for a reason.
-            self.for_load = SlidingMax::new(STABILIZATION, now, load.replicas_requested);
-            self.for_clearing = SlidingMax::new(BACKLOG_STABILIZATION, now, 0);
-        } else if load.replicas_requested < self.replicas_requested {
+            self.initialize(load);
+        }
+        let last = self.samples[self.samples.len() - 1];
+        let now = load.at.max(last.at);
+        let passed = (now - last.at).as_secs_f64();
+
+        if load.replicas_requested < self.replicas_requested {
             self.lowered = Some(now);
         }
         self.replicas_requested = load.replicas_requested;
 
-        let passed = (now - last.at).as_secs_f64();
         // While the rule did not run, there were no calls to learn from.
-        let ready_seconds = last.ready_seconds
-            + f64::from(load.replicas_ready) * passed.min(PEER_WINDOW.as_secs_f64());
-
-        // Asked more often than once a second, the rule replaces the last sample.
-        let len = self.samples.len();
-        if len > 1 && last.at - self.samples[len - 2].at < DECISION_INTERVAL / 2 {
-            self.samples.pop_back();
-        }
-        let Demand {
-            arrived,
-            ended,
-            busy,
-            in_flight,
-            ..
-        } = *load;
-        self.samples.push_back(DemandSample {
+        let observed = passed.min(PEER_WINDOW.as_secs_f64());
+        self.push_sample(DemandSample {
             at: now,
-            arrived,
-            ended,
-            busy,
-            in_flight,
-            ready_seconds,
+            arrived: load.arrived,
+            ended: load.ended,
+            busy: load.busy,
+            in_flight: load.in_flight,
+            ready_seconds: last.ready_seconds + f64::from(load.replicas_ready) * observed,
         });
-        while self.samples.len() > 2 && now - self.samples[0].at > LONG_WINDOW {
-            self.samples.pop_front();
-        }
+
         let window = if load.has_peers {
             PEER_WINDOW
         } else {
@@ -286,6 +298,64 @@ impl DemandMemory {
         now
     }
 
+    fn initialize(&mut self, load: &Demand) {
+        self.samples.push_back(DemandSample {
+            at: load.at,
+            ..DemandSample::default()
+        });
+
+        // The load behind the existing replicas is unknown, so they get one stabilization window.
+        self.for_load = SlidingMax::new(STABILIZATION, load.at, load.replicas_requested);
+        self.for_clearing = SlidingMax::new(BACKLOG_STABILIZATION, load.at, 0);
+    }
+
+    fn push_sample(&mut self, sample: DemandSample) {
+        // Asked more often than once a second, the rule replaces the last sample.
+        let len = self.samples.len();
+        if len > 1 && self.samples[len - 1].at - self.samples[len - 2].at < DECISION_INTERVAL / 2 {
+            self.samples.pop_back();
+        }
+        self.samples.push_back(sample);
+
+        while self.samples.len() > 2 && sample.at - self.samples[0].at > LONG_WINDOW {
+            self.samples.pop_front();
+        }
+    }
+
+    fn estimate(&self, load: &Demand) -> Estimate {
+        let start_up = load.start_up.unwrap_or(START_UP_UNKNOWN).max(RISE_MIN);
+        Estimate {
+            rate: self.arrival_rate(start_up.min(RISE_MAX)),
+            duration: self.duration,
+            slots: self.throughput.slots(self.duration, load.slots_per_replica),
+            start_up,
+        }
+    }
+
+    /// Allows a scale-up to `wanted` immediately, and a scale-down only after stabilization.
+    fn stabilize(&mut self, for_load: u32, wanted: u32, now: Duration) -> u32 {
+        let held_for_load = self.for_load.update(now, for_load);
+        let held_for_backlog = self.for_clearing.update(now, wanted);
+        if wanted >= self.replicas_requested {
+            return wanted;
+        }
+
+        let was_just_lowered = self
+            .lowered
+            .is_some_and(|at| now - at < SCALE_DOWN_INTERVAL);
+        if was_just_lowered {
+            return self.replicas_requested;
+        }
+
+        let held = held_for_load.max(held_for_backlog);
+        held.min(self.replicas_requested)
+    }
+
+    /// Returns whether the function has no calls, and no window contains any.
+    fn is_quiet(&self, load: &Demand) -> bool {
+        load.in_flight == 0 && load.waiting == 0 && self.since(LONG_WINDOW).arrived == 0.0
+    }
+
     /// Returns the counts within `window`, or since the function is known. After a pause without
     /// calls, everything that was counted since is new.
     fn since(&self, window: Duration) -> WindowCounts {
@@ -294,6 +364,7 @@ impl DemandMemory {
             .samples
             .partition_point(|sample| now.at - sample.at > window);
         let then = self.samples[first.min(self.samples.len() - 2)];
+
         WindowCounts {
             seconds: (now.at - then.at).min(window).as_secs_f64().max(1.0),
             arrived: now.arrived.saturating_sub(then.arrived) as f64,
@@ -313,22 +384,19 @@ impl DemandMemory {
         } else {
             self.since(LONG_WINDOW)
         };
-        let measured =
-            (counted.busy + self.usual.unwrap_or(DURATION_UNKNOWN)) / (counted.ended + 1.0);
-        let measured = measured.max(0.001);
-        let is_steady =
-            counted.ended >= CALLS_MIN && counted.in_flight_change.abs() <= 0.1 * counted.ended;
+
+        let prior = self.usual.unwrap_or(DURATION_UNKNOWN);
+        let measured = ((counted.busy + prior) / (counted.ended + 1.0)).max(DURATION_MIN);
+        let is_steady = counted.ended >= CALLS_MIN
+            && counted.in_flight_change.abs() <= STEADY_CHANGE_MAX * counted.ended;
+
         // A speed-up is adopted immediately, a slowdown gradually: its cause may be a database.
+        let growth_max = (passed / HALF_LIFE).exp2();
         self.usual = match self.usual {
-            Some(usual) => {
-                let grown = usual * (passed / HALF_LIFE).exp2();
-                Some(grown.min(if is_steady {
-                    measured
-                } else {
-                    measured.max(usual)
-                }))
-            }
-            None => is_steady.then_some(measured),
+            Some(usual) if is_steady => Some(measured.min(usual * growth_max)),
+            Some(usual) => Some(measured.max(usual).min(usual * growth_max)),
+            None if is_steady => Some(measured),
+            None => None,
         };
         self.duration = measured.min(SLOWDOWN_MAX * self.usual.unwrap_or(measured));
     }
@@ -337,15 +405,19 @@ impl DemandMemory {
     /// significantly higher.
     fn arrival_rate(&self, start_up: Duration) -> f64 {
         let minute = self.since(STABLE_WINDOW);
+        let stable_rate = minute.arrived / minute.seconds;
+
         let rise = self.since(start_up);
-        (minute.arrived / minute.seconds)
-            .max((rise.arrived - RISE_SIGMAS * rise.arrived.sqrt()) / rise.seconds)
+        let random_variation = RISE_SIGMAS * rise.arrived.sqrt();
+        let rising_rate = (rise.arrived - random_variation) / rise.seconds;
+
+        stable_rate.max(rising_rate)
     }
 }
 
 /// Throughput of one replica, bucketed by its calls in flight: 1, 2, 3 to 4, 5 to 8 and so on.
 #[derive(Clone, Debug, Default)]
-struct Throughput([LoadClass; 14]);
+struct Throughput([LoadClass; LOAD_CLASSES]);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LoadClass {
@@ -353,6 +425,13 @@ struct LoadClass {
     ended: f64,
     /// Total time of calls in flight, in seconds.
     busy: f64,
+}
+
+impl LoadClass {
+    /// Returns the slots that this throughput fills with calls of `duration` (Little's law).
+    fn effective_slots(&self, duration: f64) -> f64 {
+        self.ended / self.replica_seconds * duration
+    }
 }
 
 impl Throughput {
@@ -364,10 +443,12 @@ impl Throughput {
             class.ended *= kept;
             class.busy *= kept;
         }
+
         if counted.ready_seconds > 0.0 && counted.busy > 0.0 {
             let in_flight = ceil(counted.busy / counted.ready_seconds).max(1);
-            let class = (u32::BITS - (in_flight - 1).leading_zeros()) as usize;
-            let class = &mut self.0[class.min(13)];
+            let index = u64::from(in_flight).next_power_of_two().ilog2() as usize;
+            let class = &mut self.0[index.min(LOAD_CLASSES - 1)];
+
             let part = (passed / counted.seconds).min(1.0);
             class.replica_seconds += counted.ready_seconds * part;
             class.ended += counted.ended * part;
@@ -380,17 +461,20 @@ impl Throughput {
     fn slots(&self, duration: f64, limit: Option<u32>) -> u32 {
         let limit = limit.map(|limit| limit.max(1));
         let seen = self.0.iter().filter(|class| class.ended >= CALLS_MIN);
-        let work = |class: &LoadClass| class.ended / class.replica_seconds * duration;
         let Some(highest) = seen.clone().next_back() else {
             return limit.unwrap_or(SLOTS_UNKNOWN);
         };
+
         let in_flight = highest.busy / highest.replica_seconds;
-        if work(highest) >= 0.75 * in_flight {
-            // Calls were not slowed down, so it can do more than was ever asked of it.
-            return limit.unwrap_or(round(2.0 * in_flight).max(1));
+        if highest.effective_slots(duration) >= UNSATURATED_EFFICIENCY * in_flight {
+            // Calls were not slowed down, so a replica can serve more than it has ever had to.
+            return limit.unwrap_or(round(UNSATURATED_HEADROOM * in_flight).max(1));
         }
-        let slots = round(seen.map(work).fold(0.0, f64::max)).max(1);
-        slots.min(limit.unwrap_or(u32::MAX))
+
+        let best = seen
+            .map(|class| class.effective_slots(duration))
+            .fold(0.0, f64::max);
+        round(best).clamp(1, limit.unwrap_or(u32::MAX))
     }
 }
 
@@ -415,10 +499,14 @@ impl SlidingMax {
             self.values.pop_back();
         }
         self.values.push_back((now, value));
-        while now - self.values[0].0 > self.lasts {
+
+        while let Some((at, _)) = self.values.front()
+            && now - *at > self.lasts
+        {
             self.values.pop_front();
         }
-        self.values[0].1
+        let (_, max) = self.values[0];
+        max
     }
 }
 
@@ -431,25 +519,31 @@ fn replicas_for(offered: f64, duration: f64, slots_per_replica: u32) -> u32 {
     if offered > LOAD_EXACT_MAX {
         return ceil((offered + offered.sqrt()) / f64::from(slots_per_replica));
     }
-    let wait = WAIT_TARGET_SECS.max(duration / 2.0);
-    // Erlang B is the fraction of calls that find all slots busy if such calls are dropped; Erlang
-    // C, if they wait.
+
+    // The recurrence of Erlang B: the fraction of calls that find all slots busy, if such calls are
+    // dropped.
     let mut blocked = 1.0;
     let mut slots = 0_u32;
     loop {
         slots += 1;
         let count = f64::from(slots);
         blocked = offered * blocked / (count + offered * blocked);
-        if blocked < 1e-9 {
+        if blocked < EPSILON {
             return slots.div_ceil(slots_per_replica);
         }
-        if count > offered && slots.is_multiple_of(slots_per_replica) {
-            let waits = blocked / (1.0 - offered / count * (1.0 - blocked));
-            if waits * (-(count - offered) * wait / duration).exp() <= LATE_MAX {
-                return slots / slots_per_replica;
-            }
+
+        let is_candidate = count > offered && slots.is_multiple_of(slots_per_replica);
+        if is_candidate && late_fraction(offered, duration, count, blocked) <= LATE_MAX {
+            return slots / slots_per_replica;
         }
     }
+}
+
+/// Returns the fraction of calls that wait longer than the latency objective in an M/M/c queue.
+fn late_fraction(offered: f64, duration: f64, slots: f64, erlang_b: f64) -> f64 {
+    let wait = WAIT_TARGET_SECS.max(duration / 2.0);
+    let erlang_c = erlang_b / (1.0 - offered / slots * (1.0 - erlang_b));
+    erlang_c * (-(slots - offered) * wait / duration).exp()
 }
 
 /// Rounds up, saturating at the bounds of `u32`.

@@ -42,6 +42,22 @@ struct Edge {
     workload: Option<FunctionId>,
 }
 
+impl Edge {
+    fn new(from: &FunctionId, dependency: &Dependency) -> Self {
+        let workload = match dependency {
+            Dependency::Workload(name) => Some(FunctionId {
+                namespace: Arc::clone(&from.namespace),
+                name: name.as_str().into(),
+            }),
+            Dependency::Process(_) => None,
+        };
+        Self {
+            dependency: dependency.clone(),
+            workload,
+        }
+    }
+}
+
 /// Returns the time until the next check of a blocker; `None`: the registry reports the change.
 pub(crate) fn recheck_interval(blocker: &Blocker) -> Option<Duration> {
     match blocker.kind {
@@ -71,42 +87,30 @@ pub(crate) struct DependentActivity {
 }
 
 impl DependencyGraph {
-    /// Inserts a function or replaces what it depends on. False: nothing changed.
+    /// Inserts a function or replaces its dependencies, and returns whether that changed the graph.
     pub(crate) fn put(&mut self, id: &FunctionId, depends_on: &[Dependency]) -> bool {
-        let known = self.functions.get(id);
-        if known.is_some_and(|edges| edges.iter().map(|edge| &edge.dependency).eq(depends_on)) {
+        if let Some(edges) = self.functions.get(id)
+            && edges.iter().map(|edge| &edge.dependency).eq(depends_on)
+        {
             return false;
         }
         self.remove(id);
-        let edge = |dependency: &Dependency| Edge {
-            dependency: dependency.clone(),
-            workload: match dependency {
-                Dependency::Workload(name) => Some(FunctionId {
-                    namespace: Arc::clone(&id.namespace),
-                    name: name.as_str().into(),
-                }),
-                Dependency::Process(_) => None,
-            },
-        };
-        let edges: Vec<Edge> = depends_on.iter().map(edge).collect();
+
+        let edges: Vec<Edge> = depends_on
+            .iter()
+            .map(|dependency| Edge::new(id, dependency))
+            .collect();
         for workload in edges.iter().filter_map(|edge| edge.workload.as_ref()) {
-            self.dependents
-                .entry(workload.clone())
-                .or_default()
-                .insert(id.clone());
+            let dependents = self.dependents.entry(workload.clone()).or_default();
+            dependents.insert(id.clone());
         }
         self.functions.insert(id.clone(), edges);
         true
     }
 
     pub(crate) fn remove(&mut self, id: &FunctionId) {
-        for workload in self
-            .functions
-            .remove(id)
-            .into_iter()
-            .flatten()
-            .filter_map(|edge| edge.workload)
-        {
+        let edges = self.functions.remove(id).unwrap_or_default();
+        for workload in edges.into_iter().filter_map(|edge| edge.workload) {
             if let btree_map::Entry::Occupied(mut dependents) = self.dependents.entry(workload) {
                 dependents.get_mut().remove(id);
                 if dependents.get().is_empty() {
@@ -128,9 +132,7 @@ impl DependencyGraph {
         id: &FunctionId,
     ) -> impl Iterator<Item = &'a FunctionId> + use<'a> {
         let edges = self.functions.get(id).into_iter().flatten();
-        edges
-            .filter_map(|edge| edge.workload.as_ref())
-            .filter(|workload| self.functions.contains_key(*workload))
+        edges.filter_map(|edge| self.function(edge))
     }
 
     /// All functions that depend on `id`, directly or not, without itself.
@@ -148,76 +150,78 @@ impl DependencyGraph {
         reachable(id, |id| self.direct_dependencies(id))
     }
 
-    /// Combines the activity of the dependents of `id`; `own` returns that of each.
-    pub(crate) fn asked(
+    /// Combines the activity of the dependents of `id`.
+    pub(crate) fn dependent_activity(
         &self,
         id: &FunctionId,
-        mut own: impl FnMut(&FunctionId) -> OwnActivity,
+        mut activity_of: impl FnMut(&FunctionId) -> OwnActivity,
     ) -> DependentActivity {
-        let mut asked = DependentActivity::default();
+        let mut combined = DependentActivity::default();
         for dependent in self.dependents(id) {
-            let OwnActivity {
-                busy,
-                starting,
-                since_used,
-            } = own(dependent);
-            asked.busy = asked.busy.or_else(|| busy.then(|| dependent.clone()));
-            asked.starting = asked
-                .starting
-                .or_else(|| starting.then(|| dependent.clone()));
-            if let Some(age) = since_used
-                && asked.used.as_ref().is_none_or(|(least, _)| age < *least)
+            let activity = activity_of(dependent);
+
+            if activity.busy && combined.busy.is_none() {
+                combined.busy = Some(dependent.clone());
+            }
+            if activity.starting && combined.starting.is_none() {
+                combined.starting = Some(dependent.clone());
+            }
+            if let Some(age) = activity.since_used
+                && combined.used.as_ref().is_none_or(|(least, _)| age < *least)
             {
-                asked.used = Some((age, dependent.clone()));
+                combined.used = Some((age, dependent.clone()));
             }
         }
-        asked
+        combined
     }
 
     /// The first dependency of `id` that is not ready.
     ///
-    /// `is_ready` answers for functions; `other` for anything else, with `None` for what does not
-    /// exist.
+    /// `is_ready` answers for functions; `is_other_ready` for anything else, with `None` for what
+    /// does not exist.
     pub(crate) fn blocker(
         &self,
         id: &FunctionId,
         is_ready: impl Fn(&FunctionId) -> bool,
-        other: impl Fn(&Dependency) -> Option<bool>,
+        is_other_ready: impl Fn(&Dependency) -> Option<bool>,
     ) -> Option<Blocker> {
         let is_circular = self.circular_with(id);
-        self.functions.get(id)?.iter().find_map(|edge| {
+        for edge in self.functions.get(id)? {
             let kind = match self.function(edge) {
-                Some(function) if is_ready(function) || is_circular(function) => return None,
+                Some(function) if is_ready(function) || is_circular(function) => continue,
                 Some(_) => BlockerKind::Function,
-                None => match other(&edge.dependency) {
-                    Some(true) => return None,
+                None => match is_other_ready(&edge.dependency) {
+                    Some(true) => continue,
                     Some(false) => BlockerKind::Other,
                     None => BlockerKind::Unknown,
                 },
             };
-            Some(Blocker {
-                dependency: edge.dependency.clone(),
-                kind,
-            })
-        })
+
+            let dependency = edge.dependency.clone();
+            return Some(Blocker { dependency, kind });
+        }
+        None
     }
 
     /// Lists the dependency cycles and the dependencies that do not exist.
     pub(crate) fn problems(
         &self,
-        other: impl Fn(&FunctionId, &Dependency) -> Option<bool>,
+        is_other_ready: impl Fn(&FunctionId, &Dependency) -> Option<bool>,
     ) -> Vec<(FunctionId, Problem)> {
         let mut problems = Vec::new();
         for cycle in self.cycles(self.functions.keys()) {
             let problem = Problem::new("DependsOn", describe(&cycle));
             problems.extend(cycle.into_iter().map(|id| (id.clone(), problem.clone())));
         }
+
         for (id, edges) in &self.functions {
-            let unknown = edges.iter().filter(|edge| {
-                self.function(edge).is_none() && other(id, &edge.dependency).is_none()
-            });
-            problems
-                .extend(unknown.map(|edge| (id.clone(), unknown_dependency(id, &edge.dependency))));
+            for edge in edges {
+                let exists =
+                    self.function(edge).is_some() || is_other_ready(id, &edge.dependency).is_some();
+                if !exists {
+                    problems.push((id.clone(), unknown_dependency(id, &edge.dependency)));
+                }
+            }
         }
         problems
     }
@@ -241,23 +245,24 @@ impl DependencyGraph {
         cycles
     }
 
+    /// Searches breadth-first for a path from `start` back to itself.
     fn shortest_cycle<'a>(&'a self, start: &'a FunctionId) -> Option<Vec<&'a FunctionId>> {
         let mut came_from: BTreeMap<&FunctionId, &FunctionId> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
+
         while let Some(at) = queue.pop_front() {
             for to in self.direct_dependencies(at) {
                 if to == start {
-                    let mut cycle = vec![at];
-                    while let Some(before) = came_from.get(cycle.last().expect("starts with one")) {
-                        cycle.push(before);
-                    }
+                    let path_back =
+                        std::iter::successors(Some(at), |id| came_from.get(id).copied());
+                    let mut cycle: Vec<_> = path_back.collect();
                     cycle.reverse();
                     return Some(cycle);
                 }
-                came_from.entry(to).or_insert_with(|| {
+                if let btree_map::Entry::Vacant(unvisited) = came_from.entry(to) {
+                    unvisited.insert(at);
                     queue.push_back(to);
-                    at
-                });
+                }
             }
         }
         None
@@ -323,21 +328,19 @@ mod tests {
 
     use super::*;
 
-    fn name(dependency: &Dependency) -> &str {
-        let (Dependency::Workload(name) | Dependency::Process(name)) = dependency;
-        name
-    }
-
     fn id(name: &str) -> FunctionId {
         FunctionId::new("default", name)
     }
 
-    /// Functions of one namespace, as in `a: b processes:c; b:`.
-    fn graph(text: &str) -> DependencyGraph {
-        let dependency = |name: &str| match name.strip_prefix("processes:") {
+    fn dependency(name: &str) -> Dependency {
+        match name.strip_prefix("processes:") {
             Some(process) => Dependency::Process(process.to_owned()),
             None => Dependency::Workload(name.to_owned()),
-        };
+        }
+    }
+
+    /// Functions of one namespace, as in `a: b processes:c; b:`.
+    fn graph(text: &str) -> DependencyGraph {
         let mut graph = DependencyGraph::default();
         for line in text.split(';') {
             let (function, on) = line.split_once(':').expect("a colon");
@@ -437,10 +440,9 @@ mod tests {
 
     #[track_caller]
     fn check_problems(text: &str, expected: &[&str]) {
-        let known = |_: &FunctionId, dependency: &Dependency| {
-            (name(dependency) == "mysql").then_some(false)
-        };
-        let problems = graph(text).problems(known);
+        let mysql = dependency("mysql");
+        let problems = graph(text).problems(|_, other| (*other == mysql).then_some(false));
+
         let problems: Vec<String> = problems
             .iter()
             .map(|(id, problem)| format!("{} {problem}", id.name))
@@ -465,55 +467,72 @@ mod tests {
         check_problems(
             "a: mysqll processes:redis",
             &[
-                "a DependsOn: no workload mysqll in namespace default; the function does not start until there is one",
-                "a DependsOn: no process redis in the manifest; the function does not start until there is one",
+                "a DependsOn: no workload mysqll in namespace default; the function does not \
+                 start until there is one",
+                "a DependsOn: no process redis in the manifest; the function does not start until \
+                 there is one",
             ],
         );
+    }
+
+    fn used_recently(id: &FunctionId) -> OwnActivity {
+        let secs = match &*id.name {
+            "b" => 9,
+            "c" => 5,
+            _ => 0,
+        };
+        OwnActivity {
+            since_used: Some(Duration::from_secs(secs)),
+            ..OwnActivity::default()
+        }
+    }
+
+    fn c_busy_b_starting(id: &FunctionId) -> OwnActivity {
+        OwnActivity {
+            busy: &*id.name == "c",
+            starting: &*id.name == "b",
+            since_used: None,
+        }
     }
 
     #[test]
     fn dependents_ask_for_the_most_recent_use() {
         let graph = graph("a:; b: a; c: b; d:");
-        let used = |id: &FunctionId| {
-            let secs = match &*id.name {
-                "b" => 9,
-                "c" => 5,
-                _ => 0,
-            };
-            OwnActivity {
-                since_used: Some(Duration::from_secs(secs)),
-                ..OwnActivity::default()
-            }
-        };
+
         let expected = DependentActivity {
             used: Some((Duration::from_secs(5), id("c"))),
             ..DependentActivity::default()
         };
-        assert_eq!(graph.asked(&id("a"), used), expected);
-        let own = |id: &FunctionId| OwnActivity {
-            busy: &*id.name == "c",
-            starting: &*id.name == "b",
-            since_used: None,
-        };
+        assert_eq!(graph.dependent_activity(&id("a"), used_recently), expected);
+
         let expected = DependentActivity {
             busy: Some(id("c")),
             starting: Some(id("b")),
             used: None,
         };
-        assert_eq!(graph.asked(&id("a"), own), expected);
-        assert_eq!(graph.asked(&id("d"), own), DependentActivity::default());
+        assert_eq!(
+            graph.dependent_activity(&id("a"), c_busy_b_starting),
+            expected
+        );
+
+        let unrelated = graph.dependent_activity(&id("d"), c_busy_b_starting);
+        assert_eq!(unrelated, DependentActivity::default());
     }
 
     proptest! {
         /// Starting each function once it is not blocked starts them all, in any graph.
         #[test]
-        fn no_graph_deadlocks(edges in proptest::collection::vec(proptest::collection::vec(0..8_usize, 0..4), 8)) {
+        fn no_graph_deadlocks(
+            edges in proptest::collection::vec(proptest::collection::vec(0..8_usize, 0..4), 8),
+        ) {
             let ids: Vec<FunctionId> = (0..8).map(|i| id(&format!("f{i}"))).collect();
             let mut graph = DependencyGraph::default();
-            for (id, to) in ids.iter().zip(&edges) {
-                let on: Vec<Dependency> = to.iter().map(|i| Dependency::Workload(format!("f{i}"))).collect();
-                graph.put(id, &on);
+            for (id, targets) in ids.iter().zip(&edges) {
+                let names = targets.iter().map(|target| &*ids[*target].name);
+                let depends_on: Vec<_> = names.map(dependency).collect();
+                graph.put(id, &depends_on);
             }
+
             let mut ready = BTreeSet::new();
             for id in ids.iter().cycle().take(64) {
                 if graph.blocker(id, |id| ready.contains(id), |_| None).is_none() {
@@ -521,10 +540,14 @@ mod tests {
                 }
             }
             prop_assert_eq!(ready.len(), 8);
-            // And a function on a cycle is reported exactly when it can reach itself.
-            let reported: BTreeSet<FunctionId> = graph.problems(|_, _| None).into_iter().map(|(id, _)| id).collect();
-            for (id, to) in ids.iter().zip(&edges) {
-                let circular = to.iter().any(|to| ids[*to] == *id || graph.dependents(id).contains(&ids[*to]));
+
+            // A function is reported exactly when it can reach itself.
+            let problems = graph.problems(|_, _| None);
+            let reported: BTreeSet<FunctionId> = problems.into_iter().map(|(id, _)| id).collect();
+            for (id, targets) in ids.iter().zip(&edges) {
+                let mut leading_back = graph.dependents(id);
+                leading_back.insert(id);
+                let circular = targets.iter().any(|target| leading_back.contains(&ids[*target]));
                 prop_assert_eq!(reported.contains(id), circular);
             }
         }

@@ -4,9 +4,9 @@
 //! than none. Times are ages, since the reader may live in another time zone. They are rounded, so
 //! that a text changes at most every ten seconds.
 
-use std::fmt::Write;
 use std::time::Duration;
 
+use slimfaas_model::duration::millis;
 use slimfaas_model::failure::{FailureSeverity, StartFailure};
 use slimfaas_model::freeze::{FrozenPods, MayFreeze};
 use slimfaas_model::problem::Problem;
@@ -16,7 +16,7 @@ pub use slimfaas_model::status::FunctionState;
 
 use crate::decide::{Decision, Reason, ReplicaConflict};
 use crate::demand::{DemandReason, DemandSummary};
-use crate::depends::{Blocker, BlockerKind};
+use crate::depends::BlockerKind;
 
 /// Duration from which a failure needs attention; shorter ones are part of many starts.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ pub enum Concern {
     StartFailure,
     /// Another client reverts the replica count.
     ReplicaConflict,
-    /// The cluster rejects scale requests.
+    /// The orchestrator rejects scale requests.
     ScaleRejected,
     /// Queued requests have failed.
     DeadLetters,
@@ -73,14 +73,14 @@ pub struct ExplainInput<'a> {
     pub replicas_requested: u32,
     /// Replicas that can serve.
     pub replicas_ready: u32,
-    /// The scaler's last decision, and its age. `None`: this cluster does not scale, or the
+    /// The scaler's last decision, and its age. `None`: this orchestrator does not scale, or the
     /// function is new.
     pub decision: Option<(&'a Decision, Duration)>,
     /// Time since the replicas last changed between none, starting and ready.
     pub unchanged_for: Option<Duration>,
     /// Another client than a gateway has requested the present replicas.
     pub scaled_by_others: bool,
-    /// The error with which the cluster refuses to scale the function.
+    /// The error with which the orchestrator refuses to scale the function.
     pub refused: Option<&'a str>,
     /// The failure that keeps a pod from becoming ready.
     pub failure: Option<Failure<'a>>,
@@ -105,7 +105,7 @@ pub struct ExplainInput<'a> {
 /// The reason why a pod has not become ready since the function was last ready.
 #[derive(Clone, Copy, Debug)]
 pub struct Failure<'a> {
-    /// The cluster's explanation.
+    /// The orchestrator's explanation.
     pub cause: &'a StartFailure,
     /// Time since the failure began.
     pub lasts: Duration,
@@ -131,118 +131,115 @@ pub struct QueueSummary {
     pub paused: bool,
 }
 
+/// A problem that an operator has to solve.
+struct Alert {
+    concern: Concern,
+    text: String,
+}
+
+impl Alert {
+    fn new(concern: Concern, text: String) -> Self {
+        Self { concern, text }
+    }
+}
+
 /// Determines the state of a function and explains it.
 pub fn explain(function: &ExplainInput<'_>) -> Explanation {
-    let (state, text) = function.usual();
-    // With a less urgent problem, the normal state is still of interest.
-    let to_do = || {
-        function
-            .to_do()
-            .map(|(concern, to_do)| (concern, format!("{to_do} {text}")))
-    };
-    let (state, concern, text) = match function.urgent().or_else(to_do) {
-        Some((concern, text)) => (FunctionState::Attention, Some(concern), text),
-        None => (state, None, text),
-    };
-    let failure = function
-        .failure
-        .filter(|_| state == FunctionState::Attention);
-    let since = failure
-        .map(|failure| failure.lasts)
-        .or(function.unchanged_for);
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let (mut state, mut text) = function.normal_state();
+    let mut concern = None;
+    if let Some(alert) = function.urgent_alert() {
+        concern = Some(alert.concern);
+        text = format!("{}{}", alert.text, function.and_waiting());
+    } else if let Some(alert) = function.minor_alert() {
+        // With a less urgent problem, the normal state is still of interest.
+        concern = Some(alert.concern);
+        text = format!("{} {text}", alert.text);
+    }
+
+    let mut age = function.unchanged_for;
+    if concern.is_some() {
+        state = FunctionState::Attention;
+        age = function.failure.map(|failure| failure.lasts).or(age);
+    }
+
+    let now = function.now;
+    let sleeps_in = function.sleeps_in();
     Explanation {
         state,
         concern,
         text,
-        since: since.map(|age| function.now.saturating_sub(millis(age))),
-        until: function
-            .sleeps_in()
-            .map(|left| function.now.saturating_add(millis(left))),
+        since: age.map(|age| now.saturating_sub(millis(age))),
+        until: sleeps_in.map(|left| now.saturating_add(millis(left))),
     }
 }
 
 impl ExplainInput<'_> {
     /// Explains why the function cannot have the replicas that it needs.
-    fn urgent(&self) -> Option<(Concern, String)> {
-        if let Some(Reason::BlockedByDependency(
-            blocker @ Blocker {
-                kind: BlockerKind::Unknown,
-                ..
-            },
-        )) = self.reason()
+    fn urgent_alert(&self) -> Option<Alert> {
+        if let Some(blocker) = self.reason().and_then(Reason::blocker)
+            && blocker.kind == BlockerKind::Unknown
         {
             let text = format!(
-                "Cannot start: it depends on {blocker}, which does not exist. Check SlimFaas/DependsOn."
+                "Cannot start: it depends on {blocker}, which does not exist. \
+                 Check SlimFaas/DependsOn."
             );
-            return Some((Concern::UnknownDependency, text + &self.and_waiting()));
+            return Some(Alert::new(Concern::UnknownDependency, text));
         }
-        if let Some(failure) = self
-            .failure
-            .filter(|failure| failure.needs_attention(self.spec))
+
+        if let Some(failure) = self.failure
+            && failure.needs_attention(self.spec)
         {
-            let since = span(failure.lasts);
-            let begin = match self.replicas_ready {
-                0 if failure.cause.severity == FailureSeverity::Slow => {
-                    format!("Not ready for {since}")
-                }
-                0 => format!("Cannot start for {since}"),
-                ready if ready >= self.replicas_requested => {
-                    format!("A replica is not ready for {since}")
-                }
-                ready => format!(
-                    "Only {ready} of {} replicas ready for {since}",
-                    self.replicas_requested
-                ),
-            };
-            return Some((
-                Concern::StartFailure,
-                format!("{begin}: {}{}", failure.describe(), self.and_waiting()),
-            ));
+            let text = self.failure_text(failure);
+            return Some(Alert::new(Concern::StartFailure, text));
         }
-        if let Some(conflict) = self
-            .decision
-            .and_then(|(decision, _)| decision.conflict.as_ref())
+
+        if let Some((decision, _)) = self.decision
+            && let Some(conflict) = &decision.conflict
         {
-            return Some((
-                Concern::ReplicaConflict,
-                describe_conflict(conflict) + &self.and_waiting(),
-            ));
+            let text = describe_conflict(conflict);
+            return Some(Alert::new(Concern::ReplicaConflict, text));
         }
-        let refused = self.refused?;
-        Some((
-            Concern::ScaleRejected,
-            format!(
-                "Cannot be scaled: {}{}",
-                sentence(refused),
-                self.and_waiting()
-            ),
-        ))
+
+        let refusal = self.refused?;
+        let text = format!("Cannot be scaled: {}", sentence(refusal));
+        Some(Alert::new(Concern::ScaleRejected, text))
+    }
+
+    fn failure_text(&self, failure: Failure<'_>) -> String {
+        let requested = self.replicas_requested;
+        let symptom = match self.replicas_ready {
+            0 if failure.cause.severity == FailureSeverity::Slow => "Not ready".to_owned(),
+            0 => "Cannot start".to_owned(),
+            ready if ready >= requested => "A replica is not ready".to_owned(),
+            ready => format!("Only {ready} of {requested} replicas ready"),
+        };
+
+        let since = span(failure.lasts);
+        format!("{symptom} for {since}: {}", failure.describe())
     }
 
     /// Describes a less urgent action that an operator has to take.
-    fn to_do(&self) -> Option<(Concern, String)> {
+    fn minor_alert(&self) -> Option<Alert> {
         if self.queue.dead > 0 {
-            let (count, s) = (self.queue.dead, plural(self.queue.dead));
-            return Some((
-                Concern::DeadLetters,
-                format!("{count} dead letter{s}: replay or delete."),
-            ));
+            let dead_letters = counted(self.queue.dead, "dead letter");
+            let text = format!("{dead_letters}: replay or delete.");
+            return Some(Alert::new(Concern::DeadLetters, text));
         }
+
         let problem = self
             .problems
             .iter()
             .find(|problem| problem.key.starts_with(ANNOTATION))?;
-        Some((
-            Concern::Annotation,
-            format!("Check {}: {}", problem.key, sentence(&problem.message)),
-        ))
+        let text = format!("Check {}: {}", problem.key, sentence(&problem.message));
+        Some(Alert::new(Concern::Annotation, text))
     }
 
-    fn usual(&self) -> (FunctionState, String) {
-        if let Some(text) = self.starting() {
+    /// Determines the state without regard to problems.
+    fn normal_state(&self) -> (FunctionState, String) {
+        if let Some(text) = self.before_scale_up().or_else(|| self.starting()) {
             return (FunctionState::Starting, text);
         }
+
         let frozen = self.frozen.as_ref().map_or(0, |pods| pods.frozen);
         if self.replicas_ready > 0 && frozen >= self.replicas_ready {
             (FunctionState::Asleep, self.frozen_text())
@@ -257,139 +254,189 @@ impl ExplainInput<'_> {
         self.decision.map(|(decision, _)| &decision.reason)
     }
 
-    fn starting(&self) -> Option<String> {
-        let (requested, ready) = (self.replicas_requested, self.replicas_ready);
-        let wanted = self
-            .decision
-            .map_or(requested, |(decision, _)| decision.replicas);
+    /// Returns a suffix such as ` because it was called`, or nothing without a decision.
+    fn and_because(&self) -> String {
         match self.reason() {
-            Some(Reason::BlockedByDependency(blocker)) => {
-                return Some(format!(
-                    "Waits for {blocker}, which is not ready.{}",
-                    self.and_waiting()
-                ));
-            }
-            Some(Reason::Unschedulable) => {
-                return Some(format!(
-                    "Waits for a node with room for a new pod.{}",
-                    self.and_waiting()
-                ));
-            }
-            _ => {}
-        }
-        let because = || match self.reason() {
             Some(reason) => format!(" because {}", because(reason, self.spec)),
             None => String::new(),
-        };
-        if wanted > requested {
-            return Some(match requested {
-                0 => format!("About to start{}.", because()),
-                _ => format!(
-                    "About to get {wanted} replicas instead of {requested}{}.",
-                    because()
-                ),
-            });
         }
+    }
+
+    /// Describes a scale-up that has not been requested yet.
+    fn before_scale_up(&self) -> Option<String> {
+        let (decision, _) = self.decision?;
+        let requested = self.replicas_requested;
+        let wanted = decision.replicas;
+
+        let text = match &decision.reason {
+            Reason::BlockedByDependency(blocker) => {
+                let waiting = self.and_waiting();
+                format!("Waits for {blocker}, which is not ready.{waiting}")
+            }
+            Reason::Unschedulable => {
+                let waiting = self.and_waiting();
+                format!("Waits for a node with room for a new pod.{waiting}")
+            }
+            _ if wanted <= requested => return None,
+            _ if requested == 0 => format!("About to start{}.", self.and_because()),
+            _ => {
+                let because = self.and_because();
+                format!("About to get {wanted} replicas instead of {requested}{because}.")
+            }
+        };
+        Some(text)
+    }
+
+    /// Describes requested replicas that are not ready yet.
+    fn starting(&self) -> Option<String> {
+        let requested = self.replicas_requested;
+        let ready = self.replicas_ready;
         if ready >= requested {
             return None;
         }
-        if self.reason() == Some(&Reason::Replacement) {
-            return Some(format!(
-                "{ready} of {requested} replicas are in use{}.",
-                because()
-            ));
+
+        let text = if self.reason() == Some(&Reason::Replacement) {
+            let because = self.and_because();
+            format!("{ready} of {requested} replicas are in use{because}.")
+        } else if ready > 0 {
+            format!("{ready} of {requested} replicas are ready, the others start.")
+        } else {
+            self.cold_start()
+        };
+        Some(text)
+    }
+
+    fn cold_start(&self) -> String {
+        let because = self.and_because();
+        let begin = match self.unchanged_for {
+            Some(age) => format!("Starting for {}{because}", span(age)),
+            None => format!("Starting{because}"),
+        };
+
+        match (self.failure, self.start_step) {
+            (Some(failure), _) => format!("{begin}: {}", failure.describe()),
+            (None, Some(step)) => format!("{begin}: {step}."),
+            (None, None) => format!("{begin}."),
         }
-        if ready > 0 {
-            return Some(format!(
-                "{ready} of {requested} replicas are ready, the others start."
-            ));
-        }
-        let since = self
-            .unchanged_for
-            .map_or(String::new(), |since| format!(" for {}", span(since)));
-        if let Some(failure) = self.failure {
-            return Some(format!(
-                "Starting{since}{}: {}",
-                because(),
-                failure.describe()
-            ));
-        }
-        let step = self
-            .start_step
-            .map_or(String::new(), |step| format!(": {step}"));
-        Some(format!("Starting{since}{}{step}.", because()))
     }
 
     fn awake(&self) -> String {
         if self.in_flight > 0 {
-            let waiting = match self.waiting {
-                0 => String::new(),
-                waiting => format!(", {waiting} more wait for a slot"),
-            };
-            return format!(
-                "Busy: {} in flight{waiting}.",
-                requests(self.in_flight.into())
-            );
+            return self.busy();
         }
         let Some((decision, age)) = self.decision else {
             return "Up. This gateway does not scale it.".to_owned();
         };
+        if let Some(text) = self.direct_use() {
+            return text;
+        }
+        if let Some(text) = self.up_without_timeout(decision) {
+            return text;
+        }
+
+        match self.sleeps_in() {
+            Some(sleeps_in) => self.up_until_timeout(decision, age, sleeps_in),
+            None => self.up_at_minimum(decision),
+        }
+    }
+
+    fn busy(&self) -> String {
+        let requests = counted(self.in_flight.into(), "request");
+        match self.waiting {
+            0 => format!("Busy: {requests} in flight."),
+            waiting => format!("Busy: {requests} in flight, {waiting} more wait for a slot."),
+        }
+    }
+
+    fn direct_use(&self) -> Option<String> {
         if self.direct.is_unknown {
-            return "Up because it had direct connections, and the agent of its node has stopped reporting.".to_owned();
+            let text = "Up because it had direct connections, and the agent of its node has \
+                        stopped reporting.";
+            return Some(text.to_owned());
         }
-        if let open @ 1.. = self.direct.open {
-            let from = if self.direct.callers.is_empty() {
-                ""
-            } else {
-                ", from "
-            };
-            return format!(
-                "In use: {open} direct connection{} open{from}{}.",
-                plural(open.into()),
-                self.direct.callers.join(", ")
-            );
+        if self.direct.open == 0 {
+            return None;
         }
-        if let (Reason::ServiceObstacle, Some(obstacle)) = (&decision.reason, self.service_obstacle)
+
+        let connections = counted(self.direct.open.into(), "direct connection");
+        if self.direct.callers.is_empty() {
+            return Some(format!("In use: {connections} open."));
+        }
+        let callers = self.direct.callers.join(", ");
+        Some(format!("In use: {connections} open, from {callers}."))
+    }
+
+    /// Describes a function whose stop depends on something other than its inactivity timeout.
+    fn up_without_timeout(&self, decision: &Decision) -> Option<String> {
+        if decision.reason == Reason::ServiceObstacle
+            && let Some(cause) = self.service_obstacle
         {
-            return format!(
-                "Not in use, but stays up, since callers of its Services could be refused: {}",
-                sentence(obstacle)
-            );
+            let cause = sentence(cause);
+            return Some(format!(
+                "Not in use, but stays up, since callers of its Services could be refused: {cause}"
+            ));
         }
         if decision.may_freeze == MayFreeze::Yes {
-            return "Not in use. Its pods are frozen as soon as they are quiet.".to_owned();
+            return Some("Not in use. Its pods are frozen as soon as they are quiet.".to_owned());
         }
-        if decision.replicas < self.replicas_ready && decision.needed_for.is_none() {
-            return "Not needed any more; stops as soon as all gateways agree.".to_owned();
+
+        let is_needed = decision.needed_for.is_some();
+        if !is_needed && decision.replicas < self.replicas_ready {
+            return Some("Not needed any more; stops as soon as all gateways agree.".to_owned());
         }
-        if let Reason::Autoscaler(autoscaler) = &decision.reason {
-            return format!("Up for as long as {autoscaler} wants.");
+
+        match &decision.reason {
+            Reason::Autoscaler(autoscaler) => {
+                Some(format!("Up for as long as {autoscaler} wants."))
+            }
+            Reason::Triggers if !is_needed => {
+                Some("Up because of its triggers (SlimFaas/Scale).".to_owned())
+            }
+            _ => None,
         }
-        if decision.reason == Reason::Triggers && decision.needed_for.is_none() {
-            return "Up because of its triggers (SlimFaas/Scale).".to_owned();
-        }
-        let Some(sleeps_in) = self.sleeps_in() else {
-            let begin = if decision.scheduled_min.is_some() {
-                "Up"
-            } else {
-                "Always up"
-            };
-            return format!(
-                "{begin}: {}.{}",
-                because(&Reason::ReplicasMin, self.spec),
-                self.not_frozen()
-            );
+    }
+
+    fn up_at_minimum(&self, decision: &Decision) -> String {
+        let begin = if decision.scheduled_min.is_some() {
+            "Up"
+        } else {
+            "Always up"
         };
-        let mut text = match &decision.reason {
-            // A later call replaces the reason, since it would be the next one's.
-            _ if self.last_call.is_some_and(|call| call.age <= age) => self.called(),
+        let minimum = because(&Reason::ReplicasMin, self.spec);
+        format!("{begin}: {minimum}.{}", self.not_frozen())
+    }
+
+    /// Describes the latest use, and what happens without another one.
+    fn up_until_timeout(&self, decision: &Decision, age: Duration, sleeps_in: Duration) -> String {
+        // A call after the decision replaces its reason, as it would in the next decision.
+        let was_called_since = self.last_call.is_some_and(|call| call.age <= age);
+        let reason = if was_called_since {
+            &Reason::Call
+        } else {
+            &decision.reason
+        };
+        if let Reason::DependentWaiting(function) = reason {
+            return format!("Up because {function} depends on it and is in use.");
+        }
+
+        let cause = self.latest_use(reason);
+        let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
+            0 => "Sleeps".to_owned(),
+            min => format!("Goes back to {}", counted(min.into(), "replica")),
+        };
+        let left = span(sleeps_in);
+        format!(
+            "{cause} {end} in {left} unless called.{}",
+            self.not_frozen()
+        )
+    }
+
+    fn latest_use(&self, reason: &Reason) -> String {
+        match reason {
             Reason::WaitingRequests | Reason::Busy | Reason::DirectConnections | Reason::Call => {
                 self.called()
             }
             Reason::Schedule => "Up because its schedule woke it.".to_owned(),
-            Reason::DependentWaiting(function) => {
-                return format!("Up because {function} depends on it and is in use.");
-            }
             Reason::DependentCalled(function) => {
                 format!("Up because {function} depends on it and was called.")
             }
@@ -402,31 +449,18 @@ impl ExplainInput<'_> {
                 "Was up when this gateway discovered it; no request since then.".to_owned()
             }
             reason => format!("Up: {}.", because(reason, self.spec)),
-        };
-        let end = match decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
-            0 => "Sleeps".to_owned(),
-            min => format!("Goes back to {min} replica{}", plural(min.into())),
-        };
-        // Writing to a string cannot fail.
-        write!(
-            text,
-            " {end} in {} unless called.{}",
-            span(sleeps_in),
-            self.not_frozen()
-        )
-        .ok();
-        text
+        }
     }
 
     fn frozen_text(&self) -> String {
         let begin = "Frozen with its memory. Answers the next request within milliseconds.";
-        match self
-            .decision
-            .and_then(|(decision, age)| Some(decision.frozen_for?.saturating_sub(age)))
+        if let Some((decision, age)) = self.decision
+            && let Some(frozen_for) = decision.frozen_for
         {
-            Some(left) => format!("{begin} Stops in {} unless called.", span(left)),
-            None => begin.to_owned(),
+            let left = span(frozen_for.saturating_sub(age));
+            return format!("{begin} Stops in {left} unless called.");
         }
+        begin.to_owned()
     }
 
     /// Explains why the pods will not be frozen although freezing is enabled.
@@ -454,19 +488,16 @@ impl ExplainInput<'_> {
                 format!("Stopped by another client {since} ago.")
             }
             (Some(since), Some((decision, _))) if self.last_call.is_some() => {
-                format!(
-                    "Asleep for {since}, after {} without a request.",
-                    exactly(decision.idle_timeout)
-                )
+                let timeout = exactly(decision.idle_timeout);
+                format!("Asleep for {since}, after {timeout} without a request.")
             }
             (Some(since), _) => format!("Asleep for {since}."),
             (None, _) => "Asleep.".to_owned(),
         };
+
         if self.queue.paused && self.queue.pending > 0 {
-            return format!(
-                "{begin} {} wait: the queue is paused.",
-                queued_requests(self.queue.pending)
-            );
+            let requests = counted(self.queue.pending, "queued request");
+            return format!("{begin} {requests} wait: the queue is paused.");
         }
         format!("{begin} Wakes on the next request.")
     }
@@ -477,13 +508,15 @@ impl ExplainInput<'_> {
         if self.replicas_requested <= decision.scheduled_min.unwrap_or(self.spec.replicas_min) {
             return None;
         }
-        let mut needed_for = decision.needed_for?.saturating_sub(age);
+
         // A decision made during a start includes the deadline for readiness, and is replaced only
         // after readiness.
-        if self.replicas_ready >= self.replicas_requested && decision.reason != Reason::ExpectedCall
-        {
+        let mut needed_for = decision.needed_for?.saturating_sub(age);
+        let has_started = self.replicas_ready >= self.replicas_requested;
+        if has_started && decision.reason != Reason::ExpectedCall {
             needed_for = needed_for.min(decision.idle_timeout);
         }
+
         // Calls to a function that is up cause no decision, and prolong the last one.
         let since_call = if self.in_flight > 0 || self.direct.is_in_use() {
             Some(Duration::ZERO)
@@ -496,12 +529,11 @@ impl ExplainInput<'_> {
 
     /// Returns a suffix such as ` 4 requests wait.`, or nothing.
     fn and_waiting(&self) -> String {
-        let waiting = u64::from(self.waiting)
-            + if self.queue.paused {
-                0
-            } else {
-                self.queue.pending
-            };
+        let mut waiting = u64::from(self.waiting);
+        if !self.queue.paused {
+            waiting += self.queue.pending;
+        }
+
         match waiting {
             0 => String::new(),
             1 => " 1 request waits.".to_owned(),
@@ -520,7 +552,7 @@ impl Failure<'_> {
         }
     }
 
-    /// Describes the failure with the cluster's message; the text ends with a full stop.
+    /// Describes the failure with the orchestrator's message; the text ends with a full stop.
     pub fn describe(&self) -> String {
         match &*self.cause.reason {
             // Local processes have this reason whatever the cause.
@@ -579,30 +611,34 @@ pub fn because(reason: &Reason, spec: &FunctionSpec) -> String {
 
 /// Describes the demand rule's recommendation as a clause that can stand alone or follow "because".
 pub fn demanded(demand: &DemandSummary) -> String {
-    let DemandSummary {
-        reason,
-        calls_per_minute,
-        call_millis,
-        slots_per_replica,
-    } = *demand;
-    let rate = if calls_per_minute >= 60 {
-        format!("{} requests/s", calls_per_minute / 60)
-    } else {
-        format!("{calls_per_minute} requests/min")
-    };
-    let duration = match call_millis {
-        0..1000 => format!("{call_millis} ms"),
-        1000..10_000 => format!("{}.{} s", call_millis / 1000, call_millis / 100 % 10),
-        _ => format!("{} s", call_millis / 1000),
-    };
-    let load =
-        format!("it gets {rate} of {duration}, and a replica serves {slots_per_replica} at once");
-    match reason {
+    let rate = call_rate(demand.calls_per_minute);
+    let duration = call_duration(demand.call_millis);
+    let slots = demand.slots_per_replica;
+    let load = format!("it gets {rate} of {duration}, and a replica serves {slots} at once");
+
+    match demand.reason {
         DemandReason::Load => load,
         DemandReason::Waiting => format!("{load}; more, because requests wait"),
         DemandReason::Starting => format!("{load}; not more, because enough are starting"),
         DemandReason::Hold => format!("{load}; it needed more in the last minutes"),
         DemandReason::Bounds => format!("{load}; within the limits of its annotations"),
+    }
+}
+
+fn call_rate(calls_per_minute: u32) -> String {
+    if calls_per_minute >= 60 {
+        format!("{} requests/s", calls_per_minute / 60)
+    } else {
+        format!("{calls_per_minute} requests/min")
+    }
+}
+
+/// Formats a duration, rounded down: `250 ms`, `1.5 s`, `12 s`.
+fn call_duration(call_millis: u32) -> String {
+    match call_millis {
+        0..1000 => format!("{call_millis} ms"),
+        1000..10_000 => format!("{}.{} s", call_millis / 1000, call_millis / 100 % 10),
+        _ => format!("{} s", call_millis / 1000),
     }
 }
 
@@ -628,16 +664,12 @@ pub(crate) fn exactly(time: Duration) -> String {
     }
 }
 
-fn requests(count: u64) -> String {
-    format!("{count} request{}", plural(count))
-}
-
-fn queued_requests(count: u64) -> String {
-    format!("{count} queued request{}", plural(count))
-}
-
-fn plural(count: u64) -> &'static str {
-    if count == 1 { "" } else { "s" }
+/// Formats a count with its noun: `1 request`, `2 requests`.
+fn counted(count: u64, noun: &str) -> String {
+    match count {
+        1 => format!("1 {noun}"),
+        _ => format!("{count} {noun}s"),
+    }
 }
 
 /// Capitalizes the first letter of `text`.

@@ -46,30 +46,36 @@ impl CallForecast {
     /// Records the last call and predicts the next. `None`: calls are not periodic, or the next one
     /// is overdue.
     pub(crate) fn expected(&mut self, last_call: Tick, now: Tick) -> Option<ExpectedCall> {
-        if self.last_call < last_call {
-            let gap = self.last_call.until(last_call);
-            if self.last_call != Tick::NEVER && gap >= GAP_MIN {
-                self.gaps.push_back(gap);
-                self.gaps.drain(..self.gaps.len().saturating_sub(GAPS));
-            }
-            self.last_call = last_call;
-        }
+        self.record(last_call);
+
         let (shortest, longest) = self.usual_gap()?;
-        let (from, until) = (
-            shortest.mul_f64(1.0 - MARGIN),
-            longest.mul_f64(1.0 + MARGIN),
-        );
-        if until - from > WAIT_MAX {
+        let earliest = shortest.mul_f64(1.0 - MARGIN);
+        let latest = longest.mul_f64(1.0 + MARGIN);
+        if latest - earliest > WAIT_MAX {
             return None;
         }
-        let since = last_call.until(now);
-        match from.checked_sub(since).filter(|left| !left.is_zero()) {
-            Some(left) => Some(ExpectedCall::In(left)),
-            None => until
-                .checked_sub(since)
-                .filter(|left| !left.is_zero())
-                .map(ExpectedCall::Now),
+
+        let elapsed = last_call.until(now);
+        if elapsed < earliest {
+            Some(ExpectedCall::In(earliest - elapsed))
+        } else if elapsed < latest {
+            Some(ExpectedCall::Now(latest - elapsed))
+        } else {
+            None
         }
+    }
+
+    fn record(&mut self, last_call: Tick) {
+        if last_call <= self.last_call {
+            return;
+        }
+
+        let gap = self.last_call.until(last_call);
+        if self.last_call != Tick::NEVER && gap >= GAP_MIN {
+            self.gaps.push_back(gap);
+            self.gaps.drain(..self.gaps.len().saturating_sub(GAPS));
+        }
+        self.last_call = last_call;
     }
 
     /// Returns the bounds of all gaps but one, which may be an outlier.
@@ -77,6 +83,7 @@ impl CallForecast {
         if self.gaps.len() < GAPS_MIN {
             return None;
         }
+
         let mut sorted: Vec<Duration> = self.gaps.iter().copied().collect();
         sorted.sort_unstable();
         let but_one = sorted
@@ -128,21 +135,16 @@ mod tests {
         assert_eq!(expected(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 9), None);
         // Daily, but within two hours: waiting for it would cost more than its cold start.
         let day = 24 * 60;
-        assert_eq!(
-            expected(
-                &[
-                    1,
-                    day,
-                    2 * day + 60,
-                    3 * day,
-                    4 * day + 60,
-                    5 * day,
-                    6 * day + 60
-                ],
-                6 * day + 61
-            ),
-            None
-        );
+        let daily = [
+            1,
+            day,
+            2 * day + 60,
+            3 * day,
+            4 * day + 60,
+            5 * day,
+            6 * day + 60,
+        ];
+        assert_eq!(expected(&daily, 6 * day + 61), None);
     }
 
     #[test]

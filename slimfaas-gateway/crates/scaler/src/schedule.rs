@@ -26,84 +26,82 @@ pub(crate) struct ScheduleOutcome {
 /// whole day.
 const DAYS_AROUND: u64 = 2;
 
+/// The entry that is in force at one instant.
+#[derive(Default)]
+struct ActiveEntry {
+    overrides: Option<ScheduleOverrides>,
+    until: Option<DateTime<Utc>>,
+}
+
+/// The occurrences of a time of day on both sides of an instant.
+struct Occurrences {
+    last: Option<DateTime<Utc>>,
+    next: Option<DateTime<Utc>>,
+}
+
 /// Reads `schedule` at `now`.
 pub(crate) fn outcome(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcome {
     let zone = schedule.zone;
-    let days = days_around(now.with_timezone(&zone).date_naive());
-    let (last_wake, next_wake) = around(
-        now,
-        schedule
-            .wake_ups
-            .iter()
-            .flat_map(|time| instants(zone, &days, *time)),
-    );
-    let (overrides, next_entry) = match schedule.entries.as_slice() {
-        [] => (None, None),
-        [only] => single_entry(zone, &days, *only, now),
-        several => latest_entry(zone, &days, several, now),
+    let wake_ups = occurrences(zone, &schedule.wake_ups, now);
+    let entry = match schedule.entries.as_slice() {
+        [] => ActiveEntry::default(),
+        [only] => single_entry(zone, *only, now),
+        several => latest_entry(zone, several, now),
     };
+
     ScheduleOutcome {
-        last_wake,
-        overrides,
-        next_change: [next_wake, next_entry].into_iter().flatten().min(),
+        last_wake: wake_ups.last,
+        overrides: entry.overrides,
+        next_change: [wake_ups.next, entry.until].into_iter().flatten().min(),
     }
 }
 
 /// A single entry replaces the function's own settings from its time to the end of its day.
-fn single_entry(
-    zone: Tz,
-    days: &[NaiveDate],
-    entry: ScheduleEntry,
-    now: DateTime<Utc>,
-) -> (Option<ScheduleOverrides>, Option<DateTime<Utc>>) {
-    let (midnight, next_midnight) = around(now, instants(zone, days, NaiveTime::MIN));
-    let (entered, next_entry) = around(now, instants(zone, days, entry.from));
+fn single_entry(zone: Tz, entry: ScheduleEntry, now: DateTime<Utc>) -> ActiveEntry {
+    let midnight = occurrences(zone, &[NaiveTime::MIN], now);
+    let start = occurrences(zone, &[entry.from], now);
+
     // At the same instant (an entry at midnight) the entry is the later of the two.
-    let in_force = entered.is_some() && entered >= midnight;
-    (
-        in_force.then_some(entry.overrides),
-        [next_midnight, next_entry].into_iter().flatten().min(),
-    )
+    let is_in_force = start.last.is_some() && start.last >= midnight.last;
+    ActiveEntry {
+        overrides: is_in_force.then_some(entry.overrides),
+        until: [midnight.next, start.next].into_iter().flatten().min(),
+    }
 }
 
 /// Selects the latest of several entries that has passed, possibly yesterday; one is always in
 /// force.
-fn latest_entry(
-    zone: Tz,
-    days: &[NaiveDate],
-    entries: &[ScheduleEntry],
-    now: DateTime<Utc>,
-) -> (Option<ScheduleOverrides>, Option<DateTime<Utc>>) {
-    let passed = |entry: &ScheduleEntry| around(now, instants(zone, days, entry.from));
-    // Two times that the same gap skips come at one instant; the later time of day wins.
-    let in_force = entries
+fn latest_entry(zone: Tz, entries: &[ScheduleEntry], now: DateTime<Utc>) -> ActiveEntry {
+    let starts: Vec<_> = entries
         .iter()
-        .filter_map(|entry| Some((passed(entry).0?, entry)));
-    let in_force = in_force.max_by_key(|(at, entry)| (*at, entry.from));
-    let next = entries.iter().filter_map(|entry| passed(entry).1).min();
-    (in_force.map(|(_, entry)| entry.overrides), next)
+        .map(|entry| (entry, occurrences(zone, &[entry.from], now)))
+        .collect();
+
+    // Two times that the same gap skips come at one instant; the later time of day wins.
+    let latest = starts
+        .iter()
+        .filter(|(_, start)| start.last.is_some())
+        .max_by_key(|(entry, start)| (start.last, entry.from));
+
+    ActiveEntry {
+        overrides: latest.map(|(entry, _)| entry.overrides),
+        until: starts.iter().filter_map(|(_, start)| start.next).min(),
+    }
 }
 
-/// The latest of `instants` that has come, and the earliest that has not.
-fn around(
-    now: DateTime<Utc>,
-    instants: impl Iterator<Item = DateTime<Utc>>,
-) -> (Option<DateTime<Utc>>, Option<DateTime<Utc>>) {
-    instants.fold((None, None), |(last, next), instant| {
-        if instant <= now {
-            (last.max(Some(instant)), next)
-        } else {
-            (
-                last,
-                Some(next.map_or(instant, |next: DateTime<Utc>| next.min(instant))),
-            )
-        }
-    })
-}
+/// Finds the latest occurrence of one of `times` that has come, and the earliest that has not.
+fn occurrences(zone: Tz, times: &[NaiveTime], now: DateTime<Utc>) -> Occurrences {
+    let today = now.with_timezone(&zone).date_naive();
+    let (past, future): (Vec<_>, Vec<_>) = days_around(today)
+        .into_iter()
+        .flat_map(|day| times.iter().map(move |time| day.and_time(*time)))
+        .filter_map(|wall_time| zone::instant(zone, wall_time))
+        .partition(|instant| *instant <= now);
 
-fn instants(zone: Tz, days: &[NaiveDate], time: NaiveTime) -> impl Iterator<Item = DateTime<Utc>> {
-    days.iter()
-        .filter_map(move |day| zone::instant(zone, day.and_time(time)))
+    Occurrences {
+        last: past.into_iter().max(),
+        next: future.into_iter().min(),
+    }
 }
 
 fn days_around(today: NaiveDate) -> Vec<NaiveDate> {
@@ -160,13 +158,16 @@ mod tests {
     /// Wake-ups of a zone at an instant: the last one and the next one.
     #[track_caller]
     fn check_wake(zone: &str, wake_ups: &[&str], now: &str, expected: (&str, &str)) {
-        let read = outcome(&schedule(zone, wake_ups, &[]), utc(now));
+        let (last, next) = expected;
         let expected = ScheduleOutcome {
-            last_wake: Some(utc(expected.0)),
+            last_wake: Some(utc(last)),
             overrides: None,
-            next_change: Some(utc(expected.1)),
+            next_change: Some(utc(next)),
         };
-        assert_eq!(read, expected, "{zone} {wake_ups:?} at {now}");
+
+        let actual = outcome(&schedule(zone, wake_ups, &[]), utc(now));
+
+        assert_eq!(actual, expected, "{zone} {wake_ups:?} at {now}");
     }
 
     /// Timeouts of a zone at an instant: the one in force (seconds) and when that may change.
@@ -177,14 +178,16 @@ mod tests {
         now: &str,
         expected: (Option<u64>, &str),
     ) {
-        let read = outcome(&schedule(zone, &[], timeouts), utc(now));
-        let overrides = expected.0.map(timeout);
+        let (seconds, next) = expected;
         let expected = ScheduleOutcome {
             last_wake: None,
-            overrides,
-            next_change: Some(utc(expected.1)),
+            overrides: seconds.map(timeout),
+            next_change: Some(utc(next)),
         };
-        assert_eq!(read, expected, "{zone} {timeouts:?} at {now}");
+
+        let actual = outcome(&schedule(zone, &[], timeouts), utc(now));
+
+        assert_eq!(actual, expected, "{zone} {timeouts:?} at {now}");
     }
 
     #[test]
@@ -202,21 +205,21 @@ mod tests {
     fn a_wake_up_comes_at_its_very_instant() {
         // Paris is at +2 in June.
         let wake = &["07:00"];
-        let p = "Europe/Paris";
+        let zone = "Europe/Paris";
         check_wake(
-            p,
+            zone,
             wake,
             "2026-06-01T04:59:59.999",
             ("2026-05-31T05:00:00", "2026-06-01T05:00:00"),
         );
         check_wake(
-            p,
+            zone,
             wake,
             "2026-06-01T05:00:00",
             ("2026-06-01T05:00:00", "2026-06-02T05:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["07:00", "13:30"],
             "2026-06-01T05:00:00",
             ("2026-06-01T05:00:00", "2026-06-01T11:30:00"),
@@ -226,55 +229,55 @@ mod tests {
     #[test]
     fn a_time_that_spring_skips_comes_right_after_the_gap() {
         // Paris goes from 02:00 to 03:00 at 01:00 UTC on 29 March 2026.
-        let p = "Europe/Paris";
+        let zone = "Europe/Paris";
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-03-29T00:59:59",
             ("2026-03-28T01:30:00", "2026-03-29T01:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-03-29T01:00:00",
             ("2026-03-29T01:00:00", "2026-03-30T00:30:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:00"],
             "2026-03-29T01:00:00",
             ("2026-03-29T01:00:00", "2026-03-30T00:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["03:00"],
             "2026-03-29T00:59:59",
             ("2026-03-28T02:00:00", "2026-03-29T01:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["07:00"],
             "2026-03-29T12:00:00",
             ("2026-03-29T05:00:00", "2026-03-30T05:00:00"),
         );
         // Auckland goes from 02:00 to 03:00 at 14:00 UTC on 26 September 2026.
-        let a = "Pacific/Auckland";
+        let zone = "Pacific/Auckland";
         check_wake(
-            a,
+            zone,
             &["02:15"],
             "2026-09-26T13:59:59",
             ("2026-09-25T14:15:00", "2026-09-26T14:00:00"),
         );
         check_wake(
-            a,
+            zone,
             &["02:15"],
             "2026-09-26T14:00:00",
             ("2026-09-26T14:00:00", "2026-09-27T13:15:00"),
         );
         // St. John's goes from 02:00 to 03:00 at 05:30 UTC on 8 March 2026.
-        let s = "America/St_Johns";
+        let zone = "America/St_Johns";
         check_wake(
-            s,
+            zone,
             &["02:45"],
             "2026-03-08T05:29:59",
             ("2026-03-07T06:15:00", "2026-03-08T05:30:00"),
@@ -284,55 +287,55 @@ mod tests {
     #[test]
     fn a_time_that_autumn_repeats_comes_once_the_first_time() {
         // Paris goes from 03:00 back to 02:00 at 01:00 UTC on 25 October 2026.
-        let p = "Europe/Paris";
+        let zone = "Europe/Paris";
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-10-25T00:29:59",
             ("2026-10-24T00:30:00", "2026-10-25T00:30:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-10-25T00:30:00",
             ("2026-10-25T00:30:00", "2026-10-26T01:30:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-10-25T01:10:00",
             ("2026-10-25T00:30:00", "2026-10-26T01:30:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:30"],
             "2026-10-25T01:30:00",
             ("2026-10-25T00:30:00", "2026-10-26T01:30:00"),
         );
         check_wake(
-            p,
+            zone,
             &["02:00"],
             "2026-10-25T01:00:00",
             ("2026-10-25T00:00:00", "2026-10-26T01:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["03:00"],
             "2026-10-25T01:59:59",
             ("2026-10-24T01:00:00", "2026-10-25T02:00:00"),
         );
         // Auckland goes from 03:00 back to 02:00 at 14:00 UTC on 4 April 2026.
-        let a = "Pacific/Auckland";
+        let zone = "Pacific/Auckland";
         check_wake(
-            a,
+            zone,
             &["02:15"],
             "2026-04-04T14:15:00",
             ("2026-04-04T13:15:00", "2026-04-05T14:15:00"),
         );
         // St. John's goes from 02:00 back to 01:00 at 04:30 UTC on 1 November 2026.
-        let s = "America/St_Johns";
+        let zone = "America/St_Johns";
         check_wake(
-            s,
+            zone,
             &["01:30"],
             "2026-11-01T05:00:00",
             ("2026-11-01T04:00:00", "2026-11-02T05:00:00"),
@@ -342,29 +345,29 @@ mod tests {
     #[test]
     fn the_day_is_that_of_the_zone() {
         // 14 hours ahead of UTC: 07:00 of the 2nd is 17:00 UTC of the 1st.
-        let k = "Pacific/Kiritimati";
+        let zone = "Pacific/Kiritimati";
         check_wake(
-            k,
+            zone,
             &["07:00"],
             "2026-01-01T16:59:00",
             ("2025-12-31T17:00:00", "2026-01-01T17:00:00"),
         );
         check_wake(
-            k,
+            zone,
             &["07:00"],
             "2026-01-01T17:00:00",
             ("2026-01-01T17:00:00", "2026-01-02T17:00:00"),
         );
         // 11 hours behind: 23:00 of the 1st is 10:00 UTC of the 2nd.
-        let p = "Pacific/Pago_Pago";
+        let zone = "Pacific/Pago_Pago";
         check_wake(
-            p,
+            zone,
             &["23:00"],
             "2026-01-02T09:59:59",
             ("2026-01-01T10:00:00", "2026-01-02T10:00:00"),
         );
         check_wake(
-            p,
+            zone,
             &["00:30"],
             "2026-01-02T00:00:00",
             ("2026-01-01T11:30:00", "2026-01-02T11:30:00"),
@@ -409,28 +412,28 @@ mod tests {
     #[test]
     fn latest_of_several_timeouts_is_in_force() {
         let day_and_night = &[("07:00", 20), ("21:00", 10)];
-        let p = "Europe/Paris";
+        let zone = "Europe/Paris";
         check_timeout(
-            p,
+            zone,
             day_and_night,
             "2026-06-01T04:59:59",
             (Some(10), "2026-06-01T05:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             day_and_night,
             "2026-06-01T05:00:00",
             (Some(20), "2026-06-01T19:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             day_and_night,
             "2026-06-01T19:00:00",
             (Some(10), "2026-06-02T05:00:00"),
         );
         // Just after midnight in Paris, when UTC still has the day before.
         check_timeout(
-            p,
+            zone,
             day_and_night,
             "2026-06-01T22:30:00",
             (Some(10), "2026-06-02T05:00:00"),
@@ -438,13 +441,13 @@ mod tests {
         // Both inside the spring gap.
         let gap = &[("02:10", 1), ("02:50", 2)];
         check_timeout(
-            p,
+            zone,
             gap,
             "2026-03-29T00:59:59",
             (Some(2), "2026-03-29T01:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             gap,
             "2026-03-29T01:00:00",
             (Some(2), "2026-03-30T00:10:00"),
@@ -454,27 +457,27 @@ mod tests {
     #[test]
     fn a_single_entry_holds_from_its_time_to_the_end_of_the_day() {
         let evening = &[("21:00", 10)];
-        let p = "Europe/Paris";
+        let zone = "Europe/Paris";
         check_timeout(
-            p,
+            zone,
             evening,
             "2026-06-01T18:59:59",
             (None, "2026-06-01T19:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             evening,
             "2026-06-01T19:00:00",
             (Some(10), "2026-06-01T22:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             evening,
             "2026-06-01T21:59:59",
             (Some(10), "2026-06-01T22:00:00"),
         );
         check_timeout(
-            p,
+            zone,
             evening,
             "2026-06-01T22:00:00",
             (None, "2026-06-02T19:00:00"),
@@ -506,65 +509,70 @@ mod tests {
         );
         // St. John's went from 00:01 on 7 November 2010 back to 23:01 on the 6th: the 7th has begun
         // once and for all.
-        let s = "America/St_Johns";
+        let zone = "America/St_Johns";
         check_timeout(
-            s,
+            zone,
             evening,
             "2010-11-07T02:29:59",
             (Some(10), "2010-11-07T02:30:00"),
         );
         check_timeout(
-            s,
+            zone,
             evening,
             "2010-11-07T02:45:00",
             (None, "2010-11-08T00:30:00"),
         );
     }
 
+    /// Returns whether the wall clock passes a time of day when it moves `from` one time `to`
+    /// another.
+    fn passes(time: NaiveTime, from: NaiveDateTime, to: NaiveDateTime) -> bool {
+        let days = from.date().iter_days().take_while(|day| *day <= to.date());
+        days.map(|day| day.and_time(time))
+            .any(|at| from < at && at <= to)
+    }
+
     /// Steps through the minutes around `now` and notes when the clock on the wall first reaches
     /// each time of a day.
     fn stepped(schedule: &Schedule, now: DateTime<Utc>) -> ScheduleOutcome {
-        let mut reached: Option<NaiveDateTime> = None;
-        let mut read = ScheduleOutcome::default();
-        let midnight = schedule.entries.len() == 1;
         let first = now - TimeDelta::days(3);
-        for minute in 0..6 * 24 * 60 {
+        let mut reached = first.with_timezone(&schedule.zone).naive_local();
+        let mut actual = ScheduleOutcome::default();
+
+        for minute in 1..6 * 24 * 60 {
             let instant = first + TimeDelta::minutes(minute);
             let wall = instant.with_timezone(&schedule.zone).naive_local();
-            let Some(before) = reached else {
-                reached = Some(wall);
-                continue;
-            };
-            if wall <= before {
+            if wall <= reached {
                 continue;
             }
-            reached = Some(wall);
-            let comes = |time: NaiveTime| {
-                before
-                    .date()
-                    .iter_days()
-                    .take_while(|day| *day <= wall.date())
-                    .any(|day| {
-                        let at = day.and_time(time);
-                        before < at && at <= wall
-                    })
-            };
-            let wakes = schedule.wake_ups.iter().any(|time| comes(*time));
-            let starts_day = midnight && comes(NaiveTime::MIN);
-            let entry = schedule.entries.iter().rfind(|entry| comes(entry.from));
-            if instant > now && (wakes || starts_day || entry.is_some()) {
-                read.next_change = Some(instant);
+
+            let wakes = schedule
+                .wake_ups
+                .iter()
+                .any(|time| passes(*time, reached, wall));
+            let entry_ends = schedule.entries.len() == 1 && passes(NaiveTime::MIN, reached, wall);
+            let entry = schedule
+                .entries
+                .iter()
+                .rfind(|entry| passes(entry.from, reached, wall));
+            reached = wall;
+
+            let is_change = wakes || entry_ends || entry.is_some();
+            if is_change && instant > now {
+                actual.next_change = Some(instant);
                 break;
             }
+
             if wakes {
-                read.last_wake = Some(instant);
+                actual.last_wake = Some(instant);
             }
-            if starts_day {
-                read.overrides = None;
+            if let Some(entry) = entry {
+                actual.overrides = Some(entry.overrides);
+            } else if entry_ends {
+                actual.overrides = None;
             }
-            read.overrides = entry.map_or(read.overrides, |entry| Some(entry.overrides));
         }
-        read
+        actual
     }
 
     const ZONES: [&str; 12] = [
@@ -582,16 +590,20 @@ mod tests {
         "Australia/Lord_Howe",
     ];
 
+    fn new_year(year: i32) -> DateTime<Utc> {
+        utc(&format!("{year}-01-01T00:00:00"))
+    }
+
+    fn offset(zone: Tz, at: DateTime<Utc>) -> TimeDelta {
+        at.with_timezone(&zone).naive_local() - at.naive_utc()
+    }
+
     /// The whole hours of a year at which the zone's offset changes.
     fn offset_changes(zone: Tz, year: i32) -> Vec<DateTime<Utc>> {
-        let start = NaiveDate::from_ymd_opt(year, 1, 1)
-            .expect("a date")
-            .and_time(NaiveTime::MIN)
-            .and_utc();
-        let offset = |at: DateTime<Utc>| at.with_timezone(&zone).naive_local() - at.naive_utc();
+        let start = new_year(year);
         (0..366 * 24)
             .map(|hour| start + TimeDelta::hours(hour))
-            .filter(|at| offset(*at) != offset(*at + TimeDelta::hours(1)))
+            .filter(|at| offset(zone, *at) != offset(zone, *at + TimeDelta::hours(1)))
             .collect()
     }
 
@@ -620,15 +632,20 @@ mod tests {
         ) {
             let zone: Tz = zone.parse().expect("a zone");
             let changes = offset_changes(zone, year);
-            let new_year = NaiveDate::from_ymd_opt(year, 1, 1).expect("a date").and_time(NaiveTime::MIN).and_utc();
             let now = match anywhere {
-                None if !changes.is_empty() => *near_change.get(&changes) + TimeDelta::minutes(minutes_off),
-                minute => new_year + TimeDelta::minutes(minute.unwrap_or(0)),
+                None if !changes.is_empty() => {
+                    *near_change.get(&changes) + TimeDelta::minutes(minutes_off)
+                }
+                minute => new_year(year) + TimeDelta::minutes(minute.unwrap_or(0)),
             };
-            let entries = timeouts.iter().zip(1..);
-            let entries =
-                entries.map(|(from, secs)| ScheduleEntry { from: *from, overrides: timeout(secs) });
-            let schedule = Schedule { zone, wake_ups, entries: entries.collect() };
+
+            let entries = timeouts
+                .iter()
+                .zip(1..)
+                .map(|(from, secs)| ScheduleEntry { from: *from, overrides: timeout(secs) })
+                .collect();
+            let schedule = Schedule { zone, wake_ups, entries };
+
             prop_assert_eq!(outcome(&schedule, now), stepped(&schedule, now));
         }
     }

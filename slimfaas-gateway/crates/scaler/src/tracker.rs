@@ -1,12 +1,15 @@
 //! Feeds the demand rule with what the registry shows of one function.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_model::spec::ConcurrencyLimits;
 use slimfaas_model::stats::Work;
 use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::usage::{GatewayCalls, Usage};
 use slimfaas_registry::view::Function;
 
 use crate::demand::{Demand, DemandMemory, Needed, needed};
@@ -20,7 +23,7 @@ const STARTS: usize = 20;
 pub(crate) struct DemandTracker {
     memory: DemandMemory,
     /// The function's total work when the tracker was created.
-    before: Option<Work>,
+    initial_work: Option<Work>,
     start_ups: StartUps,
 }
 
@@ -30,33 +33,27 @@ impl DemandTracker {
         self.start_ups.follow(pods, now);
     }
 
+    /// Runs the demand rule, which recommends a number within `replicas`.
     pub(crate) fn needed(
         &mut self,
         function: &Function,
-        replicas_min: u32,
-        replicas_max: u32,
+        usage: &Usage,
+        replicas: RangeInclusive<u32>,
         now: Tick,
     ) -> Needed {
-        let usage = function.usage(now);
-        let (own, remote) = (usage.calls.local_work, usage.calls.peer_work);
-        let sum = Work {
-            ended: own.ended + remote.ended,
-            busy_millis: own.busy_millis + remote.busy_millis,
-        };
-        let work = sum.since(*self.before.get_or_insert(sum));
-        let in_flight = usage.calls.in_flight;
         let limits = function.spec.concurrency;
+        let work = self.work_since_creation(&usage.calls);
+        let in_flight = usage.calls.in_flight;
+        let waiting = waiting_requests(usage, limits);
+
         // A limit on asynchronous requests alone must not cap the replicas that synchronous calls
-        // need. Instead, the requests that it holds back are no demand.
-        let queue_limit = limits
-            .per_function
-            .filter(|_| !limits.includes_synchronous)
-            .unwrap_or(u32::MAX);
-        let admissible = queue_limit.saturating_sub(usage.queue.running);
-        let waiting = usage
-            .calls
-            .waiting
-            .saturating_add(usage.queue.ready.min(admissible));
+        // need.
+        let slots_per_function = if limits.includes_synchronous {
+            limits.per_function
+        } else {
+            None
+        };
+
         let demand = Demand {
             at: Duration::from_millis(now.0),
             arrived: work.ended + u64::from(in_flight) + u64::from(waiting),
@@ -68,13 +65,34 @@ impl DemandTracker {
             replicas_ready: function.replicas_ready(),
             start_up: self.start_ups.usual(),
             slots_per_replica: limits.per_pod,
-            slots_per_function: limits.per_function.filter(|_| limits.includes_synchronous),
-            replicas_min,
-            replicas_max,
-            has_peers: remote != Work::default(),
+            slots_per_function,
+            replicas_min: *replicas.start(),
+            replicas_max: *replicas.end(),
+            has_peers: usage.calls.peer_work != Work::default(),
         };
         needed(&demand, &mut self.memory)
     }
+
+    fn work_since_creation(&mut self, calls: &GatewayCalls) -> Work {
+        let total = Work {
+            ended: calls.local_work.ended + calls.peer_work.ended,
+            busy_millis: calls.local_work.busy_millis + calls.peer_work.busy_millis,
+        };
+        let initial = *self.initial_work.get_or_insert(total);
+        total.since(initial)
+    }
+}
+
+/// Counts the requests that wait for a replica. Those that the queue's limit holds back are no
+/// demand.
+fn waiting_requests(usage: &Usage, limits: ConcurrencyLimits) -> u32 {
+    let queue_limit = match limits.per_function {
+        Some(limit) if !limits.includes_synchronous => limit,
+        _ => u32::MAX,
+    };
+    let admissible = queue_limit.saturating_sub(usage.queue.running);
+    let deliverable = usage.queue.ready.min(admissible);
+    usage.calls.waiting.saturating_add(deliverable)
 }
 
 /// Start-up times of replicas, without the time that they wait for a node.
@@ -95,13 +113,19 @@ impl StartUps {
                     self.starting
                         .insert(Arc::clone(&pod.name), since.unwrap_or(now));
                 }
+                // The clock restarts for as long as the pod cannot be scheduled.
                 PodState::Pending(Some(_)) => {
                     self.starting.insert(Arc::clone(&pod.name), now);
                 }
-                PodState::Ready => self.last.extend(since.map(|since| since.until(now))),
+                PodState::Ready => {
+                    if let Some(since) = since {
+                        self.last.push_back(since.until(now));
+                    }
+                }
                 PodState::Terminating | PodState::Failed(_) => {}
             }
         }
+
         self.last.drain(..self.last.len().saturating_sub(STARTS));
     }
 
@@ -117,39 +141,41 @@ impl StartUps {
 mod tests {
     use super::*;
 
-    #[test]
-    fn start_up_is_the_median_without_the_wait_for_a_node() {
-        let mut start_ups = StartUps::default();
-        let pod = |number: u32, state| Pod {
+    /// Reports that the function has only this pod.
+    fn observe(start_ups: &mut StartUps, number: u32, state: PodState, at: Tick) {
+        let pod = Pod {
             name: format!("f-{number}").into(),
             url: None,
             direct_url: None,
             state,
             message: None,
         };
-        start_ups.follow(&[pod(0, PodState::Ready)], Tick(500));
+        start_ups.follow(&[pod], at);
+    }
+
+    #[test]
+    fn start_up_is_the_median_without_the_wait_for_a_node() {
+        let mut start_ups = StartUps::default();
+        observe(&mut start_ups, 0, PodState::Ready, Tick(500));
         assert_eq!(start_ups.usual(), None, "it was ready before");
-        start_ups.follow(
-            &[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))],
-            Tick(1_000),
-        );
-        start_ups.follow(
-            &[pod(1, PodState::Pending(Some("Unschedulable".to_owned())))],
-            Tick(60_000),
-        );
-        start_ups.follow(&[pod(1, PodState::Starting)], Tick(60_100));
-        start_ups.follow(&[pod(1, PodState::Ready)], Tick(63_000));
+
+        let unschedulable = PodState::Pending(Some("Unschedulable".to_owned()));
+        observe(&mut start_ups, 1, unschedulable.clone(), Tick(1_000));
+        observe(&mut start_ups, 1, unschedulable, Tick(60_000));
+        observe(&mut start_ups, 1, PodState::Starting, Tick(60_100));
+        observe(&mut start_ups, 1, PodState::Ready, Tick(63_000));
         assert_eq!(start_ups.usual(), Some(Duration::from_secs(3)));
-        for (number, millis) in [(2, 9_000), (3, 4_000)] {
-            start_ups.follow(&[pod(number, PodState::Starting)], Tick(100_000));
-            start_ups.follow(&[pod(number, PodState::Ready)], Tick(100_000 + millis));
+
+        for (number, ready_at) in [(2, Tick(109_000)), (3, Tick(104_000))] {
+            observe(&mut start_ups, number, PodState::Starting, Tick(100_000));
+            observe(&mut start_ups, number, PodState::Ready, ready_at);
         }
         assert_eq!(start_ups.usual(), Some(Duration::from_secs(4)));
-        start_ups.follow(&[pod(4, PodState::Starting)], Tick(200_000));
-        start_ups.follow(
-            &[pod(4, PodState::Failed("Error".to_owned()))],
-            Tick(201_000),
-        );
-        assert_eq!((start_ups.last.len(), start_ups.starting.len()), (3, 0));
+
+        let failed = PodState::Failed("Error".to_owned());
+        observe(&mut start_ups, 4, PodState::Starting, Tick(200_000));
+        observe(&mut start_ups, 4, failed, Tick(201_000));
+        assert_eq!(start_ups.last.len(), 3);
+        assert!(start_ups.starting.is_empty());
     }
 }

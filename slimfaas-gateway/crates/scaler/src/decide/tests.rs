@@ -463,7 +463,7 @@ fn an_expected_call_finds_the_function_awake() {
         ..quiet(&spec)
     };
     assert!(decide(&due).awaits_call, "the next gap begins with it");
-    assert!(own(&due).starting, "what it depends on starts too");
+    assert!(own_activity(&due).starting, "what it depends on starts too");
 }
 
 #[test]
@@ -487,7 +487,7 @@ fn triggers_decide_while_the_function_runs() {
     check(&spec(0, 1), |r| r.triggers = Some(4), (4, "triggers", None));
     let one = spec(0, 1);
     assert!(
-        own(&ScaleInput {
+        own_activity(&ScaleInput {
             triggers: Some(4),
             ..quiet(&one)
         })
@@ -541,7 +541,7 @@ fn a_function_asks_for_its_dependencies_until_it_is_up() {
         change(&mut reading);
         let (busy, starting, age) = expected;
         assert_eq!(
-            own(&reading),
+            own_activity(&reading),
             OwnActivity {
                 busy,
                 starting,
@@ -984,7 +984,7 @@ fn direct_connections_keep_a_function_and_its_dependencies_up() {
         (replicas, reason, next),
         (1, Reason::DirectConnections, Some(FUNCTION.idle_timeout))
     );
-    assert!(own(&connected).busy);
+    assert!(own_activity(&connected).busy);
 }
 
 #[test]

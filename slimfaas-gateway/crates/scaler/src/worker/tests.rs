@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use slimfaas_model::autoscaler::Autoscaler;
 use slimfaas_model::freeze::FreezeState;
 use slimfaas_model::function::WorkloadKind;
@@ -11,8 +12,11 @@ use slimfaas_orchestrator::OrchestratorFuture;
 use slimfaas_registry::FunctionReport;
 use slimfaas_registry::pod::{Pod, PodState};
 use slimfaas_registry::view::{Address, BaseUrl, Function};
+use slimfaas_registry::wake::Wake;
+use tokio::task;
 
 use super::*;
+use crate::agenda::dependency_problems;
 
 /// A cluster that records scale requests; pods start only when a test says so.
 struct MemoryOrchestrator {

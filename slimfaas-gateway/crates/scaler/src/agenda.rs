@@ -1,0 +1,787 @@
+//! Tracks which functions may need another decision, and decides for them.
+//!
+//! A pass decides for functions that changed, were called or reached a deadline, and for everything
+//! that these depend on. All others would get the same decision again.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_model::freeze::MayFreeze;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::problem::Problem;
+use slimfaas_model::spec::Dependency;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::usage::Usage;
+use slimfaas_registry::view::Function;
+
+use crate::changes::ScalerRole;
+use crate::decide::{self, Decision, Dependents, Reason, ScaleInput};
+use crate::depends::{self, Blocker, BlockerKind, DependencyGraph, OwnActivity};
+use crate::input::{self, Moment, TrackedFunction};
+
+#[derive(Default)]
+pub(crate) struct ScaleAgenda {
+    graph: DependencyGraph,
+    functions: TrackedFunctions,
+    /// Functions to decide for in the next pass.
+    due: BTreeSet<FunctionId>,
+    deadlines: BTreeSet<(Instant, FunctionId)>,
+    /// Functions that a call of any function would wake, by themselves or because of a dependent.
+    asleep_until_any: BTreeSet<FunctionId>,
+    /// Functions with dependencies that may be frozen, or whose thaw waits for a dependency.
+    frozen: BTreeSet<FunctionId>,
+}
+
+#[derive(Default)]
+struct TrackedFunctions {
+    by_id: BTreeMap<FunctionId, TrackedFunction>,
+    awake_when_never_called: bool,
+    /// Time since some function was called or busy, once a decision of this pass has needed it.
+    since_any_call: OnceCell<Option<Duration>>,
+}
+
+/// A dependency for which the requests of a function with replicas must wait.
+struct AwaitedDependency {
+    blocker: Blocker,
+    /// Time until the next check; `None`: the registry reports the change.
+    recheck: Option<Duration>,
+}
+
+impl ScaleAgenda {
+    pub(crate) fn new(awake_when_never_called: bool) -> Self {
+        Self {
+            functions: TrackedFunctions {
+                awake_when_never_called,
+                ..TrackedFunctions::default()
+            },
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &FunctionId> {
+        self.functions.by_id.keys()
+    }
+
+    pub(crate) fn contains(&self, id: &FunctionId) -> bool {
+        self.functions.by_id.contains_key(id)
+    }
+
+    /// Follows a new or changed function, and returns whether its dependencies have changed.
+    pub(crate) fn put(
+        &mut self,
+        function: &Arc<Function>,
+        now: Tick,
+        orchestrator: &dyn Orchestrator,
+    ) -> bool {
+        let id = &function.id;
+        let functions = &mut self.functions.by_id;
+        let previous_availability = functions.get(id).map(|tracked| tracked.availability(now));
+        let tracked = functions
+            .entry(id.clone())
+            .or_insert_with(|| TrackedFunction::new(function, now));
+        tracked.update(function, now, orchestrator);
+        let availability_changed = previous_availability != Some(tracked.availability(now));
+        self.recheck(id);
+
+        let previous_dependencies: Vec<_> =
+            self.graph.dependencies(id).into_iter().cloned().collect();
+        let dependencies_changed = self.graph.put(id, &function.spec.depends_on);
+        if dependencies_changed {
+            // The previous dependencies may no longer be needed.
+            self.due.extend(previous_dependencies);
+        }
+
+        if dependencies_changed || availability_changed {
+            // The dependents may be waiting for this function.
+            let dependents = self.graph.dependents(id);
+            self.due.extend(dependents.into_iter().cloned());
+        }
+        dependencies_changed
+    }
+
+    /// Forgets a function that has left the registry.
+    pub(crate) fn remove(&mut self, id: &FunctionId) {
+        self.set_deadline(id, None);
+
+        let dependencies = self.graph.dependencies(id);
+        let dependents = self.graph.dependents(id);
+        self.due
+            .extend(dependencies.into_iter().chain(dependents).cloned());
+
+        self.graph.remove(id);
+        self.functions.by_id.remove(id);
+        self.asleep_until_any.remove(id);
+        self.frozen.remove(id);
+    }
+
+    /// Describes the dependency cycles that contain one of `ids`.
+    pub(crate) fn cycles<'a>(&'a self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<String> {
+        self.graph
+            .cycles(ids)
+            .iter()
+            .map(|cycle| depends::describe(cycle))
+            .collect()
+    }
+
+    /// Records a call, which may need functions that sleep.
+    pub(crate) fn called(&mut self, id: &FunctionId) {
+        self.due.extend(self.asleep_until_any.iter().cloned());
+        self.recheck(id);
+    }
+
+    /// Decides for the function in the next pass.
+    pub(crate) fn recheck(&mut self, id: &FunctionId) {
+        self.due.insert(id.clone());
+    }
+
+    /// Decides for frozen functions in the next pass, because a workload that they depend on may
+    /// have changed.
+    pub(crate) fn recheck_frozen(&mut self) {
+        self.due.extend(self.frozen.iter().cloned());
+    }
+
+    pub(crate) fn recheck_all(&mut self) {
+        self.due.extend(self.functions.by_id.keys().cloned());
+    }
+
+    /// Records a decision, and adds the function's conflict to it if there is one.
+    pub(crate) fn record_decision(
+        &mut self,
+        function: &Function,
+        decision: &mut Decision,
+        role: ScalerRole,
+        now: Tick,
+    ) {
+        let Some(tracked) = self.functions.by_id.get_mut(&function.id) else {
+            return;
+        };
+
+        let requested = function.replicas_requested;
+        tracked
+            .changes
+            .record_decision(requested, decision, role, now);
+        tracked.changes.add_conflict(requested, decision, now);
+    }
+
+    /// Decides for the function at this instant, whatever happens before. Replaces its former
+    /// deadline.
+    pub(crate) fn set_deadline(&mut self, id: &FunctionId, deadline: Option<Instant>) {
+        let Some(tracked) = self.functions.by_id.get_mut(id) else {
+            return;
+        };
+
+        if let Some(previous) = tracked.deadline {
+            self.deadlines.remove(&(previous, id.clone()));
+        }
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, id.clone()));
+        }
+        tracked.deadline = deadline;
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Decides for all functions whose decision may have changed, in the order of their ids.
+    pub(crate) fn decide(
+        &mut self,
+        now: Moment,
+        orchestrator: &dyn Orchestrator,
+    ) -> Vec<(Arc<Function>, Decision)> {
+        self.functions.since_any_call = OnceCell::new();
+
+        let due = self.take_due(now.at);
+        due.iter()
+            .filter_map(|id| self.decide_one(id, now, orchestrator))
+            .collect()
+    }
+
+    /// Takes the functions that changed or reached their deadline, with all their dependencies.
+    fn take_due(&mut self, now: Instant) -> BTreeSet<FunctionId> {
+        while let Some((deadline, id)) = self.deadlines.first()
+            && *deadline <= now
+        {
+            let id = id.clone();
+            self.set_deadline(&id, None);
+            self.due.insert(id);
+        }
+
+        // Unlike `collect`, this does not buffer the duplicates, whose number can be quadratic.
+        let mut due = BTreeSet::new();
+        for id in std::mem::take(&mut self.due) {
+            due.extend(self.graph.dependencies(&id).into_iter().cloned());
+            due.insert(id);
+        }
+        due
+    }
+
+    fn decide_one(
+        &mut self,
+        id: &FunctionId,
+        now: Moment,
+        orchestrator: &dyn Orchestrator,
+    ) -> Option<(Arc<Function>, Decision)> {
+        let function = Arc::clone(&self.functions.by_id.get(id)?.function);
+        let tick = Tick::of(now.at);
+
+        let usage = function.usage(tick);
+        let mut input = self.functions.input(&function, &usage, now)?;
+        input.dependents = self.dependents(id, now)?;
+        input.blocked_by = self.blocker(id, orchestrator);
+
+        let tracked = self.functions.by_id.get_mut(id)?;
+        input.demand = tracked.demand(&usage, input.replicas_when_needed(), tick);
+        tracked.changes.record_use(input.unused_for(), tick);
+
+        let mut decision = decide::decide(&input);
+        tracked.was_replacing = decision.reason == Reason::Replacement;
+
+        if function.spec.depends_on.is_empty() {
+            self.frozen.remove(id);
+        } else {
+            decide::follow_own_activity(&input, &mut decision);
+            self.hold_for_dependencies(id, &input, &mut decision, tick, orchestrator);
+        }
+        Some((function, decision))
+    }
+
+    /// Lets the requests of a function with replicas wait for a direct or transitive dependency.
+    ///
+    /// A thaw waits for all dependencies, as a start does. A running function waits only for those
+    /// that were scaled to zero: it may be able to answer during an outage of a dependency.
+    fn hold_for_dependencies(
+        &mut self,
+        id: &FunctionId,
+        input: &ScaleInput<'_>,
+        decision: &mut Decision,
+        now: Tick,
+        orchestrator: &dyn Orchestrator,
+    ) {
+        let was_frozen = self.frozen.remove(id);
+        let is_frozen = may_be_frozen(input, decision);
+
+        let awaited = if input.replicas_requested == 0 {
+            None
+        } else if was_frozen || is_frozen {
+            self.unready_dependency(id, orchestrator)
+        } else {
+            self.sleeping_dependency(id, now)
+        };
+        decision.holds_requests = awaited.is_some();
+
+        let is_thaw_delayed = was_frozen && decision.holds_requests;
+        if is_frozen || is_thaw_delayed {
+            self.frozen.insert(id.clone());
+        }
+
+        if let Some(awaited) = awaited
+            && input.waiting > 0
+        {
+            decision.recheck_within(awaited.recheck);
+            if decision.replicas == input.replicas_requested {
+                decision.reason = Reason::BlockedByDependency(awaited.blocker);
+            }
+        }
+    }
+
+    /// Returns the first direct dependency that is not ready.
+    fn blocker(&self, id: &FunctionId, orchestrator: &dyn Orchestrator) -> Option<Blocker> {
+        self.graph.blocker(
+            id,
+            |function| self.functions.is_ready(function),
+            |dependency| orchestrator.dependency_ready(id, dependency),
+        )
+    }
+
+    /// Returns a direct or transitive dependency that is not ready.
+    fn unready_dependency(
+        &self,
+        id: &FunctionId,
+        orchestrator: &dyn Orchestrator,
+    ) -> Option<AwaitedDependency> {
+        let mut functions = self.graph.dependencies(id).into_iter().chain([id]);
+        let blocker = functions.find_map(|function| self.blocker(function, orchestrator))?;
+        let recheck = depends::recheck_interval(&blocker);
+        Some(AwaitedDependency { blocker, recheck })
+    }
+
+    /// Returns a direct or transitive dependency that was scaled to zero, and is not back yet.
+    fn sleeping_dependency(&self, id: &FunctionId, now: Tick) -> Option<AwaitedDependency> {
+        let is_circular = self.graph.circular_with(id);
+        let dependencies = self.graph.dependencies(id).into_iter();
+        let sleeping = dependencies
+            .filter_map(|dependency| self.functions.by_id.get(dependency))
+            .find(|tracked| {
+                tracked.is_asleep_or_waking(now) && !is_circular(&tracked.function.id)
+            })?;
+
+        let blocker = Blocker {
+            dependency: Dependency::Workload(sleeping.function.id.name.to_string()),
+            kind: BlockerKind::Function,
+        };
+        let recheck = sleeping.changes.starting(now);
+        Some(AwaitedDependency { blocker, recheck })
+    }
+
+    fn dependents(&mut self, id: &FunctionId, now: Moment) -> Option<Dependents> {
+        let functions = &mut self.functions;
+        let activity = self.graph.dependent_activity(id, |dependent| {
+            functions.own_activity(dependent, now).unwrap_or_default()
+        });
+
+        let tracked = functions.by_id.get_mut(id)?;
+        Some(tracked.follow_dependents(activity, Tick::of(now.at)))
+    }
+
+    /// Subscribes to each call that would change one of these decisions. Returns true if a
+    /// subscription is new: a call may have preceded it, so the caller must decide again.
+    pub(crate) fn await_calls(&mut self, decisions: &[(Arc<Function>, Decision)]) -> bool {
+        let awaited_any_call = !self.asleep_until_any.is_empty();
+        let wakers = self.collect_wakers(decisions);
+        let new_wakers = self.functions.await_calls(wakers.iter());
+
+        let new_for_any_call = if self.asleep_until_any.is_empty() {
+            Vec::new()
+        } else if awaited_any_call {
+            // All other functions are still subscribed from an earlier pass.
+            let decided = decisions.iter().map(|(function, _)| &function.id);
+            self.functions.await_calls(decided)
+        } else {
+            self.functions.await_calls(self.ids())
+        };
+
+        let has_new_subscription = !new_wakers.is_empty() || !new_for_any_call.is_empty();
+        self.due.extend(new_wakers);
+        if !new_for_any_call.is_empty() {
+            self.due.extend(self.asleep_until_any.iter().cloned());
+        }
+        has_new_subscription
+    }
+
+    /// Returns the functions whose next call would change one of these decisions, and updates
+    /// `asleep_until_any`.
+    fn collect_wakers(&mut self, decisions: &[(Arc<Function>, Decision)]) -> BTreeSet<FunctionId> {
+        let mut all_wakers = BTreeSet::new();
+        for (function, decision) in decisions {
+            self.asleep_until_any.remove(&function.id);
+            if !decision.awaits_call {
+                continue;
+            }
+
+            let mut wakers = self.graph.dependents(&function.id);
+            wakers.insert(&function.id);
+            if wakers.iter().any(|id| self.functions.wakes_with_any(id)) {
+                self.asleep_until_any.insert(function.id.clone());
+            }
+            all_wakers.extend(wakers);
+        }
+        all_wakers.into_iter().cloned().collect()
+    }
+}
+
+impl TrackedFunctions {
+    fn is_ready(&self, id: &FunctionId) -> bool {
+        self.by_id.get(id).is_some_and(TrackedFunction::is_ready)
+    }
+
+    fn wakes_with_any(&self, id: &FunctionId) -> bool {
+        self.by_id
+            .get(id)
+            .is_some_and(|tracked| tracked.function.spec.wakes_with_any)
+    }
+
+    /// Subscribes to the next call of each function, and returns those that were not subscribed
+    /// yet.
+    fn await_calls<'a>(&self, ids: impl Iterator<Item = &'a FunctionId>) -> Vec<FunctionId> {
+        let mut subscribed = Vec::new();
+        for tracked in ids.filter_map(|id| self.by_id.get(id)) {
+            let is_new = tracked.function.live.calls.scaler.await_call();
+            if is_new {
+                subscribed.push(tracked.function.id.clone());
+            }
+        }
+        subscribed
+    }
+
+    /// Returns a function's own activity, which keeps its dependencies awake.
+    fn own_activity(&mut self, id: &FunctionId, now: Moment) -> Option<OwnActivity> {
+        let function = Arc::clone(&self.by_id.get(id)?.function);
+        let usage = function.usage(Tick::of(now.at));
+        let input = self.input(&function, &usage, now)?;
+        Some(decide::own_activity(&input))
+    }
+
+    /// Builds the input of a decision, without the function's dependents and dependencies.
+    fn input<'a>(
+        &mut self,
+        function: &'a Function,
+        usage: &Usage,
+        now: Moment,
+    ) -> Option<ScaleInput<'a>> {
+        let tracked = self.by_id.get_mut(&function.id)?;
+        let mut input = tracked.input(function, usage, now);
+
+        input.awake_when_never_called = self.awake_when_never_called;
+        if function.spec.wakes_with_any {
+            input.since_any_call = self.since_any_call(Tick::of(now.at));
+        }
+        Some(input)
+    }
+
+    fn since_any_call(&self, now: Tick) -> Option<Duration> {
+        *self.since_any_call.get_or_init(|| {
+            let last_requests = self
+                .by_id
+                .values()
+                .map(|tracked| last_request(&tracked.function, now));
+            input::age(last_requests.max()?, now)
+        })
+    }
+}
+
+/// Returns the time at which a gateway last had a request for the function.
+fn last_request(function: &Function, now: Tick) -> Tick {
+    let usage = function.usage(now);
+    if usage.has_requests() {
+        now
+    } else {
+        usage.calls.last_call
+    }
+}
+
+fn may_be_frozen(input: &ScaleInput<'_>, decision: &Decision) -> bool {
+    match decision.may_freeze {
+        MayFreeze::Yes => true,
+        MayFreeze::Keep => input.frozen.as_ref().is_some_and(|pods| pods.frozen > 0),
+        MayFreeze::No => false,
+    }
+}
+
+/// Lists the dependency cycles among `functions`, and their dependencies that do not exist.
+pub fn dependency_problems(
+    functions: &[Arc<Function>],
+    orchestrator: &dyn Orchestrator,
+) -> Vec<(FunctionId, Problem)> {
+    let mut graph = DependencyGraph::default();
+    for function in functions {
+        graph.put(&function.id, &function.spec.depends_on);
+    }
+    graph.problems(|function: &FunctionId, dependency: &Dependency| {
+        orchestrator.dependency_ready(function, dependency)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::DateTime;
+    use proptest::prelude::*;
+    use slimfaas_model::function::WorkloadKind;
+    use slimfaas_model::spec::FunctionSpec;
+    use slimfaas_orchestrator::{OrchestratorFuture, ScaleError, Scaling};
+    use slimfaas_registry::pod::{Pod, PodState};
+    use slimfaas_registry::view::{Address, BaseUrl};
+    use slimfaas_registry::{FunctionReport, Registry};
+
+    use super::*;
+
+    const FUNCTIONS: usize = 6;
+
+    /// An orchestrator without anything but functions.
+    struct Empty;
+
+    impl Orchestrator for Empty {
+        fn scale<'a>(
+            &'a self,
+            _scaling: &'a Scaling,
+        ) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
+            Box::pin(std::future::ready(Err(ScaleError::Unsupported)))
+        }
+
+        fn dependency_ready(&self, _function: &FunctionId, _name: &Dependency) -> Option<bool> {
+            None
+        }
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Call(usize),
+        /// A call that lasts until the next one of these.
+        Busy(usize),
+        Replicas {
+            function: usize,
+            requested: u32,
+            ready: u32,
+        },
+        Spec {
+            function: usize,
+            spec: Arc<FunctionSpec>,
+        },
+        Remove(usize),
+        Wait {
+            millis: u64,
+        },
+    }
+
+    prop_compose! {
+        fn spec_step()(
+            function in 0..FUNCTIONS,
+            depends_on in proptest::collection::vec(0..FUNCTIONS, 0..3),
+            timeout_secs in 1..20_u64,
+            replicas_min in 0..2_u32,
+            one_in_six in 0..6_u32,
+        ) -> Step {
+            let names = depends_on.iter().map(|number| format!("f{number}"));
+            let spec = Arc::new(FunctionSpec {
+                depends_on: names.map(Dependency::Workload).collect(),
+                idle_timeout: Duration::from_secs(timeout_secs),
+                replicas_min,
+                wakes_with_any: one_in_six == 0,
+                ..FunctionSpec::default()
+            });
+            Step::Spec { function, spec }
+        }
+    }
+
+    prop_compose! {
+        fn replicas_step()(
+            function in 0..FUNCTIONS,
+            requested in 0..3_u32,
+            ready in 0..3_u32,
+        ) -> Step {
+            Step::Replicas { function, requested, ready }
+        }
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Step>> {
+        let step = prop_oneof![
+            4 => (0..FUNCTIONS).prop_map(Step::Call),
+            1 => (0..FUNCTIONS).prop_map(Step::Busy),
+            3 => replicas_step(),
+            2 => spec_step(),
+            1 => (0..FUNCTIONS).prop_map(Step::Remove),
+            5 => (0..15_000_u64).prop_map(|millis| Step::Wait { millis }),
+        ];
+        proptest::collection::vec(step, 1..60)
+    }
+
+    fn id(function: usize) -> FunctionId {
+        FunctionId::new("default", &format!("f{function}"))
+    }
+
+    fn scale(report: &mut FunctionReport, replicas: u32) {
+        report.replicas_requested = replicas;
+        report.pods.truncate(replicas as usize);
+        for number in report.pods.len()..replicas as usize {
+            report.pods.push(Pod {
+                name: format!("pod-{number}").into(),
+                url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+                direct_url: None,
+                state: PodState::Starting,
+                message: None,
+            });
+        }
+    }
+
+    struct World {
+        registry: Arc<Registry>,
+        reports: BTreeMap<usize, FunctionReport>,
+        now: Instant,
+        generation: u64,
+        incremental: ScaleAgenda,
+        /// The incremental agenda's latest decision for each function.
+        decided: BTreeMap<FunctionId, u32>,
+        /// Decides for every function each time.
+        complete: ScaleAgenda,
+    }
+
+    impl World {
+        fn new() -> Self {
+            let now = slimfaas_platform::clock::now();
+            // Ticks count from the first reading of this process, which must not lie ahead of other
+            // tests.
+            Tick::of(now);
+            Self {
+                registry: Registry::new("default"),
+                reports: BTreeMap::new(),
+                now,
+                generation: 0,
+                incremental: ScaleAgenda::default(),
+                decided: BTreeMap::new(),
+                complete: ScaleAgenda::default(),
+            }
+        }
+
+        fn report(&mut self, function: usize, change: impl FnOnce(&mut FunctionReport)) {
+            let report = self
+                .reports
+                .entry(function)
+                .or_insert_with(|| FunctionReport {
+                    id: id(function),
+                    kind: WorkloadKind::Deployment,
+                    created: 0,
+                    spec: Arc::default(),
+                    problems: Arc::default(),
+                    image: None,
+                    replicas_requested: 0,
+                    autoscaler: None,
+                    pods: Vec::new(),
+                });
+            change(report);
+            self.registry.put(report.clone());
+        }
+
+        /// Records a call as the proxy and `WakeHandle::called` do.
+        fn call(&mut self, function: usize) {
+            let Some(function) = self.registry.view().function(&id(function)).cloned() else {
+                return;
+            };
+
+            function.live.calls.note_call(Tick::of(self.now));
+            if function.live.calls.scaler.take_call_awaited() {
+                self.incremental.called(&function.id);
+            }
+        }
+
+        fn begin_or_end_call(&mut self, function: usize) {
+            if let Some(function) = self.registry.view().function(&id(function)) {
+                let in_flight = &function.live.calls.in_flight;
+                if in_flight.get() == 0 {
+                    in_flight.enter();
+                } else {
+                    in_flight.leave();
+                }
+            }
+            self.call(function);
+        }
+
+        fn set_replicas(&mut self, function: usize, requested: u32, ready: u32) {
+            self.report(function, |report| {
+                scale(report, requested);
+                for pod in report.pods.iter_mut().take(ready as usize) {
+                    pod.state = PodState::Ready;
+                }
+            });
+        }
+
+        fn remove(&mut self, function: usize) {
+            // Calls of a removed function stop waking others, which these notice at their
+            // deadlines.
+            let mut reports = self.reports.values();
+            if reports.any(|report| report.spec.wakes_with_any) {
+                return;
+            }
+
+            self.reports.remove(&function);
+            self.registry.remove(&id(function));
+        }
+
+        fn wait(&mut self, millis: u64) {
+            let until = self.now + Duration::from_millis(millis);
+            while let Some(deadline) = self.incremental.next_deadline()
+                && deadline <= until
+            {
+                self.now = deadline;
+                self.check();
+            }
+            self.now = until;
+        }
+
+        fn apply(&mut self, step: Step) {
+            match step {
+                Step::Call(function) => self.call(function),
+                Step::Busy(function) => self.begin_or_end_call(function),
+                Step::Replicas {
+                    function,
+                    requested,
+                    ready,
+                } => self.set_replicas(function, requested, ready),
+                Step::Spec { function, spec } => self.report(function, |report| report.spec = spec),
+                Step::Remove(function) => self.remove(function),
+                Step::Wait { millis } => self.wait(millis),
+            }
+            self.check();
+        }
+
+        /// Decides and scales as the scaler does, and compares with decisions for all functions.
+        #[track_caller]
+        fn check(&mut self) {
+            let now = Moment {
+                at: self.now,
+                utc: DateTime::UNIX_EPOCH,
+            };
+            loop {
+                self.follow_registry();
+                self.decide(now);
+                let has_scaled = self.apply_decisions();
+                if !has_scaled {
+                    break;
+                }
+            }
+
+            self.complete.recheck_all();
+            let complete = self.complete.decide(now, &Empty).into_iter();
+            let complete: BTreeMap<_, _> = complete
+                .map(|(function, decision)| (function.id.clone(), decision.replicas))
+                .collect();
+            assert_eq!(self.decided, complete);
+        }
+
+        fn follow_registry(&mut self) {
+            let view = Arc::clone(&self.registry.view());
+            let changed = self.registry.changed_since(&mut self.generation);
+            for id in changed.expect("few changes") {
+                for agenda in [&mut self.incremental, &mut self.complete] {
+                    match view.function(&id) {
+                        Some(function) => drop(agenda.put(function, Tick::of(self.now), &Empty)),
+                        None => agenda.remove(&id),
+                    }
+                }
+                self.decided.remove(&id);
+            }
+        }
+
+        fn decide(&mut self, now: Moment) {
+            loop {
+                let decisions = self.incremental.decide(now, &Empty);
+                for (function, decision) in &decisions {
+                    self.incremental
+                        .set_deadline(&function.id, decision.next.map(|next| self.now + next));
+                    self.decided.insert(function.id.clone(), decision.replicas);
+                }
+                if !self.incremental.await_calls(&decisions) {
+                    break;
+                }
+            }
+        }
+
+        /// Scales each function as decided, and returns whether any has changed.
+        fn apply_decisions(&mut self) -> bool {
+            let mut has_scaled = false;
+            for report in self.reports.values_mut() {
+                let replicas = self.decided[&report.id];
+                if replicas != report.replicas_requested {
+                    scale(report, replicas);
+                    self.registry.put(report.clone());
+                    has_scaled = true;
+                }
+            }
+            has_scaled
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(512))]
+
+        #[test]
+        fn deciding_for_changed_functions_equals_deciding_for_all(steps in steps()) {
+            let mut world = World::new();
+            for step in steps {
+                world.apply(step);
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Keeps the state of one function between two decisions, and builds the input of the next one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use slimfaas_model::function::FunctionId;
+use slimfaas_orchestrator::Orchestrator;
+use slimfaas_platform::clock::{Instant, Tick};
+use slimfaas_registry::pod::PodState;
+use slimfaas_registry::usage::Usage;
+use slimfaas_registry::view::Function;
+
+use crate::changes::ReplicaChanges;
+use crate::decide::{Dependents, ScaleInput, ScheduleAges};
+use crate::demand::Needed;
+use crate::depends::DependentActivity;
+use crate::forecast::CallForecast;
+use crate::schedule::{self, ScheduleOutcome};
+use crate::tracker::DemandTracker;
+
+/// Timers do not follow the wall clock when it is set, or when a laptop sleeps: a function with a
+/// schedule is checked this often at least.
+const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(15 * 60);
+
+/// One moment, on both clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    pub(crate) at: Instant,
+    pub(crate) utc: DateTime<Utc>,
+}
+
+/// The state of one function between decisions.
+pub(crate) struct TrackedFunction {
+    pub(crate) function: Arc<Function>,
+    pub(crate) changes: ReplicaChanges,
+    /// The last decision was about the extra replica that replaces a starved pod.
+    pub(crate) was_replacing: bool,
+    /// Time of the next decision, unless an event comes first.
+    pub(crate) deadline: Option<Instant>,
+    first_seen: Tick,
+    dependent_start: Option<DependentStart>,
+    schedule: Option<CachedSchedule>,
+    forecast: CallForecast,
+    /// State of the demand rule, if the function scales by demand.
+    demand: Option<Box<DemandTracker>>,
+}
+
+/// The dependent that was last seen starting. Its start is a use of this function, though not a
+/// call.
+struct DependentStart {
+    dependent: FunctionId,
+    seen_at: Tick,
+    is_ongoing: bool,
+}
+
+/// The outcome of a schedule, which takes microseconds to compute.
+struct CachedSchedule {
+    computed_at: DateTime<Utc>,
+    outcome: ScheduleOutcome,
+}
+
+/// The facts about a function that its dependents wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Availability {
+    is_ready: bool,
+    is_asleep_or_waking: bool,
+}
+
+impl TrackedFunction {
+    pub(crate) fn new(function: &Arc<Function>, now: Tick) -> Self {
+        Self {
+            function: Arc::clone(function),
+            changes: ReplicaChanges::new(function, now),
+            was_replacing: false,
+            deadline: None,
+            first_seen: now,
+            dependent_start: None,
+            schedule: None,
+            forecast: CallForecast::default(),
+            demand: None,
+        }
+    }
+
+    /// Follows the function's spec, replica count and pods.
+    pub(crate) fn update(
+        &mut self,
+        function: &Arc<Function>,
+        now: Tick,
+        orchestrator: &dyn Orchestrator,
+    ) {
+        let previous = std::mem::replace(&mut self.function, Arc::clone(function));
+        if !Arc::ptr_eq(&previous.spec, &function.spec) {
+            self.schedule = None;
+        }
+
+        if function.spec.scales_by_demand().is_some() {
+            let tracker = self.demand.get_or_insert_default();
+            tracker.follow(&function.pods, now);
+        } else {
+            self.demand = None;
+        }
+
+        let from = previous.replicas_requested;
+        if from != function.replicas_requested {
+            let manager = orchestrator.replicas_manager(&function.id, function.replicas_requested);
+            self.changes.record_scaling(from, function, manager, now);
+        }
+        self.changes.follow_pods(function, now);
+    }
+
+    /// Returns whether functions that depend on it may start.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.function.replicas_ready() >= self.function.spec.replicas_to_be_ready()
+    }
+
+    pub(crate) fn is_asleep_or_waking(&self, now: Tick) -> bool {
+        let is_waking = self.function.replicas_ready() == 0 && self.changes.starting(now).is_some();
+        self.function.replicas_requested == 0 || is_waking
+    }
+
+    pub(crate) fn availability(&self, now: Tick) -> Availability {
+        Availability {
+            is_ready: self.is_ready(),
+            is_asleep_or_waking: self.is_asleep_or_waking(now),
+        }
+    }
+
+    /// Builds the input from the function alone. The caller adds what depends on other functions.
+    pub(crate) fn input<'a>(
+        &mut self,
+        function: &'a Function,
+        usage: &Usage,
+        now: Moment,
+    ) -> ScaleInput<'a> {
+        let tick = Tick::of(now.at);
+        let schedule = self.schedule_ages(now.utc);
+        let expected = self.forecast.expected(usage.calls.last_call, tick);
+        let frozen = function
+            .spec
+            .freeze_for
+            .map(|_| function.live.freezing.read(&function.pods, tick));
+
+        ScaleInput {
+            spec: &function.spec,
+            replicas_requested: function.replicas_requested,
+            replicas_ready: function.replicas_ready(),
+            waiting: usage.waiting(),
+            in_flight: usage.calls.in_flight,
+            is_connected: usage.direct.is_in_use(),
+            must_stay_up: function.services.needs_replica(function.replicas_requested),
+            since_call: age(usage.calls.last_call, tick),
+            since_seen: self.first_seen.until(tick),
+            since_any_call: None,
+            awake_when_never_called: false,
+            schedule,
+            dependents: Dependents::default(),
+            blocked_by: None,
+            unschedulable: has_unschedulable_pod(function),
+            demand: None,
+            autoscaler: function.autoscaler.as_deref(),
+            triggers: replicas_by_triggers(function),
+            expected,
+            frozen,
+            has_starved_pod: function.resources.has_starved_pod,
+            was_replacing: self.was_replacing,
+            grace: self
+                .changes
+                .grace(schedule.idle_timeout(&function.spec), tick),
+            pending_wake: self.changes.pending_wake(tick),
+        }
+    }
+
+    /// Runs the demand rule, if the function scales by demand.
+    pub(crate) fn demand(&mut self, usage: &Usage, replicas_min: u32, now: Tick) -> Option<Needed> {
+        let tracker = self.demand.as_mut()?;
+        let replicas_max = self.function.spec.scales_by_demand()?;
+        Some(tracker.needed(&self.function, usage, replicas_min..=replicas_max, now))
+    }
+
+    /// Combines the current activity of the dependents with the latest start of one.
+    pub(crate) fn follow_dependents(
+        &mut self,
+        activity: DependentActivity,
+        now: Tick,
+    ) -> Dependents {
+        if let Some(dependent) = &activity.starting {
+            self.dependent_start = Some(DependentStart {
+                dependent: dependent.clone(),
+                seen_at: now,
+                is_ongoing: true,
+            });
+        } else if let Some(start) = &mut self.dependent_start
+            && start.is_ongoing
+        {
+            // The dependent was starting until now, whether it succeeded or not.
+            start.seen_at = now;
+            start.is_ongoing = false;
+        }
+
+        let last_start = self
+            .dependent_start
+            .as_ref()
+            .map(|start| (start.seen_at.until(now), start.dependent.clone()));
+        let uses = activity.used.into_iter().chain(last_start);
+        Dependents {
+            waiting: activity.busy.or(activity.starting),
+            called: uses.min_by_key(|(age, _)| *age),
+        }
+    }
+
+    fn schedule_ages(&mut self, now: DateTime<Utc>) -> ScheduleAges {
+        let Some(schedule) = &self.function.spec.schedule else {
+            return ScheduleAges::default();
+        };
+
+        self.schedule.take_if(|cached| !cached.holds_at(now));
+        let cached = self.schedule.get_or_insert_with(|| CachedSchedule {
+            computed_at: now,
+            outcome: schedule::outcome(schedule, now),
+        });
+
+        let outcome = &cached.outcome;
+        let change_in = outcome.next_change.map(|change| between(now, change));
+        ScheduleAges {
+            since_wake: outcome.last_wake.map(|wake| between(wake, now)),
+            overrides: outcome.overrides.unwrap_or_default(),
+            change_in: change_in.map(|time| time.min(WALL_CLOCK_RECHECK)),
+        }
+    }
+}
+
+impl CachedSchedule {
+    fn holds_at(&self, now: DateTime<Utc>) -> bool {
+        self.computed_at <= now && self.outcome.next_change.is_none_or(|change| now < change)
+    }
+}
+
+/// Returns the time since an event, or `None` if it has never happened.
+pub(crate) fn age(event: Tick, now: Tick) -> Option<Duration> {
+    if event == Tick::NEVER {
+        return None;
+    }
+    Some(event.until(now))
+}
+
+/// Returns the time between two readings of the wall clock; zero if the clock was set back.
+fn between(from: DateTime<Utc>, to: DateTime<Utc>) -> Duration {
+    (to - from).to_std().unwrap_or_default()
+}
+
+fn has_unschedulable_pod(function: &Function) -> bool {
+    function
+        .pods
+        .iter()
+        .any(|pod| matches!(pod.state, PodState::Pending(Some(_))))
+}
+
+/// Returns the replicas that a function's triggers ask for; the current ones until they are
+/// evaluated. At zero replicas the last result is stale, and is ignored unless the triggers may
+/// scale from zero.
+fn replicas_by_triggers(function: &Function) -> Option<u32> {
+    if !function.spec.has_triggers() {
+        return None;
+    }
+
+    let scale = function.spec.scale.as_ref()?;
+    if function.replicas_requested == 0 && !scale.from_zero {
+        return Some(0);
+    }
+
+    let result = function.live.triggers();
+    Some(result.replicas.unwrap_or(function.replicas_requested))
+}

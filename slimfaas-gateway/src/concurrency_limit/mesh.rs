@@ -60,7 +60,7 @@ type PeerRoutes = BTreeMap<Arc<str>, PeerRoute>;
 
 /// The routes from this gateway to its peers.
 pub(super) struct Mesh {
-    own: Arc<str>,
+    local_name: Arc<str>,
     transport: Box<dyn PermitTransport>,
     started: Instant,
     /// Time of the latest request or probe reply from each running peer.
@@ -71,9 +71,9 @@ pub(super) struct Mesh {
 }
 
 impl Mesh {
-    pub(super) fn new(own: &Arc<str>, transport: impl PermitTransport) -> Self {
+    pub(super) fn new(local_name: &Arc<str>, transport: impl PermitTransport) -> Self {
         Self {
-            own: Arc::clone(own),
+            local_name: Arc::clone(local_name),
             transport: Box::new(transport),
             started: clock::now(),
             heard: Mutex::default(),
@@ -102,24 +102,30 @@ impl Mesh {
     pub(super) async fn run(&self, mut membership: watch::Receiver<Arc<[Peer]>>) {
         loop {
             let mut peers = membership.borrow_and_update().to_vec();
-            peers.retain(|peer| peer.address != NOWHERE && peer.name != self.own);
-            let is_listed = |name: &Arc<str>| peers.iter().any(|peer| peer.name == *name);
-            self.heard.lock().retain(|name, _| is_listed(name));
+            peers.retain(|peer| peer.address != NOWHERE && peer.name != self.local_name);
+
+            let listed: Vec<&Arc<str>> = peers.iter().map(|peer| &peer.name).collect();
+            self.heard.lock().retain(|name, _| listed.contains(&name));
             self.routes
-                .send_modify(|routes| routes.retain(|name, _| is_listed(name)));
+                .send_modify(|routes| routes.retain(|name, _| listed.contains(&name)));
             self.publish(&peers);
+
+            let monitors = peers.iter().map(|peer| self.monitor(&peer.name, &peers));
             tokio::select! {
                 biased; // the probes depend on the membership
                 () = changed_or_pending(&mut membership) => {}
-                _ = join_all(peers.iter().map(|peer| self.monitor(&peer.name, &peers))), if !peers.is_empty() => {}
+                _ = join_all(monitors), if !peers.is_empty() => {}
             }
         }
     }
 
     fn publish(&self, peers: &[Peer]) {
-        let gateways = decide_gateways(&self.own, peers, &self.routes.borrow());
-        self.gateways
-            .send_if_modified(|known| std::mem::replace(known, gateways.clone()) != gateways);
+        let gateways = decide_gateways(&self.local_name, peers, &self.routes.borrow());
+        self.gateways.send_if_modified(|current| {
+            let is_modified = *current != gateways;
+            *current = gateways;
+            is_modified
+        });
     }
 
     /// Probes one peer periodically; never returns.
@@ -127,17 +133,22 @@ impl Mesh {
         loop {
             let route = self.probe(peer, peers).await;
             if route != self.route(peer) {
-                tracing::info!(%peer, ?route, "changed the route for permits of concurrency limits");
-                self.routes
-                    .send_modify(|routes| drop(routes.insert(Arc::clone(peer), route)));
+                tracing::info!(
+                    %peer, ?route,
+                    "changed the route for permits of concurrency limits"
+                );
+                self.routes.send_modify(|routes| {
+                    routes.insert(Arc::clone(peer), route);
+                });
                 self.publish(peers);
             }
-            let _is_early = tokio::time::timeout(PROBE_INTERVAL, self.probe_due.notified())
-                .await
-                .is_ok();
+
+            // The interval ends early on request.
+            let _ = tokio::time::timeout(PROBE_INTERVAL, self.probe_due.notified()).await;
         }
     }
 
+    /// Finds a route to a peer: the direct one, or else one through another peer.
     async fn probe(&self, peer: &Arc<str>, peers: &[Peer]) -> PeerRoute {
         let began = clock::now();
         let direct = self.send(peer, &PermitsRequest::Ping, PROBE_TIMEOUT).await;
@@ -145,35 +156,52 @@ impl Mesh {
             self.note_heard(peer);
             return PeerRoute::Direct;
         }
-        // Also after a refusal, which may come from a firewall.
+
+        // Relays are tried after a refusal too, since it may come from a firewall.
         let relays: Vec<&Peer> = peers.iter().filter(|relay| relay.name != *peer).collect();
         let ping = PermitsRequest::Ping.relayed_to(peer);
-        let replies = join_all(
-            relays
-                .iter()
-                .map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT)),
-        )
-        .await;
-        if let Some(at) = replies
+        let pings = relays
             .iter()
-            .position(|reply| *reply == PermitsReply::Pong)
-        {
-            self.note_heard(peer);
-            return PeerRoute::Via(Arc::clone(&relays[at].name));
+            .map(|relay| self.send(&relay.name, &ping, PROBE_TIMEOUT));
+        let replies = join_all(pings).await;
+
+        for (relay, reply) in relays.iter().zip(&replies) {
+            if *reply == PermitsReply::Pong {
+                self.note_heard(peer);
+                return PeerRoute::Via(Arc::clone(&relay.name));
+            }
         }
-        let (former, mut heard) = (self.route(peer), self.heard.lock());
-        let last = heard.get(peer).copied();
+
+        self.classify_unreachable(peer, &direct, &replies, began)
+    }
+
+    /// Decides whether a peer may still use permits, after the probes that `began` have all failed.
+    fn classify_unreachable(
+        &self,
+        peer: &str,
+        direct: &PermitsReply,
+        relayed: &[PermitsReply],
+        began: Instant,
+    ) -> PeerRoute {
+        let was_gone = matches!(self.route(peer), PeerRoute::Stopped | PeerRoute::Lost);
+        let mut heard = self.heard.lock();
+        let last_heard = heard.get(peer).copied();
+
         let is_refused =
-            direct == PermitsReply::NotRunning || replies.contains(&PermitsReply::TargetStopped);
-        if is_refused && last.is_none_or(|last| last + REFUSAL_AGE_MAX <= began) {
+            *direct == PermitsReply::NotRunning || relayed.contains(&PermitsReply::TargetStopped);
+        let refusal_may_be_stale = last_heard.is_some_and(|at| began < at + REFUSAL_AGE_MAX);
+        if is_refused && !refusal_may_be_stale {
             heard.remove(peer);
             return PeerRoute::Stopped;
         }
+
         // A gateway that has just started adopts the verdict of those that have waited longer.
-        let was_gone = matches!(former, PeerRoute::Stopped | PeerRoute::Lost);
-        let is_gone = last.is_none() && (was_gone || replies.contains(&PermitsReply::TargetLost));
-        let is_late = last.unwrap_or(self.started) + LOST_AFTER <= began;
-        if is_gone || is_late {
+        let has_verdict = was_gone || relayed.contains(&PermitsReply::TargetLost);
+        let is_lost = match last_heard {
+            Some(at) => at + LOST_AFTER <= began,
+            None => has_verdict || self.started + LOST_AFTER <= began,
+        };
+        if is_lost {
             PeerRoute::Lost
         } else {
             PeerRoute::Silent
@@ -192,7 +220,8 @@ impl Mesh {
         request: &PermitsRequest,
         timeout: Duration,
     ) -> PermitsReply {
-        let (mut routes, route) = (self.routes.subscribe(), self.route(peer));
+        let mut routes = self.routes.subscribe();
+        let route = self.route(peer);
         let (next_hop, request) = match &route {
             PeerRoute::Direct => (peer, request.clone()),
             PeerRoute::Via(relay) => (&**relay, request.relayed_to(peer)),
@@ -200,10 +229,12 @@ impl Mesh {
                 return PermitsReply::NoReply;
             }
         };
+
+        let route_changed = wait_or_pending(&mut routes, |routes| route_in(routes, peer) != route);
         tokio::select! {
             biased; // a reply counts on any route
             reply = self.send(next_hop, &request, timeout) => reply,
-            () = wait_or_pending(&mut routes, |routes| route_in(routes, peer) != route) => PermitsReply::NoReply,
+            () = route_changed => PermitsReply::NoReply,
         }
     }
 
@@ -217,15 +248,9 @@ impl Mesh {
     ) -> PermitsReply {
         match self.route(to) {
             PeerRoute::Direct => {
-                self.send(
-                    to,
-                    &PermitsRequest::Relayed {
-                        from: from.to_owned(),
-                        request,
-                    },
-                    timeout,
-                )
-                .await
+                let from = from.to_owned();
+                let relayed = PermitsRequest::Relayed { from, request };
+                self.send(to, &relayed, timeout).await
             }
             PeerRoute::Via(_) | PeerRoute::Silent => PermitsReply::NoReply,
             PeerRoute::Lost => PermitsReply::TargetLost,
@@ -234,11 +259,8 @@ impl Mesh {
     }
 
     async fn send(&self, peer: &str, request: &PermitsRequest, timeout: Duration) -> PermitsReply {
-        match self
-            .transport
-            .call(peer, request.to_row().into(), timeout)
-            .await
-        {
+        let encoded = request.to_row().into();
+        match self.transport.call(peer, encoded, timeout).await {
             Ok(reply) => PermitsReply::from_row(reply).unwrap_or(PermitsReply::Refused),
             // The peer runs an earlier version, which enforces limits locally.
             Err(CallError::NotDone(NotDone::NoService)) => {
@@ -260,8 +282,10 @@ fn route_in(routes: &PeerRoutes, peer: &str) -> PeerRoute {
 
 /// Returns the gateways that share the limits, or `None` if this gateway reaches no majority of
 /// those that may be serving. Between two halves, the one with the first name wins.
-fn decide_gateways(own: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Option<Gateways> {
-    let (mut reached, mut unreached, mut sharing) = (vec![own], Vec::new(), Vec::new());
+fn decide_gateways(local_name: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Option<Gateways> {
+    let mut reached = vec![local_name];
+    let mut unreached = Vec::new();
+    let mut sharing = Vec::new();
     for peer in peers {
         let route = route_in(routes, &peer.name);
         match route {
@@ -270,11 +294,15 @@ fn decide_gateways(own: &Arc<str>, peers: &[Peer], routes: &PeerRoutes) -> Optio
             PeerRoute::Silent | PeerRoute::Lost => unreached.push(&peer.name),
             PeerRoute::Direct | PeerRoute::Via(_) => reached.push(&peer.name),
         }
-        sharing.extend((route != PeerRoute::Lost).then(|| Arc::clone(&peer.name)));
+        if route != PeerRoute::Lost {
+            sharing.push(Arc::clone(&peer.name));
+        }
     }
+
     let wins_tie =
         reached.len() == unreached.len() && reached.iter().min() < unreached.iter().min();
-    (reached.len() > unreached.len() || wins_tie).then(|| Gateways::new(own, sharing))
+    let has_majority = reached.len() > unreached.len() || wins_tie;
+    has_majority.then(|| Gateways::new(local_name, sharing))
 }
 
 #[cfg(test)]

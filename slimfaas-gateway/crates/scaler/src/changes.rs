@@ -15,7 +15,7 @@ use slimfaas_platform::clock::Tick;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::Function;
 
-use crate::decide::{Decision, GracePeriod, Reason, ReplicaConflict};
+use crate::decide::{Decision, GracePeriod, ReplicaConflict};
 use crate::depends::BlockerKind;
 
 /// Maximum wait for readiness, or for dependencies: the default progress deadline of a Deployment.

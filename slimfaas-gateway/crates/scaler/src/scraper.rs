@@ -7,7 +7,7 @@ mod fetch;
 mod memory;
 pub mod reader;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,15 +26,17 @@ use slimfaas_model::visibility::Trust;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::workers;
 use slimfaas_registry::Registry;
+use slimfaas_registry::pod::Pod;
 use slimfaas_registry::view::Function;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 
+use crate::authority::Authority;
 use crate::scraper::budget::{TriggerBudget, TriggerShare};
 use crate::scraper::fetch::{MetricsClient, MetricsFetchError, TIMEOUT};
 use crate::scraper::memory::{TriggerError, TriggerMemory};
 use crate::scraper::reader::SampleReader;
 use crate::triggers::samples::{SamplesFull, ScrapeError, ScrapeParser};
-use crate::{Authority, WakeHandle};
+use crate::wake::WakeHandle;
 
 const FOREIGN_SOURCE: &str =
     "only trusted functions in the gateway's own namespace may have sources";
@@ -74,24 +76,35 @@ struct ScrapeTarget<'a> {
     url: Uri,
 }
 
+/// One task for each function whose triggers are evaluated.
+#[derive(Default)]
+struct Followers {
+    tasks: JoinSet<FunctionId>,
+    functions: BTreeSet<FunctionId>,
+    /// Registry generation up to which tasks were started.
+    generation: u64,
+}
+
+/// The state of a function's triggers, which is valid for one version of its annotations.
+struct FollowedSpec {
+    spec: Arc<FunctionSpec>,
+    memory: Arc<Mutex<TriggerMemory>>,
+}
+
 /// Lists the triggers of a function whose queries cannot be parsed.
 pub fn query_problems(function: &Function) -> Vec<Problem> {
-    let triggers = function
-        .spec
-        .scale
-        .iter()
-        .flat_map(|scale| &scale.triggers)
-        .enumerate();
-    let errors = triggers
-        .filter_map(|(index, trigger)| Some((index, memory::parse(&function.id, trigger).err()?)));
-    errors
-        .map(|(index, error)| {
-            Problem::new(
-                "SlimFaas/Scale",
-                format!("correct Triggers[{index}].Query: {error}"),
-            )
-        })
-        .collect()
+    let Some(scale) = &function.spec.scale else {
+        return Vec::new();
+    };
+
+    let mut problems = Vec::new();
+    for (index, trigger) in scale.triggers.iter().enumerate() {
+        if let Err(error) = memory::parse(&function.id, trigger) {
+            let message = format!("correct Triggers[{index}].Query: {error}");
+            problems.push(Problem::new("SlimFaas/Scale", message));
+        }
+    }
+    problems
 }
 
 impl Scraper {
@@ -102,10 +115,8 @@ impl Scraper {
         wake: WakeHandle,
         options: ScraperOptions,
     ) -> Self {
-        let (client, budget) = (
-            MetricsClient::new(options.allows_loopback),
-            TriggerBudget::new(options.sample_bytes),
-        );
+        let client = MetricsClient::new(options.allows_loopback);
+        let budget = TriggerBudget::new(options.sample_bytes);
         Self {
             registry,
             authority,
@@ -125,47 +136,29 @@ impl Scraper {
     /// Evaluates triggers until `stop` resolves, while this gateway leads.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let (mut authority, mut changes) = (self.authority.clone(), self.registry.changes());
+        let mut authority = self.authority.clone();
+        let mut changes = self.registry.changes();
+        let mut followers = Followers::default();
         let scraper = Arc::new(self);
-        let mut tasks: JoinSet<FunctionId> = JoinSet::new();
-        let mut followed: BTreeMap<FunctionId, AbortHandle> = BTreeMap::new();
-        let mut generation = 0;
+
         loop {
             changes.mark_unchanged();
             if authority.leads() {
-                let changed = scraper.registry.changed_since(&mut generation);
-                let view = scraper.registry.view();
-                let changed = changed
-                    .unwrap_or_else(|| view.iter().map(|function| function.id.clone()).collect());
-                for id in changed.iter().filter(|id| {
-                    view.function(id)
-                        .is_some_and(|function| function.spec.has_triggers())
-                }) {
-                    followed
-                        .entry(id.clone())
-                        .or_insert_with(|| tasks.spawn(Arc::clone(&scraper).follow(id.clone())));
-                }
-            } else if !followed.is_empty() {
-                tasks.shutdown().await;
-                let view = scraper.registry.view();
-                for function in std::mem::take(&mut followed)
-                    .keys()
-                    .filter_map(|id| view.function(id))
-                {
-                    function.live.publish_triggers(TriggerResult::default());
-                }
-                generation = 0;
+                scraper.start_followers(&mut followers);
+            } else if !followers.functions.is_empty() {
+                scraper.stop_followers(&mut followers).await;
             }
-            scraper.budget.divide_among(followed.len());
+            scraper.budget.divide_among(followers.functions.len());
+
             tokio::select! {
                 biased; // stopping first
                 () = &mut stop => return,
                 () = authority.changed() => {}
-                Some(ended) = tasks.join_next() => {
+                Some(ended) = followers.tasks.join_next() => {
                     if let Some(id) = workers::unless_panicked(ended) {
-                        followed.remove(&id);
-                        // Its triggers may have come back in between.
-                        generation = 0;
+                        followers.functions.remove(&id);
+                        // The function may have got triggers again while its task ended.
+                        followers.generation = 0;
                     }
                 }
                 _ = changes.changed() => {}
@@ -173,62 +166,108 @@ impl Scraper {
         }
     }
 
-    /// Evaluates one function's triggers for as long as it has some.
-    async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
-        let mut known: Option<(Arc<FunctionSpec>, Arc<Mutex<TriggerMemory>>)> = None;
-        loop {
-            let changed_function = self.registry.view().function(&id).cloned();
-            let Some(function) = changed_function.filter(|function| function.spec.has_triggers())
-            else {
-                return id;
-            };
-            let Some(scale) = &function.spec.scale else {
-                return id;
-            };
-            let changed = function.live.changed();
-            let mut changed = pin!(changed);
-            changed.as_mut().enable();
-            let interval = scale.scrape_interval.unwrap_or(self.options.interval);
-            if known
-                .as_ref()
-                .is_none_or(|(spec, _)| !Arc::ptr_eq(spec, &function.spec))
-            {
-                let memory = self
-                    .reader
-                    .share(&id, TriggerMemory::new(&id, scale, interval));
-                known = Some((Arc::clone(&function.spec), memory));
+    /// Starts a task for each changed function that has triggers and no task yet.
+    fn start_followers(self: &Arc<Self>, followers: &mut Followers) {
+        let changed = self.registry.changed_since(&mut followers.generation);
+        let view = self.registry.view();
+        let changed =
+            changed.unwrap_or_else(|| view.iter().map(|function| function.id.clone()).collect());
+
+        for function in changed.iter().filter_map(|id| view.function(id)) {
+            let id = &function.id;
+            if function.spec.has_triggers() && !followers.functions.contains(id) {
+                followers.functions.insert(id.clone());
+                followers.tasks.spawn(Arc::clone(self).follow(id.clone()));
             }
-            let Some((_, memory)) = &known else { return id };
-            let began = clock::now();
-            if function.replicas_requested == 0 && !(scale.from_zero && memory.lock().has_sources())
-            {
-                function.live.publish_triggers(TriggerResult::default());
-                memory.lock().set_limit(0);
-                changed.await;
-                continue;
-            }
-            let share = self.budget.share();
-            memory.lock().set_limit(share.sample_bytes);
-            self.scrape_all(self.targets(&function, scale, memory), memory, share)
-                .await;
-            let mut work = share.work;
-            let result =
-                memory
-                    .lock()
-                    .evaluate(&function, scale, Tick::of(clock::now()), &mut work);
-            self.publish(&function, result);
-            self.budget.throttle(share.work - work).await;
-            tokio::time::sleep_until(began + interval).await;
         }
     }
 
+    /// Stops all tasks, and withdraws their results.
+    async fn stop_followers(&self, followers: &mut Followers) {
+        let mut stopped = std::mem::take(followers);
+        stopped.tasks.shutdown().await;
+
+        let view = self.registry.view();
+        for function in stopped.functions.iter().filter_map(|id| view.function(id)) {
+            function.live.publish_triggers(TriggerResult::default());
+        }
+    }
+
+    fn function_with_triggers(&self, id: &FunctionId) -> Option<Arc<Function>> {
+        let view = self.registry.view();
+        view.function(id)
+            .filter(|function| function.spec.has_triggers())
+            .cloned()
+    }
+
+    /// Evaluates one function's triggers for as long as it has some.
+    async fn follow(self: Arc<Self>, id: FunctionId) -> FunctionId {
+        let mut followed: Option<FollowedSpec> = None;
+        while let Some(function) = self.function_with_triggers(&id)
+            && let Some(scale) = &function.spec.scale
+        {
+            let mut changed = pin!(function.live.changed());
+            changed.as_mut().enable();
+
+            // New annotations invalidate the samples and the scaling history.
+            followed.take_if(|followed| !Arc::ptr_eq(&followed.spec, &function.spec));
+            let FollowedSpec { memory, .. } =
+                followed.get_or_insert_with(|| self.follow_spec(&function, scale));
+
+            let can_start_function = scale.from_zero && memory.lock().has_sources();
+            if function.replicas_requested > 0 || can_start_function {
+                let next_round = clock::now() + self.interval(scale);
+                self.run_round(&function, scale, memory).await;
+                tokio::time::sleep_until(next_round).await;
+            } else {
+                // There is nothing to scrape until the function wakes.
+                function.live.publish_triggers(TriggerResult::default());
+                memory.lock().set_limit(0);
+                changed.await;
+            }
+        }
+        id
+    }
+
+    fn interval(&self, scale: &ScaleSpec) -> Duration {
+        scale.scrape_interval.unwrap_or(self.options.interval)
+    }
+
+    fn follow_spec(&self, function: &Function, scale: &ScaleSpec) -> FollowedSpec {
+        let memory = TriggerMemory::new(&function.id, scale, self.interval(scale));
+        FollowedSpec {
+            spec: Arc::clone(&function.spec),
+            memory: self.reader.share(&function.id, memory),
+        }
+    }
+
+    /// Scrapes and evaluates a function's triggers once, within its share of the budget.
+    async fn run_round(
+        &self,
+        function: &Function,
+        scale: &ScaleSpec,
+        memory: &Mutex<TriggerMemory>,
+    ) {
+        let share = self.budget.share();
+        memory.lock().set_limit(share.sample_bytes);
+        let targets = self.targets(function, scale, &mut memory.lock());
+        self.scrape_all(targets, memory, share).await;
+
+        let now = Tick::of(clock::now());
+        let mut work_left = share.work;
+        let result = memory.lock().evaluate(function, scale, now, &mut work_left);
+        self.publish(function, result);
+
+        self.budget.throttle(share.work - work_left).await;
+    }
+
+    /// Publishes a result, and notifies the scaler if it may have to act.
     fn publish(&self, function: &Function, result: TriggerResult) {
-        let differs = result
-            .replicas
-            .is_some_and(|replicas| replicas != function.replicas_requested);
-        let replicas = result.replicas;
-        let former = function.live.publish_triggers(result);
-        if differs || former.replicas != replicas {
+        let wanted = result.replicas;
+        let previous = function.live.publish_triggers(result);
+
+        let is_unmet = wanted.is_some_and(|replicas| replicas != function.replicas_requested);
+        if is_unmet || previous.replicas != wanted {
             self.wake.notify(function);
         }
     }
@@ -239,28 +278,20 @@ impl Scraper {
         &self,
         function: &'a Function,
         scale: &'a ScaleSpec,
-        memory: &Mutex<TriggerMemory>,
+        memory: &mut TriggerMemory,
     ) -> Vec<ScrapeTarget<'a>> {
-        let mut memory = memory.lock();
+        let mut targets = Vec::new();
         let reads_pods = !memory.metrics(None).is_empty();
-        let pods = function
-            .pods
-            .iter()
-            .filter(|pod| reads_pods && pod.is_ready())
-            .filter_map(|pod| {
-                let url = pod.direct_url.as_ref().or(pod.url.as_ref())?;
-                Some(ScrapeTarget {
-                    source: None,
-                    pod: &pod.name,
-                    url: pod_url(url, &function.spec.metrics)?,
-                })
-            });
-        let mut targets: Vec<ScrapeTarget<'a>> = pods.collect();
+        if reads_pods {
+            let ready = function.pods.iter().filter(|pod| pod.is_ready());
+            targets.extend(ready.filter_map(|pod| pod_target(pod, &function.spec.metrics)));
+        }
+
+        let may_have_sources = function.id.namespace == self.options.namespace
+            && function.spec.trust != Trust::Untrusted;
         for source in &scale.sources {
             let name = Some(&*source.name);
-            if function.id.namespace != self.options.namespace
-                || function.spec.trust == Trust::Untrusted
-            {
+            if !may_have_sources {
                 let error = TriggerError::Unavailable(FOREIGN_SOURCE.to_owned());
                 memory.record(name, "", Tick::of(clock::now()), Err(error));
             } else if !memory.metrics(name).is_empty() {
@@ -282,9 +313,9 @@ impl Scraper {
         share: TriggerShare,
     ) {
         let concurrency = targets.len().clamp(1, share.requests);
-        let timeout = TIMEOUT
-            .div_f64(targets.len().div_ceil(concurrency).max(1) as f64)
-            .max(TIMEOUT_MIN);
+        let batches = targets.len().div_ceil(concurrency).max(1);
+        let timeout = TIMEOUT.div_f64(batches as f64).max(TIMEOUT_MIN);
+
         let mut running = FuturesUnordered::new();
         for target in targets {
             if running.len() == concurrency {
@@ -305,29 +336,39 @@ impl Scraper {
     ) {
         let ScrapeTarget { source, pod, url } = target;
         let _permit = self.budget.requests.acquire().await;
+
         let metrics = memory.lock().metrics(source);
-        let fetch = self.client.fetch(
-            &url,
-            source.is_some(),
-            ScrapeParser::with_limit(&metrics, bytes),
-            &self.budget,
-        );
-        let values = tokio::time::timeout(timeout, Box::pin(fetch)).await;
-        let values = values
-            .unwrap_or(Err(MetricsFetchError::Timeout(timeout)))
-            .map_err(|error| {
-                tracing::debug!(source, pod, %error, "failed to read metrics");
-                match error {
-                    MetricsFetchError::Content(ScrapeError::Full) => {
-                        TriggerError::Full(SamplesFull)
-                    }
-                    error => TriggerError::Unavailable(error.to_string()),
-                }
-            });
-        memory
-            .lock()
-            .record(source, pod, Tick::of(clock::now()), values);
+        let parser = ScrapeParser::with_limit(&metrics, bytes);
+        let fetch = self
+            .client
+            .fetch(&url, source.is_some(), parser, &self.budget);
+        let fetched = tokio::time::timeout(timeout, Box::pin(fetch))
+            .await
+            .unwrap_or(Err(MetricsFetchError::Timeout(timeout)));
+        if let Err(error) = &fetched {
+            tracing::debug!(source, pod, %error, "failed to read metrics");
+        }
+
+        let now = Tick::of(clock::now());
+        let values = fetched.map_err(trigger_error);
+        memory.lock().record(source, pod, now, values);
     }
+}
+
+fn trigger_error(error: MetricsFetchError) -> TriggerError {
+    match error {
+        MetricsFetchError::Content(ScrapeError::Full) => TriggerError::Full(SamplesFull),
+        error => TriggerError::Unavailable(error.to_string()),
+    }
+}
+
+fn pod_target<'a>(pod: &'a Pod, metrics: &PodMetrics) -> Option<ScrapeTarget<'a>> {
+    let url = pod.direct_url.as_ref().or(pod.url.as_ref())?;
+    Some(ScrapeTarget {
+        source: None,
+        pod: &pod.name,
+        url: pod_url(url, metrics)?,
+    })
 }
 
 /// Returns the URL of a pod's metrics; `None`: it serves none.
@@ -335,16 +376,19 @@ fn pod_url(url: &BaseUrl, metrics: &PodMetrics) -> Option<Uri> {
     if !metrics.is_on {
         return None;
     }
+
     let address = match (&url.address, metrics.port) {
         (Address::Socket(address), Some(port)) => Address::Socket((address.ip(), port).into()),
         (Address::Host(host, _), Some(port)) => Address::Host(Arc::clone(host), port),
         (address, None) => address.clone(),
     };
-    let scheme = if metrics.is_https || (url.is_https && address == url.address) {
+    let is_tls_port = url.is_https && address == url.address;
+    let scheme = if metrics.is_https || is_tls_port {
         "https"
     } else {
         "http"
     };
+
     Uri::builder()
         .scheme(scheme)
         .authority(address.to_string())

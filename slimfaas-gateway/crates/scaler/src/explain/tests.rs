@@ -2,6 +2,7 @@ use std::sync::LazyLock;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
+use slimfaas_registry::decision::Blocker;
 
 use super::*;
 

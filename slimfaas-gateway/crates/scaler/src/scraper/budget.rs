@@ -16,6 +16,13 @@ const SAMPLE_BYTES_MAX: usize = 64 << 20;
 /// Bytes of sample memory for which one more concurrent scrape is allowed.
 const BYTES_PER_REQUEST: usize = 64 << 10;
 
+/// Bounds of the concurrent scrapes of all functions.
+const REQUESTS_MIN: usize = 16;
+const REQUESTS_MAX: usize = 128;
+
+/// Work of one evaluation of all functions together.
+const TOTAL_WORK_MAX: usize = 4 * WORK_MAX;
+
 /// Maximum concurrent scrapes of one function.
 const REQUESTS_PER_FUNCTION: usize = 8;
 
@@ -49,7 +56,7 @@ pub(super) struct TriggerShare {
 
 impl TriggerBudget {
     pub(super) fn new(sample_bytes: usize) -> Self {
-        let requests_max = (sample_bytes / BYTES_PER_REQUEST).clamp(16, 128);
+        let requests_max = (sample_bytes / BYTES_PER_REQUEST).clamp(REQUESTS_MIN, REQUESTS_MAX);
         Self {
             requests: Semaphore::new(requests_max),
             requests_max,
@@ -69,7 +76,7 @@ impl TriggerBudget {
         TriggerShare {
             sample_bytes: (self.sample_bytes / functions).min(STORED_BYTES_MAX),
             requests: (self.requests_max / functions).clamp(1, REQUESTS_PER_FUNCTION),
-            work: (4 * WORK_MAX / functions).min(WORK_MAX),
+            work: (TOTAL_WORK_MAX / functions).min(WORK_MAX),
         }
     }
 
@@ -95,17 +102,24 @@ impl TriggerBudget {
 mod tests {
     use super::*;
 
+    /// Returns the delay for work of `millis`, in milliseconds.
+    async fn delay(budget: &TriggerBudget, millis: usize) -> u128 {
+        let began = clock::now();
+        budget.throttle(millis * WORK_PER_MILLISECOND).await;
+        (clock::now() - began).as_millis()
+    }
+
     #[tokio::test(start_paused = true)]
     async fn expensive_work_is_throttled_without_delaying_cheap_work() {
-        let (budget, began) = (TriggerBudget::new(1 << 20), clock::now());
-        let delay = async |millis: usize| {
-            budget.throttle(millis * WORK_PER_MILLISECOND).await;
-            (clock::now() - began).as_millis()
-        };
-        let (first, second, cheap) = tokio::join!(delay(1000), delay(1000), delay(1));
-        assert!(
-            first.max(second) >= 2000 && cheap < 10,
-            "{first} {second} {cheap}"
+        let budget = TriggerBudget::new(1 << 20);
+
+        let (first, second, cheap) = tokio::join!(
+            delay(&budget, 1000),
+            delay(&budget, 1000),
+            delay(&budget, 1)
         );
+
+        assert!(first.max(second) >= 2000, "{first} {second}");
+        assert!(cheap < 10, "{cheap}");
     }
 }

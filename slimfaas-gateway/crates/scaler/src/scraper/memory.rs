@@ -23,6 +23,7 @@ const NOT_SCRAPED: &str = "the function's pods have no annotation prometheus.io/
 const READY: &str = "slimfaas_function_queue_ready_items";
 const IN_FLIGHT: &str = "slimfaas_function_queue_in_flight_items";
 const RETRY_PENDING: &str = "slimfaas_function_queue_retry_pending_items";
+const QUEUE_GAUGES: [&str; 3] = [READY, IN_FLIGHT, RETRY_PENDING];
 
 pub(super) struct TriggerMemory {
     /// Syntax errors, in the order of the triggers. Valid queries are parsed for each evaluation,
@@ -32,7 +33,8 @@ pub(super) struct TriggerMemory {
     pub(super) sources: BTreeMap<Option<String>, ScrapedSource>,
     /// Maximum age of a sample that an instant selector uses.
     pub(super) look_back: Duration,
-    steps: ScaleHistory,
+    history: ScaleHistory,
+    /// Requested replicas at the previous evaluation.
     replicas: Option<u32>,
 }
 
@@ -41,6 +43,7 @@ pub(super) struct ScrapedSource {
     /// Names of the metrics that its triggers use.
     pub(super) metrics: BTreeSet<String>,
     pub(super) samples: Samples,
+    /// Time of the last successful scrape.
     answered: Option<Duration>,
     /// Error of the last scrape, if it failed.
     problem: Option<String>,
@@ -61,39 +64,62 @@ pub(super) enum TriggerError {
     Unavailable(String),
 }
 
+impl TriggerError {
+    fn is_over_budget(&self) -> bool {
+        matches!(
+            self,
+            Self::Full(_) | Self::Evaluation(EvalError::OverBudget)
+        )
+    }
+}
+
+impl ScrapedSource {
+    fn new(look_back: Duration) -> Self {
+        Self {
+            metrics: BTreeSet::new(),
+            samples: Samples::new(look_back),
+            answered: None,
+            problem: None,
+            is_full: false,
+        }
+    }
+
+    /// Keeps the samples that `query` reads from now on.
+    fn serve(&mut self, query: Query) {
+        self.samples.extend_window(query.range);
+        self.metrics.extend(query.metrics);
+    }
+
+    fn is_stale(&self, now: Duration, look_back: Duration) -> bool {
+        self.answered
+            .is_none_or(|answered| now.saturating_sub(answered) >= look_back)
+    }
+}
+
 impl TriggerMemory {
     pub(super) fn new(function: &FunctionId, scale: &ScaleSpec, interval: Duration) -> Self {
         let look_back = interval * INTERVALS_KEPT;
-        let (mut needs, mut errors) = (BTreeMap::new(), Vec::new());
+        let mut sources = BTreeMap::new();
+        let mut errors = Vec::new();
+
         for trigger in &scale.triggers {
-            let (metrics, window) = needs
+            let source = sources
                 .entry(trigger.source.clone())
-                .or_insert((BTreeSet::new(), look_back));
-            let query = parse(function, trigger);
-            if let Ok(query) = &query {
-                metrics.extend(query.metrics.iter().cloned());
-                *window = query.range.max(*window);
+                .or_insert_with(|| ScrapedSource::new(look_back));
+            match parse(function, trigger) {
+                Ok(query) => {
+                    source.serve(query);
+                    errors.push(None);
+                }
+                Err(error) => errors.push(Some(error)),
             }
-            errors.push(query.err());
         }
-        let sources = needs.into_iter().map(|(name, (metrics, window))| {
-            let samples = Samples::new(window);
-            (
-                name,
-                ScrapedSource {
-                    metrics,
-                    samples,
-                    answered: None,
-                    problem: None,
-                    is_full: false,
-                },
-            )
-        });
+
         Self {
             errors,
-            sources: sources.collect(),
+            sources,
             look_back,
-            steps: ScaleHistory::default(),
+            history: ScaleHistory::default(),
             replicas: None,
         }
     }
@@ -101,9 +127,9 @@ impl TriggerMemory {
     /// Divides `bytes` of memory for samples among the sources.
     pub(super) fn set_limit(&mut self, bytes: usize) {
         let each = bytes / self.sources.len().max(1);
-        self.sources
-            .values_mut()
-            .for_each(|source| source.samples.set_limit(each));
+        for source in self.sources.values_mut() {
+            source.samples.set_limit(each);
+        }
     }
 
     /// Returns whether a trigger reads something else than the function's pods.
@@ -113,14 +139,13 @@ impl TriggerMemory {
 
     /// Returns the names of the metrics to scrape from a source.
     pub(super) fn metrics(&self, source: Option<&str>) -> BTreeSet<String> {
-        let source = self.sources.get(&source.map(str::to_owned));
-        let metrics = source
-            .map(|source| source.metrics.clone())
-            .unwrap_or_default();
+        let Some(source) = self.sources.get(&source.map(str::to_owned)) else {
+            return BTreeSet::new();
+        };
+
+        let mut metrics = source.metrics.clone();
+        metrics.retain(|metric| !QUEUE_GAUGES.contains(&metric.as_str()));
         metrics
-            .into_iter()
-            .filter(|metric| ![READY, IN_FLIGHT, RETRY_PENDING].contains(&&**metric))
-            .collect()
     }
 
     /// Records the result of scraping a source or one pod.
@@ -131,15 +156,22 @@ impl TriggerMemory {
         at: Tick,
         values: Result<Vec<MetricValue>, TriggerError>,
     ) {
-        let Some(known) = self.sources.get_mut(&source.map(str::to_owned)) else {
+        let Some(scraped) = self.sources.get_mut(&source.map(str::to_owned)) else {
             return;
         };
+
         let at = Duration::from_millis(at.0);
-        let instance = source.is_none().then_some(pod);
-        match values.and_then(|values| Ok(known.samples.record(at, instance, values)?)) {
-            Ok(()) => (known.answered, known.problem) = (Some(at), None),
-            Err(TriggerError::Full(_)) => known.is_full = true,
-            Err(problem) => known.problem = Some(problem.to_string()),
+        let instance = if source.is_none() { Some(pod) } else { None };
+        let recorded =
+            values.and_then(|values| Ok(scraped.samples.record(at, instance, values)?));
+
+        match recorded {
+            Ok(()) => {
+                scraped.answered = Some(at);
+                scraped.problem = None;
+            }
+            Err(TriggerError::Full(_)) => scraped.is_full = true,
+            Err(problem) => scraped.problem = Some(problem.to_string()),
         }
     }
 
@@ -151,86 +183,67 @@ impl TriggerMemory {
         now: Tick,
         work: &mut usize,
     ) -> TriggerResult {
-        let current = function.replicas_requested;
         let now = Duration::from_millis(now.0);
         self.record_queue(function, now);
-        // Wake-ups do not count against the scaling policies.
-        if let Some(former) = self
-            .replicas
-            .replace(current)
-            .filter(|former| *former > 0 && *former != current)
-        {
-            self.steps.changed(now, former, current);
-        }
-        let values = scale
-            .triggers
-            .iter()
-            .zip(&self.errors)
-            .map(|(trigger, error)| match error {
+        self.record_replicas(function.replicas_requested, now);
+
+        let mut result = TriggerResult::default();
+        for (index, trigger) in scale.triggers.iter().enumerate() {
+            let value = match &self.errors[index] {
                 Some(error) => Err(TriggerError::Invalid(error.clone())),
                 None => self.value(function, trigger, now, work),
-            });
-        let values: Vec<Result<f64, TriggerError>> = values.collect();
-        self.sources
-            .values_mut()
-            .for_each(|source| source.is_full = false);
-        let is_over_budget = values.iter().any(|value| {
-            matches!(
-                value,
-                Err(TriggerError::Full(_) | TriggerError::Evaluation(EvalError::OverBudget))
-            )
-        });
-        let readings = scale
-            .triggers
-            .iter()
-            .zip(&values)
-            .map(|(trigger, value)| TriggerReading {
+            };
+            if value.as_ref().is_err_and(TriggerError::is_over_budget) {
+                result.is_over_budget = true;
+            }
+            result.triggers.push(status(scale, index, value));
+        }
+        result.replicas = self.recommend(function, scale, &result.triggers, now);
+
+        for source in self.sources.values_mut() {
+            result.sample_bytes += source.samples.bytes();
+            // The next round of scrapes may fit again.
+            source.is_full = false;
+        }
+        result
+    }
+
+    fn record_replicas(&mut self, current: u32, now: Duration) {
+        // Wake-ups do not count against the scaling policies.
+        if let Some(previous @ 1..) = self.replicas
+            && previous != current
+        {
+            self.history.changed(now, previous, current);
+        }
+        self.replicas = Some(current);
+    }
+
+    /// Converts the triggers' values to replicas, within the limits of the scaling policies.
+    fn recommend(
+        &mut self,
+        function: &Function,
+        scale: &ScaleSpec,
+        statuses: &[TriggerStatus],
+        now: Duration,
+    ) -> Option<u32> {
+        let readings: Vec<_> = std::iter::zip(&scale.triggers, statuses)
+            .map(|(trigger, status)| TriggerReading {
                 metric_type: trigger.metric_type,
                 threshold: trigger.threshold,
                 is_external: trigger.source.is_some(),
-                value: value.as_ref().ok().copied(),
-            });
-        let wanted = replicas_by_triggers(&readings.collect::<Vec<_>>(), current, scale.from_zero);
-        // The scaler applies the minimum for the time of day.
-        let replicas_min = function
-            .spec
-            .minimums()
-            .map(|(idle, _)| idle)
-            .min()
-            .unwrap_or(0);
-        let replicas = wanted.map(|wanted| {
-            self.steps
-                .allowed(now, current, wanted, replicas_min, scale)
-        });
-        let status =
-            |((trigger, name), value): ((&ScaleTrigger, String), Result<f64, TriggerError>)| {
-                TriggerStatus {
-                    name,
-                    threshold: trigger.threshold,
-                    value: value.as_ref().ok().copied(),
-                    problem: value.err().map(|error| error.to_string()),
-                }
-            };
-        let triggers = scale
-            .triggers
-            .iter()
-            .zip(names(&scale.triggers))
-            .zip(values)
-            .map(status)
+                value: status.value,
+            })
             .collect();
-        let sample_bytes = self
-            .sources
-            .values()
-            .map(|source| source.samples.bytes())
-            .sum();
-        TriggerResult {
-            replicas,
-            triggers,
-            sample_bytes,
-            is_over_budget,
-        }
+        let current = function.replicas_requested;
+        let wanted = replicas_by_triggers(&readings, current, scale.from_zero)?;
+
+        // The lowest minimum is enough here: the scaler applies the one for the time of day.
+        let minimums = function.spec.minimums().map(|(idle, _)| idle);
+        let minimum = minimums.min().unwrap_or(0);
+        Some(self.history.allowed(now, current, wanted, minimum, scale))
     }
 
+    /// Evaluates one trigger, unless the samples of its source are incomplete or stale.
     fn value(
         &self,
         function: &Function,
@@ -245,86 +258,89 @@ impl TriggerMemory {
         if source.is_full {
             return Err(SamplesFull.into());
         }
-        if source
-            .answered
-            .is_none_or(|answered| now.saturating_sub(answered) >= self.look_back)
-        {
-            let is_silent = trigger.source.is_none() && !function.spec.metrics.is_on;
-            let missing = if is_silent {
-                NOT_SCRAPED
-            } else {
-                "no metrics were read yet"
+        if source.is_stale(now, self.look_back) {
+            let problem = match &source.problem {
+                Some(problem) => problem,
+                None if trigger.source.is_none() && !function.spec.metrics.is_on => NOT_SCRAPED,
+                None => "no metrics were read yet",
             };
-            return Err(TriggerError::Unavailable(
-                source.problem.as_deref().unwrap_or(missing).to_owned(),
-            ));
+            return Err(TriggerError::Unavailable(problem.to_owned()));
         }
+
+        // Parsing is work too, so an exhausted budget must prevent it.
         if *work == 0 {
             return Err(EvalError::OverBudget.into());
         }
-        Ok(eval::evaluate_within(
-            &parse(&function.id, trigger)?,
-            &source.samples,
-            now,
-            self.look_back,
-            work,
-        )?)
+        let query = parse(&function.id, trigger)?;
+        let value = eval::evaluate_within(&query, &source.samples, now, self.look_back, work)?;
+        Ok(value)
     }
 
     /// Records the gauges of the function's queue, as if its pods had served them.
     fn record_queue(&mut self, function: &Function, now: Duration) {
-        let Some(own) = self.sources.get_mut(&None) else {
+        let Some(source) = self.sources.get_mut(&None) else {
             return;
         };
-        let queue = function.live.queue();
-        let gauges = [
-            (READY, queue.ready),
-            (IN_FLIGHT, queue.running),
-            (RETRY_PENDING, queue.waiting),
-        ];
-        let wanted = gauges
-            .into_iter()
-            .filter(|(metric, _)| own.metrics.contains(*metric));
-        let labels = Labels::new([
-            ("function", &*function.id.name),
-            ("namespace", &*function.id.namespace),
-        ]);
-        let labels = labels.unwrap_or_default();
-        let values = wanted.map(|(metric, count)| MetricValue {
-            metric: metric.to_owned(),
-            labels: labels.clone(),
-            value: f64::from(count),
-        });
-        let values: Vec<MetricValue> = values.collect();
-        if !values.is_empty() && own.samples.record(now, None, values).is_ok() {
-            own.answered = Some(now);
+
+        let mut values = queue_gauges(function);
+        values.retain(|value| source.metrics.contains(&value.metric));
+        if values.is_empty() {
+            return;
+        }
+
+        let recorded = source.samples.record(now, None, values);
+        if recorded.is_ok() {
+            source.answered = Some(now);
         }
     }
 }
 
-/// The triggers' metric names, with a number where they have none or the same one.
-fn names(triggers: &[ScaleTrigger]) -> impl Iterator<Item = String> {
-    triggers.iter().zip(1..).map(|(trigger, number)| {
-        let name = &trigger.metric_name;
-        let is_alone = triggers
-            .iter()
-            .filter(|other| other.metric_name == *name)
-            .count()
-            == 1;
-        if is_alone && !name.is_empty() {
-            name.clone()
-        } else {
-            format!("{name}{number}")
-        }
-    })
+fn queue_gauges(function: &Function) -> Vec<MetricValue> {
+    let labels = Labels::new([
+        ("function", &*function.id.name),
+        ("namespace", &*function.id.namespace),
+    ]);
+    let labels = labels.unwrap_or_default();
+
+    let queue = function.live.queue();
+    let gauges = [
+        (READY, queue.ready),
+        (IN_FLIGHT, queue.running),
+        (RETRY_PENDING, queue.waiting),
+    ];
+    gauges
+        .into_iter()
+        .map(|(metric, count)| MetricValue {
+            metric: metric.to_owned(),
+            labels: labels.clone(),
+            value: f64::from(count),
+        })
+        .collect()
+}
+
+fn status(scale: &ScaleSpec, index: usize, value: Result<f64, TriggerError>) -> TriggerStatus {
+    TriggerStatus {
+        name: unique_name(&scale.triggers, index),
+        threshold: scale.triggers[index].threshold,
+        value: value.as_ref().ok().copied(),
+        problem: value.err().map(|error| error.to_string()),
+    }
+}
+
+/// Returns a trigger's metric name, with its number if the name is empty or shared.
+fn unique_name(triggers: &[ScaleTrigger], index: usize) -> String {
+    let name = &triggers[index].metric_name;
+    let with_name = triggers.iter().filter(|other| other.metric_name == *name);
+    if name.is_empty() || with_name.count() > 1 {
+        format!("{name}{}", index + 1)
+    } else {
+        name.clone()
+    }
 }
 
 pub(super) fn parse(function: &FunctionId, trigger: &ScaleTrigger) -> Result<Query, QueryError> {
-    promql::parse(&promql::replace_placeholders(
-        &trigger.query,
-        &function.name,
-        &function.namespace,
-    ))
+    let text = promql::replace_placeholders(&trigger.query, &function.name, &function.namespace);
+    promql::parse(&text)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use slimfaas_platform::clock::Tick;
 
 use super::memory::TriggerMemory;
 use crate::triggers::eval::{self, EvalError};
-use crate::triggers::promql::{self, QueryError};
+use crate::triggers::promql::{self, Query, QueryError};
 use crate::triggers::samples::Samples;
 
 /// Maximum size in bytes of the samples that one query reads. They are copied, so that the scraper
@@ -52,7 +52,8 @@ pub enum SampleQueryError {
     TooManySamples,
     /// The source is not scraped by this gateway.
     #[error(
-        "this gateway scrapes no such source: check the function's triggers, and ask the gateway that scales"
+        "this gateway scrapes no such source: check the function's triggers, and ask the gateway \
+         that scales"
     )]
     UnknownSource,
     /// The result is not a finite number.
@@ -71,7 +72,7 @@ impl SampleReader {
     ) -> Arc<Mutex<TriggerMemory>> {
         let memory = Arc::new(Mutex::new(memory));
         let mut all = self.0.lock();
-        all.retain(|_, known| known.strong_count() > 0);
+        all.retain(|_, shared| shared.strong_count() > 0);
         all.insert(function.clone(), Arc::downgrade(&memory));
         memory
     }
@@ -95,20 +96,32 @@ impl SampleReader {
         source: Option<String>,
         at: Tick,
     ) -> Result<f64, SampleQueryError> {
-        let query = match functions {
-            [only] => promql::parse(&promql::replace_placeholders(
-                query,
-                &only.name,
-                &only.namespace,
-            ))?,
-            _ => promql::parse(query)?,
+        let text = match functions {
+            [only] => promql::replace_placeholders(query, &only.name, &only.namespace),
+            _ => query.to_owned(),
         };
-        let (mut samples, mut look_back) = (Samples::new(query.range), None::<Duration>);
+        let query = promql::parse(&text)?;
+        let (samples, look_back) = self.copy_samples(&query, functions, source)?;
+
+        match eval::evaluate(&query, &samples, Duration::from_millis(at.0), look_back) {
+            // Only triggers reject negative numbers.
+            Err(EvalError::Unusable(value)) if value.is_finite() => Ok(value),
+            result => result.map_err(SampleQueryError::NoValue),
+        }
+    }
+
+    /// Copies the samples that a query reads, and returns their longest look-back time too.
+    fn copy_samples(
+        &self,
+        query: &Query,
+        functions: &[FunctionId],
+        source: Option<String>,
+    ) -> Result<(Samples, Duration), SampleQueryError> {
+        let mut samples = Samples::new(query.range);
         samples.set_limit(COPIED_BYTES_MAX);
-        for memory in functions
-            .iter()
-            .filter_map(|function| self.memory(function))
-        {
+        let mut look_back = None;
+
+        for memory in functions.iter().filter_map(|id| self.memory(id)) {
             let memory = memory.lock();
             let Some(scraped) = memory.sources.get(&source) else {
                 continue;
@@ -118,28 +131,17 @@ impl SampleReader {
                 .map_err(|_full| SampleQueryError::TooManySamples)?;
             look_back = look_back.max(Some(memory.look_back));
         }
+
         if source.is_some() && look_back.is_none() {
             return Err(SampleQueryError::UnknownSource);
         }
-        match eval::evaluate(
-            &query,
-            &samples,
-            Duration::from_millis(at.0),
-            look_back.unwrap_or_default(),
-        ) {
-            // Only triggers reject negative numbers.
-            Err(EvalError::Unusable(value)) if value.is_finite() => Ok(value),
-            result => result.map_err(SampleQueryError::NoValue),
-        }
+        Ok((samples, look_back.unwrap_or_default()))
     }
 
     /// Counts the samples of `functions`, from all sources. Blocks.
     pub fn count(&self, functions: &[FunctionId]) -> SampleCounts {
         let mut counts = SampleCounts::default();
-        for memory in functions
-            .iter()
-            .filter_map(|function| self.memory(function))
-        {
+        for memory in functions.iter().filter_map(|id| self.memory(id)) {
             for source in memory.lock().sources.values() {
                 counts.metrics.extend(source.metrics.iter().cloned());
                 for length in source.samples.lengths() {
@@ -170,6 +172,7 @@ mod tests {
         )]));
         let mut memory =
             TriggerMemory::new(id, spec.scale.as_ref().unwrap(), Duration::from_secs(5));
+
         let labels =
             (0..series).map(|number| Labels::new([("number", number.to_string())]).unwrap());
         let values = labels.map(|labels| MetricValue {
@@ -181,6 +184,10 @@ mod tests {
         reader.share(id, memory)
     }
 
+    fn sum(reader: &SampleReader, functions: &[FunctionId]) -> Result<f64, SampleQueryError> {
+        reader.evaluate("sum(rps)", functions, None, Tick(2000))
+    }
+
     #[test]
     fn reads_only_the_given_functions_within_the_limit() {
         let reader = SampleReader::default();
@@ -190,15 +197,16 @@ mod tests {
             scraped(&reader, &ids[1], 2),
             scraped(&reader, &ids[2], 9000),
         ];
-        let sum =
-            |functions: &[FunctionId]| reader.evaluate("sum(rps)", functions, None, Tick(2000));
-        assert_eq!(
-            (sum(&ids[..1]).unwrap(), sum(&ids[..2]).unwrap()),
-            (1.0, 3.0)
-        );
+
+        assert_eq!(sum(&reader, &ids[..1]).unwrap(), 1.0);
+        assert_eq!(sum(&reader, &ids[..2]).unwrap(), 3.0);
         assert_eq!(reader.count(&ids[..2]).series, 3);
-        assert!(matches!(sum(&ids), Err(SampleQueryError::TooManySamples)));
+
+        let too_large = sum(&reader, &ids);
+        assert!(matches!(too_large, Err(SampleQueryError::TooManySamples)));
+
         drop(held);
-        assert!(matches!(sum(&ids), Err(SampleQueryError::NoValue(_))));
+        let expired = sum(&reader, &ids);
+        assert!(matches!(expired, Err(SampleQueryError::NoValue(_))));
     }
 }

@@ -8,14 +8,18 @@
 //! Work is counted in units of about one byte read, which take a few nanoseconds each.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
-use super::promql::{Aggregation, Expression, Grouping, Operator, Query, RangeFunction, Selector};
+use slimfaas_model::duration::millis;
+
+use super::promql::{Aggregation, Expression, Grouping, Query, RangeFunction, Selector};
 use super::samples::{Labels, Sample, Samples};
 
 /// Smaller relative differences between the buckets of a histogram are rounding errors.
 const BUCKET_TOLERANCE: f64 = 1e-12;
+
+/// Prometheus extrapolates to an end of the range that is less than this many intervals away.
+const EXTRAPOLATION_THRESHOLD: f64 = 1.1;
 
 /// Maximum work of all triggers of a function in one round: several usual queries over 10,000
 /// series.
@@ -34,43 +38,22 @@ pub enum Value {
 }
 
 /// The reason why a query has no usable result.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum EvalError {
     /// The selector of this metric found no series with enough recent samples.
+    #[error("no series of `{0}` matches and has enough recent samples")]
     NoSeries(String),
     /// Series exist, but an operator found no pairs with equal labels, or a histogram has no
     /// buckets.
+    #[error("the result is empty: no series have equal labels, or a histogram has no `le`")]
     NoResult,
     /// The result is negative, infinite or not a number.
+    #[error("the result is {0}; expected a finite number that is not negative")]
     Unusable(f64),
     /// The query needs more work, or more memory for intermediate results, than its budget allows.
+    #[error("the evaluation budget is exceeded: use fewer series or simpler queries")]
     OverBudget,
 }
-
-impl fmt::Display for EvalError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSeries(metric) => write!(
-                f,
-                "no series of `{metric}` matches and has enough recent samples"
-            ),
-            Self::NoResult => write!(
-                f,
-                "the result is empty: no series have equal labels, or a histogram has no `le`"
-            ),
-            Self::Unusable(value) => write!(
-                f,
-                "the result is {value}; expected a finite number that is not negative"
-            ),
-            Self::OverBudget => write!(
-                f,
-                "the evaluation budget is exceeded: use fewer series or simpler queries"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for EvalError {}
 
 /// The number that a trigger compares with its threshold. Instant selectors ignore samples older
 /// than `look_back`.
@@ -103,6 +86,7 @@ pub(crate) fn evaluate_within(
         held_bytes: 0,
     };
     evaluation.charge(query.work)?;
+
     let value = evaluation.number(&query.root)?;
     if value.is_finite() && value >= 0.0 {
         Ok(value)
@@ -159,33 +143,36 @@ impl Evaluation<'_> {
         left: &Expression,
         right: &Expression,
     ) -> Result<(Value, Value), EvalError> {
-        let (left, held_before) = (self.value(left)?, self.held_bytes);
+        let left = self.value(left)?;
+
+        let held_before = self.held_bytes;
         self.held_bytes += left.size(size_of::<(Labels, f64)>());
         if self.held_bytes > self.samples.limit() {
             return Err(EvalError::OverBudget);
         }
+
         let right = self.value(right)?;
         self.held_bytes = held_before;
         Ok((left, right))
     }
 
+    /// Evaluates an expression, and reduces its series to one number.
     fn number(&mut self, expression: &Expression) -> Result<f64, EvalError> {
-        match self.value(expression)? {
-            Value::Number(number) => Ok(number),
-            Value::Series(series) => {
-                let values = series.into_iter().map(|(_, value)| value);
-                let combine = if is_peak(expression) {
-                    f64::max
-                } else {
-                    |a, b| a + b
-                };
-                values.reduce(combine).ok_or(EvalError::NoResult)
-            }
-        }
+        let series = match self.value(expression)? {
+            Value::Number(number) => return Ok(number),
+            Value::Series(series) => series,
+        };
+
+        let values = series.into_iter().map(|(_, value)| value);
+        let number = if is_peak(expression) {
+            values.reduce(f64::max)
+        } else {
+            values.reduce(|sum, value| sum + value)
+        };
+        number.ok_or(EvalError::NoResult)
     }
 
     fn value(&mut self, expression: &Expression) -> Result<Value, EvalError> {
-        let now = self.now;
         let value = match expression {
             Expression::Number(number) => Value::Number(*number),
             Expression::Negate(of) => self.value(of)?.map(|value| -value),
@@ -195,86 +182,107 @@ impl Evaluation<'_> {
                 right,
             } => {
                 let (left, right) = self.operands(left, right)?;
-                combine(left, right, |a, b| match operator {
-                    Operator::Add => a + b,
-                    Operator::Subtract => a - b,
-                    Operator::Multiply => a * b,
-                    Operator::Divide => a / b,
-                })
+                combine(left, right, |a, b| operator.apply(a, b))
             }
-            Expression::Selector(selector) => self.select(selector, self.look_back, |samples| {
-                Some(samples.last()?.value)
-            })?,
+            Expression::Selector(selector) => self.latest(selector)?,
             Expression::OverTime {
                 function,
                 selector,
                 range,
-            } => self.select(selector, *range, |samples| {
-                over_time(*function, samples, now, *range)
-            })?,
-            Expression::Aggregate { by, grouping, of } => {
-                let of = self.value(of)?;
-                self.charge(of.size(0) * grouping.labels.len())?;
-                match of {
-                    Value::Series(series) => Value::Series(aggregate(*by, grouping, series)),
-                    number @ Value::Number(_) => number,
-                }
-            }
-            Expression::Extreme { is_max, of } => {
-                let numbers = of
-                    .iter()
-                    .map(|of| self.number(of))
-                    .collect::<Result<Vec<f64>, _>>()?;
-                let combine = if *is_max { f64::max } else { f64::min };
-                // `f64::max` ignores a NaN, which here hides a problem.
-                let is_nan = numbers.iter().any(|number| number.is_nan());
-                Value::Number(
-                    numbers
-                        .into_iter()
-                        .reduce(combine)
-                        .filter(|_| !is_nan)
-                        .unwrap_or(f64::NAN),
-                )
-            }
+            } => self.over_time(*function, selector, *range)?,
+            Expression::Aggregate { by, grouping, of } => self.aggregate(*by, grouping, of)?,
+            Expression::Extreme { by, of } => self.extreme(*by, of)?,
             Expression::HistogramQuantile { quantile, buckets } => {
                 let quantile = self.number(quantile)?;
-                match self.value(buckets)? {
-                    Value::Series(series) => Value::Series(histogram_quantiles(quantile, series)),
-                    number @ Value::Number(_) => number,
-                }
+                let buckets = self.value(buckets)?;
+                buckets.map_series(|series| histogram_quantiles(quantile, series))
             }
         };
+
         // Pays in advance for the step that consumes the value.
         self.charge(value.size(SERIES_WORK))?;
         Ok(value)
     }
 
-    /// One value for each series that matches and has enough samples in the range.
+    fn latest(&mut self, selector: &Selector) -> Result<Value, EvalError> {
+        self.select(selector, self.look_back, |samples| {
+            Some(samples.last()?.value)
+        })
+    }
+
+    fn over_time(
+        &mut self,
+        function: RangeFunction,
+        selector: &Selector,
+        range: Duration,
+    ) -> Result<Value, EvalError> {
+        let now = self.now;
+        self.select(selector, range, |samples| {
+            over_time(function, samples, now, range)
+        })
+    }
+
+    fn aggregate(
+        &mut self,
+        by: Aggregation,
+        grouping: &Grouping,
+        operand: &Expression,
+    ) -> Result<Value, EvalError> {
+        let value = self.value(operand)?;
+        self.charge(value.size(0) * grouping.labels.len())?;
+        Ok(value.map_series(|series| aggregate(by, grouping, series)))
+    }
+
+    fn extreme(&mut self, by: Aggregation, operands: &[Expression]) -> Result<Value, EvalError> {
+        let mut numbers = Vec::new();
+        for operand in operands {
+            numbers.push(self.number(operand)?);
+        }
+
+        // `f64::max` ignores a NaN, which here hides a problem.
+        if numbers.iter().any(|number| number.is_nan()) {
+            return Ok(Value::Number(f64::NAN));
+        }
+        Ok(Value::Number(reduce(by, numbers)))
+    }
+
+    /// Computes one value for each series that matches and has enough samples in the range.
     fn select(
         &mut self,
         selector: &Selector,
         range: Duration,
-        value: impl Fn(&[Sample]) -> Option<f64>,
+        value_of: impl Fn(&[Sample]) -> Option<f64>,
     ) -> Result<Value, EvalError> {
-        let (stored, mut series) = (self.samples, Vec::new());
-        'series: for (labels, samples) in stored.select(&selector.metric, self.now, range) {
+        let mut series = Vec::new();
+        for (labels, samples) in self.samples.select(&selector.metric, self.now, range) {
             self.charge(SERIES_WORK)?;
-            for matcher in &selector.matchers {
-                let text = labels.get(&matcher.label);
-                self.charge(labels.bytes() + matcher.work(text))?;
-                if !matcher.matches(text) {
-                    continue 'series;
-                }
+            if !self.matches(selector, labels)? {
+                continue;
             }
+
             let samples: Vec<Sample> = samples.copied().collect();
             self.charge(samples.len())?;
-            series.extend(value(&samples).map(|value| (labels.clone(), value)));
+            if let Some(value) = value_of(&samples) {
+                series.push((labels.clone(), value));
+            }
         }
+
         if series.is_empty() {
             Err(EvalError::NoSeries(selector.metric.clone()))
         } else {
             Ok(Value::Series(series))
         }
+    }
+
+    fn matches(&mut self, selector: &Selector, labels: &Labels) -> Result<bool, EvalError> {
+        for matcher in &selector.matchers {
+            let text = labels.get(&matcher.label);
+            self.charge(labels.bytes() + matcher.work(text))?;
+            if !matcher.matches(text) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -290,15 +298,23 @@ impl Value {
         }
     }
 
-    fn map(self, change: impl Fn(f64) -> f64) -> Self {
+    fn map(mut self, change: impl Fn(f64) -> f64) -> Self {
+        match &mut self {
+            Self::Number(number) => *number = change(*number),
+            Self::Series(series) => {
+                for (_, value) in series {
+                    *value = change(*value);
+                }
+            }
+        }
+        self
+    }
+
+    /// Transforms an instant vector, and leaves a scalar as it is.
+    fn map_series(self, change: impl FnOnce(Vec<(Labels, f64)>) -> Vec<(Labels, f64)>) -> Self {
         match self {
-            Self::Number(number) => Self::Number(change(number)),
-            Self::Series(series) => Self::Series(
-                series
-                    .into_iter()
-                    .map(|(labels, value)| (labels, change(value)))
-                    .collect(),
-            ),
+            Self::Series(series) => Self::Series(change(series)),
+            Self::Number(_) => self,
         }
     }
 }
@@ -341,60 +357,78 @@ fn over_time(
         RangeFunction::Min => values.reduce(f64::min),
         RangeFunction::Average if samples.is_empty() => None,
         RangeFunction::Average => Some(values.sum::<f64>() / samples.len() as f64),
-        RangeFunction::Rate => {
-            let (growth, covered) = growth(samples)?;
-            Some(growth / covered)
+        RangeFunction::Rate => Some(CounterGrowth::of(samples)?.rate()),
+        RangeFunction::Increase => Some(CounterGrowth::of(samples)?.extrapolated(now, range)),
+    }
+}
+
+/// The increase of a counter between its first and its last sample in a range.
+struct CounterGrowth {
+    first: Sample,
+    last: Sample,
+    increase: f64,
+    /// Time between the two samples.
+    seconds: f64,
+    /// Mean time between consecutive samples, in seconds.
+    interval: f64,
+}
+
+impl CounterGrowth {
+    fn of(samples: &[Sample]) -> Option<Self> {
+        let [first, .., last] = *samples else {
+            return None;
+        };
+
+        // A smaller value than the one before is a counter reset.
+        let lost_in_resets: f64 = samples
+            .array_windows()
+            .filter(|[before, after]| after.value < before.value)
+            .map(|[before, _]| before.value)
+            .sum();
+
+        let seconds = to_seconds(last.at_millis - first.at_millis);
+        Some(Self {
+            first,
+            last,
+            increase: last.value - first.value + lost_in_resets,
+            seconds,
+            interval: seconds / (samples.len() - 1) as f64,
+        })
+    }
+
+    fn rate(&self) -> f64 {
+        self.increase / self.seconds
+    }
+
+    /// Extends the increase towards both ends of the range, as Prometheus does.
+    fn extrapolated(&self, now: Duration, range: Duration) -> f64 {
+        let end = to_seconds(millis(now));
+        let start = end - range.as_secs_f64();
+        let mut before = self.bridged(to_seconds(self.first.at_millis) - start);
+        let after = self.bridged(end - to_seconds(self.last.at_millis));
+
+        // A counter cannot have been negative.
+        if self.increase > 0.0 && self.first.value >= 0.0 {
+            let since_zero = self.seconds * self.first.value / self.increase;
+            before = before.min(since_zero);
         }
-        RangeFunction::Increase => {
-            let (growth, covered) = growth(samples)?;
-            Some(growth * (covered + extrapolated(samples, growth, covered, now, range)) / covered)
+
+        let added = before + after;
+        self.increase * (self.seconds + added) / self.seconds
+    }
+
+    /// Returns the part of a gap without samples in which the series is assumed to exist.
+    fn bridged(&self, gap: f64) -> f64 {
+        if gap >= self.interval * EXTRAPOLATION_THRESHOLD {
+            self.interval / 2.0
+        } else {
+            gap
         }
     }
 }
 
-/// Returns a counter's increase between its first and last sample, and the seconds between them. A
-/// smaller value than the one before is a counter reset.
-fn growth(samples: &[Sample]) -> Option<(f64, f64)> {
-    let [first, .., last] = samples else {
-        return None;
-    };
-    let resets = samples
-        .windows(2)
-        .filter(|two| two[1].value < two[0].value)
-        .map(|two| two[0].value);
-    let growth = last.value - first.value + resets.sum::<f64>();
-    Some((growth, (last.at_millis - first.at_millis) as f64 / 1000.0))
-}
-
-/// The seconds before the first and after the last sample for which Prometheus assumes the same
-/// growth: up to the ends of the range if they are about one interval away, else half an interval;
-/// but not to where the counter was negative.
-fn extrapolated(
-    samples: &[Sample],
-    growth: f64,
-    covered: f64,
-    now: Duration,
-    range: Duration,
-) -> f64 {
-    let [first, .., last] = samples else {
-        return 0.0;
-    };
-    let interval = covered / (samples.len() - 1) as f64;
-    let end = now.as_millis() as f64 / 1000.0;
-    let limited = |gap: f64| {
-        if gap >= interval * 1.1 {
-            interval / 2.0
-        } else {
-            gap
-        }
-    };
-    let before = limited(first.at_millis as f64 / 1000.0 - (end - range.as_secs_f64()));
-    let since_zero = if growth > 0.0 && first.value >= 0.0 {
-        covered * first.value / growth
-    } else {
-        before
-    };
-    before.min(since_zero) + limited(end - last.at_millis as f64 / 1000.0)
+fn to_seconds(millis: u64) -> f64 {
+    millis as f64 / 1000.0
 }
 
 fn aggregate(
@@ -404,89 +438,108 @@ fn aggregate(
 ) -> Vec<(Labels, f64)> {
     let mut groups: BTreeMap<Labels, Vec<f64>> = BTreeMap::new();
     for (labels, value) in series {
-        let group = labels
-            .filter(|name| grouping.labels.iter().any(|label| label == name) != grouping.without);
+        let group = labels.filter(|name| grouping.keeps(name));
         groups.entry(group).or_default().push(value);
     }
-    let combine = |values: Vec<f64>| {
-        let count = values.len() as f64;
-        let values = values.into_iter();
-        match by {
-            Aggregation::Sum => values.sum(),
-            Aggregation::Average => values.sum::<f64>() / count,
-            Aggregation::Count => count,
-            Aggregation::Min => values.fold(f64::NAN, f64::min),
-            Aggregation::Max => values.fold(f64::NAN, f64::max),
-        }
-    };
+
     groups
         .into_iter()
-        .map(|(labels, values)| (labels, combine(values)))
+        .map(|(labels, values)| (labels, reduce(by, values)))
         .collect()
+}
+
+fn reduce(by: Aggregation, values: Vec<f64>) -> f64 {
+    let count = values.len() as f64;
+    let values = values.into_iter();
+    match by {
+        Aggregation::Sum => values.sum(),
+        Aggregation::Average => values.sum::<f64>() / count,
+        Aggregation::Count => count,
+        Aggregation::Min => values.fold(f64::NAN, f64::min),
+        Aggregation::Max => values.fold(f64::NAN, f64::max),
+    }
+}
+
+/// A bucket of a cumulative histogram.
+#[derive(Clone, Copy, Default)]
+struct Bucket {
+    upper_bound: f64,
+    /// Number of observations that are not above the bound.
+    count: f64,
 }
 
 /// One quantile for each histogram: series that differ in nothing but `le`.
 fn histogram_quantiles(quantile: f64, series: Vec<(Labels, f64)>) -> Vec<(Labels, f64)> {
-    let mut histograms: BTreeMap<Labels, Vec<(f64, f64)>> = BTreeMap::new();
+    let mut histograms: BTreeMap<Labels, Vec<Bucket>> = BTreeMap::new();
     for (labels, count) in series {
-        if let Ok(bound) = labels.get("le").parse::<f64>()
-            && !bound.is_nan()
+        if let Ok(upper_bound) = labels.get("le").parse::<f64>()
+            && !upper_bound.is_nan()
         {
-            histograms
-                .entry(labels.filter(|name| name != "le"))
-                .or_default()
-                .push((bound, count));
+            let histogram = labels.filter(|name| name != "le");
+            let buckets = histograms.entry(histogram).or_default();
+            buckets.push(Bucket { upper_bound, count });
         }
     }
+
     histograms
         .into_iter()
         .map(|(labels, buckets)| (labels, bucket_quantile(quantile, buckets)))
         .collect()
 }
 
-/// Interpolates within the bucket of the quantile. `buckets`: upper bounds, and how many
-/// observations are not above.
-fn bucket_quantile(quantile: f64, mut buckets: Vec<(f64, f64)>) -> f64 {
-    if quantile.is_nan() || !(0.0..=1.0).contains(&quantile) {
-        return if quantile < 0.0 {
-            f64::NEG_INFINITY
-        } else {
-            quantile * f64::INFINITY
-        };
+/// Estimates a quantile, with the special cases of Prometheus' `histogram_quantile`.
+fn bucket_quantile(quantile: f64, mut buckets: Vec<Bucket>) -> f64 {
+    if quantile.is_nan() {
+        return f64::NAN;
     }
-    buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-    // The same bound, written differently.
+    if !(0.0..=1.0).contains(&quantile) {
+        return f64::INFINITY.copysign(quantile);
+    }
+
+    normalize(&mut buckets);
+    let [.., highest_finite, total] = *buckets else {
+        return f64::NAN;
+    };
+    if total.upper_bound != f64::INFINITY || total.count == 0.0 {
+        return f64::NAN;
+    }
+
+    let rank = quantile * total.count;
+    let index = buckets.partition_point(|bucket| bucket.count < rank);
+    if index >= buckets.len() - 1 {
+        return highest_finite.upper_bound;
+    }
+
+    // Observations are assumed to be spread evenly in their bucket. The first one starts at zero.
+    let bucket = buckets[index];
+    let below = match index {
+        0 if bucket.upper_bound <= 0.0 => return bucket.upper_bound,
+        0 => Bucket::default(),
+        _ => buckets[index - 1],
+    };
+    let fraction = (rank - below.count) / (bucket.count - below.count);
+    below.upper_bound + (bucket.upper_bound - below.upper_bound) * fraction
+}
+
+/// Sorts buckets, and makes their bounds unique and their counts monotonic.
+fn normalize(buckets: &mut Vec<Bucket>) {
+    buckets.sort_by(|a, b| a.upper_bound.total_cmp(&b.upper_bound));
+
+    // One bound may be written in several ways, such as `1` and `1.0`.
     buckets.dedup_by(|next, kept| {
-        let is_same = next.0 == kept.0;
+        let is_same = next.upper_bound == kept.upper_bound;
         if is_same {
-            kept.1 += next.1;
+            kept.count += next.count;
         }
         is_same
     });
+
     // Buckets that were not scraped at the same time may seem to shrink.
-    let mut highest = buckets.first().map_or(f64::NAN, |(_, count)| *count);
-    for (_, count) in &mut buckets {
+    let mut highest = buckets.first().map_or(f64::NAN, |bucket| bucket.count);
+    for Bucket { count, .. } in buckets {
         if *count > highest + highest.abs() * BUCKET_TOLERANCE {
             highest = *count;
         }
         *count = highest;
     }
-    let [.., second_last, (f64::INFINITY, observations)] = *buckets else {
-        return f64::NAN;
-    };
-    if observations == 0.0 {
-        return f64::NAN;
-    }
-    let rank = quantile * observations;
-    let index = buckets.partition_point(|(_, count)| *count < rank);
-    if index >= buckets.len() - 1 {
-        return second_last.0;
-    }
-    let (end, count) = buckets[index];
-    let (start, below) = match index.checked_sub(1) {
-        Some(previous) => buckets[previous],
-        None if end <= 0.0 => return end,
-        None => (0.0, 0.0),
-    };
-    start + (end - start) * ((rank - below) / (count - below))
 }

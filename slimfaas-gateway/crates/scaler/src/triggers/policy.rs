@@ -42,6 +42,7 @@ pub(crate) fn replicas_by_triggers(
             .max()
             .filter(|replicas| *replicas > 0);
     }
+
     // An unavailable trigger never scales down.
     triggers
         .iter()
@@ -57,12 +58,14 @@ impl TriggerReading {
         if !self.threshold.is_finite() || self.threshold <= 0.0 {
             return None;
         }
+
         let share = value / self.threshold;
         let replicas = match self.metric_type {
             MetricType::AverageValue => share,
             MetricType::Value => share * f64::from(current.max(1)),
         };
-        // Saturates.
+
+        // The cast saturates.
         Some((replicas * (1.0 - ROUNDING)).ceil() as u32)
     }
 }
@@ -75,6 +78,7 @@ pub(crate) struct ScaleHistory {
     changes: VecDeque<(Duration, i64)>,
 }
 
+/// The range of the recommendations within one [`HISTORY_STEP`].
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
     at: Duration,
@@ -99,50 +103,47 @@ impl ScaleHistory {
         replicas_min: u32,
         spec: &ScaleSpec,
     ) -> u32 {
-        let limited = |replicas: u32| {
-            replicas
-                .min(spec.replicas_max.unwrap_or(u32::MAX))
-                .max(replicas_min)
-        };
-        let wanted = limited(wanted);
-        let in_window = |window: Duration| {
-            self.wanted
-                .iter()
-                .filter(move |past| now.saturating_sub(past.at) < window)
-        };
-        let lowest = in_window(spec.scale_up.stabilization)
-            .map(|past| past.lowest)
-            .min()
-            .unwrap_or(wanted);
-        let highest = in_window(spec.scale_down.stabilization)
-            .map(|past| past.highest)
-            .max()
-            .unwrap_or(wanted);
-        let is_new = self.wanted.is_empty() && !spec.scale_down.stabilization.is_zero();
-        let highest = if is_new {
-            highest.max(current)
-        } else {
-            highest
-        };
-        self.remember(now, wanted, if is_new { highest } else { wanted });
+        let replicas_max = spec.replicas_max.unwrap_or(u32::MAX).max(replicas_min);
+        let wanted = wanted.clamp(replicas_min, replicas_max);
 
-        let target = current.clamp(lowest.min(wanted), highest.max(wanted));
-        let target = if target > current {
-            let limits = spec
-                .scale_up
-                .policies
-                .iter()
-                .map(|policy| self.limit(now, current, policy, true));
-            target.min(limits.max().unwrap_or(target).max(current))
+        let target = self.stabilize(now, current, wanted, spec);
+        let allowed = if target > current {
+            let policies = spec.scale_up.policies.iter();
+            let limits = policies.map(|policy| self.upper_limit(now, current, policy));
+            limits.max().unwrap_or(target).clamp(current, target)
         } else {
-            let limits = spec
-                .scale_down
-                .policies
-                .iter()
-                .map(|policy| self.limit(now, current, policy, false));
-            target.max(limits.max().unwrap_or(target).min(current))
+            let policies = spec.scale_down.policies.iter();
+            let limits = policies.map(|policy| self.lower_limit(now, current, policy));
+            limits.max().unwrap_or(target).clamp(target, current)
         };
-        limited(target)
+
+        allowed.clamp(replicas_min, replicas_max)
+    }
+
+    /// Records a recommendation, and moves `current` as far as all those in the stabilization
+    /// windows agree.
+    fn stabilize(&mut self, now: Duration, current: u32, wanted: u32, spec: &ScaleSpec) -> u32 {
+        // Without a history, the current replicas count as recently wanted.
+        let is_new = self.wanted.is_empty() && !spec.scale_down.stabilization.is_zero();
+        let held = if is_new { wanted.max(current) } else { wanted };
+
+        let lowest = self
+            .wanted_within(spec.scale_up.stabilization, now)
+            .map(|past| past.lowest)
+            .fold(wanted, u32::min);
+        let highest = self
+            .wanted_within(spec.scale_down.stabilization, now)
+            .map(|past| past.highest)
+            .fold(held, u32::max);
+
+        self.remember(now, wanted, held);
+        current.clamp(lowest, highest)
+    }
+
+    fn wanted_within(&self, window: Duration, now: Duration) -> impl Iterator<Item = &Wanted> {
+        self.wanted
+            .iter()
+            .filter(move |past| now.saturating_sub(past.at) < window)
     }
 
     /// Records a change that the triggers asked for and the cluster accepted. Wake-ups do not
@@ -171,35 +172,47 @@ impl ScaleHistory {
         }
     }
 
-    /// The replicas up or down to which one policy allows to go, counted from those at the start of
-    /// its period.
-    fn limit(&self, now: Duration, current: u32, policy: &ScalePolicy, is_up: bool) -> u32 {
-        let recent = self
+    fn upper_limit(&self, now: Duration, current: u32, policy: &ScalePolicy) -> u32 {
+        let start = self.replicas_before(policy.period, now, current);
+        saturate(start + allowance(policy, start))
+    }
+
+    fn lower_limit(&self, now: Duration, current: u32, policy: &ScalePolicy) -> u32 {
+        let start = self.replicas_before(policy.period, now, current);
+        saturate(start - allowance(policy, start))
+    }
+
+    /// Returns the replicas at the start of the `period` that ends now.
+    fn replicas_before(&self, period: Duration, now: Duration, current: u32) -> i64 {
+        let added: i64 = self
             .changes
             .iter()
-            .filter(|(at, _)| now.saturating_sub(*at) < policy.period);
-        let start = (i64::from(current) - recent.map(|(_, change)| change).sum::<i64>()).max(0);
-        let value = i64::from(policy.value);
-        let allowance = match policy.kind {
-            PolicyKind::Pods => value,
-            PolicyKind::Percent if value == 0 => 0,
-            // At least one, or a percentage would never leave zero or remove the last replica.
-            PolicyKind::Percent => (start * value + 99).div_euclid(100).max(1),
-        };
-        let limit = if is_up {
-            start + allowance
-        } else {
-            start - allowance
-        };
-        u32::try_from(limit.max(0)).unwrap_or(u32::MAX)
+            .filter(|(at, _)| now.saturating_sub(*at) < period)
+            .map(|(_, change)| change)
+            .sum();
+        (i64::from(current) - added).max(0)
     }
+}
+
+/// Returns the replicas that a policy may add or remove in a period that began with `start`.
+fn allowance(policy: &ScalePolicy, start: i64) -> i64 {
+    let value = i64::from(policy.value);
+    match policy.kind {
+        PolicyKind::Pods => value,
+        PolicyKind::Percent if value == 0 => 0,
+        // At least one, or a percentage would never leave zero or remove the last replica.
+        PolicyKind::Percent => (start * value + 99).div_euclid(100).max(1),
+    }
+}
+
+fn saturate(replicas: i64) -> u32 {
+    u32::try_from(replicas.max(0)).unwrap_or(u32::MAX)
 }
 
 /// Removes what no window or period covers any more.
 fn expire<T>(history: &mut VecDeque<T>, now: Duration, at: impl Fn(&T) -> Duration) {
-    while history
-        .front()
-        .is_some_and(|oldest| now.saturating_sub(at(oldest)) >= HISTORY_MAX)
+    while let Some(oldest) = history.front()
+        && now.saturating_sub(at(oldest)) >= HISTORY_MAX
     {
         history.pop_front();
     }

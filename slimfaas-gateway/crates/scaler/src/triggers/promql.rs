@@ -3,8 +3,7 @@
 //! `min(a, b)` and `max(a, b)` are extensions from SlimFaas (.NET).
 
 use std::collections::BTreeSet;
-use std::error::Error;
-use std::fmt;
+use std::error::Error as _;
 use std::time::Duration;
 
 use regex_automata::nfa::thompson::pikevm::PikeVM;
@@ -19,8 +18,16 @@ const QUERY_BYTES_MAX: usize = 4096;
 const REGEX_BYTES_MAX: usize = 64 << 10;
 const RANGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const FUNCTIONS: &str = "rate, increase, max_over_time, min_over_time, avg_over_time, sum, min, max, avg, count, \
-                         histogram_quantile";
+/// Work of parsing a byte of the query, and of compiling a byte of a regular expression, in the
+/// units of `eval`.
+const QUERY_BYTE_WORK: usize = 64;
+const REGEX_BYTE_WORK: usize = 8;
+
+const FUNCTIONS: &str = "rate, increase, max_over_time, min_over_time, avg_over_time, sum, min, \
+                         max, avg, count, histogram_quantile";
+
+const MISPLACED_RANGE: &str = "a range is supported only after a selector in a call like \
+                               rate(x[5m]); there are no subqueries";
 
 /// Keywords that are not supported. `on` and `ignoring` look like functions.
 const KEYWORDS: &[&str] = &[
@@ -70,7 +77,8 @@ pub(super) enum Expression {
     },
     /// `min(a, b)` and `max(a, b)`.
     Extreme {
-        is_max: bool,
+        /// [`Aggregation::Min`] or [`Aggregation::Max`].
+        by: Aggregation,
         of: Vec<Self>,
     },
     HistogramQuantile {
@@ -87,20 +95,44 @@ pub(super) enum Operator {
     Divide,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+impl Operator {
+    fn precedence(self) -> u8 {
+        match self {
+            Self::Add | Self::Subtract => 1,
+            Self::Multiply | Self::Divide => 2,
+        }
+    }
+
+    pub(super) fn apply(self, left: f64, right: f64) -> f64 {
+        match self {
+            Self::Add => left + right,
+            Self::Subtract => left - right,
+            Self::Multiply => left * right,
+            Self::Divide => left / right,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum RangeFunction {
     Rate,
     Increase,
+    #[strum(serialize = "max_over_time")]
     Max,
+    #[strum(serialize = "min_over_time")]
     Min,
+    #[strum(serialize = "avg_over_time")]
     Average,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Aggregation {
     Sum,
     Min,
     Max,
+    #[strum(serialize = "avg")]
     Average,
     Count,
 }
@@ -110,6 +142,14 @@ pub(super) enum Aggregation {
 pub(super) struct Grouping {
     pub(super) without: bool,
     pub(super) labels: Vec<String>,
+}
+
+impl Grouping {
+    /// Returns whether a label distinguishes groups.
+    pub(super) fn keeps(&self, name: &str) -> bool {
+        let is_listed = self.labels.iter().any(|label| label == name);
+        is_listed != self.without
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -164,7 +204,8 @@ impl Expression {
 }
 
 /// The reason why a query was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("column {column}: {problem}")]
 pub struct QueryError {
     /// Position of the error in characters, counted from 1.
     pub column: usize,
@@ -172,13 +213,15 @@ pub struct QueryError {
     pub problem: String,
 }
 
-impl fmt::Display for QueryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "column {}: {}", self.column, self.problem)
-    }
+#[derive(Debug, thiserror::Error)]
+enum PatternError {
+    #[error("the flags u and x are not supported")]
+    UnsupportedFlag,
+    #[error("the query's regular expressions are too large; shorten them")]
+    TooLarge,
+    #[error("{0}")]
+    Syntax(String),
 }
-
-impl Error for QueryError {}
 
 /// Replaces `${app}` and `${namespace}`, which the queries in the documentation of SlimFaas (.NET)
 /// contain.
@@ -195,29 +238,28 @@ pub(crate) fn replace_placeholders(query: &str, function: &str, namespace: &str)
 pub fn parse(text: &str) -> Result<Query, QueryError> {
     let mut parser = Parser {
         text,
-        at: 0,
-        steps: 0,
-        metrics: BTreeSet::new(),
-        range: Duration::ZERO,
-        regex_bytes: 0,
+        ..Parser::default()
     };
     if text.len() > QUERY_BYTES_MAX {
-        return Err(parser.error(format!(
-            "the query is too long: allowed are {QUERY_BYTES_MAX} bytes"
-        )));
+        let problem = format!("the query is too long: allowed are {QUERY_BYTES_MAX} bytes");
+        return Err(parser.error(problem));
     }
+
     let root = parser.expression(0)?;
     if parser.peek().is_some() {
         return Err(parser.unexpected("an operator"));
     }
+
     Ok(Query {
         root,
         metrics: parser.metrics,
         range: parser.range,
-        work: 64 * text.len() + 8 * parser.regex_bytes,
+        work: QUERY_BYTE_WORK * text.len() + REGEX_BYTE_WORK * parser.regex_bytes,
     })
 }
 
+/// A recursive descent parser, with one method for each rule of the grammar.
+#[derive(Default)]
 struct Parser<'a> {
     text: &'a str,
     /// Byte offset in `text`, always at a character boundary.
@@ -247,21 +289,20 @@ impl<'a> Parser<'a> {
         let Some(next) = self.peek() else {
             return self.error(format!("expected {expected}, found the end of the query"));
         };
+
         let at = self.at;
         let problem = match (next, self.word()) {
             ('@', _) => "the modifier `@` is not supported".to_owned(),
             ('%' | '^', _) => format!("the operator `{next}` is not supported"),
             ('=' | '!' | '<' | '>', _) => "comparisons are not supported".to_owned(),
-            ('[', _) => {
-                "a range is supported only after a selector in a call like rate(x[5m]); there are no subqueries"
-                    .to_owned()
-            }
+            ('[', _) => MISPLACED_RANGE.to_owned(),
             (_, word) if KEYWORDS.contains(&word) => format!("`{word}` is not supported"),
             _ => format!("expected {expected}, found `{next}`"),
         };
         self.error_at(at, problem)
     }
 
+    /// Counts one element of the query against [`STEPS_MAX`].
     fn step(&mut self) -> Parsed<()> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
@@ -273,10 +314,20 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
+    fn rest(&self) -> &'a str {
+        &self.text[self.at..]
+    }
+
+    /// Skips whitespace and returns the offset of the next token.
+    fn token_start(&mut self) -> usize {
+        self.at = self.text.len() - self.rest().trim_start().len();
+        self.at
+    }
+
     /// Skips whitespace and returns the next character.
     fn peek(&mut self) -> Option<char> {
-        self.at = self.text.len() - self.text[self.at..].trim_start().len();
-        self.text[self.at..].chars().next()
+        let start = self.token_start();
+        self.text[start..].chars().next()
     }
 
     fn take(&mut self, wanted: char) -> bool {
@@ -296,10 +347,10 @@ impl<'a> Parser<'a> {
     }
 
     fn take_while(&mut self, is_part: impl Fn(char) -> bool) -> &'a str {
-        let rest = &self.text[self.at..];
-        let taken = &rest[..rest.find(|c| !is_part(c)).unwrap_or(rest.len())];
-        self.at += taken.len();
-        taken
+        let rest = self.rest();
+        let length = rest.find(|c| !is_part(c)).unwrap_or(rest.len());
+        self.at += length;
+        &rest[..length]
     }
 
     /// The name that comes next, or nothing.
@@ -316,20 +367,22 @@ impl<'a> Parser<'a> {
     fn expression(&mut self, precedence: u8) -> Parsed<Expression> {
         let mut left = self.operand()?;
         loop {
-            let (operator, own) = match self.peek() {
-                Some('+') => (Operator::Add, 1),
-                Some('-') => (Operator::Subtract, 1),
-                Some('*') => (Operator::Multiply, 2),
-                Some('/') => (Operator::Divide, 2),
+            let operator = match self.peek() {
+                Some('+') => Operator::Add,
+                Some('-') => Operator::Subtract,
+                Some('*') => Operator::Multiply,
+                Some('/') => Operator::Divide,
                 None | Some(')' | ',') => return Ok(left),
                 Some(_) => return Err(self.unexpected("an operator")),
             };
-            if own < precedence {
+            if operator.precedence() < precedence {
                 return Ok(left);
             }
+
             self.step()?;
             self.at += 1;
-            let right = self.expression(own + 1)?;
+            // The higher precedence makes operators left-associative.
+            let right = self.expression(operator.precedence() + 1)?;
             left = Expression::Binary {
                 operator,
                 left: Box::new(left),
@@ -364,69 +417,62 @@ impl<'a> Parser<'a> {
     fn number(&mut self) -> Parsed<Expression> {
         let start = self.at;
         self.take_while(|c| c.is_ascii_digit() || c == '.');
-        if self.text[self.at..].starts_with(['e', 'E']) {
+        if self.rest().starts_with(['e', 'E']) {
             self.at += 1;
-            if self.text[self.at..].starts_with(['+', '-']) {
+            if self.rest().starts_with(['+', '-']) {
                 self.at += 1;
             }
             self.take_while(|c| c.is_ascii_digit());
         }
-        let end = self.at;
-        let rest = self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.'));
-        match self.text[start..end].parse() {
-            Ok(number) if rest.is_empty() => Ok(Expression::Number(number)),
-            _ => Err(self.error_at(
-                start,
-                format!("`{}` is not a decimal number", &self.text[start..self.at]),
-            )),
+        let digits = &self.text[start..self.at];
+
+        // A suffix belongs to another notation, such as `0x1f` or `5m`.
+        let suffix = self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.'));
+        match digits.parse() {
+            Ok(number) if suffix.is_empty() => Ok(Expression::Number(number)),
+            _ => Err(self.error_at(start, format!("`{digits}{suffix}` is not a decimal number"))),
         }
     }
 
     fn call_or_selector(&mut self) -> Parsed<Expression> {
-        self.peek();
-        let start = self.at;
+        let start = self.token_start();
         let name = self.word();
         if name.is_empty() {
             return Err(self.unexpected("a number, a selector or a function"));
         }
-        if ["inf", "nan"].contains(&&*name.to_ascii_lowercase()) {
+        if name.eq_ignore_ascii_case("inf") || name.eq_ignore_ascii_case("nan") {
             return Err(self.error_at(start, format!("the number `{name}` is not supported")));
         }
-        let aggregation = match name {
-            "sum" => Some(Aggregation::Sum),
-            "min" => Some(Aggregation::Min),
-            "max" => Some(Aggregation::Max),
-            "avg" => Some(Aggregation::Average),
-            "count" => Some(Aggregation::Count),
-            _ => None,
-        };
-        if let Some(by) = aggregation {
+
+        // Without a grouping or arguments, a name like `count` is that of a metric.
+        if let Ok(by) = name.parse::<Aggregation>() {
             let grouping = self.grouping()?;
             if grouping.is_some() || self.peek() == Some('(') {
                 return self.aggregate(start, by, grouping);
             }
         }
-        if self.peek() != Some('(') {
-            let selector = self.selector(name)?;
-            return Ok(Expression::Selector(selector));
+
+        if self.peek() == Some('(') {
+            self.call(start, name)
+        } else {
+            self.selector(name).map(Expression::Selector)
         }
-        let function = match name {
-            "rate" => RangeFunction::Rate,
-            "increase" => RangeFunction::Increase,
-            "max_over_time" => RangeFunction::Max,
-            "min_over_time" => RangeFunction::Min,
-            "avg_over_time" => RangeFunction::Average,
-            "histogram_quantile" => return self.histogram_quantile(),
-            _ if KEYWORDS.contains(&name) => {
-                return Err(self.error_at(start, format!("`{name}` is not supported")));
-            }
-            _ => {
-                let problem =
-                    format!("the function `{name}` is not supported; supported are {FUNCTIONS}");
-                return Err(self.error_at(start, problem));
-            }
+    }
+
+    fn call(&mut self, start: usize, name: &str) -> Parsed<Expression> {
+        if let Ok(function) = name.parse::<RangeFunction>() {
+            return self.over_time(function);
+        }
+        if name == "histogram_quantile" {
+            return self.histogram_quantile();
+        }
+
+        let problem = if KEYWORDS.contains(&name) {
+            format!("`{name}` is not supported")
+        } else {
+            format!("the function `{name}` is not supported; supported are {FUNCTIONS}")
         };
-        self.over_time(function)
+        Err(self.error_at(start, problem))
     }
 
     fn over_time(&mut self, function: RangeFunction) -> Parsed<Expression> {
@@ -436,16 +482,17 @@ impl<'a> Parser<'a> {
             return Err(self.error("expected a selector with a range, like x[5m]"));
         }
         let selector = self.selector(metric)?;
-        if self.peek() != Some('[') {
+
+        if !self.take('[') {
             return Err(self.unexpected("a range, like [5m]"));
         }
-        self.at += 1;
         let range = self.duration()?;
         if self.peek() == Some(':') {
             return Err(self.error("subqueries are not supported"));
         }
         self.expect(']')?;
         self.expect(')')?;
+
         self.range = self.range.max(range);
         Ok(Expression::OverTime {
             function,
@@ -460,9 +507,11 @@ impl<'a> Parser<'a> {
         if !quantile.is_number() {
             return Err(self.error("the first argument of histogram_quantile is a number"));
         }
+
         self.expect(',')?;
         let buckets = self.series("histogram_quantile")?;
         self.expect(')')?;
+
         Ok(Expression::HistogramQuantile {
             quantile: Box::new(quantile),
             buckets: Box::new(buckets),
@@ -470,8 +519,7 @@ impl<'a> Parser<'a> {
     }
 
     fn series(&mut self, function: &str) -> Parsed<Expression> {
-        self.peek();
-        let start = self.at;
+        let start = self.token_start();
         let of = self.expression(0)?;
         if of.is_number() {
             return Err(self.error_at(start, format!("{function} needs series, found a number")));
@@ -479,50 +527,51 @@ impl<'a> Parser<'a> {
         Ok(of)
     }
 
+    /// Parses the rest of an aggregation. Its grouping may precede or follow the arguments.
     fn aggregate(
         &mut self,
         start: usize,
         by: Aggregation,
-        before: Option<Grouping>,
+        mut grouping: Option<Grouping>,
     ) -> Parsed<Expression> {
+        let mut arguments = self.arguments()?;
+        if grouping.is_none() {
+            grouping = self.grouping()?;
+        }
+
+        if arguments.len() > 1 {
+            if grouping.is_some() || !matches!(by, Aggregation::Min | Aggregation::Max) {
+                let problem =
+                    "only min and max, without `by` and `without`, have several arguments";
+                return Err(self.error_at(start, problem));
+            }
+            return Ok(Expression::Extreme { by, of: arguments });
+        }
+
+        let only = arguments.remove(0);
+        if only.is_number() {
+            return Err(self.error_at(start, "an aggregation needs series, found a number"));
+        }
+        Ok(Expression::Aggregate {
+            by,
+            grouping: grouping.unwrap_or_default(),
+            of: Box::new(only),
+        })
+    }
+
+    /// Parses one or more expressions in parentheses.
+    fn arguments(&mut self) -> Parsed<Vec<Expression>> {
         self.expect('(')?;
-        let mut of = vec![self.expression(0)?];
+        let mut arguments = vec![self.expression(0)?];
         while self.take(',') {
-            of.push(self.expression(0)?);
+            arguments.push(self.expression(0)?);
         }
         self.expect(')')?;
-        let after = if before.is_none() {
-            self.grouping()?
-        } else {
-            None
-        };
-        let grouping = before.or(after);
-        let is_max = matches!(by, Aggregation::Max);
-        match of.pop() {
-            Some(only) if of.is_empty() => {
-                if only.is_number() {
-                    return Err(self.error_at(start, "an aggregation needs series, found a number"));
-                }
-                Ok(Expression::Aggregate {
-                    by,
-                    grouping: grouping.unwrap_or_default(),
-                    of: Box::new(only),
-                })
-            }
-            Some(last) if grouping.is_none() && (is_max || matches!(by, Aggregation::Min)) => {
-                of.push(last);
-                Ok(Expression::Extreme { is_max, of })
-            }
-            _ => Err(self.error_at(
-                start,
-                "only min and max, without `by` and `without`, have several arguments",
-            )),
-        }
+        Ok(arguments)
     }
 
     fn grouping(&mut self) -> Parsed<Option<Grouping>> {
-        self.peek();
-        let start = self.at;
+        let start = self.token_start();
         let without = match self.word() {
             "by" => false,
             "without" => true,
@@ -531,6 +580,7 @@ impl<'a> Parser<'a> {
                 return Ok(None);
             }
         };
+
         self.expect('(')?;
         let mut labels = Vec::new();
         while self.peek() != Some(')') {
@@ -545,8 +595,7 @@ impl<'a> Parser<'a> {
     }
 
     fn label(&mut self) -> Parsed<String> {
-        self.peek();
-        let start = self.at;
+        let start = self.token_start();
         match self.word() {
             "" => Err(self.unexpected("the name of a label")),
             "__name__" => Err(self.error_at(start, "the label `__name__` is not supported")),
@@ -568,6 +617,7 @@ impl<'a> Parser<'a> {
             }
             self.expect('}')?;
         }
+
         self.metrics.insert(metric.to_owned());
         Ok(Selector {
             metric: metric.to_owned(),
@@ -578,38 +628,41 @@ impl<'a> Parser<'a> {
     fn matcher(&mut self) -> Parsed<Matcher> {
         self.step()?;
         let label = self.label()?;
-        self.peek();
-        let operators = [
-            ("=~", false, true),
-            ("!~", true, true),
-            ("!=", true, false),
-            ("=", false, false),
-        ];
-        let rest = &self.text[self.at..];
-        let Some((sign, is_negated, is_regex)) = operators
-            .into_iter()
-            .find(|(sign, ..)| rest.starts_with(sign))
-        else {
-            return Err(self.error("expected `=`, `!=`, `=~` or `!~`"));
-        };
-        self.at += sign.len();
-        self.peek();
-        let start = self.at;
-        let text = self.string()?;
-        let pattern = if is_regex {
-            let regex = anchored(&text, REGEX_BYTES_MAX.saturating_sub(self.regex_bytes)).map_err(
-                |problem| self.error_at(start, format!("invalid regular expression: {problem}")),
-            )?;
-            self.regex_bytes += regex.get_nfa().memory_usage();
-            Pattern::Regex(regex)
+        let operator = self.match_operator()?;
+
+        let pattern = if operator.ends_with('~') {
+            Pattern::Regex(self.regex()?)
         } else {
-            Pattern::Text(text)
+            Pattern::Text(self.string()?)
         };
         Ok(Matcher {
             label,
-            is_negated,
+            is_negated: operator.starts_with('!'),
             pattern,
         })
+    }
+
+    fn match_operator(&mut self) -> Parsed<&'static str> {
+        let start = self.token_start();
+        for operator in ["=~", "!~", "!=", "="] {
+            if self.rest().starts_with(operator) {
+                self.at += operator.len();
+                return Ok(operator);
+            }
+        }
+        Err(self.error_at(start, "expected `=`, `!=`, `=~` or `!~`"))
+    }
+
+    fn regex(&mut self) -> Parsed<PikeVM> {
+        let start = self.token_start();
+        let pattern = self.string()?;
+
+        let bytes_left = REGEX_BYTES_MAX.saturating_sub(self.regex_bytes);
+        let regex = anchored(&pattern, bytes_left).map_err(|error| {
+            self.error_at(start, format!("invalid regular expression: {error}"))
+        })?;
+        self.regex_bytes += regex.get_nfa().memory_usage();
+        Ok(regex)
     }
 
     fn string(&mut self) -> Parsed<String> {
@@ -617,6 +670,8 @@ impl<'a> Parser<'a> {
             return Err(self.unexpected("a text in quotes"));
         };
         let start = self.at;
+        let is_raw = quote == '`';
+
         let mut text = String::new();
         let mut characters = self.text[start + 1..].char_indices();
         while let Some((index, character)) = characters.next() {
@@ -626,90 +681,104 @@ impl<'a> Parser<'a> {
                     self.at = at + 1;
                     return Ok(text);
                 }
-                '\n' if quote != '`' => break,
-                '\\' if quote != '`' => match characters.next() {
-                    Some((_, escaped)) if escaped == quote || escaped == '\\' => text.push(escaped),
-                    Some((_, 'n')) => text.push('\n'),
-                    Some((_, 't')) => text.push('\t'),
-                    Some((_, 'r')) => text.push('\r'),
-                    _ => {
-                        return Err(
-                            self.error_at(at, r"unsupported escape; write a backslash as \\")
-                        );
-                    }
-                },
+                '\n' if !is_raw => break,
+                '\\' if !is_raw => {
+                    let escaped = characters.next().map(|(_, escaped)| escaped);
+                    text.push(self.unescape(escaped, quote, at)?);
+                }
                 _ => text.push(character),
             }
         }
+
         Err(self.error_at(start, "the text has no closing quote"))
     }
 
-    /// One or more numbers with units, the largest first: `90s`, `1h30m`.
-    fn duration(&mut self) -> Parsed<Duration> {
-        self.peek();
-        let start = self.at;
-        let (mut sum, mut last) = (Duration::ZERO, u64::MAX);
-        loop {
-            let digits = self.take_while(|c| c.is_ascii_digit());
-            let unit = match self.take_while(|c| c.is_ascii_alphabetic()) {
-                "ms" => 1,
-                "s" => 1000,
-                "m" => 60_000,
-                "h" => 3_600_000,
-                "d" => 86_400_000,
-                _ => 0,
-            };
-            let millis = digits
-                .parse()
-                .ok()
-                .and_then(|count: u64| count.checked_mul(unit));
-            let Some(millis) = millis.filter(|_| 0 < unit && unit < last) else {
-                return Err(self.error_at(
-                    start,
-                    "expected a duration in ms, s, m, h or d, like 5m or 1h30m",
-                ));
-            };
-            sum = sum.saturating_add(Duration::from_millis(millis));
-            last = unit;
-            if !self.text[self.at..].starts_with(|c: char| c.is_ascii_digit()) {
-                break;
-            }
+    /// Resolves the character after the backslash at offset `at`.
+    fn unescape(&self, escaped: Option<char>, quote: char, at: usize) -> Parsed<char> {
+        match escaped {
+            Some(literal) if literal == quote || literal == '\\' => Ok(literal),
+            Some('n') => Ok('\n'),
+            Some('t') => Ok('\t'),
+            Some('r') => Ok('\r'),
+            _ => Err(self.error_at(at, r"unsupported escape; write a backslash as \\")),
         }
+    }
+
+    fn duration(&mut self) -> Parsed<Duration> {
+        let start = self.token_start();
+        let Some(sum) = self.sum_of_units() else {
+            let problem = "expected a duration in ms, s, m, h or d, like 5m or 1h30m";
+            return Err(self.error_at(start, problem));
+        };
+
         if sum.is_zero() || sum > RANGE_MAX {
             return Err(self.error_at(start, "a range is longer than 0 and at most 1d"));
         }
         Ok(sum)
     }
+
+    /// Adds up one or more numbers with units, the largest first: `90s`, `1h30m`.
+    fn sum_of_units(&mut self) -> Option<Duration> {
+        let mut sum = Duration::ZERO;
+        let mut previous_unit = u64::MAX;
+        loop {
+            let count: u64 = self.take_while(|c| c.is_ascii_digit()).parse().ok()?;
+            let unit = unit_millis(self.take_while(|c| c.is_ascii_alphabetic()))?;
+            if unit >= previous_unit {
+                return None;
+            }
+            previous_unit = unit;
+
+            sum = sum.saturating_add(Duration::from_millis(count.checked_mul(unit)?));
+            if !self.rest().starts_with(|c: char| c.is_ascii_digit()) {
+                return Some(sum);
+            }
+        }
+    }
+}
+
+fn unit_millis(unit: &str) -> Option<u64> {
+    match unit {
+        "ms" => Some(1),
+        "s" => Some(1000),
+        "m" => Some(60_000),
+        "h" => Some(3_600_000),
+        "d" => Some(86_400_000),
+        _ => None,
+    }
 }
 
 /// Compiles a pattern that matches whole values only, as in Prometheus. It matches bytes: Unicode
 /// classes take kilobytes and milliseconds each before `bytes_max` applies.
-fn anchored(pattern: &str, bytes_max: usize) -> Result<PikeVM, String> {
+fn anchored(pattern: &str, bytes_max: usize) -> Result<PikeVM, PatternError> {
     // `u` would enable Unicode, and `x` could hide it. Prometheus has neither.
-    if pattern.split("(?").skip(1).any(|rest| {
-        rest.trim_start_matches(|c| "imsRU-".contains(c))
-            .starts_with(['u', 'x'])
-    }) {
-        return Err("the flags u and x are not supported".to_owned());
+    for group in pattern.split("(?").skip(1) {
+        let other_flags = group.trim_start_matches(|flag| "imsRU-".contains(flag));
+        if other_flags.starts_with(['u', 'x']) {
+            return Err(PatternError::UnsupportedFlag);
+        }
     }
+
+    // The pattern is compiled alone first, since `a)|(b` would be valid inside the group.
+    compile(pattern, bytes_max)?;
+    compile(&format!("^(?s:{pattern})$"), bytes_max)
+}
+
+fn compile(pattern: &str, bytes_max: usize) -> Result<PikeVM, PatternError> {
+    let nfa = NFA::config()
+        .utf8(false)
+        .which_captures(WhichCaptures::Implicit)
+        .nfa_size_limit(Some(bytes_max));
     let mut builder = PikeVM::builder();
     builder.syntax(syntax::Config::new().unicode(false).utf8(false));
-    builder.thompson(
-        NFA::config()
-            .utf8(false)
-            .which_captures(WhichCaptures::Implicit)
-            .nfa_size_limit(Some(bytes_max)),
-    );
-    let compile = |pattern: &str| {
-        builder.build(pattern).map_err(|error| {
-            let text = error.source().map(ToString::to_string).unwrap_or_default();
-            let problem = text
-                .lines()
-                .last()
-                .unwrap_or("the query's regular expressions are too large; shorten them");
-            problem.trim_start_matches("error: ").to_owned()
-        })
-    };
-    // Alone first: `a)|(b` would be valid inside the group.
-    compile(pattern).and_then(|_| compile(&format!("^(?s:{pattern})$")))
+    builder.thompson(nfa);
+
+    builder.build(pattern).map_err(|error| {
+        // Only syntax errors have a source. It quotes the pattern, and ends with the problem.
+        let text = error.source().map(ToString::to_string).unwrap_or_default();
+        match text.lines().last() {
+            Some(problem) => PatternError::Syntax(problem.trim_start_matches("error: ").to_owned()),
+            None => PatternError::TooLarge,
+        }
+    })
 }

@@ -5,9 +5,10 @@
 //! whole or not at all.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+
+use slimfaas_model::duration::millis;
 
 pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
@@ -19,6 +20,9 @@ pub(crate) const STORED_BYTES_MAX: usize = 16 << 20;
 /// Memory accounted for a series, without its labels and samples.
 const SERIES_BYTES: usize = 256;
 const SAMPLE_BYTES: usize = size_of::<Sample>();
+
+/// Number of times per window that old samples are removed.
+const EXPIRIES_PER_WINDOW: u32 = 8;
 
 /// Work of parsing a line, and of parsing and recording a byte of a series, in the units of `eval`.
 const LINE_WORK: usize = 16;
@@ -38,24 +42,24 @@ impl Labels {
     pub fn new<N: AsRef<str>, V: AsRef<str>>(
         pairs: impl IntoIterator<Item = (N, V)>,
     ) -> Option<Self> {
-        let mut pairs: Vec<(N, V)> = pairs.into_iter().collect();
-        pairs.sort_unstable_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
-        let is_twice = pairs
-            .windows(2)
-            .any(|two| two[0].0.as_ref() == two[1].0.as_ref());
-        let has_end = |text: &str| text.contains(END);
-        if is_twice
-            || pairs
-                .iter()
-                .any(|(name, value)| has_end(name.as_ref()) || has_end(value.as_ref()))
-        {
+        let owned: Vec<(N, V)> = pairs.into_iter().collect();
+        let mut pairs: Vec<(&str, &str)> = owned
+            .iter()
+            .map(|(name, value)| (name.as_ref(), value.as_ref()))
+            .collect();
+        pairs.sort_unstable_by_key(|(name, _)| *name);
+
+        let has_duplicate = pairs
+            .array_windows()
+            .any(|[(name, _), (next, _)]| name == next);
+        let has_separator = pairs
+            .iter()
+            .any(|(name, value)| name.contains(END) || value.contains(END));
+        if has_duplicate || has_separator {
             return None;
         }
-        Some(Self::from_sorted(
-            pairs
-                .iter()
-                .map(|(name, value)| (name.as_ref(), value.as_ref())),
-        ))
+
+        Some(Self::from_sorted(pairs.into_iter()))
     }
 
     fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
@@ -78,7 +82,7 @@ impl Labels {
     /// Returns a label's value, which is empty if the label is absent.
     pub fn get(&self, name: &str) -> &str {
         self.iter()
-            .find(|(own, _)| *own == name)
+            .find(|(label, _)| *label == name)
             .map_or("", |(_, value)| value)
     }
 
@@ -94,8 +98,8 @@ impl Labels {
     /// Sets `instance`. An existing value becomes `exported_instance`, as in Prometheus.
     fn with_instance(&self, instance: &str) -> Self {
         let mut pairs: BTreeMap<&str, &str> = self.iter().collect();
-        if let Some(own) = pairs.insert("instance", instance) {
-            pairs.entry("exported_instance").or_insert(own);
+        if let Some(exported) = pairs.insert("instance", instance) {
+            pairs.entry("exported_instance").or_insert(exported);
         }
         Self::from_sorted(pairs.into_iter())
     }
@@ -113,40 +117,50 @@ pub struct MetricValue {
 }
 
 /// The reason why a response was dropped.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScrapeError {
     /// The response is larger than 8 MiB.
+    #[error("the response is larger than {RESPONSE_BYTES_MAX} bytes")]
     ResponseTooLarge,
     /// The line with this number, counted from 1, is longer than 64 KiB.
+    #[error("line {0} is longer than {LINE_BYTES_MAX} bytes")]
     LineTooLong(usize),
     /// The wanted metrics have more than 10,000 series.
+    #[error("more than {SERIES_MAX} series have a name that a trigger uses")]
     TooManySeries,
     /// The wanted series exceed the function's share of the memory.
+    #[error("{SamplesFull}")]
     Full,
-    /// The line with this number, counted from 1, has the described syntax error.
-    Malformed(usize, &'static str),
+    /// The line with this number, counted from 1, has a syntax error.
+    #[error("line {0}: {1}")]
+    Malformed(usize, LineError),
 }
 
-impl fmt::Display for ScrapeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ResponseTooLarge => {
-                write!(f, "the response is larger than {RESPONSE_BYTES_MAX} bytes")
-            }
-            Self::LineTooLong(line) => {
-                write!(f, "line {line} is longer than {LINE_BYTES_MAX} bytes")
-            }
-            Self::TooManySeries => write!(
-                f,
-                "more than {SERIES_MAX} series have a name that a trigger uses"
-            ),
-            Self::Full => write!(f, "{SamplesFull}"),
-            Self::Malformed(line, problem) => write!(f, "line {line}: {problem}"),
-        }
-    }
+/// A syntax error in a line of the Prometheus text format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant has its message")]
+pub enum LineError {
+    #[error("is not UTF-8")]
+    NotUtf8,
+    #[error("a label has no `=`")]
+    MissingEquals,
+    #[error("a label is not followed by `,` or `}}`")]
+    MissingSeparator,
+    #[error("the value of a label has no opening quote")]
+    MissingOpeningQuote,
+    #[error("the value of a label has no closing quote")]
+    MissingClosingQuote,
+    #[error("the name of a label is invalid")]
+    InvalidLabelName,
+    #[error("a label occurs twice or contains a NUL character")]
+    InvalidLabelSet,
+    #[error("the value is not a number")]
+    InvalidValue,
+    #[error("the timestamp is not a number")]
+    InvalidTimestamp,
+    #[error("text follows the timestamp")]
+    TrailingText,
 }
-
-impl std::error::Error for ScrapeError {}
 
 /// Parses a response as it arrives. Lines of metrics that no trigger uses are skipped unread.
 #[derive(Debug)]
@@ -195,8 +209,9 @@ impl<'a> ScrapeParser<'a> {
         if self.bytes > RESPONSE_BYTES_MAX {
             return Err(ScrapeError::ResponseTooLarge);
         }
+
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-            let (line, rest) = (&bytes[..end], &bytes[end + 1..]);
+            let line = &bytes[..end];
             if self.partial.is_empty() {
                 self.read_line(line)?;
             } else {
@@ -204,8 +219,9 @@ impl<'a> ScrapeParser<'a> {
                 let line = std::mem::take(&mut self.partial);
                 self.read_line(&line)?;
             }
-            bytes = rest;
+            bytes = &bytes[end + 1..];
         }
+
         self.extend_partial(bytes)?;
         Ok(self)
     }
@@ -236,92 +252,111 @@ impl<'a> ScrapeParser<'a> {
         if line.len() > LINE_BYTES_MAX {
             return Err(ScrapeError::LineTooLong(self.lines));
         }
+
         let line = line.trim_ascii();
-        let name = &line[..line
-            .iter()
-            .position(|byte| b"{ \t".contains(byte))
-            .unwrap_or(line.len())];
-        let Some(name) = str::from_utf8(name)
-            .ok()
-            .filter(|name| self.wanted.contains(*name))
-        else {
+        let Some(name) = self.wanted_name(line) else {
             return Ok(());
         };
+        self.reserve_series(line.len())?;
+
+        let reading = read_series(name, &line[name.len()..])
+            .map_err(|error| ScrapeError::Malformed(self.lines, error))?;
+        self.readings.push(reading);
+        Ok(())
+    }
+
+    /// Returns the metric name at the start of a line, if a trigger uses it.
+    fn wanted_name<'line>(&self, line: &'line [u8]) -> Option<&'line str> {
+        let name = line.split(|byte| b"{ \t".contains(byte)).next()?;
+        str::from_utf8(name)
+            .ok()
+            .filter(|name| self.wanted.contains(*name))
+    }
+
+    fn reserve_series(&mut self, line_bytes: usize) -> Result<(), ScrapeError> {
         if self.readings.len() == SERIES_MAX {
             return Err(ScrapeError::TooManySeries);
         }
-        self.kept_bytes += 2 * size_of::<MetricValue>() + line.len();
+
+        // The capacity of `readings` may be twice its length.
+        self.kept_bytes += 2 * size_of::<MetricValue>() + line_bytes;
         if self.kept_bytes > self.kept_bytes_max {
             return Err(ScrapeError::Full);
         }
-        let malformed = |problem| ScrapeError::Malformed(self.lines, problem);
-        let rest =
-            str::from_utf8(&line[name.len()..]).map_err(|_invalid| malformed("is not UTF-8"))?;
-        let (labels, value) = read_series(rest).map_err(malformed)?;
-        self.readings.push(MetricValue {
-            metric: name.to_owned(),
-            labels,
-            value,
-        });
         Ok(())
     }
 }
 
 /// Parses the labels and value after a metric's name. A timestamp is ignored: samples get the time
 /// of the scrape.
-fn read_series(text: &str) -> Result<(Labels, f64), &'static str> {
-    let mut rest = text.trim_start();
-    let mut labels = Vec::new();
-    if let Some(inner) = rest.strip_prefix('{') {
-        rest = inner.trim_start();
-        while !rest.starts_with('}') {
-            let (name, after) = rest.split_once('=').ok_or("a label has no `=`")?;
-            let (value, after) = read_label_value(after.trim_start())?;
-            labels.push((name.trim_end(), value));
-            let after = after.trim_start();
-            rest = match after.strip_prefix(',') {
-                Some(next) => next.trim_start(),
-                None if after.starts_with('}') => after,
-                None => return Err("a label is not followed by `,` or `}`"),
-            };
-        }
-        rest = &rest[1..];
-    }
-    let is_name = |name: &str| {
-        let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        name.chars().all(is_part)
-            && !name.starts_with(|c: char| c.is_ascii_digit())
-            && !name.is_empty()
-    };
-    if !labels.iter().all(|(name, _)| is_name(name)) {
-        return Err("the name of a label is invalid");
-    }
-    let labels = Labels::new(labels).ok_or("a label occurs twice or contains a NUL character")?;
-    let mut words = rest.split_ascii_whitespace();
+fn read_series(metric: &str, bytes: &[u8]) -> Result<MetricValue, LineError> {
+    let text = str::from_utf8(bytes).map_err(|_invalid| LineError::NotUtf8)?;
+    let (labels, rest) = read_labels(text.trim_start())?;
+
+    // `#` starts an exemplar of OpenMetrics.
+    let mut words = rest
+        .split_ascii_whitespace()
+        .take_while(|word| !word.starts_with('#'));
     let value = words
         .next()
         .and_then(|word| word.parse().ok())
-        .ok_or("the value is not a number")?;
-    // `#` starts an exemplar of OpenMetrics.
-    let is_number = |word: &str| word.parse::<f64>().is_ok();
-    match words.next() {
-        Some(word) if !word.starts_with('#') && !is_number(word) => {
-            Err("the timestamp is not a number")
+        .ok_or(LineError::InvalidValue)?;
+
+    if let Some(timestamp) = words.next() {
+        if timestamp.parse::<f64>().is_err() {
+            return Err(LineError::InvalidTimestamp);
         }
-        Some(word)
-            if is_number(word) && words.next().is_some_and(|next| !next.starts_with('#')) =>
-        {
-            Err("text follows the timestamp")
+        if words.next().is_some() {
+            return Err(LineError::TrailingText);
         }
-        _ => Ok((labels, value)),
     }
+
+    Ok(MetricValue {
+        metric: metric.to_owned(),
+        labels,
+        value,
+    })
+}
+
+/// Parses the labels in braces if there are any, and returns the text after them too.
+fn read_labels(text: &str) -> Result<(Labels, &str), LineError> {
+    let Some(inner) = text.strip_prefix('{') else {
+        return Ok((Labels::default(), text));
+    };
+
+    let mut pairs = Vec::new();
+    let mut rest = inner.trim_start();
+    while !rest.starts_with('}') {
+        let (name, after_name) = rest.split_once('=').ok_or(LineError::MissingEquals)?;
+        let (value, after_value) = read_label_value(after_name.trim_start())?;
+        pairs.push((name.trim_end(), value));
+
+        rest = after_value.trim_start();
+        if let Some(next) = rest.strip_prefix(',') {
+            rest = next.trim_start();
+        } else if !rest.starts_with('}') {
+            return Err(LineError::MissingSeparator);
+        }
+    }
+
+    if !pairs.iter().all(|(name, _)| is_label_name(name)) {
+        return Err(LineError::InvalidLabelName);
+    }
+    let labels = Labels::new(pairs).ok_or(LineError::InvalidLabelSet)?;
+    Ok((labels, &rest[1..]))
+}
+
+fn is_label_name(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// Returns the value and what follows its closing quote.
-fn read_label_value(text: &str) -> Result<(String, &str), &'static str> {
+fn read_label_value(text: &str) -> Result<(String, &str), LineError> {
     let text = text
         .strip_prefix('"')
-        .ok_or("the value of a label has no opening quote")?;
+        .ok_or(LineError::MissingOpeningQuote)?;
+
     let mut value = String::new();
     let mut characters = text.char_indices();
     while let Some((at, character)) = characters.next() {
@@ -330,14 +365,14 @@ fn read_label_value(text: &str) -> Result<(String, &str), &'static str> {
             '\\' => match characters.next() {
                 Some((_, 'n')) => value.push('\n'),
                 Some((_, escaped @ ('"' | '\\'))) => value.push(escaped),
-                // As in Prometheus.
+                // Prometheus keeps unknown escapes as they are.
                 Some((_, other)) => value.extend(['\\', other]),
                 None => break,
             },
             _ => value.push(character),
         }
     }
-    Err("the value of a label has no closing quote")
+    Err(LineError::MissingClosingQuote)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -361,16 +396,11 @@ pub struct Samples {
 }
 
 /// A scrape was dropped, because the series of the function would take too much memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the memory budget is exceeded: use fewer series or shorter ranges, or raise the memory limit"
+)]
 pub struct SamplesFull;
-
-impl fmt::Display for SamplesFull {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the memory budget is exceeded: use fewer series or shorter ranges, or raise the memory limit")
-    }
-}
-
-impl std::error::Error for SamplesFull {}
 
 impl Samples {
     /// Creates a store that keeps samples for `window`: the longest range or look-back time of the
@@ -383,6 +413,11 @@ impl Samples {
             bytes_max: STORED_BYTES_MAX,
             expire_at: Duration::ZERO,
         }
+    }
+
+    /// Keeps samples for at least `window`.
+    pub(crate) fn extend_window(&mut self, window: Duration) {
+        self.window = self.window.max(window);
     }
 
     /// Limits the memory to `bytes`, and drops all samples if they need more.
@@ -415,61 +450,51 @@ impl Samples {
         &mut self,
         at: Duration,
         instance: Option<&str>,
-        readings: Vec<MetricValue>,
+        mut readings: Vec<MetricValue>,
     ) -> Result<(), SamplesFull> {
         if at >= self.expire_at {
             self.expire(at);
-            self.expire_at = at + self.window / 8;
+            self.expire_at = at + self.window / EXPIRIES_PER_WINDOW;
         }
-        let own_labels = |labels: &Labels| {
-            instance.map_or_else(|| labels.clone(), |name| labels.with_instance(name))
-        };
-        let readings: Vec<MetricValue> = readings
-            .into_iter()
-            .map(|reading| MetricValue {
-                labels: own_labels(&reading.labels),
-                ..reading
-            })
-            .collect();
-        let is_known = |reading: &MetricValue| {
-            self.series
-                .get(&reading.metric)
-                .is_some_and(|series| series.contains_key(&reading.labels))
-        };
-        let added = readings.iter().map(|reading| {
-            SAMPLE_BYTES
-                + if is_known(reading) {
-                    0
-                } else {
-                    series_bytes(&reading.metric, &reading.labels)
-                }
-        });
-        if self.bytes + added.sum::<usize>() > self.bytes_max {
+
+        if let Some(instance) = instance {
+            for reading in &mut readings {
+                reading.labels = reading.labels.with_instance(instance);
+            }
+        }
+
+        let added_bytes: usize = readings.iter().map(|reading| self.cost(reading)).sum();
+        if self.bytes + added_bytes > self.bytes_max {
             return Err(SamplesFull);
         }
-        let at_millis = millis(at);
-        for MetricValue {
-            metric,
-            labels,
-            value,
-        } in readings
-        {
-            let bytes = series_bytes(&metric, &labels);
-            let samples = self
-                .series
-                .entry(metric)
-                .or_default()
-                .entry(labels)
-                .or_default();
-            if samples.is_empty() {
-                self.bytes += bytes;
-            }
-            if samples.back().is_none_or(|last| last.at_millis < at_millis) {
-                samples.push_back(Sample { at_millis, value });
-                self.bytes += SAMPLE_BYTES;
-            }
+
+        for reading in readings {
+            self.append(reading, millis(at));
         }
         Ok(())
+    }
+
+    /// Returns the memory in bytes that a reading would add.
+    fn cost(&self, reading: &MetricValue) -> usize {
+        match self.series.get(&reading.metric) {
+            Some(series) if series.contains_key(&reading.labels) => SAMPLE_BYTES,
+            _ => SAMPLE_BYTES + series_bytes(&reading.metric, &reading.labels),
+        }
+    }
+
+    fn append(&mut self, reading: MetricValue, at_millis: u64) {
+        let bytes = series_bytes(&reading.metric, &reading.labels);
+        let series = self.series.entry(reading.metric).or_default();
+        let samples = series.entry(reading.labels).or_default();
+        if samples.is_empty() {
+            self.bytes += bytes;
+        }
+
+        if samples.back().is_none_or(|last| last.at_millis < at_millis) {
+            let value = reading.value;
+            samples.push_back(Sample { at_millis, value });
+            self.bytes += SAMPLE_BYTES;
+        }
     }
 
     /// Adds the series of `metrics` in `other`. Fails, with some of them added, at the memory
@@ -506,12 +531,15 @@ impl Samples {
         let Some(start) = now.checked_sub(self.window).map(millis) else {
             return;
         };
+
         let mut freed = 0;
         for (metric, series) in &mut self.series {
             series.retain(|labels, samples| {
                 let expired = samples.partition_point(|sample| sample.at_millis <= start);
                 samples.drain(..expired);
+                // Some spare capacity saves a reallocation at the next scrapes.
                 samples.shrink_to(samples.len() + samples.len() / 4 + 4);
+
                 freed += expired * SAMPLE_BYTES;
                 if samples.is_empty() {
                     freed += series_bytes(metric, labels);
@@ -519,6 +547,7 @@ impl Samples {
                 !samples.is_empty()
             });
         }
+
         self.series.retain(|_, series| !series.is_empty());
         self.bytes -= freed;
     }
@@ -533,23 +562,17 @@ impl Samples {
     ) -> impl Iterator<Item = (&Labels, impl DoubleEndedIterator<Item = &Sample> + Clone)> {
         let start = now.checked_sub(range).map(millis);
         let end = millis(now);
-        self.series
-            .get(metric)
-            .into_iter()
-            .flatten()
-            .map(move |(labels, samples)| {
-                let first = samples
-                    .partition_point(|sample| start.is_some_and(|start| sample.at_millis <= start));
-                let last = samples.partition_point(|sample| sample.at_millis <= end);
-                (labels, samples.range(first..last.max(first)))
-            })
+
+        let series = self.series.get(metric).into_iter().flatten();
+        series.map(move |(labels, samples)| {
+            let first = samples
+                .partition_point(|sample| start.is_some_and(|start| sample.at_millis <= start));
+            let last = samples.partition_point(|sample| sample.at_millis <= end);
+            (labels, samples.range(first..last.max(first)))
+        })
     }
 }
 
 fn series_bytes(metric: &str, labels: &Labels) -> usize {
     SERIES_BYTES + metric.len() + labels.0.len()
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -42,6 +42,7 @@ fn names_what_is_not_supported_and_where() {
     check_rejected("x * on (pod) y", "column 5: `on`");
     check_rejected("x / ignoring (pod) y", "`ignoring`");
     check_rejected("2 ^ x", "column 3: the operator `^`");
+
     check_rejected("max_over_time(x[5m:1m])", "column 19: subqueries");
     check_rejected(
         "rate(sum(x)[5m])",
@@ -51,6 +52,7 @@ fn names_what_is_not_supported_and_where() {
         "x[5m]",
         "column 2: a range is supported only after a selector in a call",
     );
+
     check_rejected(
         "topk(3, x)",
         "column 1: the function `topk` is not supported; supported are rate, ",
@@ -60,6 +62,7 @@ fn names_what_is_not_supported_and_where() {
         "column 1: a selector needs the name of a metric",
     );
     check_rejected("x{__name__='x'}", "column 3: the label `__name__`");
+
     check_rejected(
         "rate(x)",
         "column 7: expected a range, like [5m], found `)`",
@@ -71,12 +74,14 @@ fn names_what_is_not_supported_and_where() {
         "rate(x[99999999999999999999d])",
         "column 8: expected a duration",
     );
+
     check_rejected("sum(5)", "column 1: an aggregation needs series");
     check_rejected("sum(x, y)", "column 1: only min and max");
     check_rejected(
         "histogram_quantile(x, y)",
         "the first argument of histogram_quantile is a number",
     );
+
     check_rejected("0x1f", "column 1: `0x1f` is not a decimal number");
     check_rejected(
         "é",
@@ -88,6 +93,7 @@ fn names_what_is_not_supported_and_where() {
         r"column 6: unsupported escape; write a backslash as \\",
     );
     check_rejected("x{a='b}", "column 5: the text has no closing quote");
+
     check_rejected(
         "x{a=~'(b'}",
         "column 6: invalid regular expression: unclosed group",
@@ -102,66 +108,67 @@ fn names_what_is_not_supported_and_where() {
         "regular expressions are too large",
     );
     check_rejected("x{a=~'(?iu).'}", "the flags u and x");
+
     check_rejected("(x", "column 3: expected `)`, found the end of the query");
     check_rejected("x)", "column 2: expected an operator, found `)`");
 }
 
+/// Nests `part` far beyond the limits, and then as deeply as they allow.
+fn check_nesting(part: &str) {
+    check_rejected(&part.repeat(1_000_000), "the query is too long");
+    check_rejected(&part.repeat(200), "values, operators, calls and labels");
+
+    for depth in 20..130 {
+        let closing = ")".repeat(part.matches('(').count() * depth);
+        if let Ok(query) = parse(&format!("{}x{closing}", part.repeat(depth))) {
+            evaluate(&query, &Samples::new(secs(1)), secs(9), secs(9)).unwrap_err();
+        }
+    }
+}
+
 #[test]
 fn long_queries_do_not_exhaust_the_stack() {
-    let parse_all = || {
-        for part in [
-            "(",
-            "-",
-            "+",
-            "sum(",
-            "1+",
-            "1-(",
-            "min(1,",
-            "histogram_quantile(",
-        ] {
-            check_rejected(&part.repeat(1_000_000), "the query is too long");
-            check_rejected(&part.repeat(200), "values, operators, calls and labels");
-            // As deep as it gets.
-            for depth in 20..130 {
-                let closed = part.matches('(').count() * depth;
-                if let Ok(query) = parse(&format!("{}x{}", part.repeat(depth), ")".repeat(closed)))
-                {
-                    evaluate(&query, &Samples::new(secs(1)), secs(9), secs(9)).unwrap_err();
-                }
-            }
-        }
-    };
-    std::thread::Builder::new()
-        .stack_size(1 << 20)
-        .spawn(parse_all)
-        .unwrap()
-        .join()
-        .unwrap();
+    let parts = [
+        "(",
+        "-",
+        "+",
+        "sum(",
+        "1+",
+        "1-(",
+        "min(1,",
+        "histogram_quantile(",
+    ];
+
+    for part in parts {
+        let small_stack = std::thread::Builder::new().stack_size(1 << 20);
+        let thread = small_stack.spawn(move || check_nesting(part)).unwrap();
+        thread.join().unwrap();
+    }
+}
+
+/// Returns the metrics that each pod serves at second `at`.
+fn pod_metrics(at: u64) -> Vec<MetricValue> {
+    let text = format!(
+        "pending{{queue=\"x\"}} {at}\ncalls_total {}\nidle 0\nbroken NaN\n\
+         latency_bucket{{le=\"1\"}} {at}\nlatency_bucket{{le=\"+Inf\"}} {}\n",
+        at * 3,
+        at * 2
+    );
+    let names = ["pending", "calls_total", "latency_bucket", "idle", "broken"];
+    let wanted = names.map(str::to_owned).into();
+
+    let parser = ScrapeParser::new(&wanted).push(text.as_bytes()).unwrap();
+    parser.finish().unwrap()
 }
 
 /// Two pods, scraped every 5 seconds until second 100. Pod b is 20 seconds old.
 fn samples() -> Samples {
     let mut samples = Samples::new(secs(60));
     for at in (5_u64..=100).step_by(5) {
-        for pod in ["a", "b"] {
-            if pod == "b" && at < 80 {
-                continue;
-            }
-            let text = format!(
-                "pending{{queue=\"x\"}} {at}\ncalls_total {}\nidle 0\nbroken NaN\n\
-                 latency_bucket{{le=\"1\"}} {at}\nlatency_bucket{{le=\"+Inf\"}} {}\n",
-                at * 3,
-                at * 2
-            );
-            let wanted = ["pending", "calls_total", "latency_bucket", "idle", "broken"]
-                .map(str::to_owned)
-                .into();
-            let readings = ScrapeParser::new(&wanted)
-                .push(text.as_bytes())
-                .unwrap()
-                .finish()
-                .unwrap();
-            samples.record(secs(at), Some(pod), readings).unwrap();
+        let values = pod_metrics(at);
+        samples.record(secs(at), Some("a"), values.clone()).unwrap();
+        if at >= 80 {
+            samples.record(secs(at), Some("b"), values).unwrap();
         }
     }
     samples
@@ -195,20 +202,26 @@ fn results_are_one_number() {
     check_result("rate(calls_total[1m])", Ok(6.0));
 }
 
+fn missing(metric: &str) -> Result<f64, EvalError> {
+    Err(EvalError::NoSeries(metric.to_owned()))
+}
+
 #[test]
 fn missing_and_unusable_values_are_errors() {
-    let missing = |metric: &str| Err(EvalError::NoSeries(metric.to_owned()));
     check_result("unknown", missing("unknown"));
     check_result("sum(pending) + sum(unknown)", missing("unknown"));
     check_result("pending{queue!='x'}", missing("pending"));
     check_result("rate(calls_total[4s])", missing("calls_total"));
+
     check_result("pending + calls_total", Err(EvalError::NoResult));
     check_result("histogram_quantile(0.5, pending)", Err(EvalError::NoResult));
+
     check_result("-pending", Err(EvalError::Unusable(-200.0)));
     check_result("pending / 0", Err(EvalError::Unusable(f64::INFINITY)));
     check_result("sum(idle) / sum(idle)", Err(EvalError::Unusable(f64::NAN)));
     check_result("min(5, sum(broken))", Err(EvalError::Unusable(f64::NAN)));
     check_result("max(sum(broken), 5)", Err(EvalError::Unusable(f64::NAN)));
+
     let query = parse("pending").unwrap();
     assert_eq!(evaluate(&query, &samples(), secs(114), secs(15)), Ok(200.0));
     assert_eq!(
@@ -255,11 +268,13 @@ fn reads_the_text_format() {
         &[("a", "1"), ("b", "2")],
         -0.5,
     );
+
     check_line(
         "x{a=\"\\\\ \\n \\\" \\d } é\",c=\"\"}2",
         &[("a", "\\ \n \" \\d } é")],
         2.0,
     );
+
     check_line(
         "x{le=\"1\"} 2 # {trace_id=\"a b\"} 0.67 1.5\n# EOF\n",
         &[("le", "1")],
@@ -274,7 +289,7 @@ fn reads_the_text_format() {
 
 #[test]
 fn drops_a_malformed_response_as_a_whole() {
-    for (line, problem) in [
+    let cases = [
         ("x", "the value is not a number"),
         ("x 1,5", "the value is not a number"),
         ("x 1 now", "the timestamp is not a number"),
@@ -293,43 +308,34 @@ fn drops_a_malformed_response_as_a_whole() {
             "x{a=\"\0\"} 1",
             "a label occurs twice or contains a NUL character",
         ),
-    ] {
-        assert_eq!(
-            scrape(format!("x 1\n{line}\nx 2\n").as_bytes()),
-            Err(ScrapeError::Malformed(2, problem)),
-            "{line}"
-        );
+    ];
+    for (line, problem) in cases {
+        let error = scrape(format!("x 1\n{line}\nx 2\n").as_bytes()).unwrap_err();
+        assert_eq!(error.to_string(), format!("line 2: {problem}"), "{line}");
     }
-    assert_eq!(
-        scrape(b"x{a=\"\xff\"} 1"),
-        Err(ScrapeError::Malformed(1, "is not UTF-8"))
-    );
+
+    let error = scrape(b"x{a=\"\xff\"} 1").unwrap_err();
+    assert_eq!(error.to_string(), "line 1: is not UTF-8");
+}
+
+fn scrape_series(count: usize) -> Result<Vec<MetricValue>, ScrapeError> {
+    let lines = (0..count).map(|index| format!("x{{a=\"{index}\"}} 1\n"));
+    scrape(lines.collect::<String>().as_bytes())
 }
 
 #[test]
 fn responses_are_limited() {
-    let line = |length: usize| format!("#{}", "-".repeat(length - 1));
-    assert_eq!(scrape(line(LINE_BYTES_MAX).as_bytes()), Ok(vec![]));
-    assert_eq!(
-        scrape(line(LINE_BYTES_MAX + 1).as_bytes()),
-        Err(ScrapeError::LineTooLong(1))
-    );
-    assert_eq!(
-        scrape(format!("\n{}\n", line(LINE_BYTES_MAX + 1)).as_bytes()),
-        Err(ScrapeError::LineTooLong(2))
-    );
+    let longest = format!("#{}", "-".repeat(LINE_BYTES_MAX - 1));
+    assert_eq!(scrape(longest.as_bytes()), Ok(vec![]));
 
-    let series = |count: usize| {
-        (0..count)
-            .map(|index| format!("x{{a=\"{index}\"}} 1\n"))
-            .collect::<String>()
-    };
+    let unterminated = scrape(format!("{longest}-").as_bytes());
+    assert_eq!(unterminated, Err(ScrapeError::LineTooLong(1)));
+    let terminated = scrape(format!("\n{longest}-\n").as_bytes());
+    assert_eq!(terminated, Err(ScrapeError::LineTooLong(2)));
+
+    assert_eq!(scrape_series(SERIES_MAX).unwrap().len(), SERIES_MAX);
     assert_eq!(
-        scrape(series(SERIES_MAX).as_bytes()).map(|readings| readings.len()),
-        Ok(SERIES_MAX)
-    );
-    assert_eq!(
-        scrape(series(SERIES_MAX + 1).as_bytes()),
+        scrape_series(SERIES_MAX + 1),
         Err(ScrapeError::TooManySeries)
     );
 
@@ -344,27 +350,36 @@ fn responses_are_limited() {
     );
 }
 
+/// Returns a value of the metric `x` with one label.
+fn labelled(name: &str, value: &str) -> MetricValue {
+    MetricValue {
+        metric: "x".into(),
+        labels: Labels::new([(name, value)]).unwrap(),
+        value: 1.0,
+    }
+}
+
+/// Returns the largest response, with series that no other round has.
+fn readings(round: u64) -> Vec<MetricValue> {
+    (0..SERIES_MAX)
+        .map(|index| labelled("id", &format!("{round} {index}")))
+        .collect()
+}
+
 #[test]
 fn stored_samples_are_limited_and_expire() {
     let mut samples = Samples::new(secs(60));
-    let readings = |round: u64| {
-        let labels = |index: usize| Labels::new([("id", format!("{round} {index}"))]).unwrap();
-        (0..SERIES_MAX)
-            .map(|index| MetricValue {
-                metric: "x".into(),
-                labels: labels(index),
-                value: 1.0,
-            })
-            .collect()
-    };
+
     // A pod that invents series with each scrape.
     let full = (1..100)
         .find(|round| samples.record(secs(*round), None, readings(*round)) == Err(SamplesFull))
         .unwrap();
     assert!(full > 2, "full after {full} scrapes");
+
     let count = parse("count(x)").unwrap();
     let stored = (full - 1) as f64 * SERIES_MAX as f64;
     assert_eq!(evaluate(&count, &samples, secs(full), secs(60)), Ok(stored));
+
     samples.record(secs(full + 100), None, readings(0)).unwrap();
     assert_eq!(
         evaluate(&count, &samples, secs(full + 100), secs(60)),
@@ -380,6 +395,7 @@ fn evaluation_is_limited_in_work_and_memory() {
     samples
         .record(secs(1), None, scrape(line.as_bytes()).unwrap())
         .unwrap();
+
     for (query, expected) in [
         ("x + x + x + x + x", Ok(5.0)),
         ("x + (x + (x + (x + x)))", Err(EvalError::OverBudget)),
@@ -392,6 +408,7 @@ fn evaluation_is_limited_in_work_and_memory() {
             "{query}"
         );
     }
+
     samples.set_limit(50_000);
     assert_eq!(samples.bytes(), 0, "a smaller share applies at once");
 }
@@ -399,24 +416,14 @@ fn evaluation_is_limited_in_work_and_memory() {
 #[test]
 fn a_pod_cannot_pose_as_another() {
     let mut samples = Samples::new(secs(60));
-    let labels = Labels::new([("instance", "a")]).unwrap();
-    samples
-        .record(
-            secs(1),
-            Some("b"),
-            vec![MetricValue {
-                metric: "x".into(),
-                labels,
-                value: 1.0,
-            }],
-        )
-        .unwrap();
-    let result = |query: &str| evaluate(&parse(query).unwrap(), &samples, secs(1), secs(5));
-    assert_eq!(result("x{instance='b',exported_instance='a'}"), Ok(1.0));
-    assert_eq!(
-        result("x{instance='a'}"),
-        Err(EvalError::NoSeries("x".into()))
-    );
+    let posing = vec![labelled("instance", "a")];
+
+    samples.record(secs(1), Some("b"), posing).unwrap();
+
+    let actual = parse("x{instance='b',exported_instance='a'}").unwrap();
+    assert_eq!(evaluate(&actual, &samples, secs(1), secs(5)), Ok(1.0));
+    let claimed = parse("x{instance='a'}").unwrap();
+    assert_eq!(evaluate(&claimed, &samples, secs(1), secs(5)), missing("x"));
 }
 
 const fn trigger(metric_type: MetricType, value: Option<f64>, threshold: f64) -> TriggerReading {
@@ -428,78 +435,65 @@ const fn trigger(metric_type: MetricType, value: Option<f64>, threshold: f64) ->
     }
 }
 
+fn average(value: f64, threshold: f64) -> TriggerReading {
+    trigger(MetricType::AverageValue, Some(value), threshold)
+}
+
+#[track_caller]
+fn check_triggers(triggers: &[TriggerReading], current: u32, expected: Option<u32>) {
+    assert_eq!(replicas_by_triggers(triggers, current, false), expected);
+}
+
 #[test]
 fn triggers_ask_for_replicas() {
-    let average = |value, threshold| trigger(MetricType::AverageValue, value, threshold);
-    let total = |value, threshold| trigger(MetricType::Value, value, threshold);
-    for (triggers, current, expected) in [
-        (vec![], 3, None),
-        (vec![average(Some(73.0), 10.0)], 1, Some(8)),
-        (vec![average(Some(0.0), 10.0)], 5, Some(0)),
-        (vec![average(Some(1.1), 0.1)], 1, Some(11)),
-        (vec![total(Some(15.0), 10.0)], 4, Some(6)),
-        (
-            vec![average(Some(20.0), 10.0), average(Some(40.0), 10.0)],
-            1,
-            Some(4),
-        ),
-        // Unavailable triggers hold the count, and others may still raise it.
-        (vec![average(None, 10.0)], 5, Some(5)),
-        (vec![average(Some(f64::NAN), 10.0)], 5, Some(5)),
-        (vec![average(Some(-1.0), 10.0)], 5, Some(5)),
-        (vec![average(Some(100.0), 0.0)], 5, Some(5)),
-        (
-            vec![average(Some(20.0), 10.0), average(None, 10.0)],
-            5,
-            Some(5),
-        ),
-        (
-            vec![average(Some(90.0), 10.0), average(None, 10.0)],
-            5,
-            Some(9),
-        ),
-        (vec![average(Some(f64::MAX), 1e-9)], 5, Some(u32::MAX)),
-    ] {
-        assert_eq!(
-            replicas_by_triggers(&triggers, current, false),
-            expected,
-            "{triggers:?}"
-        );
-    }
+    check_triggers(&[], 3, None);
+    check_triggers(&[average(73.0, 10.0)], 1, Some(8));
+    check_triggers(&[average(0.0, 10.0)], 5, Some(0));
+    check_triggers(&[average(1.1, 0.1)], 1, Some(11));
+    check_triggers(&[trigger(MetricType::Value, Some(15.0), 10.0)], 4, Some(6));
+    check_triggers(&[average(20.0, 10.0), average(40.0, 10.0)], 1, Some(4));
+    check_triggers(&[average(f64::MAX, 1e-9)], 5, Some(u32::MAX));
+
+    // Unavailable triggers hold the count, and others may still raise it.
+    let unavailable = trigger(MetricType::AverageValue, None, 10.0);
+    check_triggers(&[unavailable], 5, Some(5));
+    check_triggers(&[average(f64::NAN, 10.0)], 5, Some(5));
+    check_triggers(&[average(-1.0, 10.0)], 5, Some(5));
+    check_triggers(&[average(100.0, 0.0)], 5, Some(5));
+    check_triggers(&[average(20.0, 10.0), unavailable], 5, Some(5));
+    check_triggers(&[average(90.0, 10.0), unavailable], 5, Some(9));
 }
 
 #[test]
 fn only_external_triggers_start_a_function() {
-    let own = trigger(MetricType::AverageValue, Some(50.0), 10.0);
-    let external = |value| TriggerReading {
-        is_external: true,
-        value,
-        ..own
-    };
-    assert_eq!(
-        replicas_by_triggers(&[own, external(Some(30.0))], 0, true),
-        Some(3)
-    );
-    assert_eq!(
-        replicas_by_triggers(&[own, external(Some(30.0))], 0, false),
-        None
-    );
-    assert_eq!(
-        replicas_by_triggers(&[own, external(Some(0.0))], 0, true),
-        None
-    );
-    assert_eq!(replicas_by_triggers(&[own, external(None)], 0, true), None);
+    let of_pods = average(50.0, 10.0);
+    for (value, from_zero, expected) in [
+        (Some(30.0), true, Some(3)),
+        (Some(30.0), false, None),
+        (Some(0.0), true, None),
+        (None, true, None),
+    ] {
+        let external = TriggerReading {
+            is_external: true,
+            value,
+            ..of_pods
+        };
+
+        let replicas = replicas_by_triggers(&[of_pods, external], 0, from_zero);
+
+        assert_eq!(replicas, expected, "{value:?}, from zero: {from_zero}");
+    }
 }
 
 fn behavior(window: u64, policies: &[(PolicyKind, u32, u64)]) -> ScaleBehavior {
-    let policy = |&(kind, value, period)| ScalePolicy {
+    let policies = policies.iter().map(|&(kind, value, period)| ScalePolicy {
         kind,
         value,
         period: secs(period),
-    };
+    });
     ScaleBehavior {
         stabilization: secs(window),
-        policies: policies.iter().map(policy).collect(),
+        policies: policies.collect(),
     }
 }
 
@@ -539,6 +533,7 @@ fn behavior_limits_the_speed() {
     use PolicyKind::{Percent, Pods};
     let up = [(Percent, 100, 15), (Pods, 4, 15)];
     let defaults = spec(behavior(0, &up), behavior(300, &[(Percent, 100, 15)]));
+
     // By the policy that allows most; the sum of changes within the period counts.
     check_steps(
         &defaults,
@@ -553,6 +548,7 @@ fn behavior_limits_the_speed() {
         ],
     );
     check_steps(&defaults, 0, &[(0, 50, 4)]);
+
     // Down to the highest number wanted in 300 s; what a new leader finds counts too.
     check_steps(
         &defaults,
@@ -578,6 +574,7 @@ fn behavior_limits_the_speed() {
     );
     // A percentage never blocks the first replica or the last one.
     check_steps(&slow, 0, &[(0, 5, 1), (59, 5, 1), (60, 5, 2)]);
+
     check_steps(
         &slow,
         9,
@@ -590,6 +587,7 @@ fn behavior_limits_the_speed() {
             (40, 0, 0),
         ],
     );
+
     // Up only to the lowest number wanted in 60 s.
     check_steps(&slow, 5, &[(0, 5, 5), (30, 9, 5), (59, 9, 5), (60, 9, 6)]);
 
@@ -603,10 +601,12 @@ fn behavior_limits_the_speed() {
 /// Parses `text` in chunks of the given lengths.
 fn parse_in_parts(text: &[u8], parts: &[usize]) -> Result<Vec<MetricValue>, ScrapeError> {
     let wanted = BTreeSet::from(["x".to_owned()]);
-    let (mut parser, mut rest) = (ScrapeParser::new(&wanted), text);
+    let mut parser = ScrapeParser::new(&wanted);
+    let mut rest = text;
     for part in parts {
-        let (now, later) = rest.split_at(rest.len().min(*part));
-        (parser, rest) = (parser.push(now)?, later);
+        let (chunk, later) = rest.split_at(rest.len().min(*part));
+        parser = parser.push(chunk)?;
+        rest = later;
     }
     parser.push(rest)?.finish()
 }
@@ -640,6 +640,13 @@ const QUERY_PARTS: &[&str] = &[
     "offset",
 ];
 
+fn escape(label: &str) -> String {
+    label
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n")
+}
+
 proptest! {
     #[test]
     fn any_query_is_parsed_or_rejected(
@@ -648,29 +655,44 @@ proptest! {
         let text = parts.concat();
         match parse(&text) {
             Ok(query) => drop(evaluate(&query, &samples(), secs(100), secs(15))),
-            Err(error) => prop_assert!((1..=text.chars().count() + 1).contains(&error.column), "{text}: {error}"),
+            Err(error) => {
+                let columns = 1..=text.chars().count() + 1;
+                prop_assert!(columns.contains(&error.column), "{text}: {error}");
+            }
         }
     }
 
     #[test]
     fn parts_of_a_response_do_not_matter(
-        lines in proptest::collection::vec(("[a-c]{0,2}", "[ -~é\n]{0,9}", any::<f64>(), any::<bool>()), 0..9),
+        lines in proptest::collection::vec(
+            ("[a-c]{0,2}", "[ -~é\n]{0,9}", any::<f64>(), any::<bool>()),
+            0..9,
+        ),
         parts in proptest::collection::vec(0_usize..40, 0..9),
     ) {
-        let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        let line = |(name, label, value, is_whole): &(String, String, f64, bool)| {
-            let label = escape(label);
-            if *is_whole { format!("x{{l{name}=\"{label}\"}} {value}\n") } else { format!("y{name}{label}\n") }
-        };
-        let text: String = lines.iter().map(line).collect();
-        let readings = parse_in_parts(text.as_bytes(), &parts);
-        prop_assert_eq!(format!("{readings:?}"), format!("{:?}", scrape(text.as_bytes())));
-        let expected = lines.iter().filter(|line| line.3).map(|(name, label, value, _)| {
-            (Labels::new([(format!("l{name}"), label)]).unwrap(), value.to_bits())
-        });
-        let readings = readings.unwrap().into_iter().filter(|reading| reading.metric == "x");
-        let readings: Vec<_> = readings.map(|reading| (reading.labels, reading.value.to_bits())).collect();
-        prop_assert_eq!(readings, expected.collect::<Vec<_>>());
+        let mut text = String::new();
+        let mut expected = Vec::new();
+        for (name, label, value, is_wanted) in lines {
+            let escaped = escape(&label);
+            if is_wanted {
+                text += &format!("x{{l{name}=\"{escaped}\"}} {value}\n");
+                let labels = Labels::new([(format!("l{name}"), label)]).unwrap();
+                expected.push((labels, value.to_bits()));
+            } else {
+                text += &format!("y{name}{escaped}\n");
+            }
+        }
+
+        let readings = parse_in_parts(text.as_bytes(), &parts).unwrap();
+
+        let at_once = scrape(text.as_bytes()).unwrap();
+        prop_assert_eq!(format!("{readings:?}"), format!("{at_once:?}"));
+        let series: Vec<_> = readings
+            .into_iter()
+            .filter(|reading| reading.metric == "x")
+            .map(|reading| (reading.labels, reading.value.to_bits()))
+            .collect();
+        prop_assert_eq!(series, expected);
     }
 
     /// Replicas change by no more than the policy's value within each period, whatever is wanted.
@@ -680,19 +702,24 @@ proptest! {
         (up, down) in (1_u32..9, 1_u32..9),
         period in 1_u64..60,
     ) {
-        let pods = |value| behavior(0, &[(PolicyKind::Pods, value, period)]);
-        let spec = spec(pods(up), pods(down));
-        let (mut history, mut now, mut current) = (ScaleHistory::default(), 0, 10);
+        let scale_up = behavior(0, &[(PolicyKind::Pods, up, period)]);
+        let scale_down = behavior(0, &[(PolicyKind::Pods, down, period)]);
+        let spec = spec(scale_up, scale_down);
+        let mut history = ScaleHistory::default();
+        let mut now = 0;
+        let mut current = 10;
         let mut counts = vec![(0, current)];
+
         for (pause, wanted) in steps {
             now += pause;
             let allowed = history.allowed(secs(now), current, wanted, 0, &spec);
             history.changed(secs(now), current, allowed);
             current = allowed;
+
             // The counts since the one that was present when the period began.
             let began = counts.iter().rposition(|(at, _)| at + period <= now).unwrap_or(0);
-            let start = counts[began].1;
-            let last = counts[counts.len() - 1].1;
+            let (_, start) = counts[began];
+            let (_, last) = counts[counts.len() - 1];
             prop_assert!(current <= last.max(start + up), "{counts:?} {current}");
             prop_assert!(current >= last.min(start.saturating_sub(down)), "{counts:?} {current}");
             counts.push((now, current));

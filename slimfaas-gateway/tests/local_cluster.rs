@@ -1,4 +1,4 @@
-//! The local cluster with real processes: the example function and `/bin/sh`.
+//! The local orchestrator with real processes: the example function and `/bin/sh`.
 
 #![allow(clippy::unwrap_used, reason = "a failure fails the test")]
 
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,11 @@ const SLIMFAAS: &str = env!("CARGO_BIN_EXE_slimfaas");
 /// Deadline of every wait; only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running cluster with a directory of its own.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A running orchestrator with a directory of its own.
 struct Running {
-    cluster: Arc<LocalOrchestrator>,
+    orchestrator: Arc<LocalOrchestrator>,
     registry: Arc<Registry>,
     directory: PathBuf,
     stop: Option<oneshot::Sender<()>>,
@@ -40,7 +42,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        fs::remove_dir_all(&self.directory).ok();
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -51,25 +53,30 @@ fn ports(test: u16) -> u16 {
     20_000 + run * 200 + test * 10
 }
 
-/// Starts a cluster. In `functions`, `{exe}` is the `slimfaas` binary and `{dir}` the test's
-/// directory.
+/// Loads a manifest in which `{exe}` is the `slimfaas` binary and `{dir}` the test's directory.
+fn load_manifest(directory: &Path, template: &str) -> manifest::Manifest {
+    let text = template
+        .replace("{exe}", "${SLIMFAAS_EXE}")
+        .replace("{dir}", &directory.display().to_string());
+    let file = directory.join("slimfaas.local.yaml");
+    fs::write(&file, text).unwrap();
+
+    let env = BTreeMap::from([("SLIMFAAS_EXE".to_owned(), SLIMFAAS.to_owned())]);
+    let (manifest, _) = manifest::load(&[file], &[], &env).unwrap();
+    manifest
+}
+
+/// Starts an orchestrator with `pool` ports. Each test has its own number.
 fn run(test: u16, pool: u16, functions: &str) -> Running {
     let directory =
         std::env::temp_dir().join(format!("slimfaas-local-{}-{test}", std::process::id()));
     fs::create_dir_all(&directory).unwrap();
+
     let first = ports(test);
-    let text = functions
-        .replace("{exe}", "${SLIMFAAS_EXE}")
-        .replace("{dir}", &directory.display().to_string());
-    let text = format!(
-        "processPorts: {{from: {first}, to: {}}}\n{text}",
-        first + pool - 1
-    );
-    let file = directory.join("slimfaas.local.yaml");
-    fs::write(&file, text).unwrap();
-    let env = BTreeMap::from([("SLIMFAAS_EXE".to_owned(), SLIMFAAS.to_owned())]);
-    let (manifest, _) =
-        manifest::load(&[file], &[], &env).unwrap_or_else(|problems| panic!("{problems:#?}"));
+    let last = first + pool - 1;
+    let template = format!("processPorts: {{from: {first}, to: {last}}}\n{functions}");
+    let manifest = load_manifest(&directory, &template);
+
     let state = StateDirectory::open(&manifest, false).unwrap();
     let registry = Registry::new("default");
     let options = LocalOptions {
@@ -77,14 +84,16 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
         wrapper: Some(SLIMFAAS.into()),
         reload: None,
     };
-    let cluster =
+    let orchestrator =
         LocalOrchestrator::new(manifest, state, Arc::clone(&registry), "default", options);
+
     let (stop, stopped) = oneshot::channel::<()>();
     let mut tasks = JoinSet::new();
-    let running = Arc::clone(&cluster).run(async { drop(stopped.await) });
+    let running = Arc::clone(&orchestrator).run(async { drop(stopped.await) });
     tasks.spawn(running);
+
     Running {
-        cluster,
+        orchestrator,
         registry,
         directory,
         stop: Some(stop),
@@ -95,9 +104,9 @@ fn run(test: u16, pool: u16, functions: &str) -> Running {
 /// A manifest with the example function as `fib`.
 fn example(more: &str) -> String {
     format!(
-        "functions:\n  fib:\n    command: ['{{exe}}', example-function]\n    environment: {{FUNCTION_NAME: fib}}\n    \
-         health: {{timeoutSeconds: 60}}\n    \
-         annotations: {{SlimFaas/Function: 'true', SlimFaas/ReplicasAtStart: '3'}}\n{more}"
+        "functions:\n  fib:\n    command: ['{{exe}}', example-function]\n    environment: \
+         {{FUNCTION_NAME: fib}}\n    health: {{timeoutSeconds: 60}}\n    annotations: \
+         {{SlimFaas/Function: 'true', SlimFaas/ReplicasAtStart: '3'}}\n{more}"
     )
 }
 
@@ -124,7 +133,7 @@ fn fib() -> FunctionId {
 
 impl Running {
     async fn scale(&self, replicas: u32) {
-        self.cluster.scale(&to(replicas)).await.unwrap();
+        self.orchestrator.scale(&to(replicas)).await.unwrap();
         assert_eq!(self.function().replicas_requested, replicas);
     }
 
@@ -160,6 +169,7 @@ impl Running {
                 changes.changed().await.unwrap();
             }
         };
+
         let reached = tokio::time::timeout(TIMEOUT, reached).await;
         reached.unwrap_or_else(|_| panic!("not reached; the pods are {:?}", self.states()))
     }
@@ -179,6 +189,22 @@ impl Running {
         self.until(|_| self.states() == wanted).await;
     }
 
+    fn process_ready(&self, name: &str) -> Option<bool> {
+        let dependency = Dependency::Process(name.into());
+        self.orchestrator.dependency_ready(&fib(), &dependency)
+    }
+
+    /// Waits until `wanted` holds, which is checked at each change of a dependency.
+    async fn until_dependencies(&self, wanted: impl Fn() -> bool) {
+        let mut changes = self.orchestrator.dependency_changes();
+        let reached = async {
+            while !wanted() {
+                changes.changed().await.unwrap();
+            }
+        };
+        tokio::time::timeout(TIMEOUT, reached).await.unwrap();
+    }
+
     async fn end(mut self) {
         self.stop.take().expect("ends once").send(()).unwrap();
         let ended = async { while self.tasks.join_next().await.transpose().unwrap().is_some() {} };
@@ -195,7 +221,7 @@ impl Running {
             loop {
                 match fs::read_to_string(&path) {
                     Ok(text) if text.ends_with('\n') => return text,
-                    _ => tokio::time::sleep(Duration::from_millis(5)).await,
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         };
@@ -207,10 +233,9 @@ impl Running {
 
 /// Sends `GET path` to the function's n-th endpoint.
 async fn call(function: &Function, n: usize, path: &str) -> String {
-    let (address, path) = (
-        function.endpoints[n].url.address.to_string(),
-        path.to_owned(),
-    );
+    let address = function.endpoints[n].url.address.to_string();
+    let path = path.to_owned();
+
     let asked = tokio::task::spawn_blocking(move || {
         let mut stream = std::net::TcpStream::connect(&address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -219,6 +244,7 @@ async fn call(function: &Function, n: usize, path: &str) -> String {
             "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n"
         )
         .unwrap();
+
         let mut answer = String::new();
         stream
             .read_to_string(&mut answer)
@@ -232,7 +258,7 @@ async fn until_gone(pid: i32) {
     let pid = Pid::from_raw(pid).unwrap();
     let gone = async {
         while test_kill_process(pid).is_ok() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(TIMEOUT, gone)
@@ -244,24 +270,21 @@ async fn until_gone(pid: i32) {
 async fn scales_from_zero_to_three_and_back() {
     let running = run(0, 5, &example(""));
     assert_eq!(running.states(), []);
+
     running.scale(1).await;
     let one = running.until_ready(1).await;
-    assert!(
-        call(&one, 0, "/hello/you")
-            .await
-            .ends_with("\r\n\r\nHello you from fib-0\n")
-    );
+    let answer = call(&one, 0, "/hello/you").await;
+    assert!(answer.ends_with("\r\n\r\nHello you from fib-0\n"));
+
     running.scale(3).await;
     let three = running.until_ready(3).await;
-    assert!(
-        call(&three, 2, "/hello/you")
-            .await
-            .ends_with("Hello you from fib-2\n")
-    );
+    let answer = call(&three, 2, "/hello/you").await;
+    assert!(answer.ends_with("Hello you from fib-2\n"));
     assert!(
         Arc::ptr_eq(&three.endpoints[0], &one.endpoints[0]),
         "the first endpoint is unchanged"
     );
+
     running.scale(2).await;
     assert_eq!(
         running.function().endpoints.len(),
@@ -272,14 +295,17 @@ async fn scales_from_zero_to_three_and_back() {
     running
         .until_states(&[("fib-0", "Running"), ("fib-1", "Running")])
         .await;
+
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
     for endpoint in three.endpoints.iter() {
         assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
     }
+
     // Limited by ReplicasAtStart.
-    running.cluster.scale(&to(9)).await.unwrap();
+    running.orchestrator.scale(&to(9)).await.unwrap();
     assert_eq!(running.function().replicas_requested, 3);
+
     running.end().await;
 }
 
@@ -288,15 +314,14 @@ async fn restarts_exited_processes() {
     let running = run(1, 3, &example(""));
     running.scale(1).await;
     let before = running.until_ready(1).await;
+
     assert_eq!(call(&before, 0, "/crash").await, "");
     running.until_states(&[("fib-0", "CrashLoopBackOff")]).await;
+
     let after = running.until_ready(1).await;
     assert!(!Arc::ptr_eq(&after.endpoints[0], &before.endpoints[0]));
-    assert!(
-        call(&after, 0, "/hello/you")
-            .await
-            .ends_with("from fib-0\n")
-    );
+    let answer = call(&after, 0, "/hello/you").await;
+    assert!(answer.ends_with("from fib-0\n"));
     running.end().await;
 }
 
@@ -307,17 +332,22 @@ async fn crash_loops_and_missing_binaries_are_visible() {
         3,
         &script(
             "exit 3",
-            "  gone: {command: [/no/such/program], annotations: {SlimFaas/Function: 'true', SlimFaas/ReplicasMin: '1'}}\n",
+            "  gone: {command: [/no/such/program], annotations: {SlimFaas/Function: 'true', \
+             SlimFaas/ReplicasMin: '1'}}\n",
         ),
     );
     running.until_states(&[("fib-0", "CrashLoopBackOff")]).await;
+
     let gone = FunctionId::new("default", "gone");
-    let failed = |_: &Function| {
-        let view = running.registry.view();
-        view.function(&gone)
-            .is_some_and(|f| f.pods[0].state == PodState::Failed("CrashLoopBackOff".into()))
-    };
-    running.until(failed).await;
+    let crash_loop = PodState::Failed("CrashLoopBackOff".into());
+    running
+        .until(|_| {
+            let view = running.registry.view();
+            view.function(&gone)
+                .is_some_and(|function| function.pods[0].state == crash_loop)
+        })
+        .await;
+
     // A scale-down does not wait for the restart delay.
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
@@ -331,13 +361,16 @@ async fn replica_waits_for_a_free_port() {
     running
         .until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")])
         .await;
+
     // The replica that is not ready is stopped first.
     running.scale(1).await;
     running.until_states(&[("fib-0", "Running")]).await;
+
     running.scale(2).await;
     running
         .until_states(&[("fib-0", "Running"), ("fib-1", "PortRangeExhausted")])
         .await;
+
     running.scale(0).await;
     running.until(|function| function.pods.is_empty()).await;
     running.scale(1).await;
@@ -352,27 +385,25 @@ async fn drains_requests_before_stopping_a_replica() {
     let function = running.until_ready(1).await;
     let endpoint = Arc::clone(&function.endpoints[0]);
     endpoint.in_flight.enter();
+
     running.scale(0).await;
     assert_eq!(
         running.states(),
         [("fib-0".to_owned(), "Terminating".to_owned())]
     );
-    assert!(running.function().endpoints.is_empty() && endpoint.is_retired());
+    assert!(running.function().endpoints.is_empty());
+    assert!(endpoint.is_retired());
+
     // Longer than a process needs to exit.
-    assert!(
-        call(&function, 0, "/slow?ms=700")
-            .await
-            .starts_with("HTTP/1.1 200")
-    );
-    assert!(
-        call(&function, 0, "/hello/you")
-            .await
-            .starts_with("HTTP/1.1 200")
-    );
+    let slow = call(&function, 0, "/slow?ms=700").await;
+    assert!(slow.starts_with("HTTP/1.1 200"));
+    let next = call(&function, 0, "/hello/you").await;
+    assert!(next.starts_with("HTTP/1.1 200"));
     assert_eq!(
         running.states(),
         [("fib-0".to_owned(), "Terminating".to_owned())]
     );
+
     endpoint.in_flight.leave();
     running.until(|function| function.pods.is_empty()).await;
     assert!(std::net::TcpStream::connect(endpoint.url.address.to_string()).is_err());
@@ -385,11 +416,13 @@ async fn new_replica_does_not_wait_for_a_draining_one() {
     running.scale(1).await;
     let first = running.until_ready(1).await;
     first.endpoints[0].in_flight.enter();
+
     running.scale(0).await;
     running.scale(1).await;
     running
         .until_states(&[("fib-0", "Terminating"), ("fib-1", "Running")])
         .await;
+
     first.endpoints[0].in_flight.leave();
     running.until_states(&[("fib-1", "Running")]).await;
     running.end().await;
@@ -397,7 +430,8 @@ async fn new_replica_does_not_wait_for_a_draining_one() {
 
 #[tokio::test]
 async fn stop_kills_processes_that_ignore_sigterm_and_their_children() {
-    let stubborn = "trap \"\" TERM; sleep 300 & echo $! > {dir}/left; echo $$$$ > {dir}/own; while :; do sleep 1; done";
+    let stubborn = "trap \"\" TERM; sleep 300 & echo $! > {dir}/left; echo $$$$ > {dir}/own; \
+                    while :; do sleep 1; done";
     let running = run(
         6,
         3,
@@ -413,7 +447,8 @@ async fn stop_kills_processes_that_ignore_sigterm_and_their_children() {
 
 #[tokio::test]
 async fn sets_the_environment_of_processes() {
-    let print = "env | sort > {dir}/tmp; echo {port} {replica} >> {dir}/tmp; mv {dir}/tmp {dir}/env; exec sleep 300";
+    let print = "env | sort > {dir}/tmp; echo {port} {replica} >> {dir}/tmp; mv {dir}/tmp \
+                 {dir}/env; exec sleep 300";
     let running = run(
         7,
         3,
@@ -422,6 +457,7 @@ async fn sets_the_environment_of_processes() {
             "    environment: {URL: 'http://me:{port}/{replica}', PORT: '1'}\n",
         ),
     );
+
     let text = running.file("env").await;
     let port = ports(7);
     for line in [
@@ -437,44 +473,48 @@ async fn sets_the_environment_of_processes() {
     running.end().await;
 }
 
+/// Accepts one request, answers it with 418, and returns its caller.
+async fn identify_next_caller(listener: TcpListener, callers: &impl CallerIndex) -> Caller {
+    let accept = tokio::task::spawn_blocking(move || listener.accept().unwrap());
+    let (mut stream, peer) = accept.await.unwrap();
+    let caller = callers.identify(peer, stream.local_addr().unwrap()).await;
+
+    // A client rejects a response that precedes its request.
+    let mut head = BufReader::new(&stream).lines();
+    assert!(head.any(|line| line.unwrap().is_empty()));
+    stream
+        .write_all(b"HTTP/1.1 418 Teapot\r\ncontent-length: 0\r\n\r\n")
+        .unwrap();
+
+    caller
+}
+
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn identifies_callers_of_loopback_connections() {
     let running = run(8, 3, &example(""));
     running.scale(1).await;
     let function = running.until_ready(1).await;
-    let callers = running.cluster.callers();
+    let callers = running.orchestrator.callers();
     let pod = Caller::Pod {
         workload: fib(),
         trust: Trust::Trusted,
     };
+
     for listener in ["127.0.0.1:0", "[::]:0"].map(|address| TcpListener::bind(address).unwrap()) {
         let url = format!("127.0.0.1:{}", listener.local_addr().unwrap().port());
         let path = format!("/call?url=http://{url}/x");
-        let (answer, ()) = tokio::join!(call(&function, 0, &path), async {
-            let accept =
-                tokio::task::spawn_blocking(move || (listener.accept().unwrap(), listener));
-            let ((mut stream, peer), listener) = accept.await.unwrap();
-            assert_eq!(
-                callers.identify(peer, stream.local_addr().unwrap()).await,
-                pod
-            );
-            // A client rejects a response that precedes its request.
-            assert!(
-                BufReader::new(&stream)
-                    .lines()
-                    .any(|line| line.unwrap().is_empty())
-            );
-            stream
-                .write_all(b"HTTP/1.1 418 Teapot\r\ncontent-length: 0\r\n\r\n")
-                .unwrap();
-            // The test itself is not a process of the cluster.
-            let own = std::net::TcpStream::connect(&url).unwrap();
-            let ours = (own.local_addr().unwrap(), own.peer_addr().unwrap());
-            assert_eq!(callers.identify(ours.0, ours.1).await, Caller::Outside);
-            drop(listener);
-        });
+        let identified = identify_next_caller(listener.try_clone().unwrap(), &*callers);
+
+        let (answer, caller) = tokio::join!(call(&function, 0, &path), identified);
+        assert_eq!(caller, pod);
         assert!(answer.starts_with("HTTP/1.1 418"), "{answer}");
+
+        // The test itself is not a process of the manifest.
+        let stream = std::net::TcpStream::connect(&url).unwrap();
+        let client = stream.local_addr().unwrap();
+        let server = stream.peer_addr().unwrap();
+        assert_eq!(callers.identify(client, server).await, Caller::Outside);
     }
     running.end().await;
 }
@@ -484,36 +524,19 @@ async fn dependencies_are_ready_when_their_process_serves() {
     let processes = "processes:\n  db: {command: ['{exe}', example-function], port: auto}\n  \
                      once: {command: [/bin/sh, -c, 'exit 0'], restartPolicy: never}\n";
     let running = run(9, 3, &example(processes));
-    let ready = |name: &str| {
-        running
-            .cluster
-            .dependency_ready(&fib(), &Dependency::Process(name.into()))
-    };
-    let mut changes = running.cluster.dependency_changes();
-    let up = async {
-        while ready("db") != Some(true) {
-            changes.changed().await.unwrap();
-        }
-    };
-    tokio::time::timeout(TIMEOUT, up)
-        .await
-        .expect("db is ready");
+
+    running
+        .until_dependencies(|| running.process_ready("db") == Some(true))
+        .await;
     std::net::TcpStream::connect(("127.0.0.1", ports(9))).unwrap();
-    assert_eq!(ready("unknown"), None);
-    assert_eq!(
-        running
-            .cluster
-            .dependency_ready(&fib(), &Dependency::Workload("mysql".into())),
-        None
-    );
-    let over = async {
-        while ready("once") != Some(false) {
-            changes.changed().await.unwrap();
-        }
-    };
-    tokio::time::timeout(TIMEOUT, over)
-        .await
-        .expect("once has ended");
+
+    let mysql = Dependency::Workload("mysql".into());
+    assert_eq!(running.process_ready("unknown"), None);
+    assert_eq!(running.orchestrator.dependency_ready(&fib(), &mysql), None);
+
+    running
+        .until_dependencies(|| running.process_ready("once") == Some(false))
+        .await;
     running.end().await;
 }
 
@@ -521,10 +544,12 @@ async fn dependencies_are_ready_when_their_process_serves() {
 async fn debug_url_is_ready_while_it_is_served() {
     let port = ports(10) + 5;
     let function = format!(
-        "functions: {{fib: {{debugUrl: 'http://127.0.0.1:{port}', annotations: {{SlimFaas/Function: 'true'}}}}}}"
+        "functions: {{fib: {{debugUrl: 'http://127.0.0.1:{port}', annotations: \
+         {{SlimFaas/Function: 'true'}}}}}}"
     );
     let running = run(10, 3, &function);
     running.until_states(&[("fib-debug", "Starting")]).await;
+
     let mut ide = Command::new(SLIMFAAS)
         .args(["example-function", "--port", &port.to_string()])
         .spawn()
@@ -534,6 +559,7 @@ async fn debug_url_is_ready_while_it_is_served() {
         ready.endpoints[0].url.address,
         Address::Socket(([127, 0, 0, 1], port).into())
     );
+
     ide.kill().unwrap();
     ide.wait().unwrap();
     running.until_states(&[("fib-debug", "Starting")]).await;
@@ -547,31 +573,35 @@ fn example_manifest_is_valid() {
         "/../slimfaas.local.yaml"
     ));
     let (manifest, warnings) = manifest::load(&[file], &[], &BTreeMap::new()).unwrap();
+
     assert_eq!(warnings, []);
-    assert_eq!(
-        (manifest.entrypoint_port, manifest.node_http_port),
-        (30020, 30021)
-    );
-    let functions: Vec<_> = manifest
-        .functions
-        .iter()
-        .map(|(name, function)| {
-            (
-                name.as_str(),
-                function.spec.default_visibility,
-                function.spec.depends_on.clone(),
-            )
-        })
-        .collect();
+    assert_eq!(manifest.entrypoint_port, 30020);
+    assert_eq!(manifest.node_http_port, 30021);
+    assert_eq!(manifest.functions.len(), 3);
+
     let second = vec![Dependency::Workload("fibonacci2".into())];
-    assert_eq!(
-        functions,
-        [
-            ("fibonacci1", Visibility::Public, vec![]),
-            ("fibonacci2", Visibility::Private, vec![]),
-            ("fibonacci3", Visibility::Public, second),
-        ]
-    );
+    for (name, visibility, depends_on) in [
+        ("fibonacci1", Visibility::Public, vec![]),
+        ("fibonacci2", Visibility::Private, vec![]),
+        ("fibonacci3", Visibility::Public, second),
+    ] {
+        let spec = &manifest.functions[name].spec;
+        assert_eq!(spec.default_visibility, visibility, "{name}");
+        assert_eq!(spec.depends_on, depends_on, "{name}");
+    }
+}
+
+/// Waits until a file of `/proc/{pid}` satisfies `wanted`. A missing file counts as empty.
+#[track_caller]
+fn until_proc_file(pid: i32, file: &str, wanted: impl Fn(&str) -> bool) {
+    let path = format!("/proc/{pid}/{file}");
+    for _ in 0..TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+        if wanted(&fs::read_to_string(&path).unwrap_or_default()) {
+            return;
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    panic!("{path} has not reached the expected state");
 }
 
 #[test]
@@ -583,31 +613,19 @@ fn replica_ends_with_the_gateway() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut line = String::new();
     BufReader::new(gateway.stdout.take().unwrap())
         .read_line(&mut line)
         .unwrap();
     let pid: i32 = line.trim().parse().unwrap();
-    let name = format!("/proc/{pid}/comm");
-    let reached = |wanted: &dyn Fn(Option<String>) -> bool| {
-        (0..TIMEOUT.as_millis() / 5).any(|_| {
-            std::thread::park_timeout(Duration::from_millis(5));
-            wanted(fs::read_to_string(&name).ok())
-        })
-    };
-    assert!(reached(&|name| name.as_deref() == Some("sleep\n")));
-    kill_process(
-        Pid::from_raw(gateway.id().cast_signed()).unwrap(),
-        Signal::KILL,
-    )
-    .unwrap();
+    until_proc_file(pid, "comm", |name| name == "sleep\n");
+
+    kill_process(Pid::from_child(&gateway), Signal::KILL).unwrap();
     gateway.wait().unwrap();
-    // It may remain a zombie until the init process reaps it.
-    let is_gone = || {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        stat.is_empty() || stat.contains(") Z ")
-    };
-    assert!(reached(&|_| is_gone()));
+
+    // The replica may remain a zombie until the init process reaps it.
+    until_proc_file(pid, "stat", |stat| stat.is_empty() || stat.contains(") Z "));
 }
 
 #[test]
@@ -616,10 +634,9 @@ fn replica_does_not_start_without_its_gateway() {
         .args(["local-child", "1", "/bin/sh", "-c", "echo started"])
         .output()
         .unwrap();
-    assert_eq!(
-        (output.status.code(), &*output.stdout),
-        (Some(127), &b""[..])
-    );
+
+    assert_eq!(output.status.code(), Some(127));
+    assert_eq!(output.stdout, b"");
     assert_eq!(
         String::from_utf8_lossy(&output.stderr),
         "slimfaas: the gateway has ended\n"

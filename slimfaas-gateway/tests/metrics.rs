@@ -9,6 +9,8 @@ use slimfaas_proxy::TrafficStats;
 use slimfaas_registry::{FunctionReport, Registry};
 use slimfaas_telemetry::metrics::Metrics;
 
+const CALL_DURATION: Duration = Duration::from_millis(2);
+
 fn id(number: usize) -> FunctionId {
     FunctionId::new("default", &format!("f{number}"))
 }
@@ -30,25 +32,23 @@ fn setup(memory: u64, count: usize, used: usize, statuses: &[u16]) -> (Arc<Regis
             pods: Vec::new(),
         });
     }
+
     let functions = Arc::clone(&registry);
     let metrics = Metrics::new(Some(memory), move |id| {
         functions.view().function(id).is_some()
     });
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
-    for function in (0..used).filter_map(|number| registry.view().function(&id(number)).cloned()) {
+
+    let view = registry.view();
+    for number in 0..used {
+        let function = view.function(&id(number)).expect("it was created");
         function.live.calls.note_call(Tick(1));
-        stats.started_cold(
-            &function,
-            &function.live.start.receipt(clock::now(), clock::now()),
-        );
+        let receipt = function.live.start.receipt(clock::now(), clock::now());
+        stats.started_cold(function, &receipt);
+
         for status in statuses {
-            stats.ended(
-                Some(&function),
-                &http::Method::GET,
-                *status,
-                Duration::from_millis(2),
-            );
+            stats.ended(Some(function), &http::Method::GET, *status, CALL_DURATION);
         }
     }
     (registry, metrics)
@@ -62,9 +62,11 @@ fn count_series(text: &str, name: &str) -> usize {
 
 #[test]
 fn used_functions_have_all_their_series_and_others_none() {
-    let (_table, metrics) = setup(512 << 20, 10_000, 3_000, &[101, 200, 302, 404, 503]);
+    let (_registry, metrics) = setup(512 << 20, 10_000, 3_000, &[101, 200, 302, 404, 503]);
     let text = metrics.render();
-    assert!(text.contains("\nslimfaas_functions 10000\n") && !text.contains("overflow"));
+
+    assert!(text.contains("\nslimfaas_functions 10000\n"));
+    assert!(!text.contains("overflow"));
     assert_eq!(
         count_series(&text, "slimfaas_function_requests_total"),
         5 * 3_000
@@ -78,24 +80,26 @@ fn used_functions_have_all_their_series_and_others_none() {
     }
 }
 
+fn count_series_of(metrics: &Metrics, function: &str) -> usize {
+    let label = format!("function=\"{function}\"");
+    metrics.render().matches(&label).count()
+}
+
 #[test]
 fn series_end_with_their_function() {
     let (registry, metrics) = setup(512 << 20, 2, 2, &[200]);
-    let of = |name: &str| {
-        metrics
-            .render()
-            .matches(&format!("function=\"{name}\""))
-            .count()
-    };
-    let before = of("f0");
+    let before = count_series_of(&metrics, "f0");
     assert!(before > 0);
+
     registry.remove(&id(0));
-    assert_eq!((of("f0"), of("f1")), (0, before));
+
+    assert_eq!(count_series_of(&metrics, "f0"), 0);
+    assert_eq!(count_series_of(&metrics, "f1"), before);
 }
 
 #[test]
 fn series_beyond_the_cardinality_limit_are_summed_up() {
-    let (_table, metrics) = setup(64 << 20, 3_600, 3_600, &[200]);
+    let (_registry, metrics) = setup(64 << 20, 3_600, 3_600, &[200]);
     let text = metrics.render();
     let name = "slimfaas_function_request_duration_seconds_count";
     assert_eq!(count_series(&text, name), 3_501);

@@ -3,7 +3,7 @@
 //! `/proc` shows the inode of the connection's socket, and the open files of each process. On
 //! systems other than Linux every caller is outside.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use crate::procfs;
 /// Limits concurrent lookups: each occupies a thread with milliseconds of CPU time.
 static LOOKUPS: Semaphore = Semaphore::const_new(2);
 
-/// The process groups of this cluster, with the workloads that they run.
+/// The process groups that the orchestrator has started, with the workloads that they run.
 #[derive(Default)]
 pub struct LocalCallers {
     groups: Mutex<BTreeMap<i32, Caller>>,
@@ -62,14 +62,17 @@ impl CallerIndex for LocalCallers {
             if !peer.ip().to_canonical().is_loopback() && peer.ip() != local.ip() {
                 return Caller::Outside;
             }
+
             // The thread holds the permit, since it outlives a cancelled request.
             let Ok(permit) = LOOKUPS.acquire().await else {
                 return Caller::Outside;
             };
             let groups = self.groups.lock().clone();
-            let found =
-                tokio::task::spawn_blocking(move || (owner(peer, local, &groups), permit).0).await;
-            found.ok().flatten().unwrap_or(Caller::Outside)
+            let lookup = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                owner(peer, local, &groups)
+            });
+            lookup.await.ok().flatten().unwrap_or(Caller::Outside)
         })
     }
 }
@@ -87,48 +90,49 @@ const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
 };
 
 fn owner(peer: SocketAddr, local: SocketAddr, groups: &BTreeMap<i32, Caller>) -> Option<Caller> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
-    let inode = tables
-        .iter()
-        .cycle()
-        .take(SOCKET_TABLE_READS * tables.len())
-        .find_map(|registry| {
-            inode_of(
-                &TcpNetEntries::from_file(registry, &SYSTEM).ok()?,
-                peer,
-                local,
-            )
-        })?;
-    let socket = format!("socket:[{inode}]");
+    let socket = format!("socket:[{}]", find_inode(peer, local)?);
     let mut holders =
         procfs::all().filter(|stat| groups.contains_key(&stat.pgrp) && holds(stat.pid, &socket));
-    let first = holders.next()?;
+
     // A socket that is shared by two workloads identifies neither.
-    let all: BTreeSet<i32> = holders.map(|stat| stat.pgrp).chain([first.pgrp]).collect();
-    if all.len() == 1 {
-        groups.get(&first.pgrp).cloned()
-    } else {
-        None
+    let group = holders.next()?.pgrp;
+    if holders.any(|other| other.pgrp != group) {
+        return None;
     }
+    groups.get(&group).cloned()
+}
+
+fn find_inode(peer: SocketAddr, local: SocketAddr) -> Option<u64> {
+    for _ in 0..SOCKET_TABLE_READS {
+        for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
+            if let Ok(sockets) = TcpNetEntries::from_file(table, &SYSTEM)
+                && let Some(inode) = inode_of(&sockets, peer, local)
+            {
+                return Some(inode);
+            }
+        }
+    }
+    None
 }
 
 fn holds(pid: i32, socket: &str) -> bool {
-    let entries = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return false;
+    };
+    descriptors
         .flatten()
-        .flatten();
-    entries
         .filter_map(|entry| fs::read_link(entry.path()).ok())
         .any(|target| target.as_os_str() == socket)
 }
 
 /// Finds the inode of the client's socket of a connection. A closed socket has inode 0.
 fn inode_of(sockets: &TcpNetEntries, peer: SocketAddr, local: SocketAddr) -> Option<u64> {
-    let mut open = sockets.0.iter().filter(|socket| socket.inode != 0);
-    Some(
-        open.find(|socket| same(socket.local_address, peer) && same(socket.remote_address, local))?
-            .inode,
-    )
+    let TcpNetEntries(sockets) = sockets;
+    sockets
+        .iter()
+        .filter(|socket| same(socket.local_address, peer) && same(socket.remote_address, local))
+        .map(|socket| socket.inode)
+        .find(|inode| *inode != 0)
 }
 
 /// Compares addresses; IPv4-mapped IPv6 addresses equal their IPv4 form.
@@ -143,19 +147,21 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn parses_lines_of_proc_net_tcp() {
-        let v4 = "   1: 0100007F:9C40 0100007F:7544 01 00000000:00000000 00:00000000 00000000  1000        0 424242 1 x";
-        let v6 = "   2: 0000000000000000FFFF00000100007F:9C40 0000000000000000FFFF00000100007F:7544 01 0:0 0:0 0 0 0 17 1";
+        #[track_caller]
+        fn check(line: &str, peer: &str, local: &str, expected: Option<u64>) {
+            let table = format!("header\n{line}");
+            let sockets = TcpNetEntries::from_read(table.as_bytes(), &SYSTEM).unwrap();
+            let inode = inode_of(&sockets, peer.parse().unwrap(), local.parse().unwrap());
+            assert_eq!(inode, expected, "{line} {peer}");
+        }
+
+        let v4 = "   1: 0100007F:9C40 0100007F:7544 01 00000000:00000000 00:00000000 00000000  \
+                  1000        0 424242 1 x";
+        let v6 = "   2: 0000000000000000FFFF00000100007F:9C40 \
+                  0000000000000000FFFF00000100007F:7544 01 0:0 0:0 0 0 0 17 1";
         let gone =
             "   3: 0100007F:9C40 0100007F:7544 06 00000000:00000000 03:0 00000000  0  0 0 3 x";
-        let check = |line: &str, peer: &str, local: &str, expected: Option<u64>| {
-            let sockets =
-                TcpNetEntries::from_read(format!("header\n{line}").as_bytes(), &SYSTEM).unwrap();
-            assert_eq!(
-                inode_of(&sockets, peer.parse().unwrap(), local.parse().unwrap()),
-                expected,
-                "{line} {peer}"
-            );
-        };
+
         check(v4, "127.0.0.1:40000", "127.0.0.1:30020", Some(424_242));
         check(
             v4,

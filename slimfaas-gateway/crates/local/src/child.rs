@@ -33,17 +33,30 @@ const SWEEPS_MAX: usize = 10;
 /// Waits for the end of standard input, and then kills every process with this value of
 /// `SLIMFAAS_LOCAL_RUN`.
 pub fn reap(run: &str) {
-    io::copy(&mut io::stdin(), &mut io::sink()).ok();
+    // A read error also means that the gateway is gone.
+    let _ = io::copy(&mut io::stdin(), &mut io::sink());
+
     for _ in 0..SWEEPS_MAX {
-        let marked = procfs::all().filter(|stat| procfs::has_variable(stat.pid, RUN_VARIABLE, run));
-        if marked
-            .filter_map(|stat| kill_process(Pid::from_raw(stat.pid)?, Signal::KILL).ok())
-            .count()
-            == 0
-        {
+        let killed = kill_marked(run);
+        if killed == 0 {
             return;
         }
     }
+}
+
+/// Kills the processes that are marked with `run`, and returns their number.
+fn kill_marked(run: &str) -> usize {
+    let marked = procfs::all()
+        .filter(|stat| procfs::has_variable(stat.pid, RUN_VARIABLE, run))
+        .filter_map(|stat| Pid::from_raw(stat.pid));
+
+    let mut killed = 0;
+    for pid in marked {
+        if kill_process(pid, Signal::KILL).is_ok() {
+            killed += 1;
+        }
+    }
+    killed
 }
 
 /// Executes `command`; returns only on failure. `parent` is the pid of the gateway.
@@ -54,6 +67,7 @@ pub fn become_command(parent: u32, command: &[OsString]) -> io::Error {
     if let Err(error) = die_with(parent) {
         return error;
     }
+
     let error = Command::new(binary).args(arguments).exec();
     io::Error::new(error.kind(), format!("{}: {error}", binary.display()))
 }
@@ -61,7 +75,9 @@ pub fn become_command(parent: u32, command: &[OsString]) -> io::Error {
 #[cfg(target_os = "linux")]
 fn die_with(parent: u32) -> io::Result<()> {
     use rustix::process::{getppid, set_parent_process_death_signal};
+
     set_parent_process_death_signal(Some(Signal::KILL))?;
+
     // The parent may have ended before the request.
     let is_alive =
         getppid().is_some_and(|pid| pid.as_raw_nonzero().get().cast_unsigned() == parent);

@@ -1,6 +1,8 @@
 //! Runs an entry of `processes`: a dependency of functions that is not scaled, such as a database.
 
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +19,15 @@ use tokio::time::sleep;
 use crate::expand::Placeholders;
 use crate::manifest::{ProcessEntry, ProcessPort, ProcessRestart};
 use crate::output::OutputSource;
-use crate::process::{SHUTDOWN_TIMEOUT, restart_backoff};
+use crate::ports::PortLease;
+use crate::process::{ChildProcess, SHUTDOWN_TIMEOUT, restart_backoff, status_text};
 use crate::supervisor::LocalOrchestrator;
 
-/// Startup timeout of a dependency. A database may take long to recover, and is not restarted
-/// meanwhile.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(86_400);
+/// A database may take long to recover, and is not restarted meanwhile.
+const START_POLICY: StartPolicy = StartPolicy {
+    startup_timeout: Duration::from_secs(86_400),
+    answer_timeout: Duration::from_secs(1),
+};
 
 /// Time that a restarted process without a port must run to be ready, so that a crash loop starts
 /// no dependents.
@@ -30,147 +35,167 @@ const RESTART_PROBATION: Duration = Duration::from_secs(1);
 
 enum DependencyEnd {
     Stopped,
-    Exited {
-        ran: Duration,
-        success: bool,
-        status: String,
-    },
+    Exited(DependencyExit),
 }
 
-/// Runs the process, with restarts according to its policy, until `stopping` becomes true or is
-/// closed.
-pub(crate) async fn run(
-    cluster: Arc<LocalOrchestrator>,
-    name: String,
-    entry: &ProcessEntry,
-    stopping: watch::Receiver<bool>,
-) {
-    let output = cluster.source(&name, &name);
-    cluster.process_failures.lock().remove(&name);
-    let mut backoff = restart_backoff();
-    loop {
-        let ended = run_once(&cluster, &name, entry, &output, &stopping).await;
-        cluster.set_process_ready(&name, false);
-        let DependencyEnd::Exited {
-            ran,
-            success,
-            status,
-        } = ended
-        else {
-            return;
-        };
-        let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &status);
-        cluster
-            .process_failures
-            .lock()
-            .insert(name.clone(), failure);
-        let again = match entry.restart {
-            ProcessRestart::Always => true,
-            ProcessRestart::OnFailure => !success,
-            ProcessRestart::Never => false,
-        };
-        if !again {
-            return;
-        }
-        tokio::select! {
-            biased;
-            () = stopped(&stopping) => return,
-            () = sleep(backoff.after_run(ran)) => {}
-        }
-    }
+struct DependencyExit {
+    ran: Duration,
+    is_success: bool,
+    status: String,
 }
 
-async fn stopped(stopping: &watch::Receiver<bool>) {
-    stopping.clone().wait_for(|stopping| *stopping).await.ok();
+/// The task that runs one entry of `processes`.
+pub(crate) struct DependencyTask {
+    pub(crate) orchestrator: Arc<LocalOrchestrator>,
+    pub(crate) name: String,
+    pub(crate) entry: ProcessEntry,
+    /// Ends the task when it becomes true or is closed.
+    pub(crate) stopping: watch::Receiver<bool>,
 }
 
-async fn run_once(
-    cluster: &Arc<LocalOrchestrator>,
-    name: &str,
-    entry: &ProcessEntry,
-    output: &OutputSource,
-    stopping: &watch::Receiver<bool>,
-) -> DependencyEnd {
-    let exhausted = || tracing::warn!(process = name, "no free port in processPorts; waiting");
-    let (_lease, port) = match cluster.process_port(name) {
-        None if entry.port == ProcessPort::Auto => tokio::select! {
-            biased;
-            () = stopped(stopping) => return DependencyEnd::Stopped,
-            lease = cluster.ports.wait(exhausted) => {
-                let port = lease.port();
-                (Some(lease), Some(port))
-            }
-        },
-        port => (None, port),
-    };
-    let begin = clock::now();
-    let fill = Placeholders { port, replica: 0 };
-    // Like a pod of the namespace that is not a function.
-    let caller = Caller::Pod {
-        workload: FunctionId::new(cluster.namespace(), name),
-        trust: Trust::Trusted,
-    };
-    let mut process = match cluster
-        .launcher
-        .start(&entry.launch, fill, caller, output, Vec::new())
-    {
-        Ok(process) => process,
-        Err(error) => {
-            tracing::error!(process = name, program = entry.launch.command[0], %error, "failed to start process");
-            return DependencyEnd::Exited {
-                ran: begin.elapsed(),
-                success: false,
-                status: error.to_string(),
+impl DependencyTask {
+    /// Runs the process, with restarts according to its policy, until it is stopped.
+    pub(crate) async fn run(self) {
+        let output = self.orchestrator.source(&self.name, &self.name);
+        let mut backoff = restart_backoff();
+        self.clear_failure();
+
+        loop {
+            let end = self.run_once(&output).await;
+            self.orchestrator.set_process_unready(&self.name);
+            let DependencyEnd::Exited(exit) = end else {
+                return;
             };
-        }
-    };
-    tracing::info!(
-        process = name,
-        pid = process.pid().as_raw_nonzero(),
-        port,
-        "process started"
-    );
-    tokio::select! {
-        biased;
-        () = stopped(stopping) => {
-            process.end(None, SHUTDOWN_TIMEOUT).await;
-            DependencyEnd::Stopped
-        }
-        status = process.ended() => {
-            let success = status.as_ref().is_ok_and(std::process::ExitStatus::success);
-            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-            tracing::warn!(process = name, status, "process exited");
-            DependencyEnd::Exited { ran: begin.elapsed(), success, status }
-        }
-        never = watch_readiness(cluster, name, port) => match never {},
-    }
-}
 
-/// A process is ready when its port accepts connections, or without a port, when it runs.
-async fn watch_readiness(
-    cluster: &LocalOrchestrator,
-    name: &str,
-    port: Option<u16>,
-) -> std::convert::Infallible {
-    let mut is_restart = false;
-    if let Some(failure) = cluster.process_failures.lock().get_mut(name) {
-        // This attempt may succeed.
-        failure.severity = FailureSeverity::Delayed;
-        is_restart = true;
-    }
-    if let Some(port) = port {
-        let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let policy = StartPolicy {
-            startup_timeout: STARTUP_TIMEOUT,
-            answer_timeout: Duration::from_secs(1),
-        };
-        while let Err(error) = probe::wait_ready(&address, &Probe::Tcp, policy).await {
-            tracing::warn!(process = name, %error, "dependency is not ready yet");
+            self.record_failure(&exit);
+            if !self.restarts_after(&exit) {
+                return;
+            }
+
+            let delay = backoff.after_run(exit.ran);
+            tokio::select! {
+                biased;
+                () = self.stopped() => return,
+                () = sleep(delay) => {}
+            }
         }
-    } else if is_restart {
-        sleep(RESTART_PROBATION).await;
     }
-    cluster.process_failures.lock().remove(name);
-    cluster.set_process_ready(name, true);
-    std::future::pending().await
+
+    fn restarts_after(&self, exit: &DependencyExit) -> bool {
+        match self.entry.restart {
+            ProcessRestart::Always => true,
+            ProcessRestart::OnFailure => !exit.is_success,
+            ProcessRestart::Never => false,
+        }
+    }
+
+    async fn stopped(&self) {
+        let _ = self.stopping.clone().wait_for(|stopping| *stopping).await;
+    }
+
+    async fn run_once(&self, output: &OutputSource) -> DependencyEnd {
+        let port = self.orchestrator.process_port(&self.name);
+        if port.is_some() || self.entry.port != ProcessPort::Auto {
+            return self.run_on(port, output).await;
+        }
+
+        // The pool was exhausted when the manifest was applied.
+        let lease = tokio::select! {
+            biased;
+            () = self.stopped() => return DependencyEnd::Stopped,
+            lease = self.lease_port() => lease,
+        };
+        self.run_on(Some(lease.port()), output).await
+    }
+
+    async fn lease_port(&self) -> PortLease {
+        let lease = self.orchestrator.ports.wait(|| {
+            tracing::warn!(process = self.name, "no free port in processPorts; waiting");
+        });
+        lease.await
+    }
+
+    async fn run_on(&self, port: Option<u16>, output: &OutputSource) -> DependencyEnd {
+        let began = clock::now();
+        let mut process = match self.start(port, output) {
+            Ok(process) => process,
+            Err(error) => {
+                let program = self.entry.launch.binary();
+                tracing::error!(process = self.name, program, %error, "failed to start process");
+                return DependencyEnd::Exited(DependencyExit {
+                    ran: began.elapsed(),
+                    is_success: false,
+                    status: error.to_string(),
+                });
+            }
+        };
+
+        let outcome = tokio::select! {
+            biased;
+            () = self.stopped() => {
+                process.end(None, SHUTDOWN_TIMEOUT).await;
+                return DependencyEnd::Stopped;
+            }
+            outcome = process.ended() => outcome,
+            never = self.watch_readiness(port) => match never {},
+        };
+
+        let status = status_text(&outcome);
+        tracing::warn!(process = self.name, status, "process exited");
+        DependencyEnd::Exited(DependencyExit {
+            ran: began.elapsed(),
+            is_success: outcome.as_ref().is_ok_and(ExitStatus::success),
+            status,
+        })
+    }
+
+    fn start(&self, port: Option<u16>, output: &OutputSource) -> std::io::Result<ChildProcess> {
+        let placeholders = Placeholders { port, replica: 0 };
+        // Like a pod of the namespace that is not a function.
+        let caller = Caller::Pod {
+            workload: FunctionId::new(self.orchestrator.namespace(), &self.name),
+            trust: Trust::Trusted,
+        };
+
+        let launcher = &self.orchestrator.launcher;
+        let process = launcher.start(&self.entry.launch, placeholders, caller, output, vec![])?;
+
+        let pid = process.pid().as_raw_nonzero();
+        tracing::info!(process = self.name, pid, port, "process started");
+        Ok(process)
+    }
+
+    /// A process is ready when its port accepts connections, or without a port, when it runs.
+    async fn watch_readiness(&self, port: Option<u16>) -> Infallible {
+        let failures = &self.orchestrator.process_failures;
+        let mut is_restart = false;
+        if let Some(failure) = failures.lock().get_mut(&self.name) {
+            // This attempt may succeed.
+            failure.severity = FailureSeverity::Delayed;
+            is_restart = true;
+        }
+
+        if let Some(port) = port {
+            let address = Address::Socket(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+            while let Err(error) = probe::wait_ready(&address, &Probe::Tcp, START_POLICY).await {
+                tracing::warn!(process = self.name, %error, "dependency is not ready yet");
+            }
+        } else if is_restart {
+            sleep(RESTART_PROBATION).await;
+        }
+
+        self.clear_failure();
+        self.orchestrator.set_process_ready(&self.name);
+        std::future::pending().await
+    }
+
+    fn record_failure(&self, exit: &DependencyExit) {
+        let failure = StartFailure::new(FailureSeverity::Broken, "ProcessExited", &exit.status);
+        let mut failures = self.orchestrator.process_failures.lock();
+        failures.insert(self.name.clone(), failure);
+    }
+
+    fn clear_failure(&self) {
+        self.orchestrator.process_failures.lock().remove(&self.name);
+    }
 }

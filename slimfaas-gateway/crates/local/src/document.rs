@@ -16,6 +16,9 @@ const DEPTH_MAX: usize = 32;
 /// for alias bombs.
 const NODES_MAX: usize = 50_000;
 
+/// The parser's anchor id of a node without an anchor.
+const NO_ANCHOR: usize = 0;
+
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct YamlNode {
     pub(crate) at: SourcePosition,
@@ -36,7 +39,7 @@ pub(crate) enum YamlValue {
     List(Vec<YamlNode>),
     Map(BTreeMap<String, YamlNode>),
     /// An invalid value that was already reported; readers silently use the default.
-    Bad,
+    Invalid,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -59,7 +62,37 @@ impl YamlNode {
 pub(crate) struct YamlError {
     /// Line number, starting at 1; 0 if unknown.
     pub(crate) line: usize,
-    pub(crate) message: String,
+    pub(crate) kind: YamlErrorKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum YamlErrorKind {
+    #[error("not valid YAML: {0}")]
+    Syntax(String),
+    #[error("a second YAML document; use one document per file, and -f for overlays")]
+    SecondDocument,
+    #[error("nested deeper than {DEPTH_MAX} levels")]
+    TooDeep,
+    #[error("more than {NODES_MAX} values (aliases count as what they stand for)")]
+    TooLarge,
+    #[error("an alias refers to its own ancestor")]
+    RecursiveAlias,
+    #[error("a key that is not text")]
+    KeyNotText,
+    #[error("duplicate key {key:?}, first on line {first_line}; keep one of them")]
+    DuplicateKey { key: String, first_line: usize },
+}
+
+impl YamlErrorKind {
+    fn at(self, line: usize) -> YamlError {
+        YamlError { line, kind: self }
+    }
+}
+
+impl From<ScanError> for YamlError {
+    fn from(error: ScanError) -> Self {
+        YamlErrorKind::Syntax(error.info().to_string()).at(error.marker().line())
+    }
 }
 
 /// Parses the only document of `source`; an empty file is an empty map.
@@ -72,24 +105,11 @@ pub(crate) fn parse(source: &str, file: usize) -> Result<YamlNode, YamlError> {
         nodes: 0,
         documents: 0,
     };
+
     let root = builder.next_node(0)?;
     // Reads the rest of the file, which must not contain another document.
     builder.next_node(0)?;
     Ok(root.unwrap_or_else(|| YamlNode::empty_map(SourcePosition { file, line: 1 })))
-}
-
-fn syntax(error: &ScanError) -> YamlError {
-    YamlError {
-        line: error.marker().line(),
-        message: format!("not valid YAML: {}", error.info()),
-    }
-}
-
-fn refuse<T>(line: usize, message: impl Into<String>) -> Result<T, YamlError> {
-    Err(YamlError {
-        line,
-        message: message.into(),
-    })
 }
 
 /// Builds nodes from the parser's events, by recursion of limited depth.
@@ -105,107 +125,115 @@ impl<'a, I: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Builder<I> {
     /// Parses the next node, or returns `None` at the end of a collection or of the file.
     fn next_node(&mut self, depth: usize) -> Result<Option<YamlNode>, YamlError> {
         while let Some(event) = self.events.next() {
-            let (event, span) = event.map_err(|error| syntax(&error))?;
+            let (event, span) = event?;
             let line = span.start.line();
+
             let (value, anchor) = match event {
                 Event::DocumentStart(..) => {
-                    self.documents += 1;
-                    if self.documents > 1 {
-                        return refuse(
-                            line,
-                            "a second YAML document; use one document per file, and -f for overlays",
-                        );
-                    }
+                    self.start_document(line)?;
                     continue;
                 }
                 Event::SequenceStart(..) | Event::MappingStart(..) if depth >= DEPTH_MAX => {
-                    return refuse(line, format!("nested deeper than {DEPTH_MAX} levels"));
+                    return Err(YamlErrorKind::TooDeep.at(line));
                 }
-                Event::SequenceStart(_, anchor, _) => {
-                    let mut nodes = Vec::new();
-                    while let Some(node) = self.next_node(depth + 1)? {
-                        nodes.push(node);
-                    }
-                    (YamlValue::List(nodes), anchor)
-                }
-                Event::MappingStart(_, anchor, _) => {
-                    (YamlValue::Map(self.entries(depth + 1)?), anchor)
-                }
-                Event::Scalar(text, style, anchor, _tag) => match &*text {
-                    "" | "~" | "null" | "Null" | "NULL" if style == ScalarStyle::Plain => {
-                        (YamlValue::Null, anchor)
-                    }
-                    _ => (
-                        YamlValue::Text(Text {
-                            value: text.to_string(),
-                            written: text.into_owned(),
-                        }),
-                        anchor,
-                    ),
-                },
-                Event::Alias(anchor) => {
-                    let Some(node) = self.anchors.get(&anchor) else {
-                        return refuse(line, "an alias refers to its own ancestor");
-                    };
-                    self.nodes += count(node);
-                    (node.value.clone(), 0)
-                }
+                Event::SequenceStart(_, anchor, _) => (self.list(depth + 1)?, anchor),
+                Event::MappingStart(_, anchor, _) => (self.map(depth + 1)?, anchor),
+                Event::Scalar(text, style, anchor, _tag) => (scalar(&text, style), anchor),
+                Event::Alias(target) => (self.alias(target, line)?, NO_ANCHOR),
                 Event::SequenceEnd | Event::MappingEnd => return Ok(None),
                 _ => continue,
             };
-            let node = YamlNode {
-                at: SourcePosition {
-                    file: self.file,
-                    line,
-                },
-                value,
-            };
-            self.nodes += 1;
-            if self.nodes > NODES_MAX {
-                return refuse(
-                    line,
-                    format!("more than {NODES_MAX} values (aliases count as what they stand for)"),
-                );
-            }
-            if anchor != 0 {
-                self.nodes += count(&node);
-                self.anchors.insert(anchor, node.clone());
-            }
-            return Ok(Some(node));
+            return self.finish_node(value, anchor, line).map(Some);
         }
         Ok(None)
     }
 
-    fn entries(&mut self, depth: usize) -> Result<BTreeMap<String, YamlNode>, YamlError> {
-        let mut entries = BTreeMap::new();
-        while let Some(YamlNode { at, value: key }) = self.next_node(depth)? {
-            let YamlValue::Text(Text { value: key, .. }) = key else {
-                return refuse(at.line, "a key that is not text");
+    fn start_document(&mut self, line: usize) -> Result<(), YamlError> {
+        self.documents += 1;
+        if self.documents > 1 {
+            return Err(YamlErrorKind::SecondDocument.at(line));
+        }
+        Ok(())
+    }
+
+    /// Counts a node against the limit, and keeps a copy if aliases may refer to it.
+    fn finish_node(
+        &mut self,
+        value: YamlValue,
+        anchor: usize,
+        line: usize,
+    ) -> Result<YamlNode, YamlError> {
+        self.nodes += 1;
+        if self.nodes > NODES_MAX {
+            return Err(YamlErrorKind::TooLarge.at(line));
+        }
+
+        let at = SourcePosition {
+            file: self.file,
+            line,
+        };
+        let node = YamlNode { at, value };
+        if anchor != NO_ANCHOR {
+            self.nodes += count(&node);
+            self.anchors.insert(anchor, node.clone());
+        }
+        Ok(node)
+    }
+
+    fn alias(&mut self, anchor: usize, line: usize) -> Result<YamlValue, YamlError> {
+        // The parser rejects undefined anchors, so a missing node is still being built.
+        let Some(node) = self.anchors.get(&anchor) else {
+            return Err(YamlErrorKind::RecursiveAlias.at(line));
+        };
+        self.nodes += count(node);
+        Ok(node.value.clone())
+    }
+
+    fn list(&mut self, depth: usize) -> Result<YamlValue, YamlError> {
+        let mut items = Vec::new();
+        while let Some(item) = self.next_node(depth)? {
+            items.push(item);
+        }
+        Ok(YamlValue::List(items))
+    }
+
+    fn map(&mut self, depth: usize) -> Result<YamlValue, YamlError> {
+        let mut entries: BTreeMap<String, YamlNode> = BTreeMap::new();
+        while let Some(key_node) = self.next_node(depth)? {
+            let at = key_node.at;
+            let YamlValue::Text(Text { value: key, .. }) = key_node.value else {
+                return Err(YamlErrorKind::KeyNotText.at(at.line));
             };
-            if let Some(YamlNode { at: first, .. }) = entries.get(&key) {
-                return refuse(
-                    at.line,
-                    format!(
-                        "duplicate key {key:?}, first on line {}; keep one of them",
-                        first.line
-                    ),
-                );
+            if let Some(first) = entries.get(&key) {
+                let first_line = first.at.line;
+                return Err(YamlErrorKind::DuplicateKey { key, first_line }.at(at.line));
             }
+
             let Some(node) = self.next_node(depth)? else {
                 break;
             };
             // Messages should point to the key, not to the block below it.
             entries.insert(key, YamlNode { at, ..node });
         }
-        Ok(entries)
+        Ok(YamlValue::Map(entries))
     }
+}
+
+fn scalar(text: &str, style: ScalarStyle) -> YamlValue {
+    if style == ScalarStyle::Plain && matches!(text, "" | "~" | "null" | "Null" | "NULL") {
+        return YamlValue::Null;
+    }
+    YamlValue::Text(Text {
+        value: text.to_owned(),
+        written: text.to_owned(),
+    })
 }
 
 fn count(node: &YamlNode) -> usize {
     match &node.value {
         YamlValue::List(nodes) => 1 + nodes.iter().map(count).sum::<usize>(),
         YamlValue::Map(entries) => 1 + entries.values().map(count).sum::<usize>(),
-        YamlValue::Null | YamlValue::Text(_) | YamlValue::Bad => 1,
+        YamlValue::Null | YamlValue::Text(_) | YamlValue::Invalid => 1,
     }
 }
 
@@ -268,7 +296,7 @@ mod tests {
     fn short(node: &YamlNode) -> String {
         match &node.value {
             YamlValue::Null => "null".into(),
-            YamlValue::Bad => "bad".into(),
+            YamlValue::Invalid => "bad".into(),
             YamlValue::Text(text) => format!("{:?}", text.value),
             YamlValue::List(nodes) => format!(
                 "[{}]",
@@ -286,9 +314,11 @@ mod tests {
 
     #[test]
     fn scalars_keep_their_text() {
-        let check = |source: &str, expected: &str| {
+        #[track_caller]
+        fn check(source: &str, expected: &str) {
             assert_eq!(short(&parse(source, 0).unwrap()), expected, "{source}")
-        };
+        }
+
         check("", "{}");
         check("a: 1.10", r#"{a:"1.10"}"#);
         check(
@@ -302,11 +332,13 @@ mod tests {
 
     #[test]
     fn errors_name_the_line() {
-        let check = |source: &str, line: usize, part: &str| {
+        #[track_caller]
+        fn check(source: &str, line: usize, part: &str) {
             let error = parse(source, 0).unwrap_err();
             assert_eq!(error.line, line, "{source}: {error:?}");
-            assert!(error.message.contains(part), "{source}: {error:?}");
-        };
+            assert!(error.kind.to_string().contains(part), "{source}: {error:?}");
+        }
+
         check("a: 1\nb: [", 2, "not valid YAML");
         check("a: 1\na: 2", 2, "duplicate key \"a\", first on line 1");
         check("a: 1\n---\nb: 2", 2, "second YAML document");
@@ -328,7 +360,8 @@ mod tests {
                 vec![previous; 10].join(",")
             ));
         }
-        assert!(parse(&source, 0).unwrap_err().message.contains("more than"));
+
+        assert_eq!(parse(&source, 0).unwrap_err().kind, YamlErrorKind::TooLarge);
     }
 
     #[test]

@@ -4,37 +4,47 @@ use std::collections::BTreeMap;
 
 use slimfaas_model::problem::Problem;
 
+#[derive(Debug, thiserror::Error)]
+enum EnvLineError {
+    #[error("not a line of the form NAME=value")]
+    NoAssignment,
+    #[error("{0}: the quote is not closed")]
+    OpenQuote(String),
+}
+
 /// Returns the variables and problems of a file. Messages omit the text of invalid lines, which may
 /// be a secret.
 pub(crate) fn parse(source: &str, file: &str) -> (BTreeMap<String, String>, Vec<Problem>) {
     let mut variables = BTreeMap::new();
     let mut problems = Vec::new();
-    for (index, line) in source.lines().enumerate() {
+    for (line, number) in source.lines().zip(1..) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        match line
-            .split_once('=')
-            .map(|(name, value)| (name.trim(), unquote(value.trim())))
-        {
-            Some((name, Some(value))) if is_name(name) => {
+
+        match parse_line(line) {
+            Ok((name, value)) => {
                 variables.insert(name.to_owned(), value);
             }
-            Some((name, None)) if is_name(name) => {
-                problems.push(Problem::new(
-                    format!("{file}:{}", index + 1),
-                    format!("{name}: the quote is not closed"),
-                ));
+            Err(error) => {
+                problems.push(Problem::new(format!("{file}:{number}"), error.to_string()))
             }
-            _ => problems.push(Problem::new(
-                format!("{file}:{}", index + 1),
-                "not a line of the form NAME=value",
-            )),
         }
     }
     (variables, problems)
+}
+
+fn parse_line(line: &str) -> Result<(&str, String), EnvLineError> {
+    let line = line.strip_prefix("export ").unwrap_or(line);
+    let (name, value) = line.split_once('=').ok_or(EnvLineError::NoAssignment)?;
+    let name = name.trim();
+    if !is_name(name) {
+        return Err(EnvLineError::NoAssignment);
+    }
+
+    let value = unquote(value.trim()).ok_or_else(|| EnvLineError::OpenQuote(name.to_owned()))?;
+    Ok((name, value))
 }
 
 /// Removes quotes or a trailing comment; `None` if a quote is not closed.
@@ -42,10 +52,15 @@ fn unquote(value: &str) -> Option<String> {
     if let Some(rest) = value.strip_prefix('\'') {
         return rest.split_once('\'').map(|(inner, _)| inner.to_owned());
     }
-    let Some(rest) = value.strip_prefix('"') else {
-        let end = value.find(" #").unwrap_or(value.len());
-        return Some(value[..end].trim_end().to_owned());
-    };
+    if let Some(rest) = value.strip_prefix('"') {
+        return unescape_until_quote(rest);
+    }
+
+    let end = value.find(" #").unwrap_or(value.len());
+    Some(value[..end].trim_end().to_owned())
+}
+
+fn unescape_until_quote(rest: &str) -> Option<String> {
     let mut inner = String::new();
     let mut chars = rest.chars();
     while let Some(c) = chars.next() {
@@ -65,11 +80,10 @@ fn unquote(value: &str) -> Option<String> {
 
 /// Returns whether shells accept the name for a variable.
 pub(crate) fn is_name(name: &str) -> bool {
-    let mut bytes = name.bytes();
-    bytes
-        .next()
-        .is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
-        && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_')
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[cfg(test)]
@@ -78,11 +92,13 @@ mod tests {
 
     #[test]
     fn reads_values_like_compose() {
-        let check = |source: &str, expected: Option<&str>| {
+        #[track_caller]
+        fn check(source: &str, expected: Option<&str>) {
             let (variables, problems) = parse(source, "x.env");
             assert_eq!(variables.get("A").map(String::as_str), expected, "{source}");
             assert_eq!(problems, [], "{source}");
-        };
+        }
+
         check("A=1", Some("1"));
         check("export A = x y ", Some("x y"));
         check("A=x # comment", Some("x"));
@@ -98,13 +114,15 @@ mod tests {
 
     #[test]
     fn messages_omit_the_text_of_invalid_lines() {
-        let check = |source: &str, expected: &str| {
+        #[track_caller]
+        fn check(source: &str, expected: &str) {
             let (_, problems) = parse(source, "x.env");
             assert_eq!(
                 problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
                 [expected]
             );
-        };
+        }
+
         check("A=1\nsecret", "x.env:2: not a line of the form NAME=value");
         check("1A=secret", "x.env:1: not a line of the form NAME=value");
         check("A=\"secret", "x.env:1: A: the quote is not closed");

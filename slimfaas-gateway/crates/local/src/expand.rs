@@ -7,6 +7,18 @@ use crate::document::{ManifestReport, YamlNode, YamlValue};
 use crate::env_file::is_name;
 use crate::schema::join;
 
+#[derive(Debug, thiserror::Error)]
+enum ExpandError {
+    #[error("${{ without }}; write $$ for a dollar sign")]
+    Unclosed,
+    #[error("${{{0}}} is not a variable's name; write $$ for a dollar sign")]
+    InvalidName(String),
+    #[error(
+        "variable {0} is not set: set it in the environment or in a file given with --env-file"
+    )]
+    Unset(String),
+}
+
 /// Expands every text below `node`. The first of the `layers` that defines a variable wins.
 pub(crate) fn expand_all(
     node: &mut YamlNode,
@@ -17,9 +29,9 @@ pub(crate) fn expand_all(
     match &mut node.value {
         YamlValue::Text(text) => match expand(&text.value, layers) {
             Ok(value) => text.value = value,
-            Err(message) => {
-                report.problem(node.at, path, message);
-                node.value = YamlValue::Bad;
+            Err(error) => {
+                report.problem(node.at, path, error.to_string());
+                node.value = YamlValue::Invalid;
             }
         },
         YamlValue::List(nodes) => {
@@ -32,44 +44,45 @@ pub(crate) fn expand_all(
                 expand_all(entry, layers, &join(path, key), report);
             }
         }
-        YamlValue::Null | YamlValue::Bad => {}
+        YamlValue::Null | YamlValue::Invalid => {}
     }
 }
 
 /// Replaces `${NAME}`, and `$$` by a dollar sign; other dollar signs are kept.
-fn expand(text: &str, layers: &[&BTreeMap<String, String>]) -> Result<String, String> {
-    let mut out = String::with_capacity(text.len());
+fn expand(text: &str, layers: &[&BTreeMap<String, String>]) -> Result<String, ExpandError> {
+    let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(dollar) = rest.find('$') {
-        out.push_str(&rest[..dollar]);
-        let after = &rest[dollar + 1..];
-        if let Some(tail) = after.strip_prefix('$') {
-            out.push('$');
-            rest = tail;
-        } else if let Some(inner) = after.strip_prefix('{') {
-            let Some((name, tail)) = inner.split_once('}') else {
-                return Err("${ without }; write $$ for a dollar sign".to_owned());
-            };
-            if !is_name(name) {
-                return Err(format!(
-                    "${{{name}}} is not a variable's name; write $$ for a dollar sign"
-                ));
-            }
-            let value = layers.iter().find_map(|layer| layer.get(name)).ok_or_else(|| {
-                format!("variable {name} is not set: set it in the environment or in a file given with --env-file")
-            })?;
-            out.push_str(value);
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded.push_str(before);
+
+        if let Some(reference) = after.strip_prefix('{') {
+            let (name, tail) = reference.split_once('}').ok_or(ExpandError::Unclosed)?;
+            expanded.push_str(look_up(name, layers)?);
             rest = tail;
         } else {
-            out.push('$');
-            rest = after;
+            expanded.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
         }
     }
-    out.push_str(rest);
-    Ok(out)
+
+    expanded.push_str(rest);
+    Ok(expanded)
 }
 
-#[derive(Clone, Copy, Debug)]
+fn look_up<'a>(
+    name: &str,
+    layers: &[&'a BTreeMap<String, String>],
+) -> Result<&'a str, ExpandError> {
+    if !is_name(name) {
+        return Err(ExpandError::InvalidName(name.to_owned()));
+    }
+    match layers.iter().find_map(|layer| layer.get(name)) {
+        Some(value) => Ok(value),
+        None => Err(ExpandError::Unset(name.to_owned())),
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Placeholders {
     /// Value of `{port}`; with `None` the placeholder is not replaced.
     pub(crate) port: Option<u16>,
@@ -81,6 +94,7 @@ impl Placeholders {
         if !text.contains('{') {
             return text.to_owned();
         }
+
         let text = text.replace("{replica}", &self.replica.to_string());
         match self.port {
             Some(port) => text.replace("{port}", &port.to_string()),
@@ -102,15 +116,17 @@ mod tests {
 
     #[test]
     fn expands_variables() {
-        let (strong, weak) = (
-            map(&[("A", "1"), ("E", "")]),
-            map(&[("A", "2"), ("B", "${A}")]),
-        );
-        let variables = [&strong, &weak];
-        let check = |text: &str, expected: Result<&str, &str>| {
+        #[track_caller]
+        fn check(text: &str, expected: Result<&str, &str>) {
+            let first = map(&[("A", "1"), ("E", "")]);
+            let second = map(&[("A", "2"), ("B", "${A}")]);
+
+            let expanded = expand(text, &[&first, &second]).map_err(|error| error.to_string());
+
             let expected = expected.map(str::to_owned).map_err(str::to_owned);
-            assert_eq!(expand(text, &variables), expected, "{text}");
-        };
+            assert_eq!(expanded, expected, "{text}");
+        }
+
         check("plain", Ok("plain"));
         check("x${A}y${E}z", Ok("x1yz"));
         check("${B}", Ok("${A}"));
@@ -119,6 +135,7 @@ mod tests {
         check("$A $", Ok("$A $"));
         check("{port}", Ok("{port}"));
         check("é${A}é", Ok("é1é"));
+
         check("${A", Err("${ without }; write $$ for a dollar sign"));
         check(
             "${}",
@@ -127,32 +144,21 @@ mod tests {
         check(
             "${NO}",
             Err(
-                "variable NO is not set: set it in the environment or in a file given with --env-file",
+                "variable NO is not set: set it in the environment or in a file given with \
+                 --env-file",
             ),
         );
     }
 
     #[test]
     fn fills_placeholders() {
-        let check = |text: &str, expected: &str| {
-            assert_eq!(
-                Placeholders {
-                    port: Some(5001),
-                    replica: 2
-                }
-                .fill(text),
-                expected
-            );
+        let values = Placeholders {
+            port: Some(5001),
+            replica: 2,
         };
-        check("--port={port} {replica}", "--port=5001 2");
-        check("{\"a\":{}}", "{\"a\":{}}");
-        assert_eq!(
-            Placeholders {
-                port: None,
-                replica: 0
-            }
-            .fill("{port}"),
-            "{port}"
-        );
+
+        assert_eq!(values.fill("--port={port} {replica}"), "--port=5001 2");
+        assert_eq!(values.fill("{\"a\":{}}"), "{\"a\":{}}");
+        assert_eq!(Placeholders::default().fill("{port}"), "{port}");
     }
 }

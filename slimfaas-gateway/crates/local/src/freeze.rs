@@ -4,15 +4,18 @@ use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use slimfaas_model::freeze::{FreezeState, MayFreeze};
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::net::connections;
+use slimfaas_registry::view::Function;
 use tokio::time::{sleep, timeout};
 
-use crate::supervisor::{LocalOrchestrator, Replica};
+use crate::function::Replica;
+use crate::supervisor::LocalOrchestrator;
 
 /// Time without client connections before the process is stopped.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
@@ -22,25 +25,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Freezes the process while it is unused. The health probe `watch` runs only while the process is
 /// thawed.
 pub(crate) async fn while_unused<W: Future<Output = Infallible>>(
-    cluster: &LocalOrchestrator,
+    orchestrator: &LocalOrchestrator,
     replica: &Replica,
     process: Pid,
     port: u16,
     watch: impl Fn() -> W,
 ) -> Infallible {
     loop {
-        tokio::select! {
+        let counted = tokio::select! {
             never = watch() => match never {},
-            unreadable = unused(cluster, replica, port) => if let Err(error) = unreadable {
-                report(cluster, replica, FreezeState::Unfit(format!("connections cannot be counted: {error}")));
-                return watch().await;
-            }
+            counted = until_unused(orchestrator, replica, port) => counted,
+        };
+        if let Err(error) = counted {
+            let reason = format!("connections cannot be counted: {error}");
+            report(orchestrator, replica, FreezeState::Unfit(reason));
+            return watch().await;
         }
-        report(cluster, replica, FreezeState::Frozen);
+
+        report(orchestrator, replica, FreezeState::Frozen);
         let stopped = Stopped::new(process);
-        used(cluster, replica, port).await;
+        until_used(orchestrator, replica, port).await;
+
         drop(stopped);
-        report(cluster, replica, FreezeState::Awake);
+        report(orchestrator, replica, FreezeState::Awake);
     }
 }
 
@@ -50,76 +57,89 @@ struct Stopped(Pid);
 impl Stopped {
     fn new(process: Pid) -> Self {
         // Fails if it has just ended, which its supervisor notices.
-        kill_process_group(process, Signal::STOP).ok();
+        let _ = kill_process_group(process, Signal::STOP);
         Self(process)
     }
 }
 
 impl Drop for Stopped {
     fn drop(&mut self) {
-        kill_process_group(self.0, Signal::CONT).ok();
+        let _ = kill_process_group(self.0, Signal::CONT);
     }
 }
 
 /// Resolves once the process may be stopped.
-async fn unused(cluster: &LocalOrchestrator, replica: &Replica, port: u16) -> io::Result<()> {
-    let mut quiet = false;
+async fn until_unused(
+    orchestrator: &LocalOrchestrator,
+    replica: &Replica,
+    port: u16,
+) -> io::Result<()> {
+    let mut was_unused = false;
     loop {
-        report(cluster, replica, FreezeState::Awake);
-        let is_unused = may_freeze(cluster, replica) && connections::to_port(port)? == 0;
-        if is_unused && quiet {
+        report(orchestrator, replica, FreezeState::Awake);
+        let is_unused = may_freeze(orchestrator, replica) && connections::to_port(port)? == 0;
+        if is_unused && was_unused {
             return Ok(());
         }
-        quiet = is_unused;
+
+        was_unused = is_unused;
         sleep(QUIET_PERIOD).await;
     }
 }
 
 /// Resolves once the function is needed or a client connects.
-async fn used(cluster: &LocalOrchestrator, replica: &Replica, port: u16) {
-    let mut counted = None;
-    while let Some(function) = cluster
-        .registry()
-        .view()
-        .function(&replica.function)
-        .cloned()
-    {
+async fn until_used(orchestrator: &LocalOrchestrator, replica: &Replica, port: u16) {
+    let mut last_count = None;
+    while let Some(function) = function_of(orchestrator, replica) {
+        // Subscribe first, so that a change after the check is not missed.
         let mut changed = pin!(function.live.freezing.changed());
         changed.as_mut().enable();
-        if function.live.decision().may_freeze == MayFreeze::No || is_connected(port, &mut counted)
-        {
+
+        let is_needed = function.live.decision().may_freeze == MayFreeze::No;
+        if is_needed || is_connected(port, &mut last_count) {
             return;
         }
-        let _timed_out = timeout(POLL_INTERVAL, changed).await;
-        report(cluster, replica, FreezeState::Frozen);
+
+        let _ = timeout(POLL_INTERVAL, changed).await;
+        report(orchestrator, replica, FreezeState::Frozen);
     }
+}
+
+/// The machine's number of sockets when the connections to a port were last counted.
+struct SocketCount {
+    sockets: u64,
+    at: Instant,
 }
 
 /// Returns whether a client is connected to `port`. Counting takes milliseconds, so it happens only
-/// once per second while the machine's number of sockets, cached in `counted`, is unchanged.
-fn is_connected(port: u16, counted: &mut Option<(u64, Instant)>) -> bool {
+/// once per second while the machine's number of sockets is unchanged.
+fn is_connected(port: u16, last_count: &mut Option<SocketCount>) -> bool {
     let now = clock::now();
     let sockets = connections::sockets_of(Path::new("/proc"), std::process::id()).unwrap_or(0);
-    if counted.is_some_and(|(known, at)| known == sockets && now < at + QUIET_PERIOD) {
+    if let Some(last) = last_count
+        && last.sockets == sockets
+        && now < last.at + QUIET_PERIOD
+    {
         return false;
     }
-    *counted = Some((sockets, now));
+
+    *last_count = Some(SocketCount { sockets, at: now });
     connections::to_port(port).is_ok_and(|count| count > 0)
 }
 
-fn may_freeze(cluster: &LocalOrchestrator, replica: &Replica) -> bool {
-    cluster
-        .registry()
-        .view()
-        .function(&replica.function)
+fn function_of(orchestrator: &LocalOrchestrator, replica: &Replica) -> Option<Arc<Function>> {
+    let view = orchestrator.registry().view();
+    view.function(&replica.function).cloned()
+}
+
+fn may_freeze(orchestrator: &LocalOrchestrator, replica: &Replica) -> bool {
+    function_of(orchestrator, replica)
         .is_some_and(|function| function.live.decision().may_freeze == MayFreeze::Yes)
 }
 
-fn report(cluster: &LocalOrchestrator, replica: &Replica, state: FreezeState) {
-    if let Some(function) = cluster.registry().view().function(&replica.function) {
-        function
-            .live
-            .freezing
-            .report(&replica.pod, state, Tick::of(clock::now()));
+fn report(orchestrator: &LocalOrchestrator, replica: &Replica, state: FreezeState) {
+    if let Some(function) = function_of(orchestrator, replica) {
+        let now = Tick::of(clock::now());
+        function.live.freezing.report(&replica.pod, state, now);
     }
 }

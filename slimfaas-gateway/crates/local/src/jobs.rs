@@ -8,8 +8,8 @@ use slimfaas_model::failure::StartFailure;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
 use slimfaas_model::job::{RunSpec, RunState};
-use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs, RunName};
-use slimfaas_orchestrator::seen_runs::SeenRuns;
+use slimfaas_orchestrator::jobs::{ClusterJob, ClusterJobs, JobError, RunName, RunToStart};
+use slimfaas_orchestrator::seen_runs::{SeenRun, SeenRuns};
 use tokio::sync::{mpsc, watch};
 
 use crate::manifest::JobEntry;
@@ -18,20 +18,23 @@ use crate::output::OutputTail;
 /// Maximum number of ended runs whose output is kept, regardless of their time to live.
 const ENDED_MAX: usize = 100;
 
+/// Size of the output tail that is kept per run, in bytes.
+const LOG_BYTES: usize = 256 * 1024;
+
 /// The jobs of the manifest and all runs of this process.
 pub(crate) struct LocalJobs {
     pub(crate) definitions: watch::Sender<Arc<ClusterJobs>>,
     pub(crate) runs: watch::Sender<Option<Arc<SeenRuns>>>,
-    pub(crate) details: Mutex<BTreeMap<RunId, RunHandle>>,
+    handles: Mutex<BTreeMap<RunId, RunHandle>>,
     ended: Mutex<VecDeque<RunId>>,
     /// Runs for the worker to start. The concurrency limits of the jobs bound this channel.
-    pub(crate) starts: mpsc::UnboundedSender<LocalRun>,
+    starts: mpsc::UnboundedSender<LocalRun>,
     pub(crate) starting: Mutex<Option<mpsc::UnboundedReceiver<LocalRun>>>,
 }
 
-pub(crate) struct RunHandle {
-    pub(crate) output: Arc<OutputTail>,
-    pub(crate) stop: watch::Sender<bool>,
+struct RunHandle {
+    output: Arc<OutputTail>,
+    stop: watch::Sender<bool>,
 }
 
 pub(crate) struct LocalRun {
@@ -47,7 +50,7 @@ impl LocalJobs {
         Self {
             definitions: watch::Sender::default(),
             runs: watch::Sender::new(Some(Arc::default())),
-            details: Mutex::default(),
+            handles: Mutex::default(),
             ended: Mutex::default(),
             starts,
             starting: Mutex::new(Some(starting)),
@@ -56,28 +59,106 @@ impl LocalJobs {
 
     /// Replaces the definitions. Runs that have started keep their commands.
     pub(crate) fn define(&self, namespace: &str, jobs: &BTreeMap<String, JobEntry>) {
-        let defined = |(name, job): (&String, &JobEntry)| {
-            (
-                FunctionId::new(namespace, name),
-                ClusterJob {
-                    spec: Arc::clone(&job.spec),
-                    problems: job.problems.to_vec(),
-                },
-            )
-        };
-        self.definitions.send_replace(Arc::new(ClusterJobs {
+        let mut definitions = ClusterJobs {
             listed: true,
-            jobs: jobs.iter().map(defined).collect(),
-        }));
+            jobs: BTreeMap::new(),
+        };
+        for (name, entry) in jobs {
+            let id = FunctionId::new(namespace, name);
+            let job = ClusterJob {
+                spec: Arc::clone(&entry.spec),
+                problems: entry.problems.to_vec(),
+            };
+            definitions.jobs.insert(id, job);
+        }
+
+        self.definitions.send_replace(Arc::new(definitions));
+    }
+
+    /// Passes a run to the worker, unless it already exists.
+    pub(crate) fn start(&self, run: &RunToStart) -> Result<(), JobError> {
+        let is_new = self.add_pending(run);
+        if !is_new {
+            return Ok(());
+        }
+
+        let handle = RunHandle {
+            output: Arc::new(OutputTail::new(LOG_BYTES)),
+            stop: watch::Sender::new(false),
+        };
+        let local_run = LocalRun {
+            name: run.name.clone(),
+            spec: run.spec.clone(),
+            output: Arc::clone(&handle.output),
+            stop: handle.stop.subscribe(),
+        };
+        self.handles.lock().insert(run.name.id, handle);
+
+        if self.starts.send(local_run).is_err() {
+            self.forget(run.name.id);
+            return Err(JobError::Unavailable("the gateway is shutting down".into()));
+        }
+        Ok(())
+    }
+
+    /// Lists a run as pending. Returns false, and changes nothing, if it is already listed.
+    fn add_pending(&self, run: &RunToStart) -> bool {
+        let pending = SeenRun {
+            job: run.name.job.clone(),
+            state: RunState::Pending,
+            failure: None,
+            queued_ms: run.queued_ms,
+            started_ms: run.started_ms,
+            ttl_ms: u64::from(run.spec.ttl_seconds) * 1000,
+            is_leaving: false,
+            held: None,
+        };
+
+        let mut is_new = false;
+        self.change(|runs| {
+            is_new = !runs.contains_key(&run.name.id);
+            runs.entry(run.name.id).or_insert(pending);
+        });
+        is_new
+    }
+
+    pub(crate) fn state(&self, id: RunId) -> Option<RunState> {
+        let runs = self.runs.borrow();
+        let run = runs.as_ref()?.get(&id)?;
+        Some(run.state.clone())
+    }
+
+    pub(crate) fn output(&self, id: RunId) -> Option<Arc<OutputTail>> {
+        let handles = self.handles.lock();
+        handles.get(&id).map(|handle| Arc::clone(&handle.output))
+    }
+
+    /// Forgets a run that has ended, or stops one, whose task then forgets it.
+    pub(crate) fn delete(&self, id: RunId) -> Result<(), JobError> {
+        let state = self.state(id).ok_or(JobError::Unknown)?;
+        if state.is_over() {
+            self.forget(id);
+            return Ok(());
+        }
+
+        self.change(|runs| {
+            if let Some(run) = runs.get_mut(&id) {
+                run.is_leaving = true;
+            }
+        });
+        if let Some(handle) = self.handles.lock().get(&id) {
+            handle.stop.send_replace(true);
+        }
+        Ok(())
     }
 
     pub(crate) fn stop_all(&self) {
-        self.details.lock().values().for_each(|details| {
-            details.stop.send_replace(true);
-        });
+        for handle in self.handles.lock().values() {
+            handle.stop.send_replace(true);
+        }
     }
 
-    pub(crate) fn change(&self, change: impl FnOnce(&mut SeenRuns)) {
+    fn change(&self, change: impl FnOnce(&mut SeenRuns)) {
         self.runs
             .send_modify(|runs| change(Arc::make_mut(runs.get_or_insert_default())));
     }
@@ -85,13 +166,14 @@ impl LocalJobs {
     pub(crate) fn set_state(&self, id: RunId, state: RunState, failure: Option<StartFailure>) {
         self.change(|runs| {
             if let Some(run) = runs.get_mut(&id) {
-                (run.state, run.failure) = (state, failure);
+                run.state = state;
+                run.failure = failure;
             }
         });
     }
 
     pub(crate) fn forget(&self, id: RunId) {
-        self.details.lock().remove(&id);
+        self.handles.lock().remove(&id);
         self.change(|runs| {
             runs.remove(&id);
         });
@@ -104,7 +186,7 @@ impl LocalJobs {
         if ended.len() > ENDED_MAX
             && let Some(oldest) = ended.pop_front()
         {
-            self.details.lock().remove(&oldest);
+            self.handles.lock().remove(&oldest);
         }
     }
 }
@@ -116,6 +198,6 @@ impl LocalRun {
     }
 
     pub(crate) async fn stopped(&self) {
-        self.stop.clone().wait_for(|stop| *stop).await.ok();
+        let _ = self.stop.clone().wait_for(|stop| *stop).await;
     }
 }

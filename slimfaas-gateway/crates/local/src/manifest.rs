@@ -1,11 +1,12 @@
 //! Reads `slimfaas.local.yaml` into a [`Manifest`] and reports all problems at once.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use slimfaas_config::{CorsOrigins, annotations, env, jobs, suggest};
 use slimfaas_model::job::{self, JobSpec};
@@ -13,7 +14,7 @@ use slimfaas_model::problem::Problem;
 use slimfaas_model::spec::{Dependency, FunctionSpec};
 use slimfaas_registry::view::Address;
 
-use crate::document::{self, ManifestReport, SourcePosition, YamlNode};
+use crate::document::{self, ManifestReport, SourcePosition, YamlError, YamlNode};
 use crate::env_file;
 use crate::expand::expand_all;
 use crate::reading::Cursor;
@@ -29,10 +30,42 @@ const EXE_VARIABLE: &str = "SLIMFAAS_EXE";
 /// Maximum size of a file, in bytes; protects against a wrong `-f`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
+const DEFAULT_ENTRYPOINT_PORT: u16 = 30020;
+const DEFAULT_NODE_HTTP_PORT: u16 = 30021;
+const DEFAULT_RAFT_PORT: u16 = 3262;
+const DEFAULT_POOL: RangeInclusive<u16> = 5000..=5999;
+
+/// Allowed numbers of gateways.
+const NODES: RangeInclusive<u16> = 1..=3;
+
+const SCHEMA_VERSION: u32 = 1;
+
+const PROCESS_RESTARTS: &[(&str, ProcessRestart)] = &[
+    ("always", ProcessRestart::Always),
+    ("onFailure", ProcessRestart::OnFailure),
+    ("never", ProcessRestart::Never),
+];
+const JOB_RESTARTS: &[(&str, job::RestartPolicy)] = &[
+    ("Never", job::RestartPolicy::Never),
+    ("OnFailure", job::RestartPolicy::OnFailure),
+];
+
+/// The arguments with which [`load`] reads the manifest again.
+pub struct ManifestReload {
+    /// The manifest's files.
+    pub files: Vec<PathBuf>,
+    /// Files with variables.
+    pub env_files: Vec<PathBuf>,
+    /// The process environment.
+    pub env: BTreeMap<String, String>,
+    /// Receives each manifest that was applied.
+    pub applied: Box<dyn Fn(&Manifest) + Send + Sync>,
+}
+
 /// A valid manifest, as run by `slimfaas local up`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
-    /// Name of the local cluster, which is also the default name of its state directory.
+    /// Name of the manifest, which is also the default name of its state directory.
     pub name: String,
     /// Number of gateways, which all run in this process.
     pub nodes: u16,
@@ -86,9 +119,12 @@ pub struct FunctionEntry {
 impl FunctionEntry {
     /// Returns whether a process that was started for `other` also serves for this entry.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
-        let of_spec = |spec: &FunctionSpec| (spec.trust, spec.protocol, spec.freeze_for.is_some());
-        (&self.runs, &self.health, &self.shutdown) == (&other.runs, &other.health, &other.shutdown)
-            && of_spec(&self.spec) == of_spec(&other.spec)
+        self.runs == other.runs
+            && self.health == other.health
+            && self.shutdown == other.shutdown
+            && self.spec.trust == other.spec.trust
+            && self.spec.protocol == other.spec.protocol
+            && self.spec.freeze_for.is_some() == other.spec.freeze_for.is_some()
     }
 }
 
@@ -106,6 +142,12 @@ pub(crate) struct Launch {
     pub(crate) command: Vec<String>,
     pub(crate) directory: PathBuf,
     pub(crate) environment: BTreeMap<String, String>,
+}
+
+impl Launch {
+    pub(crate) fn binary(&self) -> &str {
+        &self.command[0]
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,33 +211,20 @@ pub fn load(
     env_files: &[PathBuf],
     env: &BTreeMap<String, String>,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
-    let report = ManifestReport::new(
-        files
-            .iter()
-            .map(|file| file.display().to_string())
-            .collect(),
-    );
-    let documents = files
-        .iter()
-        .enumerate()
-        .filter_map(|(index, file)| Some((index, read_text(file, &report)?)));
-    let documents: Vec<_> = documents.collect();
-    let env_layers: Vec<BTreeMap<String, String>> = env_files
+    let names = files.iter().map(|file| file.display().to_string());
+    let report = ManifestReport::new(names.collect());
+
+    let sources: Vec<_> = files.iter().map(|file| read_text(file, &report)).collect();
+    let file_variables: Vec<_> = env_files
         .iter()
         .map(|file| read_env_file(file, &report))
         .collect();
-    let layers = std::iter::once(env)
-        .chain(env_layers.iter().rev())
-        .collect();
-    combine(
-        &documents,
-        layers,
-        files
-            .first()
-            .and_then(|file| file.parent())
-            .unwrap_or(Path::new("")),
-        report,
-    )
+
+    let mut layers = vec![env];
+    layers.extend(file_variables.iter().rev());
+
+    let base = files.first().and_then(|file| file.parent());
+    combine(&sources, &layers, base.unwrap_or(Path::new("")), report)
 }
 
 /// Reads a manifest that was built from the command line. Its paths are relative to the working
@@ -207,121 +236,134 @@ pub fn parse(
     text: &str,
     env: &BTreeMap<String, String>,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
-    combine(
-        &[(0, text.to_owned())],
-        vec![env],
-        Path::new(""),
-        ManifestReport::new(vec!["arguments".to_owned()]),
-    )
+    let report = ManifestReport::new(vec!["arguments".to_owned()]);
+    combine(&[Some(text.to_owned())], &[env], Path::new(""), report)
 }
 
-/// Merges `documents`, each with the index of its file. The first of the `variables` that defines a
-/// name wins.
+/// Merges the texts of the files in `report`; `None` stands for an unreadable one. The first of the
+/// `variables` that defines a name wins.
 fn combine(
-    documents: &[(usize, String)],
-    variables: Vec<&BTreeMap<String, String>>,
+    sources: &[Option<String>],
+    variables: &[&BTreeMap<String, String>],
     base: &Path,
     report: ManifestReport,
 ) -> Result<(Manifest, Vec<Problem>), Vec<Problem>> {
     let mut root = YamlNode::empty_map(SourcePosition { file: 0, line: 1 });
-    for &(file, ref source) in documents {
+    for (file, source) in sources.iter().enumerate() {
+        let Some(source) = source else {
+            continue;
+        };
         match document::parse(source, file) {
             Ok(node) => merge(&mut root, conform(node, &ROOT, "", &report)),
-            Err(error) => report.problem(
-                SourcePosition {
-                    file,
-                    line: error.line,
-                },
-                "",
-                error.message,
-            ),
+            Err(YamlError { line, kind }) => {
+                report.problem(SourcePosition { file, line }, "", kind.to_string());
+            }
         }
     }
-    let own = own_variables();
-    expand_all(&mut root, &[variables, vec![&own]].concat(), "", &report);
+
+    let built_in = built_in_variables();
+    let mut layers = variables.to_vec();
+    layers.push(&built_in);
+    expand_all(&mut root, &layers, "", &report);
+
     let manifest = read_manifest(&Cursor::root(&root, &report), base);
     report.finish(manifest)
 }
 
-fn own_variables() -> BTreeMap<String, String> {
-    let binary = std::env::current_exe().ok();
-    binary
-        .iter()
-        .map(|path| (EXE_VARIABLE.to_owned(), path.display().to_string()))
-        .collect()
+fn built_in_variables() -> BTreeMap<String, String> {
+    match std::env::current_exe() {
+        Ok(binary) => BTreeMap::from([(EXE_VARIABLE.to_owned(), binary.display().to_string())]),
+        Err(_) => BTreeMap::new(),
+    }
 }
 
 fn read_env_file(file: &Path, report: &ManifestReport) -> BTreeMap<String, String> {
     let Some(source) = read_text(file, report) else {
         return BTreeMap::new();
     };
+
     let (variables, problems) = env_file::parse(&source, &file.display().to_string());
-    problems
-        .into_iter()
-        .for_each(|problem| report.problem_of(problem));
+    for problem in problems {
+        report.problem_of(problem);
+    }
     variables
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ManifestFileError {
+    #[error("larger than {FILE_BYTES_MAX} bytes; check that this is the right file")]
+    TooLarge,
+    #[error(
+        "there is no such file; create a manifest with `slimfaas local init`, or check --file \
+         and --env-file"
+    )]
+    NotFound,
+    #[error("cannot be read: {0}")]
+    Io(io::Error),
+}
+
 fn read_text(file: &Path, report: &ManifestReport) -> Option<String> {
-    let refuse = |message: String| {
-        report.problem_of(Problem::new(file.display().to_string(), message));
-        None
-    };
-    match fs::metadata(file) {
-        Ok(metadata) if metadata.len() > FILE_BYTES_MAX => {
-            return refuse(format!(
-                "larger than {FILE_BYTES_MAX} bytes; check that this is the right file"
-            ));
-        }
-        Ok(_) => {}
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return refuse(
-                "there is no such file; create a manifest with `slimfaas local init`, or check --file and --env-file"
-                    .to_owned(),
-            );
-        }
-        Err(error) => return refuse(format!("cannot be read: {error}")),
-    }
-    match fs::read_to_string(file) {
+    match read_small_file(file) {
         Ok(text) => Some(text),
-        Err(error) => refuse(format!("cannot be read: {error}")),
+        Err(error) => {
+            report.problem_of(Problem::new(file.display().to_string(), error.to_string()));
+            None
+        }
+    }
+}
+
+fn read_small_file(file: &Path) -> Result<String, ManifestFileError> {
+    match fs::metadata(file) {
+        Ok(metadata) if metadata.len() > FILE_BYTES_MAX => Err(ManifestFileError::TooLarge),
+        Ok(_) => fs::read_to_string(file).map_err(ManifestFileError::Io),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ManifestFileError::NotFound),
+        Err(error) => Err(ManifestFileError::Io(error)),
     }
 }
 
 fn read_manifest(root: &Cursor<'_>, base: &Path) -> Manifest {
-    root.child("schemaVersion").number(&(1..=1), 1);
+    // There is only one version, so it is read just to report another one.
+    let versions = SCHEMA_VERSION..=SCHEMA_VERSION;
+    root.child("schemaVersion")
+        .number(&versions, SCHEMA_VERSION);
+
     let name = read_name(&root.child("name"));
+    let state = read_state(&root.child("state"), &name, base);
     let cluster = root.child("cluster");
-    let state = root.child("state");
-    let directory = state
-        .child("directory")
-        .text()
-        .unwrap_or_else(|| format!(".slimfaas/{name}"));
-    let persistent = state
-        .child("mode")
-        .choice(&[("persistent", true), ("ephemeral", false)])
-        .unwrap_or(true);
     let manifest = Manifest {
-        nodes: cluster.child("nodes").number(&(1..=3), 1),
-        entrypoint_port: cluster.child("entrypointPort").number(&PORTS, 30020),
-        node_http_port: cluster.child("nodeHttpPortBase").number(&PORTS, 30021),
-        raft_port: cluster.child("raftPortBase").number(&PORTS, 3262),
+        name,
+        state,
+        nodes: cluster.child("nodes").number(&NODES, 1),
+        entrypoint_port: read_port(&cluster.child("entrypointPort"), DEFAULT_ENTRYPOINT_PORT),
+        node_http_port: read_port(&cluster.child("nodeHttpPortBase"), DEFAULT_NODE_HTTP_PORT),
+        raft_port: read_port(&cluster.child("raftPortBase"), DEFAULT_RAFT_PORT),
         log_level: read_log_level(&cluster.child("nodeLogLevel")),
         allowed_hosts: read_names(&cluster.child("allowedHosts"), env::hosts).unwrap_or_default(),
         allowed_origins: read_names(&cluster.child("allowedOrigins"), env::origins),
         process_ports: read_pool(&root.child("processPorts")),
-        state: StateOptions {
-            persistent,
-            directory: base.join(directory),
-        },
-        functions: read_functions(&root.child("functions"), base),
-        processes: read_processes(&root.child("processes"), base),
-        jobs: read_jobs(&root.child("jobs"), base),
-        name,
+        functions: read_named(&root.child("functions"), base, read_function),
+        processes: read_named(&root.child("processes"), base, read_process),
+        jobs: read_named(&root.child("jobs"), base, read_job),
     };
-    check_ports(&manifest, root);
+
+    check_gateway_ports(&manifest, &cluster);
+    check_process_ports(&manifest, &root.child("processes"));
     check_dependencies(&manifest, &root.child("functions"));
     manifest
+}
+
+fn read_port(cursor: &Cursor<'_>, default: u16) -> u16 {
+    cursor.number(&PORTS, default)
+}
+
+fn read_state(cursor: &Cursor<'_>, name: &str, base: &Path) -> StateOptions {
+    let directory = cursor.child("directory").text();
+    let modes = [("persistent", true), ("ephemeral", false)];
+
+    StateOptions {
+        persistent: cursor.child("mode").choice(&modes).unwrap_or(true),
+        directory: base.join(directory.unwrap_or_else(|| format!(".slimfaas/{name}"))),
+    }
 }
 
 fn read_name(cursor: &Cursor<'_>) -> String {
@@ -352,115 +394,152 @@ fn read_names<T>(cursor: &Cursor<'_>, read: fn(&str) -> Result<T, env::OptionErr
     if texts.is_empty() {
         return None;
     }
-    read(&texts.join(","))
-        .map_err(|error| cursor.problem(error.to_string()))
-        .ok()
+
+    match read(&texts.join(",")) {
+        Ok(value) => Some(value),
+        Err(error) => {
+            cursor.problem(error.to_string());
+            None
+        }
+    }
 }
 
 fn read_pool(cursor: &Cursor<'_>) -> RangeInclusive<u16> {
     // Lower ports need privileges.
     let allowed = 1024..=u16::MAX;
-    let from = cursor.child("from").number(&allowed, 5000);
-    let to = cursor.child("to").number(&allowed, 5999);
+    let from = cursor.child("from").number(&allowed, *DEFAULT_POOL.start());
+    let to = cursor.child("to").number(&allowed, *DEFAULT_POOL.end());
+
     if from > to {
         cursor.problem(format!("from ({from}) is above to ({to})"));
-        return 5000..=5999;
+        return DEFAULT_POOL;
     }
     from..=to
 }
 
-fn check_ports(manifest: &Manifest, root: &Cursor<'_>) {
-    let cluster = root.child("cluster");
-    let of_each_node =
-        |key, base: u16| (0..manifest.nodes).map(move |node| (key, base.saturating_add(node)));
-    let named: Vec<(&str, u16)> = std::iter::once(("entrypointPort", manifest.entrypoint_port))
-        // The first gateway then has one port.
-        .filter(|(_, port)| *port != manifest.node_http_port)
-        .chain(of_each_node("nodeHttpPortBase", manifest.node_http_port))
-        .chain(of_each_node("raftPortBase", manifest.raft_port))
-        .collect();
-    for (i, (key, port)) in named.iter().enumerate() {
-        if let Some((other, _)) = named[..i].iter().find(|(_, taken)| taken == port) {
-            cluster
-                .child(key)
-                .problem(format!("{port} is cluster.{other} already"));
+/// Lists the ports of all gateways, each with the key below `cluster` that sets it.
+fn gateway_ports(manifest: &Manifest) -> Vec<(&'static str, u16)> {
+    let mut ports = Vec::new();
+    // The entry point may be the first gateway's own port.
+    if manifest.entrypoint_port != manifest.node_http_port {
+        ports.push(("entrypointPort", manifest.entrypoint_port));
+    }
+
+    let bases = [
+        ("nodeHttpPortBase", manifest.node_http_port),
+        ("raftPortBase", manifest.raft_port),
+    ];
+    for (key, base) in bases {
+        for node in 0..manifest.nodes {
+            ports.push((key, base.saturating_add(node)));
         }
-        if manifest.process_ports.contains(port) {
-            cluster.child(key).problem(format!(
+    }
+    ports
+}
+
+fn check_gateway_ports(manifest: &Manifest, cluster: &Cursor<'_>) {
+    let mut owners = BTreeMap::new();
+    for (key, port) in gateway_ports(manifest) {
+        let cursor = cluster.child(key);
+        if let Some(owner) = owners.get(&port) {
+            cursor.problem(format!("{port} is cluster.{owner} already"));
+        } else {
+            owners.insert(port, key);
+        }
+
+        if manifest.process_ports.contains(&port) {
+            cursor.problem(format!(
                 "{port} is inside of processPorts; move one of them"
             ));
         }
     }
-    let mut taken: BTreeMap<u16, String> = named
-        .iter()
-        .map(|(key, port)| (*port, format!("cluster.{key}")))
+}
+
+fn check_process_ports(manifest: &Manifest, processes: &Cursor<'_>) {
+    let mut owners: BTreeMap<u16, String> = gateway_ports(manifest)
+        .into_iter()
+        .map(|(key, port)| (port, format!("cluster.{key}")))
         .collect();
+
     for (name, process) in &manifest.processes {
         let ProcessPort::Fixed(port) = process.port else {
             continue;
         };
-        if let Some(other) = taken.insert(port, format!("processes.{name}.port")) {
-            root.child("processes")
-                .child(name)
-                .child("port")
-                .problem(format!("{port} is {other} already"));
+        if let Some(owner) = owners.get(&port) {
+            let cursor = processes.child(name).child("port");
+            cursor.problem(format!("{port} is {owner} already"));
         }
+        owners.insert(port, format!("processes.{name}.port"));
     }
 }
 
 fn check_dependencies(manifest: &Manifest, functions: &Cursor<'_>) {
-    let names: Vec<&str> = manifest.processes.keys().map(String::as_str).collect();
     for (name, entry) in &manifest.functions {
+        let annotations = functions.child(name).child("annotations");
+        let cursor = annotations.child("SlimFaas/DependsOn");
         for dependency in &entry.spec.depends_on {
-            let cursor = functions
-                .child(name)
-                .child("annotations")
-                .child("SlimFaas/DependsOn");
-            match dependency {
-                Dependency::Process(process) if !manifest.processes.contains_key(process) => {
-                    let hint = suggest::did_you_mean(process, names.iter().copied());
-                    cursor.problem(format!(
-                        "there is no process {process:?} under processes{hint}"
-                    ));
-                }
-                Dependency::Workload(other) if !manifest.functions.contains_key(other) => {
-                    let hint =
-                        suggest::did_you_mean(other, manifest.functions.keys().map(String::as_str));
-                    cursor.warning(format!(
-                        "there is no function {other:?}, so this one cannot start{hint}"
-                    ));
-                }
-                Dependency::Process(_) | Dependency::Workload(_) => {}
-            }
+            check_dependency(manifest, dependency, &cursor);
         }
     }
 }
 
-fn read_functions(cursor: &Cursor<'_>, base: &Path) -> BTreeMap<String, FunctionEntry> {
-    let named = cursor.entries().into_iter();
-    named
-        .map(|(name, function)| {
-            check_function_name(name, &function);
-            (name.to_owned(), read_function(&function, base))
-        })
+fn check_dependency(manifest: &Manifest, dependency: &Dependency, cursor: &Cursor<'_>) {
+    match dependency {
+        Dependency::Process(name) if !manifest.processes.contains_key(name) => {
+            let hint = suggest::did_you_mean(name, manifest.processes.keys().map(String::as_str));
+            cursor.problem(format!(
+                "there is no process {name:?} under processes{hint}"
+            ));
+        }
+        Dependency::Workload(name) if !manifest.functions.contains_key(name) => {
+            let hint = suggest::did_you_mean(name, manifest.functions.keys().map(String::as_str));
+            cursor.warning(format!(
+                "there is no function {name:?}, so this one cannot start{hint}"
+            ));
+        }
+        Dependency::Process(_) | Dependency::Workload(_) => {}
+    }
+}
+
+/// Reads a section whose entries the user names.
+fn read_named<T>(
+    section: &Cursor<'_>,
+    base: &Path,
+    read: fn(&str, &Cursor<'_>, &Path) -> T,
+) -> BTreeMap<String, T> {
+    section
+        .entries()
+        .into_iter()
+        .map(|(name, entry)| (name.to_owned(), read(name, &entry, base)))
         .collect()
 }
 
-fn read_function(cursor: &Cursor<'_>, base: &Path) -> FunctionEntry {
+/// Reports invalid annotations as warnings: as on Kubernetes, they prevent nothing from running.
+fn warn_about_annotations(section: &Cursor<'_>, problems: &[Problem]) {
+    for problem in problems {
+        section.child(&problem.key).warning(&problem.message);
+    }
+}
+
+fn read_function(name: &str, cursor: &Cursor<'_>, base: &Path) -> FunctionEntry {
+    if !is_function_name(name) {
+        cursor.problem("functions are named by 3 to 63 lower-case letters, digits, `_` and `-`");
+    }
+
     let debug_url = cursor.child("debugUrl");
     let runs = match debug_url.text() {
         Some(url) => FunctionRuntime::External(read_debug_url(&debug_url, &url)),
         None => FunctionRuntime::Processes(read_launch(cursor, base)),
     };
-    let written = cursor.child("annotations");
-    let texts = written.text_map();
+
+    let section = cursor.child("annotations");
+    let texts = section.text_map();
     if !annotations::is_function(&texts) {
-        written.problem("SlimFaas/Function: \"true\" is required");
+        section.problem("SlimFaas/Function: \"true\" is required");
     }
     let (spec, problems) = annotations::parse(&texts);
-    for problem in &problems {
-        written.child(&problem.key).warning(problem.message.clone());
-    }
+    warn_about_annotations(&section, &problems);
+
     FunctionEntry {
         watch: read_watch(&cursor.child("watch"), &runs),
         runs,
@@ -475,12 +554,15 @@ fn read_watch(cursor: &Cursor<'_>, runs: &FunctionRuntime) -> Vec<WatchPattern> 
     let FunctionRuntime::Processes(launch) = runs else {
         return Vec::new();
     };
-    let parse = |text: &String| {
-        WatchPattern::parse(&launch.directory, text)
-            .map_err(|error| cursor.problem(error))
-            .ok()
-    };
-    cursor.texts().iter().filter_map(parse).collect()
+
+    let mut patterns = Vec::new();
+    for text in cursor.texts() {
+        match WatchPattern::parse(&launch.directory, &text) {
+            Ok(pattern) => patterns.push(pattern),
+            Err(error) => cursor.problem(error.to_string()),
+        }
+    }
+    patterns
 }
 
 fn read_launch(cursor: &Cursor<'_>, base: &Path) -> Launch {
@@ -491,12 +573,14 @@ fn read_launch(cursor: &Cursor<'_>, base: &Path) -> Launch {
     if !path.is_dir() {
         directory.problem("there is no such directory; it is relative to the first manifest file");
     }
+
     let environment = cursor.child("environment");
     for (name, entry) in environment.entries() {
         if name.is_empty() || name.contains(['=', '\0']) {
             entry.problem("not the name of an environment variable");
         }
     }
+
     Launch {
         command: cursor.child("command").command(),
         directory: path,
@@ -505,27 +589,29 @@ fn read_launch(cursor: &Cursor<'_>, base: &Path) -> Launch {
 }
 
 fn read_debug_url(cursor: &Cursor<'_>, url: &str) -> Address {
-    let uri: Option<http::Uri> = url.parse().ok();
-    let is_ours =
-        |uri: &http::Uri| uri.scheme_str() == Some("http") && matches!(uri.path(), "" | "/");
-    let address = uri.filter(is_ours).and_then(|uri| {
-        let host = uri
-            .host()?
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .to_owned();
-        let port = uri.port_u16()?;
-        Some(match host.parse() {
-            Ok(ip) => Address::Socket(std::net::SocketAddr::new(ip, port)),
-            Err(_) => Address::Host(host.into(), port),
-        })
-    });
-    address.unwrap_or_else(|| {
-        cursor.problem(
-            "must be an absolute http URL with a port and no path, such as http://localhost:5005",
-        );
-        Address::Host("localhost".into(), 1)
-    })
+    if let Some(address) = debug_address(url) {
+        return address;
+    }
+
+    cursor.problem(
+        "must be an absolute http URL with a port and no path, such as http://localhost:5005",
+    );
+    // Never used, since the manifest is invalid.
+    Address::Host("localhost".into(), 1)
+}
+
+fn debug_address(url: &str) -> Option<Address> {
+    let uri: http::Uri = url.parse().ok()?;
+    if uri.scheme_str() != Some("http") || !matches!(uri.path(), "" | "/") {
+        return None;
+    }
+
+    let host = uri.host()?.trim_matches(['[', ']']);
+    let port = uri.port_u16()?;
+    match host.parse() {
+        Ok(ip) => Some(Address::Socket(SocketAddr::new(ip, port))),
+        Err(_) => Some(Address::Host(host.into(), port)),
+    }
 }
 
 /// Allowed range of durations, in seconds: up to a day.
@@ -536,10 +622,14 @@ fn read_seconds(cursor: &Cursor<'_>, default: u64) -> Duration {
 }
 
 fn read_health(cursor: &Cursor<'_>) -> Health {
+    let path = if cursor.is_present() {
+        Some(cursor.child("path").url_path("/health"))
+    } else {
+        None
+    };
+
     Health {
-        path: cursor
-            .is_present()
-            .then(|| cursor.child("path").url_path("/health")),
+        path,
         period: read_seconds(&cursor.child("periodSeconds"), 1),
         timeout: read_seconds(&cursor.child("timeoutSeconds"), 2),
         startup_timeout: read_seconds(&cursor.child("startupTimeoutSeconds"), 120),
@@ -547,89 +637,85 @@ fn read_health(cursor: &Cursor<'_>) -> Health {
 }
 
 fn read_shutdown(cursor: &Cursor<'_>) -> Option<Shutdown> {
-    cursor.is_present().then(|| Shutdown {
+    if !cursor.is_present() {
+        return None;
+    }
+
+    Some(Shutdown {
         path: cursor.child("path").url_path("/shutdown"),
         timeout: read_seconds(&cursor.child("timeoutSeconds"), 5),
     })
 }
 
-fn read_processes(cursor: &Cursor<'_>, base: &Path) -> BTreeMap<String, ProcessEntry> {
-    let named = cursor.entries().into_iter();
-    named
-        .map(|(name, process)| {
-            if !is_process_name(name) {
-                process.problem(
-                    "process names consist of lower-case letters, digits, `_`, `.` and `-`, at most 63, and start with a letter or digit",
-                );
-            }
-            (name.to_owned(), read_process(&process, base))
-        })
-        .collect()
-}
+fn read_process(name: &str, cursor: &Cursor<'_>, base: &Path) -> ProcessEntry {
+    if !is_process_name(name) {
+        cursor.problem(
+            "process names consist of lower-case letters, digits, `_`, `.` and `-`, at most 63, \
+             and start with a letter or digit",
+        );
+    }
 
-fn read_process(cursor: &Cursor<'_>, base: &Path) -> ProcessEntry {
-    let port = cursor.child("port");
-    let policies = [
-        ("always", ProcessRestart::Always),
-        ("onFailure", ProcessRestart::OnFailure),
-        ("never", ProcessRestart::Never),
-    ];
+    let launch = read_launch(cursor, base);
+    let port = read_process_port(&cursor.child("port"));
+    let restart = cursor.child("restartPolicy").choice(PROCESS_RESTARTS);
     ProcessEntry {
-        launch: read_launch(cursor, base),
-        port: match port.text() {
-            None => ProcessPort::Absent,
-            Some(text) if text.eq_ignore_ascii_case("auto") => ProcessPort::Auto,
-            Some(text) => text.parse().ok().filter(|port| PORTS.contains(port)).map_or_else(
-                || {
-                    port.problem("must be `auto` or a port from 1 to 65535; leave it out for a process without a port");
-                    ProcessPort::Absent
-                },
-                ProcessPort::Fixed,
-            ),
-        },
-        restart: cursor.child("restartPolicy").choice(&policies).unwrap_or(ProcessRestart::Always),
+        launch,
+        port,
+        restart: restart.unwrap_or(ProcessRestart::Always),
     }
 }
 
-fn read_jobs(cursor: &Cursor<'_>, base: &Path) -> BTreeMap<String, JobEntry> {
-    let named = cursor.entries().into_iter();
-    named
-        .map(|(name, job)| {
-            if !jobs::is_name(name) {
-                job.problem("jobs are named by 3 to 30 lower-case letters, digits, `_` and `-`");
-            }
-            (name.to_owned(), read_job(name, &job, base))
-        })
-        .collect()
+fn read_process_port(cursor: &Cursor<'_>) -> ProcessPort {
+    let Some(text) = cursor.text() else {
+        return ProcessPort::Absent;
+    };
+    if text.eq_ignore_ascii_case("auto") {
+        return ProcessPort::Auto;
+    }
+    if let Ok(port) = text.parse()
+        && PORTS.contains(&port)
+    {
+        return ProcessPort::Fixed(port);
+    }
+
+    cursor.problem(
+        "must be `auto` or a port from 1 to 65535; leave it out for a process without a port",
+    );
+    ProcessPort::Absent
+}
+
+/// Reads the settings that a job on Kubernetes has in its Job template.
+fn read_job_template(cursor: &Cursor<'_>) -> JobSpec {
+    let defaults = JobSpec::default();
+    let any_number = 0..=u32::MAX;
+    let ttl = cursor.child("ttlSecondsAfterFinished");
+    let backoff_limit = cursor.child("backoffLimit");
+    let restart_policy = cursor.child("restartPolicy");
+
+    JobSpec {
+        ttl_seconds: ttl.number(&any_number, defaults.ttl_seconds),
+        backoff_limit: backoff_limit.number(&any_number, defaults.backoff_limit),
+        restart_policy: restart_policy.choice(JOB_RESTARTS).unwrap_or_default(),
+        // The local mode does not enforce resources.
+        resources: job::Resources::default(),
+        ..defaults
+    }
 }
 
 fn read_job(name: &str, cursor: &Cursor<'_>, base: &Path) -> JobEntry {
-    let policies = [
-        ("Never", job::RestartPolicy::Never),
-        ("OnFailure", job::RestartPolicy::OnFailure),
-    ];
-    let mut spec = JobSpec {
-        ttl_seconds: cursor
-            .child("ttlSecondsAfterFinished")
-            .number(&(0..=u32::MAX), 60),
-        backoff_limit: cursor.child("backoffLimit").number(&(0..=u32::MAX), 1),
-        restart_policy: cursor
-            .child("restartPolicy")
-            .choice(&policies)
-            .unwrap_or_default(),
-        // The local mode does not enforce them.
-        resources: job::Resources::default(),
-        ..JobSpec::default()
-    };
-    let written = cursor.child("annotations");
-    let texts = written.text_map();
+    if !jobs::is_name(name) {
+        cursor.problem("jobs are named by 3 to 30 lower-case letters, digits, `_` and `-`");
+    }
+    let mut spec = read_job_template(cursor);
+
+    let section = cursor.child("annotations");
+    let texts = section.text_map();
     if !jobs::is_job(&texts) {
-        written.problem("SlimFaas/Job: \"true\" is required");
+        section.problem("SlimFaas/Job: \"true\" is required");
     }
     let problems = jobs::annotate(name, &mut spec, &texts);
-    for problem in &problems {
-        written.child(&problem.key).warning(problem.message.clone());
-    }
+    warn_about_annotations(&section, &problems);
+
     let launch = read_launch(cursor, base);
     spec.last_option = job::last_option(&launch.command);
     JobEntry {
@@ -639,19 +725,18 @@ fn read_job(name: &str, cursor: &Cursor<'_>, base: &Path) -> JobEntry {
     }
 }
 
-fn check_function_name(name: &str, cursor: &Cursor<'_>) {
-    let letters = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'_' | b'-');
-    if !(3..=63).contains(&name.len()) || !name.bytes().all(letters) {
-        cursor.problem("functions are named by 3 to 63 lower-case letters, digits, `_` and `-`");
-    }
+fn is_function_name(name: &str) -> bool {
+    (3..=63).contains(&name.len()) && name.bytes().all(is_name_byte)
 }
 
 fn is_process_name(name: &str) -> bool {
-    let first = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let rest = |b: u8| first(b) || matches!(b, b'_' | b'.' | b'-');
-    (1..=63).contains(&name.len())
-        && name.bytes().next().is_some_and(first)
-        && name.bytes().all(rest)
+    name.len() <= 63
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| is_name_byte(byte) || byte == b'.')
+}
+
+fn is_name_byte(byte: u8) -> bool {
+    matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-')
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! lines are dropped and counted, so that neither processes nor the gateway wait for it.
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,13 +45,19 @@ impl Output {
         let (lines, receiver) = sync_channel(LINES_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
         let dropped_by_senders = Arc::clone(&dropped);
-        let thread = std::thread::Builder::new().name("process-output".into());
-        // The thread ends with the last sender. Without it, only the output is missing.
-        if let Err(error) =
-            thread.spawn(move || write_lines(writer, &receiver, &dropped_by_senders))
-        {
-            tracing::warn!(%error, "failed to start the output thread; the output of processes is not shown");
+
+        // The thread ends with the last sender, or when the terminal is closed. The processes
+        // continue without it.
+        let spawned = std::thread::Builder::new()
+            .name("process-output".into())
+            .spawn(move || write_lines(writer, &receiver, &dropped_by_senders));
+        if let Err(error) = spawned {
+            tracing::warn!(
+                %error,
+                "failed to start the output thread; the output of processes is not shown"
+            );
         }
+
         Self {
             lines,
             dropped,
@@ -62,17 +67,13 @@ impl Output {
 
     /// The output of one process. `position` selects the colour, `width` aligns the prefixes.
     pub(crate) fn source(&self, name: &str, position: usize, width: usize) -> OutputSource {
-        let mut prefix = String::new();
-        let written = if self.colour {
-            write!(
-                prefix,
-                "\x1b[{}m{name:width$} |\x1b[0m ",
-                COLOURS[position % COLOURS.len()]
-            )
+        let prefix = if self.colour {
+            let colour = COLOURS[position % COLOURS.len()];
+            format!("\x1b[{colour}m{name:width$} |\x1b[0m ")
         } else {
-            write!(prefix, "{name:width$} | ")
+            format!("{name:width$} | ")
         };
-        written.expect("writing to a String succeeds");
+
         OutputSource {
             output: self.clone(),
             prefix: prefix.into_bytes(),
@@ -80,20 +81,23 @@ impl Output {
     }
 }
 
-fn write_lines(mut writer: impl Write, lines: &Receiver<Vec<u8>>, dropped: &AtomicU64) {
+fn write_lines(
+    mut writer: impl Write,
+    lines: &Receiver<Vec<u8>>,
+    dropped: &AtomicU64,
+) -> std::io::Result<()> {
     while let Ok(line) = lines.recv() {
-        let left_out = dropped.swap(0, Ordering::Relaxed);
-        let mut written = writer.write_all(&line);
-        if left_out > 0 {
+        let count = dropped.swap(0, Ordering::Relaxed);
+        writer.write_all(&line)?;
+
+        if count > 0 {
             let note =
-                format!("({left_out} lines dropped: the terminal is slower than the processes)\n");
-            written = written.and_then(|()| writer.write_all(note.as_bytes()));
+                format!("({count} lines dropped: the terminal is slower than the processes)\n");
+            writer.write_all(note.as_bytes())?;
         }
-        // The terminal was closed; the processes continue.
-        if written.and_then(|()| writer.flush()).is_err() {
-            return;
-        }
+        writer.flush()?;
     }
+    Ok(())
 }
 
 #[derive(Clone)]
@@ -109,31 +113,41 @@ impl OutputSource {
         line.extend_from_slice(&self.prefix);
         line.extend_from_slice(text);
         line.push(b'\n');
+
         if self.output.lines.try_send(line).is_err() {
             self.output.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Shows the lines of a pipe until it ends, and copies the data to `kept`.
-    pub(crate) async fn pump(self, mut pipe: impl AsyncRead + Unpin, kept: Vec<Arc<OutputTail>>) {
-        let mut line: Vec<u8> = Vec::new();
-        let mut chunk = vec![0; LINE_BYTES_MAX];
-        while let Ok(read @ 1..) = pipe.read(&mut chunk).await {
-            kept.iter().for_each(|kept| kept.push(&chunk[..read]));
-            for piece in chunk[..read].split_inclusive(|b| *b == b'\n') {
-                line.extend_from_slice(piece);
-                if line.last() == Some(&b'\n') {
-                    line.pop();
-                    self.line(line.strip_suffix(b"\r").unwrap_or(&line));
-                    line.clear();
-                } else if line.len() >= LINE_BYTES_MAX {
-                    self.line(&line);
-                    line.clear();
-                }
+    /// Shows the lines of a pipe until it ends, and copies the data to `tails`.
+    pub(crate) async fn pump(self, mut pipe: impl AsyncRead + Unpin, tails: Vec<Arc<OutputTail>>) {
+        let mut pending = Vec::new();
+        let mut buffer = vec![0; LINE_BYTES_MAX];
+        while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+            let chunk = &buffer[..length];
+            for tail in &tails {
+                tail.push(chunk);
             }
+            self.show_lines(&mut pending, chunk);
         }
-        if !line.is_empty() {
-            self.line(&line);
+
+        if !pending.is_empty() {
+            self.line(&pending);
+        }
+    }
+
+    /// Shows the lines that `chunk` completes, and leaves the start of the next one in `pending`.
+    fn show_lines(&self, pending: &mut Vec<u8>, chunk: &[u8]) {
+        for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
+            pending.extend_from_slice(piece);
+
+            if let Some(line) = pending.strip_suffix(b"\n") {
+                self.line(line.strip_suffix(b"\r").unwrap_or(line));
+                pending.clear();
+            } else if pending.len() >= LINE_BYTES_MAX {
+                self.line(pending);
+                pending.clear();
+            }
         }
     }
 }
@@ -152,6 +166,19 @@ struct OutputBuffer {
     /// Bytes before `bytes` that were dropped.
     forgotten: u64,
     is_closed: bool,
+}
+
+impl OutputBuffer {
+    /// Returns the offset after the last byte.
+    fn end(&self) -> u64 {
+        self.forgotten + self.bytes.len() as u64
+    }
+
+    /// Copies what is still kept from the offset `from` on.
+    fn copy_from(&self, from: u64) -> Bytes {
+        let skipped = usize::try_from(from.saturating_sub(self.forgotten)).unwrap_or(usize::MAX);
+        self.bytes.iter().skip(skipped).copied().collect()
+    }
 }
 
 impl OutputTail {
@@ -195,22 +222,21 @@ impl OutputTail {
     /// Returns the byte offset of the last `lines` lines.
     pub(crate) fn last_lines(&self, lines: u32) -> u64 {
         let written = self.written.lock();
-        // A trailing newline does not start another line.
-        let ends = written
-            .bytes
-            .iter()
-            .enumerate()
-            .rev()
-            .skip(1)
-            .filter(|(_, byte)| **byte == b'\n');
-        let last = match usize::try_from(lines).unwrap_or(usize::MAX).checked_sub(1) {
-            Some(skipped) => ends
-                .map(|(position, _)| position + 1)
-                .nth(skipped)
-                .unwrap_or(0),
-            None => written.bytes.len(),
-        };
-        written.forgotten + last as u64
+        if lines == 0 {
+            return written.end();
+        }
+
+        // The last byte is skipped, since a trailing newline does not start another line.
+        let mut found = 0;
+        for (position, byte) in written.bytes.iter().enumerate().rev().skip(1) {
+            if *byte == b'\n' {
+                found += 1;
+            }
+            if found == lines {
+                return written.forgotten + position as u64 + 1;
+            }
+        }
+        written.forgotten
     }
 
     /// Returns the kept output from byte `from` on, and the position of its end. With `follow` it
@@ -220,11 +246,8 @@ impl OutputTail {
         loop {
             {
                 let written = self.written.lock();
-                let end = written.forgotten + written.bytes.len() as u64;
-                if end > from {
-                    let skip = usize::try_from(from.saturating_sub(written.forgotten))
-                        .unwrap_or(usize::MAX);
-                    return Some((written.bytes.iter().skip(skip).copied().collect(), end));
+                if written.end() > from {
+                    return Some((written.copy_from(from), written.end()));
                 }
                 if !follow || written.is_closed {
                     return None;
@@ -256,7 +279,7 @@ mod tests {
         }
     }
 
-    async fn shown(input: &[u8], colour: bool) -> String {
+    async fn printed(input: &[u8], colour: bool) -> String {
         let (sender, receiver) = channel();
         let output = Output::new(Wire(sender), colour);
         output.source("fib-0", 1, 7).pump(input, Vec::new()).await;
@@ -267,29 +290,31 @@ mod tests {
     #[tokio::test]
     async fn prefixes_lines() {
         assert_eq!(
-            shown(b"a\nb\r\n\nc", false).await,
+            printed(b"a\nb\r\n\nc", false).await,
             "fib-0   | a\nfib-0   | b\nfib-0   | \nfib-0   | c\n"
         );
-        assert_eq!(shown(b"a\n", true).await, "\x1b[33mfib-0   |\x1b[0m a\n");
-        assert_eq!(shown(b"", false).await, "");
+        assert_eq!(printed(b"a\n", true).await, "\x1b[33mfib-0   |\x1b[0m a\n");
+        assert_eq!(printed(b"", false).await, "");
     }
 
     #[tokio::test]
     async fn splits_lines_without_end() {
-        let shown = shown(&[b'x'; 100_000], false).await;
-        assert!(shown.lines().all(|line| line.len() <= 2 * LINE_BYTES_MAX));
-        assert_eq!(shown.bytes().filter(|b| *b == b'x').count(), 100_000);
+        let printed = printed(&[b'x'; 100_000], false).await;
+        assert!(printed.lines().all(|line| line.len() <= 2 * LINE_BYTES_MAX));
+        assert_eq!(printed.bytes().filter(|b| *b == b'x').count(), 100_000);
     }
 
     #[tokio::test]
     async fn keeps_and_follows_the_last_output() {
         let kept = OutputTail::new(4);
         assert_eq!(kept.after(0, false).await, None);
+
         kept.push(b"abc");
         assert_eq!(
             kept.after(0, false).await,
             Some((Bytes::from_static(b"abc"), 3))
         );
+
         kept.push(b"def");
         assert_eq!(
             kept.after(3, true).await,
@@ -300,8 +325,10 @@ mod tests {
             Some((Bytes::from_static(b"cdef"), 6)),
             "the first two were dropped"
         );
+
         let (more, ()) = tokio::join!(kept.after(6, true), async { kept.push(b"g") });
         assert_eq!(more, Some((Bytes::from_static(b"g"), 7)));
+
         let (end, ()) = tokio::join!(kept.after(7, true), async { kept.close() });
         assert_eq!(end, None);
     }
@@ -310,10 +337,12 @@ mod tests {
     fn finds_the_last_lines() {
         let kept = OutputTail::new(8);
         assert_eq!(kept.last_lines(3), 0);
+
         kept.push(b"1\n2\n3\n4\n5");
         for (lines, expected) in [(0, 9), (1, 8), (2, 6), (3, 4), (9, 1)] {
             assert_eq!(kept.last_lines(lines), expected, "{lines}");
         }
+
         kept.push(b"\n");
         assert_eq!(kept.last_lines(1), 8);
     }
@@ -321,26 +350,34 @@ mod tests {
     #[test]
     fn blocked_terminal_blocks_no_process() {
         /// Blocks until the test releases it.
-        struct BlockedWriter(Receiver<()>, std::sync::mpsc::Sender<Vec<u8>>);
+        struct BlockedWriter {
+            released: Receiver<()>,
+            wire: Wire,
+        }
+
         impl Write for BlockedWriter {
             fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-                self.0.recv().ok();
-                self.1.send(bytes.to_vec()).map_err(std::io::Error::other)?;
-                Ok(bytes.len())
+                let _ = self.released.recv();
+                self.wire.write(bytes)
             }
+
             fn flush(&mut self) -> std::io::Result<()> {
                 Ok(())
             }
         }
-        let (release, blocked) = channel();
+
+        let (release, released) = channel();
         let (sender, receiver) = channel();
-        let output = Output::new(BlockedWriter(blocked, sender), false);
+        let wire = Wire(sender);
+        let output = Output::new(BlockedWriter { released, wire }, false);
         let source = output.source("fib-0", 0, 5);
+
         for _ in 0..LINES_MAX + 100 {
             source.line(b"x");
         }
         drop(release);
         drop((output, source));
+
         let mut written: Vec<u8> = Vec::new();
         while let Ok(bytes) = receiver.recv_timeout(Duration::from_secs(60)) {
             written.extend(bytes);

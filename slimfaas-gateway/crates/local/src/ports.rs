@@ -43,18 +43,25 @@ impl Ports {
     /// Leases a port that no process uses at the moment.
     pub(crate) fn lease(self: &Arc<Self>) -> Option<PortLease> {
         let mut next = self.next.lock();
-        let (first, last) = (*self.pool.start(), *self.pool.end());
-        let mut candidates = (*next..=last).chain(first..*next);
-        let free =
-            |port: &u16| net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, *port))).is_ok();
-        let (port, claim) =
-            candidates.find_map(|port| Some((port, claim(port)?)).filter(|_| free(&port)))?;
-        *next = if port == last { first } else { port + 1 };
-        Some(PortLease {
-            ports: Arc::clone(self),
-            port,
-            claim: Some(claim),
-        })
+        let first = *self.pool.start();
+        let last = *self.pool.end();
+
+        for port in (*next..=last).chain(first..*next) {
+            let Some(claim) = claim(port) else {
+                continue;
+            };
+            if !is_unused(port) {
+                continue;
+            }
+
+            *next = if port == last { first } else { port + 1 };
+            return Some(PortLease {
+                ports: Arc::clone(self),
+                port,
+                claim: Some(claim),
+            });
+        }
+        None
     }
 
     /// Waits for a port; calls `exhausted` if none is free at first.
@@ -63,13 +70,14 @@ impl Ports {
             return lease;
         }
         exhausted();
+
         loop {
             let freed = self.freed.notified();
             if let Some(lease) = self.lease() {
                 return lease;
             }
             // A process outside of the pool may also free a port.
-            timeout(RECHECK, freed).await.ok();
+            let _ = timeout(RECHECK, freed).await;
         }
     }
 }
@@ -77,8 +85,12 @@ impl Ports {
 /// Claims a port among all leases of this machine, whose processes may not listen on theirs yet.
 /// The kernel releases the name of an abstract socket however its owner ends.
 fn claim(port: u16) -> Option<UnixDatagram> {
-    UnixDatagram::bind_addr(&UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?)
-        .ok()
+    let address = UnixAddress::from_abstract_name(format!("slimfaas-port-{port}")).ok()?;
+    UnixDatagram::bind_addr(&address).ok()
+}
+
+fn is_unused(port: u16) -> bool {
+    net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
 }
 
 impl PortLease {
@@ -105,11 +117,7 @@ mod tests {
     fn free_range(test: u16, length: u16) -> RangeInclusive<u16> {
         let first = (0..50)
             .map(|i| 21_000 + std::process::id() as u16 % 5_000 + i * 64 + test * 16)
-            .find(|first| {
-                (*first..first + length).all(|port| {
-                    net::check_unused(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
-                })
-            });
+            .find(|first| (*first..first + length).all(is_unused));
         let first = first.expect("some free ports");
         first..=first + length - 1
     }
@@ -120,11 +128,15 @@ mod tests {
         let first = *pool.start();
         let other = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, first + 1)).unwrap();
         let ports = Ports::new(pool);
-        let (a, b) = (ports.lease().unwrap(), ports.lease().unwrap());
-        assert_eq!((a.port(), b.port()), (first, first + 2));
+
+        let lower = ports.lease().unwrap();
+        let upper = ports.lease().unwrap();
+        assert_eq!(lower.port(), first);
+        assert_eq!(upper.port(), first + 2);
         assert!(ports.lease().is_none());
+
         drop(other);
-        drop(a);
+        drop(lower);
         assert_eq!(ports.lease().unwrap().port(), first);
         assert_eq!(ports.lease().unwrap().port(), first + 1);
     }
@@ -155,6 +167,7 @@ mod tests {
         let mut exhausted = false;
         let mut waiting = Box::pin(ports.wait(|| exhausted = true));
         assert!(waiting.as_mut().now_or_never().is_none());
+
         drop(lease);
         timeout(Duration::from_secs(60), &mut waiting)
             .await

@@ -35,6 +35,17 @@ const SHUTDOWN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for the remaining output of a process that has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The exit code of a command that cannot be started, as in shells.
+pub(crate) const NOT_STARTED: i32 = 127;
+
+/// Describes the result of [`ChildProcess::ended`].
+pub(crate) fn status_text(outcome: &io::Result<ExitStatus>) -> String {
+    match outcome {
+        Ok(status) => status.to_string(),
+        Err(error) => error.to_string(),
+    }
+}
+
 pub(crate) const fn restart_backoff() -> Backoff {
     Backoff::new(Duration::from_secs(1), Duration::from_secs(30))
 }
@@ -91,10 +102,18 @@ impl Launcher {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         // Outside of the terminal's foreground group, which signals reach.
-        let started = command.process_group(0).spawn();
-        started
-            .inspect_err(|error| tracing::warn!(%error, "failed to start the reaper; daemons may outlive the gateway"))
-            .ok()
+        command.process_group(0);
+
+        match command.spawn() {
+            Ok(reaper) => Some(reaper),
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "failed to start the reaper; daemons may outlive the gateway"
+                );
+                None
+            }
+        }
     }
 
     /// Starts a process. Call it on a thread that lives as long as the gateway, not in a blocking
@@ -102,31 +121,35 @@ impl Launcher {
     pub(crate) fn start(
         &self,
         launch: &Launch,
-        fill: Placeholders,
+        placeholders: Placeholders,
         caller: Caller,
         output: &OutputSource,
-        kept: Vec<Arc<OutputTail>>,
+        tails: Vec<Arc<OutputTail>>,
     ) -> io::Result<ChildProcess> {
-        let mut command = self.command(launch, fill);
-        command
+        let mut child = self
+            .command(launch, placeholders)
             .current_dir(&launch.directory)
-            .envs(self.environment(launch, fill));
-        command
+            .envs(self.environment(launch, placeholders))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        command.process_group(0).kill_on_drop(true);
-        let mut child = command.spawn()?;
+            .stderr(Stdio::piped())
+            .process_group(0)
+            .kill_on_drop(true)
+            .spawn()?;
+
+        // The child leads a new process group, whose id is its pid.
         let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
         let group = pid.expect("a running child has a pid");
         self.state.record(group);
+
         let mut pumps = JoinSet::new();
         if let Some(pipe) = child.stdout.take() {
-            pumps.spawn(output.clone().pump(pipe, kept.clone()));
+            pumps.spawn(output.clone().pump(pipe, tails.clone()));
         }
         if let Some(pipe) = child.stderr.take() {
-            pumps.spawn(output.clone().pump(pipe, kept));
+            pumps.spawn(output.clone().pump(pipe, tails));
         }
+
         Ok(ChildProcess {
             child,
             group,
@@ -137,8 +160,8 @@ impl Launcher {
         })
     }
 
-    fn command(&self, launch: &Launch, fill: Placeholders) -> Command {
-        let mut words = launch.command.iter().map(|word| fill.fill(word));
+    fn command(&self, launch: &Launch, placeholders: Placeholders) -> Command {
+        let mut words = launch.command.iter().map(|word| placeholders.fill(word));
         match &self.wrapper {
             Some(wrapper) => {
                 let mut command = Command::new(wrapper);
@@ -158,29 +181,26 @@ impl Launcher {
     }
 
     /// Returns the manifest's variables, overridden by those that the gateway sets.
-    fn environment(&self, launch: &Launch, fill: Placeholders) -> BTreeMap<String, String> {
-        let own = launch
-            .environment
-            .iter()
-            .map(|(name, value)| (name.clone(), fill.fill(value)));
-        let mut environment: BTreeMap<String, String> = own.collect();
-        if let Some(port) = fill.port {
+    fn environment(&self, launch: &Launch, placeholders: Placeholders) -> BTreeMap<String, String> {
+        // Defaults that the manifest may override. Python holds back its output if that is a pipe.
+        let mut environment = BTreeMap::from([("PYTHONUNBUFFERED".to_owned(), "1".to_owned())]);
+        if let Some(port) = placeholders.port {
+            environment.insert("ASPNETCORE_URLS".into(), format!("http://127.0.0.1:{port}"));
+        }
+
+        for (name, value) in &launch.environment {
+            environment.insert(name.clone(), placeholders.fill(value));
+        }
+
+        if let Some(port) = placeholders.port {
             environment.insert("PORT".into(), port.to_string());
             environment.insert("SLIMFAAS_PORT".into(), port.to_string());
-            environment
-                .entry("ASPNETCORE_URLS".into())
-                .or_insert_with(|| format!("http://127.0.0.1:{port}"));
         }
-        // Python holds back its output if that is a pipe.
-        environment
-            .entry("PYTHONUNBUFFERED".into())
-            .or_insert_with(|| "1".into());
-        environment.insert("SLIMFAAS_REPLICA_INDEX".into(), fill.replica.to_string());
+        let replica = placeholders.replica.to_string();
+        let state = self.state.path().display().to_string();
+        environment.insert("SLIMFAAS_REPLICA_INDEX".into(), replica);
         environment.insert(RUN_VARIABLE.into(), self.run.clone());
-        environment.insert(
-            STATE_VARIABLE.into(),
-            self.state.path().display().to_string(),
-        );
+        environment.insert(STATE_VARIABLE.into(), state);
         environment
     }
 }
@@ -197,36 +217,41 @@ impl ChildProcess {
         // Immediately, since the id of an empty group can be reused.
         self.kill_group();
         self.is_over = true;
+
         let pumps = async { while self.output.join_next().await.is_some() {} };
-        timeout(OUTPUT_TIMEOUT, pumps).await.ok();
+        let _ = timeout(OUTPUT_TIMEOUT, pumps).await;
         status
     }
 
     /// Sends the request, then SIGTERM, and SIGKILL after `limit`.
     pub(crate) async fn end(mut self, request: Option<ShutdownRequest>, limit: Duration) {
-        let graceful = async {
-            if let Some(request) = request {
-                tokio::select! {
-                    _ = self.child.wait() => return,
-                    () = request.send(SHUTDOWN_REQUEST_TIMEOUT) => {}
-                }
-            }
-            // Fails if the process has just ended.
-            kill_process_group(self.group, Signal::TERM).ok();
-            self.child.wait().await.ok();
-        };
-        if timeout(limit, graceful).await.is_err() {
+        let graceful = timeout(limit, self.end_gracefully(request)).await;
+        if graceful.is_err() {
             tracing::warn!(
                 pid = self.group.as_raw_nonzero().get(),
                 "process did not exit in time; killed it"
             );
             self.kill_group();
         }
-        self.ended().await.ok();
+
+        let _ = self.ended().await;
+    }
+
+    async fn end_gracefully(&mut self, request: Option<ShutdownRequest>) {
+        if let Some(request) = request {
+            tokio::select! {
+                _ = self.child.wait() => return,
+                () = request.send(SHUTDOWN_REQUEST_TIMEOUT) => {}
+            }
+        }
+
+        // Fails if the process has just ended.
+        let _ = kill_process_group(self.group, Signal::TERM);
+        let _ = self.child.wait().await;
     }
 
     fn kill_group(&self) {
-        kill_process_group(self.group, Signal::KILL).ok();
+        let _ = kill_process_group(self.group, Signal::KILL);
     }
 }
 
@@ -242,12 +267,12 @@ impl Drop for ChildProcess {
 impl ShutdownRequest {
     /// Sends the request and ignores the response, for which it waits at most `limit`.
     async fn send(self, limit: Duration) {
-        let request = Request::post(&self.path).header(header::HOST, self.address.to_string());
-        if let Ok(request) = request
+        let request = Request::post(&self.path)
+            .header(header::HOST, self.address.to_string())
             .header(header::CONTENT_LENGTH, 0)
-            .body(Full::default())
-        {
-            client::send(&self.address, request, limit).await.ok();
+            .body(Full::default());
+        if let Ok(request) = request {
+            let _ = client::send(&self.address, request, limit).await;
         }
     }
 }
@@ -263,6 +288,7 @@ mod tests {
     async fn shutdown_request_is_a_post() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
+
         let asking = ShutdownRequest {
             address: address.clone(),
             path: "/bye?x=1".into(),
@@ -278,7 +304,9 @@ mod tests {
                 .unwrap();
             String::from_utf8(head[..read].to_vec()).unwrap()
         };
+
         let ((), head) = tokio::join!(asking, answering);
+
         assert_eq!(
             head,
             format!("POST /bye?x=1 HTTP/1.1\r\nhost: {address}\r\ncontent-length: 0\r\n\r\n")

@@ -31,8 +31,12 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn finds_this_process() {
-        let own = i32::try_from(std::process::id()).unwrap();
-        assert!(stat(own).is_some_and(|stat| stat.starttime > 0 && stat.pgrp > 0));
-        assert!(all().any(|stat| stat.pid == own));
+        let pid = i32::try_from(std::process::id()).unwrap();
+
+        let found = stat(pid).unwrap();
+
+        assert!(found.starttime > 0);
+        assert!(found.pgrp > 0);
+        assert!(all().any(|stat| stat.pid == pid));
     }
 }

@@ -45,13 +45,14 @@ impl<'a> Cursor<'a> {
     pub(crate) fn child(&self, key: &str) -> Self {
         let node = match self.node.map(|node| &node.value) {
             Some(YamlValue::Map(entries)) => entries.get(key),
+            // The children of an invalid node are invalid too, so that it is reported only once.
+            Some(YamlValue::Invalid) => self.node,
             _ => None,
         };
-        // Children of an invalid node were already reported.
-        let node = node.or_else(|| self.node.filter(|node| node.value == YamlValue::Bad));
+
         Self {
             node,
-            at: node.map_or(self.at, |n| n.at),
+            at: node.map_or(self.at, |node| node.at),
             path: join(&self.path, key),
             report: self.report,
         }
@@ -70,7 +71,7 @@ impl<'a> Cursor<'a> {
     fn scalar(&self) -> Option<&'a Text> {
         match self.node.map(|node| &node.value)? {
             YamlValue::Text(text) => Some(text),
-            YamlValue::Bad => None,
+            YamlValue::Invalid => None,
             YamlValue::Null | YamlValue::List(_) | YamlValue::Map(_) => {
                 self.problem("must be one value");
                 None
@@ -90,10 +91,12 @@ impl<'a> Cursor<'a> {
         let Some(text) = self.scalar() else {
             return default;
         };
+
         match text.value.parse::<T>() {
             Ok(number) if allowed.contains(&number) => number,
             _ => {
-                let (from, to) = (allowed.start(), allowed.end());
+                let from = allowed.start();
+                let to = allowed.end();
                 self.problem(format!(
                     "{:?} is not a whole number from {from} to {to}",
                     text.written
@@ -106,19 +109,17 @@ impl<'a> Cursor<'a> {
     /// Parses one of `choices`, ignoring case.
     pub(crate) fn choice<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
         let text = self.scalar()?;
-        let found = choices
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(&text.value));
-        if found.is_none() {
-            let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-            let hint = suggest::did_you_mean(&text.written, names.iter().copied());
-            self.problem(format!(
-                "{:?} is not one of {}{hint}",
-                text.written,
-                names.join(", ")
-            ));
+        for (name, value) in choices {
+            if name.eq_ignore_ascii_case(&text.value) {
+                return Some(*value);
+            }
         }
-        found.map(|(_, value)| *value)
+
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        let allowed = names.join(", ");
+        let hint = suggest::did_you_mean(&text.written, names);
+        self.problem(format!("{:?} is not one of {allowed}{hint}", text.written));
+        None
     }
 
     /// Reads an absolute URL path, which may contain placeholders.
@@ -126,10 +127,12 @@ impl<'a> Cursor<'a> {
         let Some(text) = self.scalar() else {
             return default.to_owned();
         };
-        let plain = |b: u8| matches!(b, b'!'..=b'~') && b != b'#';
-        if text.value.starts_with('/') && text.value.bytes().all(plain) {
+
+        let is_printable = text.value.bytes().all(|byte| byte.is_ascii_graphic());
+        if text.value.starts_with('/') && is_printable && !text.value.contains('#') {
             return text.value.clone();
         }
+
         self.problem(format!(
             "{:?} is not a URL path: start it with / and percent-encode what is not ASCII",
             text.written
@@ -138,23 +141,29 @@ impl<'a> Cursor<'a> {
     }
 
     pub(crate) fn texts(&self) -> Vec<String> {
-        match self.node.map(|node| &node.value) {
-            Some(YamlValue::List(nodes)) => nodes
-                .iter()
-                .enumerate()
-                .filter_map(|(i, node)| {
-                    let path = format!("{}[{i}]", self.path);
-                    Self {
-                        node: Some(node),
-                        at: node.at,
-                        path,
-                        report: self.report,
-                    }
-                    .text()
-                })
-                .collect(),
-            _ => Vec::new(),
-        }
+        self.items().iter().filter_map(Self::text).collect()
+    }
+
+    fn items(&self) -> Vec<Self> {
+        let Some(YamlValue::List(nodes)) = self.node.map(|node| &node.value) else {
+            return Vec::new();
+        };
+
+        nodes
+            .iter()
+            .enumerate()
+            .map(|(index, node)| Self {
+                node: Some(node),
+                at: node.at,
+                path: format!("{}[{index}]", self.path),
+                report: self.report,
+            })
+            .collect()
+    }
+
+    fn is_reported(&self) -> bool {
+        self.node
+            .is_some_and(|node| node.value == YamlValue::Invalid)
     }
 
     pub(crate) fn text_map(&self) -> BTreeMap<String, String> {
@@ -166,18 +175,13 @@ impl<'a> Cursor<'a> {
 
     /// Reads a command, which must at least name a binary.
     pub(crate) fn command(&self) -> Vec<String> {
-        let is_bad = |node: &YamlNode| node.value == YamlValue::Bad;
-        let already_reported = match self.node {
-            Some(YamlNode {
-                value: YamlValue::List(nodes),
-                ..
-            }) => nodes.iter().any(is_bad),
-            Some(node) => is_bad(node),
-            None => false,
-        };
+        let already_reported = self.is_reported() || self.items().iter().any(Self::is_reported);
         let command = self.texts();
         if command.first().is_none_or(String::is_empty) && !already_reported {
-            self.problem("a command is required: a list of the binary and its arguments, run without a shell");
+            self.problem(
+                "a command is required: a list of the binary and its arguments, run without a \
+                 shell",
+            );
         }
         command
     }

@@ -2,119 +2,132 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::path::Path;
 
 use futures::future::join_all;
 use slimfaas_model::function::FunctionId;
 
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, Manifest, ManifestReload};
 use crate::supervisor::LocalOrchestrator;
 use crate::watch::{FileWatch, WatchPattern};
 
-/// The arguments with which [`manifest::load`] reads the manifest again.
-pub struct ManifestReload {
-    /// The manifest's files.
-    pub files: Vec<PathBuf>,
-    /// Files with variables.
-    pub env_files: Vec<PathBuf>,
-    /// The process environment.
-    pub env: BTreeMap<String, String>,
-    /// Receives each manifest that was applied.
-    pub applied: Box<dyn Fn(&Manifest) + Send + Sync>,
-}
-
 /// Follows the files for as long as it is polled.
 pub(crate) async fn run(
-    cluster: &LocalOrchestrator,
+    orchestrator: &LocalOrchestrator,
     reload: Option<&ManifestReload>,
 ) -> Infallible {
-    let files = reload
-        .iter()
-        .flat_map(|reload| reload.files.iter().chain(&reload.env_files));
-    let mut files = FileWatch::new(files.cloned().map(WatchPattern::path).collect::<Vec<_>>());
-    let mut sources: BTreeMap<String, (Vec<WatchPattern>, FileWatch)> = BTreeMap::new();
+    let mut sources = BTreeMap::new();
+    update_watches(&mut sources, &orchestrator.manifest());
+    let Some(reload) = reload else {
+        return restart_on_changes(orchestrator, &mut sources).await;
+    };
+
+    let paths = reload.files.iter().chain(&reload.env_files).cloned();
+    let mut manifest_files = FileWatch::new(paths.map(WatchPattern::path).collect::<Vec<_>>());
     loop {
-        let manifest = cluster.manifest();
-        sources.retain(|name, (patterns, _)| {
-            manifest
-                .functions
-                .get(name)
-                .is_some_and(|it| it.watch == *patterns)
-        });
-        for (name, entry) in manifest
-            .functions
-            .iter()
-            .filter(|(_, entry)| !entry.watch.is_empty())
-        {
-            sources
-                .entry(name.clone())
-                .or_insert_with(|| (entry.watch.clone(), FileWatch::new(entry.watch.clone())));
-        }
-        let restarts = sources
-            .iter_mut()
-            .map(|(name, (_, watch))| restart_on_change(cluster, name, watch));
         tokio::select! {
-            () = files.changed(), if reload.is_some() => reload.iter().for_each(|reload| apply(cluster, reload)),
-            never = async { join_all(restarts).await; std::future::pending().await } => return never,
+            () = manifest_files.changed() => {}
+            never = restart_on_changes(orchestrator, &mut sources) => return never,
+        }
+
+        if let Some(loaded) = load_valid(reload) {
+            apply(orchestrator, reload, &loaded);
+            update_watches(&mut sources, &orchestrator.manifest());
         }
     }
 }
 
+/// Matches the watches, by function name, to the manifest. Unchanged ones are kept, so that they
+/// miss no change.
+fn update_watches(watches: &mut BTreeMap<String, FileWatch>, manifest: &Manifest) {
+    watches.retain(|name, watch| {
+        let entry = manifest.functions.get(name);
+        entry.is_some_and(|entry| entry.watch == watch.patterns())
+    });
+
+    for (name, entry) in &manifest.functions {
+        if !entry.watch.is_empty() && !watches.contains_key(name) {
+            watches.insert(name.clone(), FileWatch::new(entry.watch.clone()));
+        }
+    }
+}
+
+async fn restart_on_changes(
+    orchestrator: &LocalOrchestrator,
+    watches: &mut BTreeMap<String, FileWatch>,
+) -> Infallible {
+    let restarts = watches
+        .iter_mut()
+        .map(|(name, watch)| restart_on_change(orchestrator, name, watch));
+    join_all(restarts).await;
+
+    // Reached only if no function watches files.
+    std::future::pending().await
+}
+
 async fn restart_on_change(
-    cluster: &LocalOrchestrator,
+    orchestrator: &LocalOrchestrator,
     name: &str,
     watch: &mut FileWatch,
 ) -> Infallible {
     loop {
         watch.changed().await;
-        if cluster.restart(&FunctionId::new(cluster.namespace(), name)) {
+        let has_replicas = orchestrator.restart(&FunctionId::new(orchestrator.namespace(), name));
+        if has_replicas {
             tracing::info!(function = name, "files changed; restarting");
         }
     }
 }
 
-fn apply(cluster: &LocalOrchestrator, reload: &ManifestReload) {
+/// Reads the manifest again. Logs why and returns `None` if it cannot be applied.
+fn load_valid(reload: &ManifestReload) -> Option<Manifest> {
     // A generator truncates its output long before it writes.
-    if let Some(file) = reload
-        .files
-        .iter()
-        .find(|file| file.metadata().is_ok_and(|file| file.len() == 0))
-    {
-        return tracing::warn!(file = %file.display(), "the manifest is empty; keeping the last valid one");
+    if let Some(file) = reload.files.iter().find(|file| is_empty(file)) {
+        tracing::warn!(file = %file.display(), "the manifest is empty; keeping the last valid one");
+        return None;
     }
-    let (new, warnings) = match manifest::load(&reload.files, &reload.env_files, &reload.env) {
-        Ok(loaded) => loaded,
+
+    match manifest::load(&reload.files, &reload.env_files, &reload.env) {
+        Ok((manifest, warnings)) => {
+            for warning in warnings {
+                tracing::warn!("{warning}");
+            }
+            Some(manifest)
+        }
         Err(problems) => {
             let lines: String = problems
                 .iter()
                 .map(|problem| format!("\n  {problem}"))
                 .collect();
-            return tracing::error!("the manifest is invalid; keeping the last valid one{lines}");
+            tracing::error!("the manifest is invalid; keeping the last valid one{lines}");
+            None
         }
-    };
-    for warning in warnings {
-        tracing::warn!("{warning}");
     }
-    let running = cluster.manifest();
-    let (functions, processes, jobs) = (
-        new.functions.clone(),
-        new.processes.clone(),
-        new.jobs.clone(),
-    );
+}
+
+fn is_empty(file: &Path) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.len() == 0)
+}
+
+/// Applies the sections that can change while the gateways run.
+fn apply(orchestrator: &LocalOrchestrator, reload: &ManifestReload, loaded: &Manifest) {
+    let running = orchestrator.manifest();
     let applied = Manifest {
-        functions,
-        processes,
-        jobs,
+        functions: loaded.functions.clone(),
+        processes: loaded.processes.clone(),
+        jobs: loaded.jobs.clone(),
         ..Manifest::clone(&running)
     };
-    if applied != new {
+
+    if applied != *loaded {
         tracing::warn!(
             "changes of name, cluster, processPorts and state apply only after a restart"
         );
     }
+
     if applied != *running {
-        cluster.apply(applied);
+        orchestrator.apply(applied);
         tracing::info!("applied the changed manifest");
-        (reload.applied)(&cluster.manifest());
+        (reload.applied)(&orchestrator.manifest());
     }
 }

@@ -77,7 +77,8 @@ const CLUSTER: &[Key] = &[
     (
         "entrypointPort",
         Scalar,
-        "A further HTTP port of the first gateway, unless it equals `nodeHttpPortBase`. Default: 30020.",
+        "A further HTTP port of the first gateway, unless it equals `nodeHttpPortBase`. Default: \
+         30020.",
     ),
     (
         "nodeHttpPortBase",
@@ -152,7 +153,8 @@ static FUNCTION: KeyShape = Keys(&[
     (
         "watch",
         List,
-        "Files, directories and globs whose changes restart the function, relative to its working directory.",
+        "Files, directories and globs whose changes restart the function, relative to its \
+         working directory.",
     ),
     (
         "debugUrl",
@@ -238,7 +240,8 @@ static PROCESS: KeyShape = Keys(&[
     (
         "port",
         Scalar,
-        "A number, or `auto` for a port of the range. The process is ready once that accepts connections.",
+        "A number, or `auto` for a port of the range. The process is ready once that accepts \
+         connections.",
     ),
     (
         "restartPolicy",
@@ -257,23 +260,28 @@ pub fn json_schema() -> Value {
 
 /// Any value may be a string with a variable, or null to remove that of an earlier file.
 fn schema_of(shape: &KeyShape) -> Value {
-    let property = |(name, shape, description): &Key| {
-        let mut schema = schema_of(shape);
-        schema["description"] = json!(description);
-        (*name, schema)
-    };
     match shape {
         Scalar => json!({"type": ["string", "number", "boolean", "null"]}),
         List => json!({"type": ["array", "null"], "items": schema_of(&Scalar)}),
         Keys(keys) => {
             let properties: Value = keys.iter().map(property).collect();
-            json!({"type": ["object", "null"], "properties": properties, "additionalProperties": false})
+            json!({
+                "type": ["object", "null"],
+                "properties": properties,
+                "additionalProperties": false,
+            })
         }
         Named(inner) => {
             json!({"type": ["object", "null"], "additionalProperties": schema_of(inner)})
         }
         Anything => json!({}),
     }
+}
+
+fn property((name, shape, description): &Key) -> (&'static str, Value) {
+    let mut schema = schema_of(shape);
+    schema["description"] = json!(description);
+    (name, schema)
 }
 
 /// Changes keys to their canonical spelling; reports and removes unknown ones.
@@ -288,31 +296,38 @@ pub(crate) fn conform(
         (value, Anything) => value,
         (YamlValue::Null, _) => YamlValue::Null,
         (YamlValue::Text(text), Scalar) => YamlValue::Text(text),
-        (YamlValue::List(nodes), List) => {
-            let conformed = nodes.into_iter().enumerate();
-            let conformed =
-                conformed.map(|(i, item)| conform(item, &Scalar, &format!("{path}[{i}]"), report));
-            YamlValue::List(conformed.collect())
-        }
-        (YamlValue::Map(entries), Named(inner)) => YamlValue::Map(
-            entries
-                .into_iter()
-                .map(|(name, entry)| {
-                    let entry = conform(entry, inner, &join(path, &name), report);
-                    (name, entry)
-                })
-                .collect(),
-        ),
-        (YamlValue::Map(entries), Keys(keys)) => {
-            YamlValue::Map(conform_keys(entries, keys, path, report))
-        }
-        (YamlValue::Bad, _) => YamlValue::Bad,
+        (YamlValue::List(items), List) => conform_list(items, path, report),
+        (YamlValue::Map(entries), Named(inner)) => conform_named(entries, inner, path, report),
+        (YamlValue::Map(entries), Keys(keys)) => conform_keys(entries, keys, path, report),
+        (YamlValue::Invalid, _) => YamlValue::Invalid,
         (YamlValue::Text(_) | YamlValue::List(_) | YamlValue::Map(_), _) => {
             report.problem(at, path, format!("must be {}", shape.allowed()));
-            YamlValue::Bad
+            YamlValue::Invalid
         }
     };
     YamlNode { at, value }
+}
+
+fn conform_list(items: Vec<YamlNode>, path: &str, report: &ManifestReport) -> YamlValue {
+    let conformed = items
+        .into_iter()
+        .enumerate()
+        .map(|(index, item)| conform(item, &Scalar, &format!("{path}[{index}]"), report));
+    YamlValue::List(conformed.collect())
+}
+
+fn conform_named(
+    entries: BTreeMap<String, YamlNode>,
+    shape: &KeyShape,
+    path: &str,
+    report: &ManifestReport,
+) -> YamlValue {
+    let mut conformed = BTreeMap::new();
+    for (name, entry) in entries {
+        let entry = conform(entry, shape, &join(path, &name), report);
+        conformed.insert(name, entry);
+    }
+    YamlValue::Map(conformed)
 }
 
 fn conform_keys(
@@ -320,29 +335,28 @@ fn conform_keys(
     keys: &'static [Key],
     path: &str,
     report: &ManifestReport,
-) -> BTreeMap<String, YamlNode> {
-    let mut known: BTreeMap<String, YamlNode> = BTreeMap::new();
-    for (written, entry) in entries {
-        let here = join(path, &written);
-        match keys
-            .iter()
-            .find(|(key, ..)| key.eq_ignore_ascii_case(&written))
-        {
-            None => report.problem(entry.at, &here, unknown(&written, keys)),
-            Some((key, ..)) if known.contains_key(*key) => {
-                report.problem(
-                    entry.at,
-                    &here,
-                    format!("the same key as another spelling of {key}; keep one"),
-                );
-            }
-            Some((key, shape, _)) => {
-                let entry = conform(entry, shape, &join(path, key), report);
-                known.insert((*key).to_owned(), entry);
-            }
+) -> YamlValue {
+    let mut conformed = BTreeMap::new();
+    for (spelling, entry) in entries {
+        let Some((key, shape, _)) = find_key(keys, &spelling) else {
+            report.problem(entry.at, &join(path, &spelling), unknown(&spelling, keys));
+            continue;
+        };
+        if conformed.contains_key(*key) {
+            let message = format!("the same key as another spelling of {key}; keep one");
+            report.problem(entry.at, &join(path, &spelling), message);
+            continue;
         }
+
+        let entry = conform(entry, shape, &join(path, key), report);
+        conformed.insert((*key).to_owned(), entry);
     }
-    known
+    YamlValue::Map(conformed)
+}
+
+fn find_key(keys: &'static [Key], spelling: &str) -> Option<&'static Key> {
+    keys.iter()
+        .find(|(key, ..)| key.eq_ignore_ascii_case(spelling))
 }
 
 fn unknown(written: &str, keys: &[Key]) -> String {
@@ -359,31 +373,30 @@ pub(crate) fn join(path: &str, key: &str) -> String {
     }
 }
 
-/// Merges `over` into `base`: maps merge, scalars and lists replace, null removes.
-pub(crate) fn merge(base: &mut YamlNode, over: YamlNode) {
-    let YamlValue::Map(new) = over.value else {
-        *base = over;
+/// Merges `overlay` into `base`: maps merge, scalars and lists replace, null removes.
+pub(crate) fn merge(base: &mut YamlNode, overlay: YamlNode) {
+    let YamlValue::Map(changes) = overlay.value else {
+        *base = overlay;
         return;
     };
+
+    // Even a new map is merged, into an empty one, which removes the nulls inside.
     if !matches!(base.value, YamlValue::Map(_)) {
-        *base = YamlNode::empty_map(over.at);
+        *base = YamlNode::empty_map(overlay.at);
     }
-    let YamlValue::Map(entries) = &mut base.value else {
-        return;
-    };
-    for (key, node) in new {
-        if node.value == YamlValue::Null {
+    if let YamlValue::Map(entries) = &mut base.value {
+        merge_entries(entries, changes);
+    }
+}
+
+fn merge_entries(entries: &mut BTreeMap<String, YamlNode>, changes: BTreeMap<String, YamlNode>) {
+    for (key, change) in changes {
+        if change.value == YamlValue::Null {
             entries.remove(&key);
-            continue;
+        } else {
+            let entry = entries.entry(key).or_insert(YamlNode::empty_map(change.at));
+            merge(entry, change);
         }
-        // Merging into an empty map removes the nulls inside.
-        let at = node.at;
-        merge(
-            entries
-                .entry(key)
-                .or_insert_with(|| YamlNode::empty_map(at)),
-            node,
-        );
     }
 }
 
@@ -404,16 +417,9 @@ mod tests {
                 conform(parse(source, file).unwrap(), &SCHEMA, "", &report),
             );
         }
-        (
-            base,
-            report
-                .finish(())
-                .err()
-                .unwrap_or_default()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-        )
+
+        let problems = report.finish(()).err().unwrap_or_default();
+        (base, problems.iter().map(ToString::to_string).collect())
     }
 
     fn check(sources: &[&str], expected: &str) {
@@ -432,17 +438,18 @@ mod tests {
                 .collect(),
             YamlValue::List(nodes) => nodes.iter().map(plain).collect(),
             YamlValue::Text(text) => text.value.clone().into(),
-            YamlValue::Null | YamlValue::Bad => Value::Null,
+            YamlValue::Null | YamlValue::Invalid => Value::Null,
         }
     }
 
+    fn row((name, shape, description): &Key, parent: &str) -> String {
+        let path = join(parent, name);
+        format!("| `{path}` | {description} |\n{}", rows(shape, &path))
+    }
+
     fn rows(shape: &KeyShape, path: &str) -> String {
-        let row = |(name, shape, description): &Key| {
-            let path = join(path, name);
-            format!("| `{path}` | {description} |\n{}", rows(shape, &path))
-        };
         match shape {
-            Keys(keys) => keys.iter().map(row).collect(),
+            Keys(keys) => keys.iter().map(|key| row(key, path)).collect(),
             Named(inner) => rows(inner, &join(path, "NAME")),
             Scalar | List | Anything => String::new(),
         }
@@ -461,6 +468,7 @@ mod tests {
             current.split(HEAD).next().unwrap_or_default(),
             rows(&ROOT, "")
         );
+
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, expected).expect("written");
         }
@@ -480,6 +488,7 @@ mod tests {
             ],
             "functions: {f: {command: [z]}}",
         );
+
         check(
             &[
                 "functions: {f: {command: [x]}}",
@@ -487,6 +496,7 @@ mod tests {
             ],
             "functions: {f: {command: [x], workingDirectory: w}, g: {}}",
         );
+
         check(
             &[
                 "name: a\nfunctions: {f: {}, g: {}}",
@@ -498,15 +508,22 @@ mod tests {
             &["functions: {f: {workingDirectory: ~}}"],
             "functions: {f: {}}",
         );
+
         check(&["NAME: a", "Name: b"], "name: b");
     }
 
     #[test]
     fn reports_what_the_schema_does_not_allow() {
-        let check = |sources: &[&str], expected: &str| assert_eq!(layered(sources).1, [expected]);
+        #[track_caller]
+        fn check(sources: &[&str], expected: &str) {
+            let (_, problems) = layered(sources);
+            assert_eq!(problems, [expected]);
+        }
+
         check(
             &["functions: {f: {comand: [x]}}"],
-            "one.yaml:1 functions.f.comand: unknown key; allowed: command, workingDirectory; did you mean command?",
+            "one.yaml:1 functions.f.comand: unknown key; allowed: command, workingDirectory; did \
+             you mean command?",
         );
         check(
             &["name: a", "\nzzz: 1"],

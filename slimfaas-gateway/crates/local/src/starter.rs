@@ -1,8 +1,6 @@
 //! Writes the manifest of a single function, for `slimfaas local init` and `slimfaas local run`.
 //! Pure.
 
-use std::fmt::Write as _;
-
 use serde_json::Value;
 
 /// The default of `watch`. Only source files, since a server may write its data and logs beside
@@ -30,45 +28,43 @@ pub struct Starter {
 impl Starter {
     /// Returns the manifest as YAML with comments.
     pub fn manifest(&self) -> String {
-        let Self {
-            name,
-            command,
-            watch,
-            health,
-            annotations,
-        } = self;
-        let command = if command.is_empty() {
-            r#"["${SLIMFAAS_EXE}", example-function]"#.into()
+        let name = quote(&self.name);
+        let watch = list(&self.watch);
+        let command = if self.command.is_empty() {
+            r#"["${SLIMFAAS_EXE}", example-function]"#.to_owned()
         } else {
-            list(command)
+            list(&self.command)
         };
-        let health = health
-            .as_ref()
-            .map_or("# health: {path: /health}".into(), |it| {
-                format!("health: {{path: {}}}", quote(it))
-            });
+        let health = match &self.health {
+            Some(path) => format!("health: {{path: {}}}", quote(path)),
+            None => "# health: {path: /health}".to_owned(),
+        };
+
         let mut text = format!(
-            "# Run it with `slimfaas local up`, which applies changes of this file. `slimfaas local schema` describes all keys.\n\
-             schemaVersion: 1\n\
-             # Queued requests and the admin token, in your home directory.\n\
-             state: {{directory: \"${{{STATE_VARIABLE}}}\"}}\n\
-             functions:\n  {}:\n    \
-             # Runs without a shell. It must listen on the port in $PORT, which also replaces {{port}} here.\n    \
-             command: {command}\n    \
-             # A change of these files restarts it.\n    \
-             watch: {}\n    \
-             # Without a health check, it is ready once it listens.\n    \
-             {health}\n    \
-             # The same annotations as on Kubernetes.\n    \
-             annotations:\n      SlimFaas/Function: \"true\"\n",
-            quote(name),
-            list(watch),
+            "\
+# Run it with `slimfaas local up`, which applies changes of this file. \
+`slimfaas local schema` describes all keys.
+schemaVersion: 1
+# Queued requests and the admin token, in your home directory.
+state: {{directory: \"${{{STATE_VARIABLE}}}\"}}
+functions:
+  {name}:
+    # Runs without a shell. It must listen on the port in $PORT, which also replaces {{port}} here.
+    command: {command}
+    # A change of these files restarts it.
+    watch: {watch}
+    # Without a health check, it is ready once it listens.
+    {health}
+    # The same annotations as on Kubernetes.
+    annotations:
+      SlimFaas/Function: \"true\"
+"
         );
-        for (key, value) in annotations
-            .iter()
-            .filter(|(key, _)| key != "SlimFaas/Function")
-        {
-            writeln!(text, "      {}: {}", quote(key), quote(value)).expect("writing to a string");
+
+        for (key, value) in &self.annotations {
+            if key != "SlimFaas/Function" {
+                text.push_str(&format!("      {}: {}\n", quote(key), quote(value)));
+            }
         }
         text
     }
@@ -80,14 +76,8 @@ fn quote(text: &str) -> String {
 }
 
 fn list(texts: &[String]) -> String {
-    format!(
-        "[{}]",
-        texts
-            .iter()
-            .map(|text| quote(text))
-            .collect::<Vec<_>>()
-            .join(", ")
-    )
+    let items: Vec<String> = texts.iter().map(|text| quote(text)).collect();
+    format!("[{}]", items.join(", "))
 }
 
 #[cfg(test)]
@@ -114,21 +104,15 @@ mod tests {
             annotations,
             ..Starter::default()
         };
-        let (manifest, warnings) = manifest::parse(
-            &starter.manifest(),
-            &BTreeMap::from([(STATE_VARIABLE.into(), "state".into())]),
-        )
-        .expect("valid");
+        let env = BTreeMap::from([(STATE_VARIABLE.into(), "state".into())]);
+
+        let (manifest, warnings) = manifest::parse(&starter.manifest(), &env).expect("valid");
+
         let FunctionRuntime::Processes(launch) = &manifest.functions["app"].runs else {
             panic!("no command")
         };
-        assert_eq!(
-            (
-                &launch.command,
-                manifest.functions["app"].spec.replicas_min,
-                warnings.len()
-            ),
-            (&command, 1, 0)
-        );
+        assert_eq!(launch.command, command);
+        assert_eq!(manifest.functions["app"].spec.replicas_min, 1);
+        assert_eq!(warnings, []);
     }
 }

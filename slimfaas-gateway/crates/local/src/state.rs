@@ -43,7 +43,8 @@ pub enum StateError {
     },
     /// Another process holds the directory's lock.
     #[error(
-        "state directory {0} is in use by another gateway; stop it, or serve all functions from one manifest"
+        "state directory {0} is in use by another gateway; stop it, or serve all functions from \
+         one manifest"
     )]
     InUse(PathBuf),
     /// The directory has content but no marker file.
@@ -59,6 +60,14 @@ pub enum StateError {
         /// Description of the manifest that is being started.
         wanted: String,
     },
+}
+
+/// Returns a conversion for the errors of an operation on `path`.
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StateError {
+    move |source| StateError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -99,54 +108,32 @@ impl StateDirectory {
     pub fn open(manifest: &Manifest, clean: bool) -> Result<Self, StateError> {
         let path = std::path::absolute(&manifest.state.directory)
             .unwrap_or(manifest.state.directory.clone());
-        let io = |source| StateError::Io {
-            path: path.clone(),
-            source,
-        };
-        fs::create_dir_all(&path).map_err(io)?;
-        let marker = fs::read(path.join(MARKER)).ok();
-        let only_a_lock = |path: &Path| {
-            let mut names = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.file_name()));
-            names.try_fold(true, |only, name| Ok(only && name? == LOCK))
-        };
-        if marker.is_none() && !only_a_lock(&path).map_err(io)? {
+        fs::create_dir_all(&path).map_err(io_error(&path))?;
+        if has_foreign_files(&path).map_err(io_error(&path))? {
             return Err(StateError::NotOurs(path));
         }
-        let lock = File::options()
-            .create(true)
-            .append(true)
-            .open(path.join(LOCK))
-            .map_err(io)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path)),
-            Err(TryLockError::Error(source)) => return Err(io(source)),
-        }
-        let (changes, queued) = mpsc::sync_channel::<FileChange>(CHANGES_MAX);
-        let write = move || queued.into_iter().for_each(|change| change());
-        std::thread::Builder::new()
-            .name("local-state".to_owned())
-            .spawn(write)
-            .map_err(io)?;
+
         let directory = Self {
             path: path.clone(),
             persistent: manifest.state.persistent,
-            lock,
-            changes,
+            lock: acquire_lock(&path)?,
+            changes: spawn_writer().map_err(io_error(&path))?,
         };
+
         let ended = directory.end_stale_processes();
         if ended > 0 {
             tracing::warn!(processes = ended, "killed processes of a previous run");
         }
         if clean || !directory.persistent {
-            Self::empty(&path).map_err(io)?;
+            Self::empty(&path).map_err(io_error(&path))?;
         }
+
         directory.claim(&Marker {
             schema: MARKER_SCHEMA,
             name: manifest.name.clone(),
             nodes: u32::from(manifest.nodes),
         })?;
-        fs::create_dir_all(path.join(CHILDREN)).map_err(io)?;
+        fs::create_dir_all(path.join(CHILDREN)).map_err(io_error(&path))?;
         Ok(directory)
     }
 
@@ -155,34 +142,28 @@ impl StateDirectory {
         &self.path
     }
 
+    /// Writes the marker, or checks that the existing one is the same.
     fn claim(&self, wanted: &Marker) -> Result<(), StateError> {
         let file = self.path.join(MARKER);
-        let io = |source| StateError::Io {
-            path: file.clone(),
-            source,
-        };
-        match fs::read(&file) {
-            Ok(bytes) => {
-                let found: Option<Marker> = serde_json::from_slice(&bytes).ok();
-                if found.as_ref() == Some(wanted) {
-                    return Ok(());
-                }
-                let found = found.map_or_else(
-                    || "an unreadable marker".to_owned(),
-                    |found| found.describe(),
-                );
-                Err(StateError::Different {
-                    path: self.path.clone(),
-                    found,
-                    wanted: wanted.describe(),
-                })
-            }
+        let bytes = match fs::read(&file) {
+            Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let bytes = serde_json::to_vec_pretty(wanted).expect("a marker is plain data");
-                fs::write(&file, bytes).map_err(io)
+                return fs::write(&file, bytes).map_err(io_error(&file));
             }
-            Err(error) => Err(io(error)),
-        }
+            Err(source) => return Err(StateError::Io { path: file, source }),
+        };
+
+        let found = match serde_json::from_slice::<Marker>(&bytes) {
+            Ok(marker) if marker == *wanted => return Ok(()),
+            Ok(marker) => marker.describe(),
+            Err(_) => "an unreadable marker".to_owned(),
+        };
+        Err(StateError::Different {
+            path: self.path.clone(),
+            found,
+            wanted: wanted.describe(),
+        })
     }
 
     /// Removes everything except the lock.
@@ -205,9 +186,13 @@ impl StateDirectory {
         let raw = pid.as_raw_nonzero().get();
         let start = procfs::stat(raw).map_or(0, |stat| stat.starttime);
         let file = self.child_file(raw);
+
         self.change(move || {
             if let Err(error) = fs::write(file, start.to_string()) {
-                tracing::warn!(%error, "failed to record a process; it would survive a SIGKILL of the gateway");
+                tracing::warn!(
+                    %error,
+                    "failed to record a process; it would survive a SIGKILL of the gateway"
+                );
             }
         });
     }
@@ -230,40 +215,83 @@ impl StateDirectory {
         self.path.join(CHILDREN).join(pid.to_string())
     }
 
-    /// Kills the groups of recorded processes; returns their number. A reused pid has another start
-    /// time, and the remaining members of a group without a leader are recognized by their
-    /// environment.
+    /// Kills the groups of recorded processes; returns their number.
     fn end_stale_processes(&self) -> usize {
+        let Ok(records) = fs::read_dir(self.path.join(CHILDREN)) else {
+            return 0;
+        };
+
         let mut ended = 0;
-        for entry in fs::read_dir(self.path.join(CHILDREN))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let recorded: Option<i32> = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse().ok());
-            let start: Option<u64> = fs::read_to_string(entry.path())
-                .ok()
-                .and_then(|text| text.parse().ok());
-            if let (Some(group), Some(start)) = (recorded, start) {
-                let state = self.path.display().to_string();
-                let is_ours = |stat: &procfs_core::process::Stat| {
-                    stat.pgrp == group
-                        && ((stat.pid == group && stat.starttime == start)
-                            || procfs::has_variable(stat.pid, STATE_VARIABLE, &state))
-                };
-                let leader =
-                    Pid::from_raw(group).filter(|_| procfs::all().any(|stat| is_ours(&stat)));
-                ended += usize::from(
-                    leader.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()),
-                );
+        for record in records.flatten() {
+            if let Some(group) = self.surviving_group(&record) {
+                let killed = kill_process_group(group, Signal::KILL);
+                if killed.is_ok() {
+                    ended += 1;
+                }
             }
-            fs::remove_file(entry.path()).ok();
+            let _ = fs::remove_file(record.path());
         }
         ended
     }
+
+    /// Returns the process group of a record, if it still has a process of this directory.
+    fn surviving_group(&self, record: &fs::DirEntry) -> Option<Pid> {
+        let group: i32 = record.file_name().to_str()?.parse().ok()?;
+        let start_time: u64 = fs::read_to_string(record.path()).ok()?.parse().ok()?;
+        let state = self.path.display().to_string();
+
+        // A reused pid has another start time. The members of a group without a leader are
+        // recognized by their environment.
+        for member in procfs::all().filter(|stat| stat.pgrp == group) {
+            let is_recorded_leader = member.pid == group && member.starttime == start_time;
+            if is_recorded_leader || procfs::has_variable(member.pid, STATE_VARIABLE, &state) {
+                return Pid::from_raw(group);
+            }
+        }
+        None
+    }
+}
+
+/// Returns whether a directory has no marker, but other content than the lock.
+fn has_foreign_files(directory: &Path) -> io::Result<bool> {
+    if fs::read(directory.join(MARKER)).is_ok() {
+        return Ok(false);
+    }
+
+    for entry in fs::read_dir(directory)? {
+        if entry?.file_name() != LOCK {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn acquire_lock(directory: &Path) -> Result<File, StateError> {
+    let lock = File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join(LOCK))
+        .map_err(io_error(directory))?;
+
+    let path = directory.to_owned();
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(StateError::InUse(path)),
+        Err(TryLockError::Error(source)) => Err(StateError::Io { path, source }),
+    }
+}
+
+/// Starts the thread that applies file changes in order, until the sender is dropped.
+fn spawn_writer() -> io::Result<mpsc::SyncSender<FileChange>> {
+    let (changes, queued) = mpsc::sync_channel::<FileChange>(CHANGES_MAX);
+    std::thread::Builder::new()
+        .name("local-state".to_owned())
+        .spawn(move || {
+            for change in queued {
+                change();
+            }
+        })?;
+    Ok(changes)
 }
 
 impl Drop for StateDirectory {
@@ -274,11 +302,14 @@ impl Drop for StateDirectory {
             let path = self.path.clone();
             self.change(move || drop(Self::empty(&path)));
         }
+
+        // The channel closes when the writer has applied all earlier changes.
         let (flush, flushed) = mpsc::channel::<()>();
         self.change(move || drop(flush));
-        flushed.recv_timeout(FLUSH_TIMEOUT).ok();
+        let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+
         // Explicitly, since a child that has not called exec yet still has the file open.
-        self.lock.unlock().ok();
+        let _ = self.lock.unlock();
     }
 }
 
@@ -288,21 +319,6 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-
-    struct Temporary(PathBuf);
-
-    impl Drop for Temporary {
-        fn drop(&mut self) {
-            fs::remove_dir_all(&self.0).ok();
-        }
-    }
-
-    fn temporary(name: &str) -> Temporary {
-        let path =
-            std::env::temp_dir().join(format!("slimfaas-state-{}-{name}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Temporary(path)
-    }
 
     fn manifest(directory: &Path, name: &str, mode: &str) -> Manifest {
         let file = directory.join("m.yaml");
@@ -314,43 +330,49 @@ mod tests {
 
     #[test]
     fn only_one_process_can_open_it() {
-        let temporary = temporary("lock");
-        let manifest = manifest(&temporary.0, "a", "persistent");
+        let temporary = tempfile::tempdir().unwrap();
+        let manifest = manifest(temporary.path(), "a", "persistent");
+
         let first = StateDirectory::open(&manifest, false).unwrap();
         assert!(first.path().ends_with(".slimfaas/a"));
         assert!(matches!(
             StateDirectory::open(&manifest, true),
             Err(StateError::InUse(_))
         ));
+
         drop(first);
         StateDirectory::open(&manifest, false).unwrap();
     }
 
     #[test]
     fn never_touches_foreign_directories() {
-        let temporary = temporary("foreign");
-        let manifest = manifest(&temporary.0, "a", "persistent");
+        let temporary = tempfile::tempdir().unwrap();
+        let manifest = manifest(temporary.path(), "a", "persistent");
         fs::create_dir_all(&manifest.state.directory).unwrap();
         fs::write(manifest.state.directory.join("thesis.txt"), "x").unwrap();
+
         for clean in [false, true] {
             assert!(matches!(
                 StateDirectory::open(&manifest, clean),
                 Err(StateError::NotOurs(_))
             ));
         }
+
         assert!(manifest.state.directory.join("thesis.txt").is_file());
         assert!(!manifest.state.directory.join(LOCK).is_file());
     }
 
     #[test]
     fn clean_and_ephemeral_reset_the_directory() {
-        let temporary = temporary("clean");
-        let manifest_a = manifest(&temporary.0, "a", "persistent");
+        let temporary = tempfile::tempdir().unwrap();
+        let manifest_a = manifest(temporary.path(), "a", "persistent");
         let kept = manifest_a.state.directory.join("kept");
+
         drop(StateDirectory::open(&manifest_a, false).unwrap());
         fs::write(&kept, "x").unwrap();
         drop(StateDirectory::open(&manifest_a, false).unwrap());
         assert!(kept.is_file());
+
         fs::write(
             manifest_a.state.directory.join(MARKER),
             r#"{"schema":2,"name":"a","nodes":3}"#,
@@ -360,40 +382,45 @@ mod tests {
             StateDirectory::open(&manifest_a, false),
             Err(StateError::Different { .. })
         ));
+
         drop(StateDirectory::open(&manifest_a, true).unwrap());
         assert!(!kept.is_file());
+
         fs::write(&kept, "x").unwrap();
-        drop(StateDirectory::open(&manifest(&temporary.0, "a", "ephemeral"), false).unwrap());
+        drop(StateDirectory::open(&manifest(temporary.path(), "a", "ephemeral"), false).unwrap());
         assert!(!kept.is_file());
     }
 
     #[test]
     #[cfg(target_os = "linux")]
     fn ends_processes_of_a_killed_run() {
-        let temporary = temporary("stale");
-        let manifest = manifest(&temporary.0, "a", "persistent");
-        let directory = StateDirectory::open(&manifest, false).unwrap();
-        let sleep = || {
+        fn sleep() -> std::process::Child {
             Command::new("/bin/sh")
                 .args(["-c", "sleep 60 & wait"])
                 .process_group(0)
                 .spawn()
                 .unwrap()
-        };
-        let (mut ours, mut others) = (sleep(), sleep());
-        let pid = |child: &std::process::Child| Pid::from_raw(child.id().cast_signed()).unwrap();
-        directory.record(pid(&ours));
+        }
+
+        let temporary = tempfile::tempdir().unwrap();
+        let manifest = manifest(temporary.path(), "a", "persistent");
+        let directory = StateDirectory::open(&manifest, false).unwrap();
+        let mut ours = sleep();
+        let mut others = sleep();
+        directory.record(Pid::from_child(&ours));
         // The pid of another process, as if it had been reused.
         fs::write(
-            directory.child_file(pid(&others).as_raw_nonzero().get()),
+            directory.child_file(Pid::from_child(&others).as_raw_nonzero().get()),
             "1",
         )
         .unwrap();
         drop(directory);
+
         StateDirectory::open(&manifest, false).unwrap();
+
         assert_eq!(ours.wait().unwrap().signal(), Some(9));
         assert!(others.try_wait().unwrap().is_none());
-        kill_process_group(pid(&others), Signal::KILL).unwrap();
+        kill_process_group(Pid::from_child(&others), Signal::KILL).unwrap();
         others.wait().unwrap();
     }
 }

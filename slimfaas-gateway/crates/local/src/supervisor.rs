@@ -1,37 +1,33 @@
-//! The local [`Orchestrator`]: manages the replicas of all functions and their state in the registry.
+//! The local [`Orchestrator`]: manages the replicas of all functions and their state in the
+//! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
-use slimfaas_model::failure::{FailureSeverity, StartFailure};
-use slimfaas_model::function::{FunctionId, WorkloadKind};
-use slimfaas_model::spec::{Dependency, FunctionSpec};
+use parking_lot::Mutex;
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::Dependency;
 use slimfaas_orchestrator::logs::{LogError, LogStream, ReplicaLog};
 use slimfaas_orchestrator::{Orchestrator, OrchestratorFuture, ScaleError, Scaling};
 use slimfaas_platform::clock;
-use slimfaas_registry::pod::{Pod, PodState};
+use slimfaas_registry::Registry;
+use slimfaas_registry::pod::PodState;
 use slimfaas_registry::start::StartPhase;
-use slimfaas_registry::view::{Address, BaseUrl, Endpoint};
-use slimfaas_registry::{FunctionReport, Registry};
+use slimfaas_registry::view::Address;
 use tokio::sync::{mpsc, watch};
 
 use crate::caller::LocalCallers;
+use crate::function::{
+    FunctionChange, LocalFunction, Replica, ReplicaState, Stop, SupervisedFunction,
+};
 use crate::jobs::LocalJobs;
-use crate::manifest::{FunctionEntry, FunctionRuntime, Manifest, ProcessPort};
+use crate::manifest::{FunctionEntry, Manifest, ManifestReload, ProcessPort};
 use crate::output::{Output, OutputSource, OutputTail};
 use crate::ports::{PortLease, Ports};
 use crate::process::Launcher;
-use crate::reload::ManifestReload;
 use crate::state::StateDirectory;
-
-/// Maximum replicas per function, regardless of its `ReplicaMax`: the size of the default port
-/// pool.
-const REPLICAS_MAX: u32 = 1000;
-
-/// Size of the output tail that is kept per replica and per function, in bytes.
-const REPLICA_LOG_BYTES: usize = 64 * 1024;
 
 /// Settings of a [`LocalOrchestrator`] that do not come from the manifest.
 pub struct LocalOptions {
@@ -69,56 +65,6 @@ pub struct LocalOrchestrator {
     dependencies: watch::Sender<u64>,
 }
 
-struct LocalFunction {
-    id: FunctionId,
-    state: Mutex<SupervisedFunction>,
-    /// Output of all replicas, kept across restarts and scale-downs.
-    output: Arc<OutputTail>,
-    /// The same by replica name.
-    outputs: Mutex<BTreeMap<Arc<str>, Arc<OutputTail>>>,
-}
-
-struct SupervisedFunction {
-    entry: Arc<FunctionEntry>,
-    /// The function has left the manifest and the registry; its last replicas may still be draining.
-    is_removed: bool,
-    requested: u32,
-    /// The replicas, oldest first.
-    replicas: Vec<ReplicaState>,
-}
-
-struct ReplicaState {
-    index: u32,
-    pod: Pod,
-    /// The latest failure since the replica was last ready.
-    failure: Option<StartFailure>,
-    /// Earlier endpoints that may still have running requests.
-    former_endpoints: Vec<Arc<Endpoint>>,
-    stop: watch::Sender<Stop>,
-}
-
-/// The handle that the supervisor passes to the task of one replica.
-pub(crate) struct Replica {
-    pub(crate) function: FunctionId,
-    owner: Arc<LocalFunction>,
-    /// The function's entry when the replica was created.
-    pub(crate) entry: Arc<FunctionEntry>,
-    pub(crate) index: u32,
-    pub(crate) pod: Arc<str>,
-    /// Stop requests from the supervisor. A closed channel counts as `Now`.
-    pub(crate) stop: watch::Receiver<Stop>,
-}
-
-/// The supervisor's request to stop a replica.
-#[derive(Clone)]
-pub(crate) enum Stop {
-    No,
-    /// Stop once the in-flight requests on these retired endpoints have finished.
-    Drain(Vec<Arc<Endpoint>>),
-    /// Stop immediately: the gateway is shutting down, or another replica cannot start.
-    Now,
-}
-
 impl LocalOrchestrator {
     /// Writes every function into `registry`, with `ReplicasMin` replicas.
     pub fn new(
@@ -129,7 +75,7 @@ impl LocalOrchestrator {
         options: LocalOptions,
     ) -> Arc<Self> {
         let (starts, starting) = mpsc::unbounded_channel();
-        let cluster = Arc::new(Self {
+        let orchestrator = Arc::new(Self {
             namespace: namespace.into(),
             registry,
             functions: Mutex::default(),
@@ -146,8 +92,9 @@ impl LocalOrchestrator {
             manifest: watch::Sender::new(Arc::new(manifest.clone())),
             reload: options.reload,
         });
-        cluster.apply(manifest);
-        cluster
+
+        orchestrator.apply(manifest);
+        orchestrator
     }
 
     pub(crate) fn manifest(&self) -> Arc<Manifest> {
@@ -158,55 +105,71 @@ impl LocalOrchestrator {
     /// restarted.
     pub(crate) fn apply(&self, manifest: Manifest) {
         let manifest = Arc::new(manifest);
-        let is_automatic = |name: &String| {
-            manifest
-                .processes
-                .get(name)
-                .is_some_and(|it| it.port == ProcessPort::Auto)
-        };
-        let mut reserved = self.reserved_ports.lock();
-        reserved.retain(|name, _| is_automatic(name));
-        let unreserved: Vec<_> = manifest
-            .processes
-            .keys()
-            .filter(|it| is_automatic(it) && !reserved.contains_key(*it))
-            .collect();
-        reserved.extend(
-            unreserved
-                .into_iter()
-                .filter_map(|name| Some((name.clone(), self.ports.lease()?))),
-        );
-        drop(reserved);
+        self.reserve_ports(&manifest);
         self.manifest.send_replace(Arc::clone(&manifest));
-        self.dependencies.send_modify(|generation| *generation += 1);
+        self.announce_dependency_change();
         self.local_jobs.define(&self.namespace, &manifest.jobs);
-        let is_gone = |id: &FunctionId, _: &mut _| !manifest.functions.contains_key(&*id.name);
-        let gone: Vec<_> = self.functions.lock().extract_if(.., is_gone).collect();
-        for (id, function) in gone {
-            self.resize(&function, true, |state| {
-                (state.is_removed, state.requested) = (true, 0)
-            });
+
+        self.remove_functions_not_in(&manifest);
+        for (name, entry) in &manifest.functions {
+            let entry = Arc::new(entry.clone());
+            let function = self.function_or_insert(name, &entry);
+            self.reconcile(&function, FunctionChange::Update(entry));
+        }
+    }
+
+    /// Keeps one lease for each process with an automatic port, as far as the pool has ports.
+    fn reserve_ports(&self, manifest: &Manifest) {
+        let names: Vec<&String> = manifest
+            .processes
+            .iter()
+            .filter(|(_, process)| process.port == ProcessPort::Auto)
+            .map(|(name, _)| name)
+            .collect();
+
+        let mut reserved = self.reserved_ports.lock();
+        reserved.retain(|name, _| names.contains(&name));
+        for name in names {
+            if reserved.contains_key(name) {
+                continue;
+            }
+            if let Some(lease) = self.ports.lease() {
+                reserved.insert(name.clone(), lease);
+            }
+        }
+    }
+
+    fn remove_functions_not_in(&self, manifest: &Manifest) {
+        let removed: Vec<_> = self
+            .functions
+            .lock()
+            .extract_if(.., |id, _| !manifest.functions.contains_key(&*id.name))
+            .collect();
+
+        for (id, function) in removed {
+            self.reconcile(&function, FunctionChange::Remove);
             self.registry.remove(&id);
         }
-        for (name, entry) in &manifest.functions {
-            let (id, entry) = (
-                FunctionId::new(&self.namespace, name),
-                Arc::new(entry.clone()),
-            );
-            let new = || Arc::new(LocalFunction::new(id.clone(), Arc::clone(&entry)));
-            let function = Arc::clone(self.functions.lock().entry(id.clone()).or_insert_with(new));
-            let restarts = !function.lock().entry.runs_like(&entry);
-            self.resize(&function, restarts, |state| state.entry = entry);
-        }
+    }
+
+    fn function_or_insert(&self, name: &str, entry: &Arc<FunctionEntry>) -> Arc<LocalFunction> {
+        let id = FunctionId::new(&self.namespace, name);
+        let mut functions = self.functions.lock();
+        let function = functions
+            .entry(id.clone())
+            .or_insert_with(|| Arc::new(LocalFunction::new(id, Arc::clone(entry))));
+        Arc::clone(function)
     }
 
     /// Replaces the replicas of a function, and returns whether it has any. New requests wait for
     /// the new replicas, while the old ones finish theirs.
     pub(crate) fn restart(&self, id: &FunctionId) -> bool {
-        self.function(id).is_some_and(|function| {
-            self.resize(&function, true, |_| {});
-            function.lock().requested > 0
-        })
+        let Some(function) = self.function(id) else {
+            return false;
+        };
+
+        self.reconcile(&function, FunctionChange::Restart);
+        function.lock().requested() > 0
     }
 
     fn function(&self, id: &FunctionId) -> Option<Arc<LocalFunction>> {
@@ -237,7 +200,7 @@ impl LocalOrchestrator {
         }
     }
 
-    /// Identifies the cluster's processes as callers.
+    /// Identifies the orchestrator's processes as callers.
     pub fn callers(&self) -> Arc<LocalCallers> {
         Arc::clone(&self.launcher.callers)
     }
@@ -251,53 +214,36 @@ impl LocalOrchestrator {
     pub(crate) fn stop_replicas(&self) {
         for (id, function) in self.functions.lock().iter() {
             let mut state = function.lock();
-            state.requested = 0;
-            for replica in &mut state.replicas {
-                replica.pod.state = PodState::Terminating;
-                replica.stop.send_replace(Stop::Now);
-            }
+            state.stop_all();
             self.publish(id, &state);
         }
     }
 
-    /// Changes a function, then starts and stops replicas to match it, and updates the registry. With
-    /// `restarts`, all present replicas are replaced.
-    fn resize(
-        &self,
-        function: &Arc<LocalFunction>,
-        restarts: bool,
-        change: impl FnOnce(&mut SupervisedFunction),
-    ) {
-        let (id, mut state) = (&function.id, function.lock());
-        change(&mut state);
-        state.requested = state.requested.min(replicas_max(&state.entry.spec));
-        let wanted = match state.entry.runs {
-            FunctionRuntime::Processes(_) => state.requested as usize,
-            FunctionRuntime::External(_) => usize::from(!state.is_removed),
-        };
-        let running = state
-            .replicas
-            .iter()
-            .filter(|replica| !replica.is_terminating())
-            .count();
-        let kept = if restarts { 0 } else { running.min(wanted) };
+    /// Changes a function, then starts and stops replicas to match it, and updates the registry.
+    fn reconcile(&self, function: &Arc<LocalFunction>, change: FunctionChange) {
+        let mut state = function.lock();
+        let delta = state.apply(change);
+
         let mut stops = Vec::new();
-        for _ in kept..running {
-            let Some(position) = state.next_to_stop() else {
+        for _ in 0..delta.to_stop {
+            let Some(replica) = state.next_to_stop() else {
                 break;
             };
-            let replica = &mut state.replicas[position];
             replica.pod.state = PodState::Terminating;
-            self.keep_endpoint(id, replica);
-            stops.push((
-                replica.stop.clone(),
-                std::mem::take(&mut replica.former_endpoints),
-            ));
+            self.keep_endpoint(&function.id, replica);
+            let endpoints = std::mem::take(&mut replica.former_endpoints);
+            stops.push((replica.stop.clone(), endpoints));
         }
-        let starts: Vec<Replica> = (kept..wanted).map(|_| state.add(function)).collect();
+
+        let mut starts = Vec::new();
+        for _ in 0..delta.to_start {
+            starts.push(state.add(function));
+        }
+
         // Update the registry first, so that a stopping replica gets no new requests.
-        self.publish(id, &state);
+        self.publish(&function.id, &state);
         drop(state);
+
         for (stop, endpoints) in stops {
             stop.send_replace(Stop::Drain(endpoints));
         }
@@ -311,16 +257,20 @@ impl LocalOrchestrator {
         replica
             .former_endpoints
             .retain(|endpoint| endpoint.in_flight() > 0);
+
         let view = self.registry.view();
-        let endpoints = view.function(id).map(|function| &function.endpoints);
-        let present =
-            endpoints.and_then(|all| all.iter().find(|endpoint| endpoint.pod == replica.pod.name));
-        replica.former_endpoints.extend(present.map(Arc::clone));
+        let Some(function) = view.function(id) else {
+            return;
+        };
+        let mut endpoints = function.endpoints.iter();
+        if let Some(current) = endpoints.find(|endpoint| endpoint.pod == replica.pod.name) {
+            replica.former_endpoints.push(Arc::clone(current));
+        }
     }
 
     fn start(&self, replica: Replica) {
         if let Err(mpsc::error::SendError(replica)) = self.starts.send(replica) {
-            // The cluster has stopped.
+            // The orchestrator has stopped.
             self.remove_pod(&replica);
         }
     }
@@ -334,44 +284,18 @@ impl LocalOrchestrator {
     /// backoff.
     pub(crate) fn set_failed(&self, replica: &Replica, message: &str) {
         // Its predecessor may hold a fixed port or a lock.
-        for former in replica
-            .owner
-            .lock()
-            .replicas
-            .iter()
-            .filter(|known| known.is_terminating())
-        {
-            former.stop.send_replace(Stop::Now);
-        }
-        self.change_pod(
-            replica,
-            PodState::Failed("CrashLoopBackOff".into()),
-            None,
-            Some(message.into()),
-        );
+        replica.owner.lock().abort_drains();
+
+        let state = PodState::Failed("CrashLoopBackOff".into());
+        self.change_pod(replica, state, None, Some(message.into()));
     }
 
     /// Records why the health check of a running replica fails, unless an earlier exit explains
     /// more.
     pub(crate) fn set_unhealthy(&self, replica: &Replica, message: &str) {
         let mut state = replica.owner.lock();
-        let Some(known) = state
-            .replicas
-            .iter_mut()
-            .find(|known| known.index == replica.index)
-        else {
-            return;
-        };
-        if known
-            .failure
-            .as_ref()
-            .is_none_or(|last| last.severity == FailureSeverity::Slow)
-        {
-            known.failure = Some(StartFailure::new(
-                FailureSeverity::Slow,
-                "Unhealthy",
-                message,
-            ));
+        if let Some(tracked) = state.replica_mut(replica.index) {
+            tracked.set_unhealthy(message);
         }
     }
 
@@ -383,62 +307,30 @@ impl LocalOrchestrator {
         message: Option<Arc<str>>,
     ) {
         let mut state = replica.owner.lock();
-        let Some(known) = state
-            .replicas
-            .iter_mut()
-            .find(|known| known.index == replica.index)
-        else {
+        let Some(tracked) = state.replica_mut(replica.index) else {
             return;
         };
-        if known.is_terminating() {
+        if tracked.is_terminating() {
             return;
         }
-        self.keep_endpoint(&replica.function, known);
-        known.failure = next_failure(
-            known.failure.take(),
-            &pod_state,
-            message.as_deref().unwrap_or_default(),
-        );
-        known.pod.state = pod_state;
-        known.pod.url = address.map(BaseUrl::http);
-        known.pod.message = message;
+
+        self.keep_endpoint(&replica.function, tracked);
+        tracked.enter(pod_state, address, message);
         self.publish(&replica.function, &state);
     }
 
     pub(crate) fn remove_pod(&self, replica: &Replica) {
         let mut state = replica.owner.lock();
-        state.replicas.retain(|known| known.index != replica.index);
+        state.remove(replica.index);
         self.publish(&replica.function, &state);
     }
 
     /// Writes a function to the registry. The caller holds the function's lock, to keep changes in
     /// order.
     fn publish(&self, id: &FunctionId, state: &SupervisedFunction) {
-        if state.is_removed {
-            return;
+        if let Some(report) = state.report(id) {
+            self.registry.put(report);
         }
-        // Without the arguments, which may be secret.
-        let binary = match &state.entry.runs {
-            FunctionRuntime::Processes(launch) => {
-                launch.command.first().map(|binary| binary.as_str().into())
-            }
-            FunctionRuntime::External(_) => None,
-        };
-        self.registry.put(FunctionReport {
-            id: id.clone(),
-            kind: WorkloadKind::Deployment,
-            created: 0,
-            spec: Arc::clone(&state.entry.spec),
-            problems: Arc::clone(&state.entry.problems),
-            image: binary,
-            replicas_requested: state.requested,
-            autoscaler: None,
-            pods: state
-                .replicas
-                .iter()
-                .map(|replica| replica.pod.clone())
-                .collect(),
-        });
     }
 
     /// Records that the start of a replica has reached a step.
@@ -455,47 +347,32 @@ impl LocalOrchestrator {
         &self.namespace
     }
 
-    pub(crate) fn set_process_ready(&self, name: &str, ready: bool) {
-        let mut names = self.ready_processes.lock();
-        let has_changed = if ready {
-            names.insert(name.to_owned())
-        } else {
-            names.remove(name)
-        };
+    pub(crate) fn set_process_ready(&self, name: &str) {
+        let has_changed = self.ready_processes.lock().insert(name.to_owned());
         if has_changed {
-            self.dependencies.send_modify(|generation| *generation += 1);
+            self.announce_dependency_change();
         }
     }
 
-    /// Returns the buffers that keep the output of a replica: its own, and its function's.
-    pub(crate) fn replica_outputs(replica: &Replica) -> Vec<Arc<OutputTail>> {
-        let new = || Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        let own = Arc::clone(
-            replica
-                .owner
-                .outputs
-                .lock()
-                .entry(Arc::clone(&replica.pod))
-                .or_insert_with(new),
-        );
-        vec![own, Arc::clone(&replica.owner.output)]
+    pub(crate) fn set_process_unready(&self, name: &str) {
+        let has_changed = self.ready_processes.lock().remove(name);
+        if has_changed {
+            self.announce_dependency_change();
+        }
     }
 
-    /// Without a replica's name, returns the output of all: a restart may change the name.
+    fn announce_dependency_change(&self) {
+        self.dependencies.send_modify(|generation| *generation += 1);
+    }
+
     fn find_output(
         &self,
         function: &FunctionId,
         wanted: &ReplicaLog,
     ) -> Result<Arc<OutputTail>, LogError> {
         let function = self.function(function).ok_or(LogError::Unknown)?;
-        let Some(pod) = &wanted.pod else {
-            return Ok(Arc::clone(&function.output));
-        };
         function
-            .outputs
-            .lock()
-            .get(&**pod)
-            .cloned()
+            .output_of(wanted.pod.as_deref())
             .ok_or(LogError::Unknown)
     }
 
@@ -503,19 +380,17 @@ impl LocalOrchestrator {
     /// manifest has a colour.
     pub(crate) fn source(&self, entry: &str, label: &str) -> OutputSource {
         let manifest = self.manifest();
-        let others = || manifest.processes.keys().chain(manifest.jobs.keys());
-        let position = manifest
-            .functions
-            .keys()
-            .chain(others())
-            .position(|name| name == entry);
-        let widths = manifest
-            .functions
-            .keys()
-            .map(|name| name.len() + "-0".len())
-            .chain(others().map(String::len));
-        self.output
-            .source(label, position.unwrap_or(0), widths.max().unwrap_or(0))
+        let functions = manifest.functions.keys();
+        let others = manifest.processes.keys().chain(manifest.jobs.keys());
+
+        let mut names = functions.clone().chain(others.clone());
+        let position = names.position(|name| name == entry).unwrap_or(0);
+
+        // The label of a replica ends with its index.
+        let replica_widths = functions.map(|name| name.len() + "-0".len());
+        let width = replica_widths.chain(others.map(String::len)).max();
+
+        self.output.source(label, position, width.unwrap_or(0))
     }
 }
 
@@ -524,40 +399,29 @@ impl Orchestrator for LocalOrchestrator {
     /// `ReplicasMin` and `ReplicasAtStart`.
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
         Box::pin(async move {
-            let Scaling {
-                function,
-                to: replicas,
-                ..
-            } = scaling;
-            let found = self
-                .function(function)
-                .ok_or_else(|| ScaleError::Unknown(function.clone()))?;
+            let id = &scaling.function;
+            let Some(function) = self.function(id) else {
+                return Err(ScaleError::Unknown(id.clone()));
+            };
+
             self.registry
-                .note_start(function, StartPhase::Requested, clock::now());
-            self.resize(&found, false, |state| state.requested = *replicas);
+                .note_start(id, StartPhase::Requested, clock::now());
+            self.reconcile(&function, FunctionChange::Scale(scaling.to));
             Ok(())
         })
     }
 
     fn dependency_ready(&self, _function: &FunctionId, name: &Dependency) -> Option<bool> {
         match name {
-            Dependency::Process(name) => self
-                .manifest()
-                .processes
-                .contains_key(name)
-                .then(|| self.ready_processes.lock().contains(name)),
-            Dependency::Workload(_) => None,
+            Dependency::Process(name) if self.manifest().processes.contains_key(name) => {
+                Some(self.ready_processes.lock().contains(name))
+            }
+            Dependency::Process(_) | Dependency::Workload(_) => None,
         }
     }
 
     fn start_failure(&self, workload: &FunctionId) -> Option<StartFailure> {
-        let function = self.function(workload)?;
-        let state = function.lock();
-        let starting = state
-            .replicas
-            .iter()
-            .filter(|replica| !replica.is_terminating() && !replica.pod.is_ready());
-        StartFailure::worst(starting.map(|replica| replica.failure.clone()))
+        self.function(workload)?.lock().start_failure()
     }
 
     fn process_failure(&self, name: &str) -> Option<StartFailure> {
@@ -575,118 +439,4 @@ impl Orchestrator for LocalOrchestrator {
         });
         Box::pin(std::future::ready(stream))
     }
-}
-
-impl LocalFunction {
-    fn new(id: FunctionId, entry: Arc<FunctionEntry>) -> Self {
-        let state = SupervisedFunction {
-            requested: entry.spec.replicas_min,
-            entry,
-            is_removed: false,
-            replicas: Vec::new(),
-        };
-        let output = Arc::new(OutputTail::new(REPLICA_LOG_BYTES));
-        Self {
-            id,
-            state: Mutex::new(state),
-            output,
-            outputs: Mutex::default(),
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SupervisedFunction> {
-        self.state.lock()
-    }
-}
-
-impl SupervisedFunction {
-    /// Adds a replica with the lowest free index.
-    fn add(&mut self, owner: &Arc<LocalFunction>) -> Replica {
-        let id = &owner.id;
-        let taken = |index: &u32| self.replicas.iter().any(|replica| replica.index == *index);
-        let index = (0..)
-            .find(|index| !taken(index))
-            .expect("fewer replicas than numbers");
-        let (name, url): (Arc<str>, _) = match &self.entry.runs {
-            FunctionRuntime::Processes(_) => (format!("{}-{index}", id.name).into(), None),
-            FunctionRuntime::External(address) => (
-                format!("{}-debug", id.name).into(),
-                Some(BaseUrl::http(address.clone())),
-            ),
-        };
-        let (stop, stopped) = watch::channel(Stop::No);
-        let state = PodState::Pending(None);
-        let pod = Pod {
-            name: Arc::clone(&name),
-            url,
-            direct_url: None,
-            state,
-            message: None,
-        };
-        self.replicas.push(ReplicaState {
-            index,
-            pod,
-            failure: None,
-            former_endpoints: Vec::new(),
-            stop,
-        });
-        Replica {
-            function: id.clone(),
-            owner: Arc::clone(owner),
-            entry: Arc::clone(&self.entry),
-            index,
-            pod: name,
-            stop: stopped,
-        }
-    }
-
-    /// The newest replica that is not ready, or else the newest one.
-    fn next_to_stop(&self) -> Option<usize> {
-        let last = |wanted: &dyn Fn(&ReplicaState) -> bool| self.replicas.iter().rposition(wanted);
-        last(&|r| !r.is_terminating() && !r.pod.is_ready())
-            .or_else(|| last(&|r| !r.is_terminating()))
-    }
-}
-
-impl ReplicaState {
-    fn is_terminating(&self) -> bool {
-        self.pod.state == PodState::Terminating
-    }
-}
-
-/// Returns the failure of a replica that enters `state`. It is broken between attempts, from the
-/// second exit in a row.
-fn next_failure(
-    last: Option<StartFailure>,
-    state: &PodState,
-    message: &str,
-) -> Option<StartFailure> {
-    match state {
-        PodState::Failed(reason) if last.as_ref().is_some_and(|last| last.reason == *reason) => {
-            Some(StartFailure::new(FailureSeverity::Broken, reason, message))
-        }
-        PodState::Failed(reason) | PodState::Pending(Some(reason)) => {
-            Some(StartFailure::new(FailureSeverity::Delayed, reason, message))
-        }
-        PodState::Starting => last.map(|last| StartFailure {
-            severity: FailureSeverity::Delayed,
-            ..last
-        }),
-        PodState::Pending(None) | PodState::Ready | PodState::Terminating => None,
-    }
-}
-
-/// Returns `Scale.ReplicaMax`, or else the larger of `ReplicasMin` and `ReplicasAtStart`, as
-/// SlimFaas (.NET) does.
-fn replicas_max(spec: &FunctionSpec) -> u32 {
-    let replicas_min = spec.minimums().map(|(idle, _)| idle).max().unwrap_or(0);
-    let floor = spec
-        .minimums()
-        .map(|(_, active)| active)
-        .fold(replicas_min, u32::max);
-    spec.scale
-        .as_ref()
-        .and_then(|scale| scale.replicas_max)
-        .unwrap_or(floor)
-        .clamp(replicas_min.min(REPLICAS_MAX), REPLICAS_MAX)
 }

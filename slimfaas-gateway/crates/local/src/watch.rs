@@ -36,10 +36,11 @@ impl WatchPattern {
     }
 
     /// Parses a path or a glob that is relative to `directory`.
-    pub(crate) fn parse(directory: &Path, text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(directory: &Path, text: &str) -> Result<Self, ignore::Error> {
         let Some(wildcard) = text.find(['*', '?', '[', '{']) else {
             return Ok(Self::path(directory.join(text)));
         };
+
         let pattern = match text[..wildcard].rfind('/') {
             // The slash anchors the glob, which otherwise matches at any depth.
             Some(slash) => Self {
@@ -51,46 +52,52 @@ impl WatchPattern {
                 glob: Some(text.to_owned()),
             },
         };
-        pattern
-            .matcher()
-            .map(|_| pattern)
-            .map_err(|error| error.to_string())
+
+        // Rejects an invalid glob.
+        pattern.matcher()?;
+        Ok(pattern)
     }
 
     fn matcher(&self) -> Result<Override, ignore::Error> {
-        self.glob.as_ref().map_or(Ok(Override::empty()), |glob| {
-            OverrideBuilder::new(&self.root).add(glob)?.build()
-        })
+        match &self.glob {
+            Some(glob) => OverrideBuilder::new(&self.root).add(glob)?.build(),
+            None => Ok(Override::empty()),
+        }
     }
 
     fn hash_files(&self, hasher: &mut impl Hasher) {
         let Ok(matcher) = self.matcher() else { return };
-        let is_generated =
-            |entry: &DirEntry| GENERATED.iter().any(|name| entry.file_name() == *name);
-        let mut walk = WalkBuilder::new(&self.root);
-        // The rules of parent directories could exclude a root that was named on purpose.
-        walk.parents(false)
+        let walk = WalkBuilder::new(&self.root)
+            // The rules of parent directories could exclude a root that was named on purpose.
+            .parents(false)
             .require_git(false)
             .git_global(false)
-            .filter_entry(move |entry| !is_generated(entry));
-        let entries = walk.sort_by_file_name(Ord::cmp).build().flatten();
-        for entry in entries.filter(|entry| !matcher.matched(entry.path(), false).is_ignore()) {
-            if let Some(file) = entry
-                .path()
-                .metadata()
-                .ok()
-                .filter(std::fs::Metadata::is_file)
-            {
-                (
-                    entry.path(),
-                    file.ino(),
-                    file.len(),
-                    file.mtime(),
-                    file.mtime_nsec(),
-                )
-                    .hash(hasher);
+            .filter_entry(|entry| !is_generated(entry))
+            .sort_by_file_name(Ord::cmp)
+            .build();
+
+        for entry in walk.flatten() {
+            if !matcher.matched(entry.path(), false).is_ignore() {
+                hash_file(entry.path(), hasher);
             }
         }
+    }
+}
+
+fn is_generated(entry: &DirEntry) -> bool {
+    GENERATED.iter().any(|name| entry.file_name() == *name)
+}
+
+/// Hashes what changes when a file is written or replaced. Ignores anything but files.
+fn hash_file(path: &Path, hasher: &mut impl Hasher) {
+    if let Ok(metadata) = path.metadata()
+        && metadata.is_file()
+    {
+        path.hash(hasher);
+        metadata.ino().hash(hasher);
+        metadata.len().hash(hasher);
+        metadata.mtime().hash(hasher);
+        metadata.mtime_nsec().hash(hasher);
     }
 }
 
@@ -108,19 +115,31 @@ impl FileWatch {
         }
     }
 
+    pub(crate) fn patterns(&self) -> &[WatchPattern] {
+        &self.patterns
+    }
+
+    async fn scan(&self) -> Option<u64> {
+        let patterns = Arc::clone(&self.patterns);
+        let scan = tokio::task::spawn_blocking(move || fingerprint(&patterns));
+        scan.await.ok()
+    }
+
     /// Resolves once a file has been created, modified or removed since the previous result, or
     /// since the first call.
     pub(crate) async fn changed(&mut self) {
         let mut previous = self.fingerprint;
         loop {
-            let (patterns, began) = (Arc::clone(&self.patterns), clock::now());
-            let current = tokio::task::spawn_blocking(move || fingerprint(&patterns))
-                .await
-                .ok();
-            self.fingerprint = self.fingerprint.or(current);
+            let began = clock::now();
+            let current = self.scan().await;
+            if self.fingerprint.is_none() {
+                self.fingerprint = current;
+            }
+
             if current == self.fingerprint {
                 sleep(PERIOD.max(began.elapsed() * PAUSE_FACTOR)).await;
             } else if current == previous {
+                // Two scans in a row agree, so the change is complete.
                 self.fingerprint = current;
                 return;
             } else {
@@ -133,9 +152,9 @@ impl FileWatch {
 
 fn fingerprint(patterns: &[WatchPattern]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    patterns
-        .iter()
-        .for_each(|pattern| pattern.hash_files(&mut hasher));
+    for pattern in patterns {
+        pattern.hash_files(&mut hasher);
+    }
     hasher.finish()
 }
 
@@ -145,19 +164,24 @@ mod tests {
 
     #[test]
     fn patterns_select_sources_and_skip_generated_files() {
-        let check = |pattern: &str, file: &str, expected: bool| {
+        #[track_caller]
+        fn check(pattern: &str, file: &str, expected: bool) {
             let dir = tempfile::tempdir().expect("a directory");
             std::fs::write(dir.path().join(".gitignore"), "*.log\n/bin\n").expect("written");
             let patterns = [WatchPattern::parse(dir.path(), pattern).expect("valid")];
-            let (before, path) = (fingerprint(&patterns), dir.path().join(file));
+            let before = fingerprint(&patterns);
+
+            let path = dir.path().join(file);
             std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
             std::fs::write(path, "x").expect("written");
+
             assert_eq!(
                 fingerprint(&patterns) != before,
                 expected,
                 "{pattern} and {file}"
             );
-        };
+        }
+
         check("*.{py,js}", "deep/app.py", true);
         check("*.{py,js}", "data.db", false);
         check("*.js", "node_modules/a/index.js", false);
@@ -171,6 +195,7 @@ mod tests {
         check("bin/server", "bin/server", true);
         check("target/debug/app", "target/debug/app", true);
         check(".env", ".env", true);
+
         assert!(WatchPattern::parse(Path::new("."), "*.{py").is_err());
     }
 }

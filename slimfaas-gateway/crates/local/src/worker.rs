@@ -4,72 +4,93 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
+use crate::dependency::DependencyTask;
 use crate::manifest::ProcessEntry;
 use crate::process::SHUTDOWN_TIMEOUT;
 use crate::supervisor::LocalOrchestrator;
-use crate::{dependency, job_runner, reload, replica};
+use crate::{job_runner, reload, replica};
 
-/// Margin that the shutdown of the cluster adds to the longest shutdown timeout.
+/// Margin that the shutdown of the orchestrator adds to the longest shutdown timeout.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
 
 /// An entry of `processes`, and the signal that stops its task.
-type RunningProcess = (ProcessEntry, watch::Sender<bool>);
+struct RunningProcess {
+    entry: ProcessEntry,
+    stop: watch::Sender<bool>,
+}
+
+impl RunningProcess {
+    fn is_active(&self) -> bool {
+        !*self.stop.borrow()
+    }
+}
 
 impl LocalOrchestrator {
     /// Runs until `stop`, then ends all processes in parallel, each with its own timeout. Call it
     /// once, on a runtime whose threads live as long as the gateway.
     pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()>) {
-        let starting = self.starting.lock().take();
-        let mut starting = starting.expect("run is called once");
-        let runs = self.local_jobs.starting.lock().take();
-        let mut runs = runs.expect("run is called once");
-        let mut stop = std::pin::pin!(stop);
-        let (mut tasks, mut processes) = (JoinSet::new(), BTreeMap::new());
+        let reaper = self.launcher.start_reaper();
+        let mut tasks = JoinSet::new();
+        self.spawn_tasks_until(stop, &mut tasks).await;
+
+        self.local_jobs.stop_all();
+        self.stop_replicas();
+        let joined = timeout(self.stop_deadline(), join_all(&mut tasks)).await;
+        if joined.is_err() {
+            tracing::warn!("some processes did not exit in time; killing them");
+        }
+
+        // Dropping the remaining tasks kills their processes.
+        tasks.shutdown().await;
+        if let Some(mut reaper) = reaper {
+            // Waiting closes its standard input.
+            let _ = timeout(STOP_MARGIN, reaper.wait()).await;
+        }
+    }
+
+    /// Spawns the tasks of replicas, job runs and dependencies. When it returns, nothing can start
+    /// any more, and the dependencies are stopping, since their signals are dropped.
+    async fn spawn_tasks_until(
+        self: &Arc<Self>,
+        stop: impl Future<Output = ()>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        let mut replicas = take_queue(&self.starting);
+        let mut runs = take_queue(&self.local_jobs.starting);
+        let mut processes = BTreeMap::new();
+
+        // The first manifest starts its processes like a changed one.
         let mut manifest = self.manifest.subscribe();
         manifest.mark_changed();
-        let mut reloading = std::pin::pin!(reload::run(&self, self.reload.as_ref()));
-        let reaper = self.launcher.start_reaper();
+
+        let mut stop = std::pin::pin!(stop);
+        let mut reloading = std::pin::pin!(reload::run(self, self.reload.as_ref()));
         loop {
             tokio::select! {
                 // Nothing starts after the stop.
                 biased;
                 () = &mut stop => break,
-                Ok(()) = manifest.changed() => self.follow_processes(&mut processes, &mut tasks),
+                Ok(()) = manifest.changed() => self.follow_processes(&mut processes, tasks),
                 never = &mut reloading => match never {},
-                Some(replica) = starting.recv() => {
-                    tasks.spawn(replica::run(Arc::clone(&self), replica));
+                Some(replica) = replicas.recv() => {
+                    tasks.spawn(replica::run(Arc::clone(self), replica));
                 }
                 Some(run) = runs.recv() => {
-                    tasks.spawn(job_runner::run(Arc::clone(&self), run));
+                    tasks.spawn(job_runner::run(Arc::clone(self), run));
                 }
                 Some(ended) = tasks.join_next() => log_panic(ended),
             }
         }
-        starting.close();
-        runs.close();
-        self.local_jobs.stop_all();
-        while let Ok(replica) = starting.try_recv() {
+
+        // Replicas that are still queued get no task, which would remove their pods.
+        replicas.close();
+        while let Ok(replica) = replicas.try_recv() {
             self.remove_pod(&replica);
-        }
-        drop(processes);
-        self.stop_replicas();
-        let all = async {
-            while let Some(ended) = tasks.join_next().await {
-                log_panic(ended)
-            }
-        };
-        if timeout(self.stop_deadline(), all).await.is_err() {
-            tracing::warn!("some processes did not exit in time; killing them");
-        }
-        // Dropping the remaining tasks kills their processes.
-        tasks.shutdown().await;
-        if let Some(mut reaper) = reaper {
-            // Waiting closes its standard input.
-            timeout(STOP_MARGIN, reaper.wait()).await.ok();
         }
     }
 
@@ -80,39 +101,58 @@ impl LocalOrchestrator {
         tasks: &mut JoinSet<()>,
     ) {
         let manifest = self.manifest();
-        for (name, (entry, stop)) in running.iter() {
-            if manifest.processes.get(name) != Some(entry) {
-                stop.send_replace(true);
+        for (name, process) in running.iter() {
+            if manifest.processes.get(name) != Some(&process.entry) {
+                process.stop.send_replace(true);
             }
         }
+
         for (name, entry) in &manifest.processes {
-            if running.get(name).is_some_and(|(_, stop)| !*stop.borrow()) {
+            if running.get(name).is_some_and(RunningProcess::is_active) {
                 continue;
             }
+
             let (stop, stopping) = watch::channel(false);
-            let former = running.insert(name.clone(), (entry.clone(), stop));
-            let (cluster, name, entry) = (Arc::clone(self), name.clone(), entry.clone());
+            let process = RunningProcess {
+                entry: entry.clone(),
+                stop,
+            };
+            let former = running.insert(name.clone(), process);
+
+            let task = DependencyTask {
+                orchestrator: Arc::clone(self),
+                name: name.clone(),
+                entry: entry.clone(),
+                stopping,
+            };
             tasks.spawn(async move {
-                // The former process may hold the same port and files.
-                if let Some((_, former)) = former {
-                    former.closed().await;
+                // The former process may hold the same port and files until its task has ended.
+                if let Some(former) = former {
+                    former.stop.closed().await;
                 }
-                dependency::run(cluster, name, &entry, stopping).await;
+                task.run().await;
             });
         }
     }
 
     fn stop_deadline(&self) -> Duration {
-        let manifest = self.manifest();
-        let timeouts = manifest
-            .functions
-            .values()
-            .filter_map(|f| f.shutdown.as_ref().map(|s| s.timeout));
-        timeouts
-            .chain([SHUTDOWN_TIMEOUT])
-            .max()
-            .unwrap_or(SHUTDOWN_TIMEOUT)
-            + STOP_MARGIN
+        let mut longest = SHUTDOWN_TIMEOUT;
+        for function in self.manifest().functions.values() {
+            if let Some(shutdown) = &function.shutdown {
+                longest = longest.max(shutdown.timeout);
+            }
+        }
+        longest + STOP_MARGIN
+    }
+}
+
+fn take_queue<T>(slot: &Mutex<Option<mpsc::UnboundedReceiver<T>>>) -> mpsc::UnboundedReceiver<T> {
+    slot.lock().take().expect("run is called once")
+}
+
+async fn join_all(tasks: &mut JoinSet<()>) {
+    while let Some(ended) = tasks.join_next().await {
+        log_panic(ended);
     }
 }
 

@@ -1,3 +1,5 @@
+//! Tests of loading manifests from files.
+
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use proptest::prelude::*;
@@ -24,11 +26,20 @@ impl Files {
         fs::write(&path, text).unwrap();
         path
     }
+
+    /// Formats problems without the directory.
+    fn messages(&self, problems: &[Problem]) -> Vec<String> {
+        let directory = format!("{}/", self.directory.display());
+        problems
+            .iter()
+            .map(|problem| problem.to_string().replace(&directory, ""))
+            .collect()
+    }
 }
 
 impl Drop for Files {
     fn drop(&mut self) {
-        fs::remove_dir_all(&self.directory).ok();
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -43,36 +54,23 @@ fn env(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 fn load_text(text: &str) -> Result<(Manifest, Vec<String>), Vec<String>> {
     let files = Files::new();
     let file = files.write("m.yaml", text);
-    let directory = format!("{}/", files.directory.display());
-    let plain = |problems: Vec<Problem>| {
-        problems
-            .iter()
-            .map(|p| p.to_string().replace(&directory, ""))
-            .collect()
-    };
-    match load(
-        &[file],
-        &[],
-        &env(&[("SET", "5100"), ("SECRET", "hunter2")]),
-    ) {
-        Ok((manifest, warnings)) => Ok((manifest, plain(warnings))),
-        Err(problems) => Err(plain(problems)),
+    let variables = env(&[("SET", "5100"), ("SECRET", "hunter2")]);
+
+    match load(&[file], &[], &variables) {
+        Ok((manifest, warnings)) => Ok((manifest, files.messages(&warnings))),
+        Err(problems) => Err(files.messages(&problems)),
     }
 }
 
 #[test]
 fn empty_manifest_has_the_documented_defaults() {
     let (manifest, warnings) = load_text("").unwrap();
+
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!(manifest.name, "slimfaas-local");
-    assert_eq!(
-        (
-            manifest.entrypoint_port,
-            manifest.node_http_port,
-            manifest.raft_port
-        ),
-        (30020, 30021, 3262)
-    );
+    assert_eq!(manifest.entrypoint_port, 30020);
+    assert_eq!(manifest.node_http_port, 30021);
+    assert_eq!(manifest.raft_port, 3262);
     assert_eq!(manifest.log_level, None);
     assert_eq!(manifest.process_ports, 5000..=5999);
     assert!(manifest.state.persistent);
@@ -82,13 +80,15 @@ fn empty_manifest_has_the_documented_defaults() {
             .directory
             .ends_with(".slimfaas/slimfaas-local")
     );
-    assert_eq!((manifest.functions.len(), manifest.processes.len()), (0, 0));
+    assert!(manifest.functions.is_empty());
+    assert!(manifest.processes.is_empty());
 }
 
 #[test]
 fn function_has_the_documented_defaults() {
     let text = "functions: {fib: {command: [x], annotations: {SlimFaas/Function: true}}}";
     let (manifest, _) = load_text(text).unwrap();
+
     let function = &manifest.functions["fib"];
     let FunctionRuntime::Processes(launch) = &function.runs else {
         panic!("processes")
@@ -109,14 +109,22 @@ fn reads_every_key_in_any_case() {
     let text = "
 schemaversion: 1
 NAME: shop
-Cluster: {Nodes: 1, EntrypointPort: 31000, nodehttpportbase: 31001, raftPortBase: 31002, nodeLogLevel: debug}
+Cluster:
+  Nodes: 1
+  EntrypointPort: 31000
+  nodehttpportbase: 31001
+  raftPortBase: 31002
+  nodeLogLevel: debug
 processPorts: {from: '${SET}', to: 5200}
 state: {mode: Ephemeral, directory: sub}
 functions:
   fib-1:
     command: [./fib, '--port={port}', '$${HOME}', '${SECRET}']
     workingDirectory: sub
-    annotations: {SlimFaas/Function: 'TRUE', SlimFaas/ReplicasMin: 2, SlimFaas/DependsOn: 'processes:db.1,dbg'}
+    annotations:
+      SlimFaas/Function: 'TRUE'
+      SlimFaas/ReplicasMin: 2
+      SlimFaas/DependsOn: 'processes:db.1,dbg'
     environment: {VERSION: 1.10, URL: 'http://localhost:{port}', EMPTY: '', GONE: ~}
     health: {path: '/h?x={replica}', periodSeconds: 3, timeoutSeconds: 4, startupTimeoutSeconds: 5}
     shutdown: {timeoutSeconds: 9}
@@ -125,21 +133,18 @@ processes:
   db.1: {command: [db], port: 5432, restartPolicy: ONFAILURE}
   x: {command: [x], port: AUTO}
 ";
+
     let (manifest, warnings) = load_text(text).unwrap();
+
     assert_eq!(warnings, Vec::<String>::new());
-    assert_eq!(
-        (
-            manifest.entrypoint_port,
-            manifest.node_http_port,
-            manifest.raft_port
-        ),
-        (31000, 31001, 31002)
-    );
-    assert_eq!(
-        (manifest.process_ports.clone(), manifest.log_level),
-        (5100..=5200, Some("debug"))
-    );
-    assert!(!manifest.state.persistent && manifest.state.directory.ends_with("sub"));
+    assert_eq!(manifest.entrypoint_port, 31000);
+    assert_eq!(manifest.node_http_port, 31001);
+    assert_eq!(manifest.raft_port, 31002);
+    assert_eq!(manifest.process_ports, 5100..=5200);
+    assert_eq!(manifest.log_level, Some("debug"));
+    assert!(!manifest.state.persistent);
+    assert!(manifest.state.directory.ends_with("sub"));
+
     let function = &manifest.functions["fib-1"];
     let FunctionRuntime::Processes(launch) = &function.runs else {
         panic!("processes")
@@ -148,7 +153,8 @@ processes:
         launch.command,
         ["./fib", "--port={port}", "${HOME}", "hunter2"]
     );
-    assert!(launch.directory.is_absolute() && launch.directory.ends_with("sub"));
+    assert!(launch.directory.is_absolute());
+    assert!(launch.directory.ends_with("sub"));
     assert_eq!(
         launch.environment,
         env(&[
@@ -157,6 +163,7 @@ processes:
             ("VERSION", "1.10")
         ])
     );
+
     assert_eq!(function.spec.replicas_min, 2);
     assert_eq!(function.health.path.as_deref(), Some("/h?x={replica}"));
     assert_eq!(
@@ -166,10 +173,12 @@ processes:
             timeout: Duration::from_secs(9)
         })
     );
+
     assert_eq!(
         manifest.functions["dbg"].runs,
         FunctionRuntime::External(Address::Socket("[::1]:5005".parse().unwrap()))
     );
+
     assert_eq!(manifest.processes["db.1"].port, ProcessPort::Fixed(5432));
     assert_eq!(
         manifest.processes["db.1"].restart,
@@ -186,39 +195,47 @@ fn fails(text: &str, expected: &[&str]) {
 
 #[test]
 fn problems_of_functions_name_position_and_allowed_values() {
-    let function = |rest: &str| {
+    fn function(rest: &str) -> String {
         format!(
-            "functions: {{fib: {{command: [x], annotations: {{SlimFaas/Function: 'true'}}, {rest}}}}}"
+            "functions: {{fib: {{command: [x], annotations: {{SlimFaas/Function: 'true'}}, \
+             {rest}}}}}"
         )
-    };
+    }
+
     fails(
         &function("health: {path: health}"),
         &[
-            r#"m.yaml:1 functions.fib.health.path: "health" is not a URL path: start it with / and percent-encode what is not ASCII"#,
+            "m.yaml:1 functions.fib.health.path: \"health\" is not a URL path: start it with / \
+             and percent-encode what is not ASCII",
         ],
     );
     fails(
         &function("health: {periodSeconds: 0}"),
         &[
-            r#"m.yaml:1 functions.fib.health.periodSeconds: "0" is not a whole number from 1 to 86400"#,
+            "m.yaml:1 functions.fib.health.periodSeconds: \"0\" is not a whole number from 1 to \
+             86400",
         ],
     );
     fails(
         &function("debugUrl: 'https://localhost:1'"),
         &[
-            "m.yaml:1 functions.fib.debugUrl: must be an absolute http URL with a port and no path, such as http://localhost:5005",
+            "m.yaml:1 functions.fib.debugUrl: must be an absolute http URL with a port and no \
+             path, such as http://localhost:5005",
         ],
     );
     fails(
         &function("workingDirectory: nowhere"),
         &[
-            "m.yaml:1 functions.fib.workingDirectory: there is no such directory; it is relative to the first manifest file",
+            "m.yaml:1 functions.fib.workingDirectory: there is no such directory; it is relative \
+             to the first manifest file",
         ],
     );
+
     fails(
         "functions: {fib: {}}",
         &[
-            "m.yaml:1 functions.fib.command: a command is required: a list of the binary and its arguments, run without a shell",
+            "m.yaml:1 functions.fib.command: a command is required: a list of the binary and its \
+             arguments, run without a shell",
             "m.yaml:1 functions.fib.annotations: SlimFaas/Function: \"true\" is required",
         ],
     );
@@ -229,13 +246,17 @@ fn problems_of_functions_name_position_and_allowed_values() {
     fails(
         "functions: {F: {command: [x], annotations: {SlimFaas/Function: 'true'}}}",
         &[
-            "m.yaml:1 functions.F: functions are named by 3 to 63 lower-case letters, digits, `_` and `-`",
+            "m.yaml:1 functions.F: functions are named by 3 to 63 lower-case letters, digits, \
+             `_` and `-`",
         ],
     );
+
     fails(
-        "processes: {redis: {command: [x]}}\nfunctions: {fib: {command: [x], annotations: {SlimFaas/Function: 'true', SlimFaas/DependsOn: 'processes:redi'}}}",
+        "processes: {redis: {command: [x]}}\nfunctions: {fib: {command: [x], annotations: \
+         {SlimFaas/Function: 'true', SlimFaas/DependsOn: 'processes:redi'}}}",
         &[
-            r#"m.yaml:2 functions.fib.annotations.SlimFaas/DependsOn: there is no process "redi" under processes; did you mean redis?"#,
+            "m.yaml:2 functions.fib.annotations.SlimFaas/DependsOn: there is no process \"redi\" \
+             under processes; did you mean redis?",
         ],
     );
 }
@@ -253,9 +274,11 @@ fn other_problems_name_position_and_allowed_values() {
     fails(
         "cluster: {nodeLogLevel: eror}",
         &[
-            r#"m.yaml:1 cluster.nodeLogLevel: "eror" is not one of Trace, Debug, Information, Warning, Error, Critical, None; did you mean Error?"#,
+            "m.yaml:1 cluster.nodeLogLevel: \"eror\" is not one of Trace, Debug, Information, \
+             Warning, Error, Critical, None; did you mean Error?",
         ],
     );
+
     fails(
         "cluster: {entrypointPort: 5500}",
         &["m.yaml:1 cluster.entrypointPort: 5500 is inside of processPorts; move one of them"],
@@ -268,6 +291,7 @@ fn other_problems_name_position_and_allowed_values() {
         "processPorts: {from: 6000, to: 5100}",
         &["m.yaml:1 processPorts: from (6000) is above to (5100)"],
     );
+
     fails(
         "schemaVersion: 2",
         &[r#"m.yaml:1 schemaVersion: "2" is not a whole number from 1 to 1"#],
@@ -275,7 +299,8 @@ fn other_problems_name_position_and_allowed_values() {
     fails(
         "processes: {db: {command: [x], port: no}}",
         &[
-            "m.yaml:1 processes.db.port: must be `auto` or a port from 1 to 65535; leave it out for a process without a port",
+            "m.yaml:1 processes.db.port: must be `auto` or a port from 1 to 65535; leave it out \
+             for a process without a port",
         ],
     );
 }
@@ -287,7 +312,8 @@ fn messages_do_not_contain_values_of_variables() {
     assert_eq!(
         problems,
         [
-            "m.yaml:1 cluster.raftPortBase: variable MISSING is not set: set it in the environment or in a file given with --env-file",
+            "m.yaml:1 cluster.raftPortBase: variable MISSING is not set: set it in the \
+             environment or in a file given with --env-file",
             r#"m.yaml:1 cluster.nodes: "${SECRET}" is not a whole number from 1 to 3"#,
         ]
     );
@@ -303,8 +329,10 @@ fn reports_problems_of_all_files_at_once() {
     let two = files.write("two.yaml", "a: [\n");
     let env_file = files.write("x.env", "nonsense\n");
     let missing = files.directory.join("missing.yaml");
+
     let problems = load(&[one, two, missing], &[env_file], &env(&[])).unwrap_err();
-    let shown: Vec<String> = problems.iter().map(ToString::to_string).collect();
+
+    let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
     for part in [
         "one.yaml:1 name",
         "one.yaml:4 functions.fib.comand",
@@ -313,8 +341,8 @@ fn reports_problems_of_all_files_at_once() {
         "x.env:1",
     ] {
         assert!(
-            shown.iter().any(|problem| problem.contains(part)),
-            "{part} in {shown:#?}"
+            messages.iter().any(|problem| problem.contains(part)),
+            "{part} in {messages:#?}"
         );
     }
 }
@@ -324,30 +352,30 @@ fn overlays_and_env_files_apply_in_order() {
     let files = Files::new();
     let base = files.write(
         "base.yaml",
-        "name: a\nfunctions: {fib: {command: ['${A}', '${B}', '${C}'], annotations: {SlimFaas/Function: 'true'}}}\n",
+        "name: a\nfunctions: {fib: {command: ['${A}', '${B}', '${C}'], annotations: \
+         {SlimFaas/Function: 'true'}}}\n",
     );
     let over = files.write(
         "over.yaml",
         "functions: {fib: {environment: {X: y}}}\nname: b\n",
     );
-    let (first, second) = (
-        files.write("1.env", "A=1\nB=1\nC=1\n"),
-        files.write("2.env", "B=2\nC=2\n"),
-    );
+    let first = files.write("1.env", "A=1\nB=1\nC=1\n");
+    let second = files.write("2.env", "B=2\nC=2\n");
+
     let (manifest, _) = load(&[base, over], &[first, second], &env(&[("C", "3")])).unwrap();
+
     let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
         panic!("processes")
     };
-    assert_eq!(
-        (launch.command.join(" "), manifest.name.as_str()),
-        ("1 2 3".to_owned(), "b")
-    );
+    assert_eq!(manifest.name, "b");
+    assert_eq!(launch.command, ["1", "2", "3"]);
     assert_eq!(launch.environment, env(&[("X", "y")]));
 }
 
 #[test]
 fn manifest_can_refer_to_the_running_binary() {
-    let text = "functions: {fib: {command: ['${SLIMFAAS_EXE}'], annotations: {SlimFaas/Function: 'true'}}}";
+    let text = "functions: {fib: {command: ['${SLIMFAAS_EXE}'], annotations: {SlimFaas/Function: \
+                'true'}}}";
     let (manifest, _) = load_text(text).unwrap();
     let FunctionRuntime::Processes(launch) = &manifest.functions["fib"].runs else {
         panic!("processes")
@@ -360,14 +388,16 @@ fn manifest_can_refer_to_the_running_binary() {
 
 #[test]
 fn reads_jobs() {
-    let text = "jobs: {report: {command: [x], ttlSecondsAfterFinished: 5, restartPolicy: OnFailure, resources: {limits: {cpu: 1}}, \
-                annotations: {SlimFaas/Job: 'true', SlimFaas/NumberParallelJob: '2', SlimFaas/DefaultVisibility: x}}}";
+    let text = "jobs: {report: {command: [x], ttlSecondsAfterFinished: 5, restartPolicy: \
+                OnFailure, resources: {limits: {cpu: 1}}, annotations: {SlimFaas/Job: 'true', \
+                SlimFaas/NumberParallelJob: '2', SlimFaas/DefaultVisibility: x}}}";
+
     let (manifest, warnings) = load_text(text).unwrap();
+
     let spec = &manifest.jobs["report"].spec;
-    assert_eq!(
-        (spec.concurrency, spec.ttl_seconds, spec.backoff_limit),
-        (2, 5, 1)
-    );
+    assert_eq!(spec.concurrency, 2);
+    assert_eq!(spec.ttl_seconds, 5);
+    assert_eq!(spec.backoff_limit, 1);
     assert_eq!(spec.restart_policy.as_str(), "OnFailure");
     let found = "found \"x\"; allowed: Public or Private; used instead: Private";
     assert_eq!(
@@ -376,6 +406,7 @@ fn reads_jobs() {
             "m.yaml:1 jobs.report.annotations.SlimFaas/DefaultVisibility: {found}"
         )]
     );
+
     let problems = load_text("jobs: {report: {command: [x], backoffLimit: -1}, r: {command: [x]}}")
         .unwrap_err();
     assert_eq!(
@@ -391,8 +422,10 @@ fn reads_jobs() {
 
 #[test]
 fn invalid_annotation_is_a_warning() {
-    let text = "functions: {fib: {command: [x], annotations: {SlimFaas/Function: 'true', SlimFaas/ReplicasMin: many}}}";
+    let text = "functions: {fib: {command: [x], annotations: {SlimFaas/Function: 'true', \
+                SlimFaas/ReplicasMin: many}}}";
     let (manifest, warnings) = load_text(text).unwrap();
+
     assert_eq!(manifest.functions["fib"].problems.len(), 1);
     assert_eq!(warnings.len(), 1);
     assert!(
@@ -402,22 +435,27 @@ fn invalid_annotation_is_a_warning() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 512,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn loader_accepts_any_text_without_panic(text in "[ -~\n\t]{0,200}") {
-        load_text(&text).ok();
+        let _ = load_text(&text);
     }
 
     /// Builds the input from pieces of the schema, to get past the parser.
     #[test]
     fn loader_accepts_any_pieces_of_the_schema_without_panic(
         pieces in prop::collection::vec(prop::sample::select(vec![
-            "functions:", "fib:", "command:", "[x]", "health:", "path:", "/h", "{", "}", "[", "]", ",", "\n", "\n  ",
-            "\n    ", "~", "${A}", "$", "- ", "&a ", "*a", "!!int ", "annotations:", "SlimFaas/Function:", "'true'",
-            "processes:", "port:", "auto", "99999", "-1", "<<:", "cluster:", "nodes:", "jobs:", "debugUrl:", "http://[",
+            "functions:", "fib:", "command:", "[x]", "health:", "path:", "/h", "{", "}", "[", "]",
+            ",", "\n", "\n  ", "\n    ", "~", "${A}", "$", "- ", "&a ", "*a", "!!int ",
+            "annotations:", "SlimFaas/Function:", "'true'", "processes:", "port:", "auto", "99999",
+            "-1", "<<:", "cluster:", "nodes:", "jobs:", "debugUrl:", "http://[",
         ]), 0..40)
     ) {
-        load_text(&pieces.join(" ")).ok();
+        let _ = load_text(&pieces.join(" "));
     }
 }

@@ -10,7 +10,7 @@ use http::uri::Authority;
 use serde::Serialize;
 
 use crate::address::{Address, BaseUrl};
-use crate::network::IpNetwork;
+use crate::network::{IpNetwork, is_in_any, is_metadata_address, networks};
 use crate::path::{PathPrefix, RequestPath};
 
 /// Maximum length of a callback's URL in bytes.
@@ -93,14 +93,10 @@ pub struct CallbackNetworks {
     pub networks: Vec<IpNetwork>,
 }
 
-/// Networks that cannot be allowed: unspecified, link-local and multicast addresses, and the
-/// metadata services of clouds that use other ones.
-static FORBIDDEN: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
-    networks(
-        "0.0.0.0/8 169.254.0.0/16 224.0.0.0/3 :: fe80::/10 ff00::/8 100.100.100.200 \
-         168.63.129.16 fd00:ec2::/32",
-    )
-});
+/// Networks that cannot be allowed, besides the metadata services: unspecified and multicast
+/// addresses.
+static FORBIDDEN: LazyLock<Vec<IpNetwork>> =
+    LazyLock::new(|| networks("0.0.0.0/8 224.0.0.0/3 :: ff00::/8"));
 
 /// Special-purpose networks (RFC 6890), and all of IPv6 outside `2000::/3`. Some of them embed an
 /// IPv4 address.
@@ -111,16 +107,6 @@ static NOT_GLOBAL: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
          2001::/23 2001:db8::/32 2002::/16",
     )
 });
-
-fn networks(list: &str) -> Vec<IpNetwork> {
-    list.split(' ')
-        .map(|network| network.parse().expect("the constants are networks"))
-        .collect()
-}
-
-fn is_in_any(networks: &[IpNetwork], address: IpAddr) -> bool {
-    networks.iter().any(|network| network.contains(address))
-}
 
 impl CallbackNetworks {
     /// Returns the default: public addresses, and in local mode those of this machine too.
@@ -138,7 +124,7 @@ impl CallbackNetworks {
 
     /// Returns whether a callback may connect to `address`.
     pub fn allows(&self, address: IpAddr) -> bool {
-        if is_in_any(&FORBIDDEN, address) {
+        if is_metadata_address(address) || is_in_any(&FORBIDDEN, address) {
             return false;
         }
         if is_in_any(&self.networks, address) {

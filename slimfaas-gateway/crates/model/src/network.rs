@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use ipnet::IpNet;
 use serde::Serialize;
@@ -43,6 +44,28 @@ impl Serialize for IpNetwork {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }
+}
+
+/// The link-local ranges, and the metadata services outside them: those of Alibaba Cloud, Azure,
+/// AWS and Google Cloud.
+static METADATA: LazyLock<Vec<IpNetwork>> = LazyLock::new(|| {
+    networks("169.254.0.0/16 fe80::/10 100.100.100.200 168.63.129.16 fd00:ec2::/32 fd20:ce::254")
+});
+
+/// Returns whether `address` may be a cloud's metadata or credential service, which trusts its
+/// clients by their location. No URL that a function or a caller chooses may lead there.
+pub fn is_metadata_address(address: IpAddr) -> bool {
+    is_in_any(&METADATA, address)
+}
+
+pub(crate) fn networks(list: &str) -> Vec<IpNetwork> {
+    list.split(' ')
+        .map(|network| network.parse().expect("the constants are networks"))
+        .collect()
+}
+
+pub(crate) fn is_in_any(networks: &[IpNetwork], address: IpAddr) -> bool {
+    networks.iter().any(|network| network.contains(address))
 }
 
 #[cfg(test)]

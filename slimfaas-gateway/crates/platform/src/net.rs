@@ -2,6 +2,7 @@
 
 pub mod client;
 pub mod connections;
+pub mod egress;
 pub mod https;
 pub mod socket_options;
 pub mod status;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_model::address::Address;
@@ -43,12 +43,16 @@ pub struct OpenResponse {
 /// # Errors
 ///
 /// Fails if the connection ends, or the response is not valid HTTP.
-pub async fn open(
+pub async fn open<B>(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     protocol: UpstreamProtocol,
     buffer_bytes: u16,
-    request: Request<Full<Bytes>>,
-) -> hyper::Result<OpenResponse> {
+    request: Request<B>,
+) -> hyper::Result<OpenResponse>
+where
+    B: Body<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
     let io = TokioIo::new(stream);
     let mut tasks = JoinSet::new();
 

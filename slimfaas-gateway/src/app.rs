@@ -16,7 +16,6 @@ mod store_record;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::thread;
 
 use futures::FutureExt;
@@ -35,7 +34,8 @@ use slimfaas_proxy::budget::body::BodyMemory;
 use slimfaas_proxy::events::{Events, EventsError};
 use slimfaas_proxy::queued::{Deliveries, Intake};
 use slimfaas_proxy::{
-    Admission, Gateway, OriginPolicy, ProxyWarnings, ServicePorts, TrafficStats, run_core,
+    Admission, Gateway, Handlers, OriginPolicy, ProxyWarnings, ServicePorts, ShutdownFlag,
+    TrafficStats, run_core,
 };
 use slimfaas_registry::Registry;
 use slimfaas_scaler::scraper::{Scraper, ScraperOptions};
@@ -64,6 +64,7 @@ pub struct App {
     foundation: Foundation,
     listeners: Listeners,
     gateway: Arc<Gateway>,
+    handlers: Handlers,
     scaler: Scaler,
     scraper: Scraper,
     api_workers: ApiWorkers,
@@ -140,12 +141,13 @@ impl App {
         let scaler = foundation.scaler();
         let scraper = foundation.scraper();
         let (api, api_workers) = foundation.api(&scraper);
-        let gateway = Arc::new(foundation.gateway(api, listeners.dashboard)?);
+        let (gateway, handlers) = foundation.gateway(api, listeners.dashboard)?;
 
         Ok(Self {
             foundation,
             listeners,
-            gateway,
+            gateway: Arc::new(gateway),
+            handlers,
             scaler,
             scraper,
             api_workers,
@@ -244,6 +246,7 @@ impl App {
             foundation.config.listen.address,
             deliveries,
             &self.gateway,
+            &self.handlers,
             &signals.traffic,
         )?;
 
@@ -403,7 +406,11 @@ impl Foundation {
     }
 
     /// Creates the state that the traffic threads share.
-    fn gateway(&self, api: Api, dashboard: Option<SocketAddr>) -> Result<Gateway, BuildError> {
+    fn gateway(
+        &self,
+        api: Api,
+        dashboard: Option<SocketAddr>,
+    ) -> Result<(Gateway, Handlers), BuildError> {
         let Self {
             config,
             source,
@@ -421,17 +428,14 @@ impl Foundation {
             None => CallbackNetworks::default_for(config.orchestrator == OrchestratorConfig::Local),
         };
 
-        Ok(Gateway {
+        let gateway = Gateway {
             admission,
             registry: Arc::clone(&source.registry),
             callers: Arc::clone(&source.callers),
             identities: source.identities.clone(),
             wake: Arc::new(self.wake.clone()),
-            own: Arc::new(api),
-            intake: buffers.intake,
             identity_headers: config.identity_headers.clone(),
             callback_networks,
-            events: buffers.events,
             body_memory: buffers.memory,
             connector: Arc::new(UpstreamConnector::new(config.skips_tls_verification)),
             origin_policy: OriginPolicy::new(config),
@@ -444,8 +448,14 @@ impl Foundation {
             hides_private: config.hides_private,
             stats: TrafficStats::register(instruments),
             tracer: self.telemetry.tracer.clone(),
-            leaving: AtomicBool::new(false),
-        })
+            shutdown: ShutdownFlag::default(),
+        };
+        let handlers = Handlers {
+            api: Arc::new(api),
+            intake: buffers.intake,
+            events: buffers.events,
+        };
+        Ok((gateway, handlers))
     }
 
     /// Spawns the workers that follow dependencies, token files and the history of functions.
@@ -692,6 +702,7 @@ fn spawn_cores(
     address: IpAddr,
     deliveries: Vec<Deliveries>,
     gateway: &Arc<Gateway>,
+    handlers: &Handlers,
     drain: &drain::Watch,
 ) -> io::Result<Workers> {
     let cores = listeners.len();
@@ -701,6 +712,7 @@ fn spawn_cores(
     for (core, (listeners, deliveries)) in listeners.into_iter().zip(deliveries).enumerate() {
         let name = format!("traffic-{core}");
         let gateway = Arc::clone(gateway);
+        let handlers = handlers.clone();
         let drain = drain.named(&name);
         let ports = ServicePorts {
             address,
@@ -710,7 +722,9 @@ fn spawn_cores(
 
         let (sender, ended) = oneshot::channel();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            let result = run_core(listeners, ports, gateway, idle_max, deliveries, drain);
+            let result = run_core(
+                listeners, ports, gateway, handlers, idle_max, deliveries, drain,
+            );
             let _ = sender.send(result);
         })?;
 

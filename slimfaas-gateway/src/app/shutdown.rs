@@ -3,7 +3,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -138,7 +137,7 @@ impl Shutdown {
 
         // Load balancers must notice the shutdown before connections are refused.
         let unready = self.readiness.block("the process to end");
-        self.gateway.leaving.store(true, Ordering::Relaxed);
+        self.gateway.shutdown.set();
         tokio::time::sleep(self.delay).await;
 
         // This is logged before the drain, which may last until SIGKILL.

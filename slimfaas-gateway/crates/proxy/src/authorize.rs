@@ -1,5 +1,27 @@
 //! Stage 3: decides what a caller may call.
+//!
+//! The decisions are pure functions of the caller, which the connection identifies, and of the
+//! function's annotations. Each returns a proof that no other module can construct, and without
+//! which [`crate::forward`] sends nothing.
+//!
+//! | way in | decision | proof |
+//! |---|---|---|
+//! | call by prefix or host name, on either HTTP path | [`call`] | `AuthorizedCall` |
+//! | asynchronous call, completion report, event | [`call`] | `AuthorizedCall` |
+//! | port of a Service | [`service`] | `ServiceAuthorization`, then `AuthorizedCall` |
+//! | delivery of a queued request or an event; redirect | [`delivery`] | `AuthorizedDelivery` |
+//! | result callback | [`callback_url`] | stored, then a delivery or a check of the address |
+//!
+//! [`visibility`] has the rules that they share. [`origin_policy`] recognizes cross-site requests,
+//! and a [`port_guard`] adds access control to a whole port.
 
+pub(crate) mod call;
+pub(crate) mod callback_url;
+pub(crate) mod delivery;
 pub(crate) mod origin_policy;
 pub(crate) mod port_guard;
+pub(crate) mod service;
+
+#[cfg(test)]
+mod tests;
 pub mod visibility;

@@ -1,4 +1,9 @@
 //! The client's side of a connection, and its limits.
+//!
+//! - [`admission`]: the number of connections and requests;
+//! - [`timeouts`]: the client's socket, and how long the client may take;
+//! - [`streams`]: the requests of an HTTP/2 connection;
+//! - [`request_body`]: the size and rate of a body.
 
 pub(crate) mod admission;
 pub(crate) mod request_body;

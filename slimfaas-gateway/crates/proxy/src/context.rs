@@ -1,6 +1,11 @@
 //! State and telemetry that all stages use.
+//!
+//! - [`gateway`]: the state of all cores, and of one;
+//! - [`connection`]: an accepted connection, and the identity of its caller;
+//! - [`stats`], [`trace`] and [`proxy_warnings`]: metrics, spans and warnings.
 
 pub(crate) mod connection;
+pub(crate) mod gateway;
 pub(crate) mod proxy_warnings;
 pub(crate) mod stats;
 pub(crate) mod trace;

@@ -1,14 +1,26 @@
-//! Events.
+//! Events: a request that is sent to every ready replica of every subscriber.
+//!
+//! - `publish` serves the publisher's request, within the `limits` that all events share and the
+//!   `backlog` of each function;
+//! - `receive` reads the event's `name` and body, validates a `cloud_event`, and writes a large
+//!   body to the `spool`;
+//! - `subscribers` finds the targets, and `delivery` sends the event to one of them;
+//! - `report` answers the publisher as it would [`prefer`], and `stats` has the metrics.
+//!
+//! [`publisher`] is the client of `slimfaas publish`.
 
-pub(crate) mod backlog;
-pub(crate) mod cloud_event;
-pub(crate) mod delivery;
-pub(crate) mod name;
+mod backlog;
+mod cloud_event;
+mod delivery;
+mod limits;
+mod name;
 pub mod prefer;
 pub(crate) mod publish;
 pub mod publisher;
-pub(crate) mod report;
-pub(crate) mod spool;
-pub(crate) mod stats;
+mod receive;
+mod report;
+mod spool;
+mod stats;
+mod subscribers;
 
-pub use self::publish::{Events, EventsError};
+pub use self::limits::{Events, EventsError};

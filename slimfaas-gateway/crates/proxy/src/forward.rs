@@ -1,6 +1,14 @@
 //! Stage 4: takes an authorized request to an endpoint.
+//!
+//! - [`sync_call`] serves a synchronous call, with the steps of [`web`] and [`retry`];
+//! - [`tcp`] relays a connection that is not HTTP;
+//! - [`dispatch`] tries endpoints for both and for the fast path, after [`wake`];
+//! - [`exchange`] sends a queued request or an event, whose response no client reads.
 
+pub(crate) mod dispatch;
 pub(crate) mod exchange;
-pub(crate) mod retry;
+mod retry;
+pub(crate) mod sync_call;
+pub(crate) mod tcp;
 pub(crate) mod wake;
 pub(crate) mod web;

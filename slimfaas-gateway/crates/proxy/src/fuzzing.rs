@@ -3,4 +3,4 @@
 pub use crate::fast_path::codec::{FastPathRequest, write_response};
 pub use crate::forward::web::mount::Mount;
 pub use crate::upstream::message::{BodyFraming, BodyPart, read_response};
-pub use crate::upstream::{prepare, write_request};
+pub use crate::upstream::outbound::{prepare, write_request};

@@ -1,23 +1,20 @@
-//! The interface to the routes that the gateway answers itself. The proxy knows none of them: it
-//! passes on every request that is not for a function.
+//! The interface to the gateway API: the routes that the gateway answers itself. The proxy knows
+//! none of them, and passes on every request that is not for a function.
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use http::uri::PathAndQuery;
 use http::{Response, request};
-use hyper::body::Body as _;
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_telemetry::trace::TraceContext;
 
 use crate::authorize::origin_policy::OriginPolicy;
-use crate::body_limits;
 use crate::budget::body::Purpose;
-use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::client::streams::Stream;
 use crate::context::connection::Connection;
 use crate::context::trace::{self, Trace};
@@ -94,11 +91,8 @@ impl ApiRequest<'_> {
     /// Warns if the request has the headers of a proxy. Its `caller` was authorized as internal to
     /// `target`.
     pub fn warn_if_forwarded(&self, caller: &Caller, target: &FunctionId) {
-        self.connection
-            .core
-            .gateway
-            .proxy_warnings
-            .check(&self.head.headers, caller, target);
+        let warnings = &self.connection.gateway().proxy_warnings;
+        warnings.check(&self.head.headers, caller, target);
     }
 
     /// Returns whether the names of private functions and jobs are hidden from external callers.
@@ -114,16 +108,16 @@ impl ApiRequest<'_> {
     /// Returns whether the gateway runs in local mode and the request comes from the same machine.
     /// Cross-origin requests and requests with forwarding headers do not count.
     pub fn is_from_local_user(&self) -> bool {
-        self.origin_policy().checks_all()
+        self.origin_policy().is_local_mode()
             && self.connection.peer.ip().to_canonical().is_loopback()
             && !is_forwarded(&self.head.headers)
-            && !self.connection.is_proxied(false)
+            && !self.connection.has_proxy_address()
             && self.origin_policy().check_administration(self.head).is_ok()
     }
 
     /// Returns whether the gateway is shutting down, so that long polls should end.
     pub fn is_leaving(&self) -> bool {
-        self.connection.core.gateway.leaving.load(Ordering::Relaxed)
+        self.connection.gateway().shutdown.is_set()
     }
 
     /// Returns the checks against cross-site requests.
@@ -151,40 +145,31 @@ impl ApiRequest<'_> {
         let Some(body) = self.body.take() else {
             return Ok(Bytes::new());
         };
-        if body
-            .size_hint()
-            .exact()
-            .is_some_and(|length| length > limit)
-        {
-            return Err(Rejection::BodyTooLarge { limit }.into());
-        }
-        let gateway = &self.connection.core.gateway;
-        let body = RequestBody::new(
-            body,
-            BodyLimits {
-                bytes: limit,
-                ..body_limits(&gateway.limits)
-            },
-        );
+        body.check_size(limit)?;
+
+        let gateway = self.connection.gateway();
+        let body = RequestBody::new(body, BodyLimits::of(&gateway.limits).with_size(limit));
         let mut buffer = gateway
             .body_memory
             .buffer(self.client(), Purpose::GatewayApi(workload))
             .await?;
         let arrival = Arc::clone(buffer.arrival());
+
         let reading = body.whole_within(usize::try_from(limit).unwrap_or(usize::MAX), &mut buffer);
         match arrival.unless_revoked(reading).await? {
-            Ok(Ok(whole)) => Ok(whole),
-            Ok(Err(_larger)) => Err(Rejection::BodyTooLarge { limit }.into()),
-            Err(fault) => Err(fault
-                .rejection()
-                .map_or(ApiFailure::ClientGone, ApiFailure::Rejected)),
+            Ok(Buffered::Whole(bytes)) => Ok(bytes),
+            Ok(Buffered::Larger(_)) => Err(Rejection::BodyTooLarge { limit }.into()),
+            Err(fault) => match fault.rejection() {
+                Some(rejection) => Err(rejection.into()),
+                None => Err(ApiFailure::ClientGone),
+            },
         }
     }
 
     /// Starts the producer span of a message for `destination`, and returns its context if the
     /// request is traced.
     pub fn begin_send(&mut self, destination: &str) -> Option<TraceContext> {
-        trace::begin_send(self.trace, &destination.into()).0
+        trace::begin_send(self.trace, &destination.into()).context
     }
 
     /// Ends the producer span with the id of the stored message.
@@ -195,7 +180,7 @@ impl ApiRequest<'_> {
 
 /// Passes a request to [`GatewayApi`] and records its outcome.
 pub(crate) async fn serve(
-    connection: &Connection,
+    api: &dyn GatewayApi,
     stream: Option<&Stream>,
     head: &request::Parts,
     target: &PathAndQuery,
@@ -205,12 +190,13 @@ pub(crate) async fn serve(
     let request = ApiRequest {
         head,
         target,
-        connection,
+        connection: &outcome.connection,
         stream,
         body: Some(body),
         trace: &mut outcome.trace,
     };
-    let served = connection.core.gateway.own.serve(request).await;
+
+    let served = api.serve(request).await;
     match served {
         Ok(response) => outcome.answer(response),
         Err(ApiFailure::Rejected(rejection)) => outcome.reject(rejection),

@@ -1,13 +1,18 @@
-//! Asynchronous calls.
+//! Asynchronous calls: the two ends of the queue, which the gateway crate connects.
+//!
+//! - `enqueue` reads a call with its `options`, and passes it to the [`Intake`];
+//! - `deliver` makes one attempt to send a [`Delivery`] to its function;
+//! - `result_callback` sends the result of a call to another server.
 
 pub(crate) mod deliver;
 pub(crate) mod enqueue;
-pub(crate) mod options;
-pub(crate) mod result_callback;
+mod options;
+mod result_callback;
 
-pub use self::deliver::{Content, Delivered, Deliveries, Delivery, ResponsePart, ResponseSink};
+pub use self::deliver::{Content, Delivered, Deliveries, Delivery};
 pub use self::enqueue::{
     Accepted, BodyUpload, Intake, IntakeFuture, LOGGED_BODY_BYTES_MAX, Receipt, RequestedOptions,
 };
 pub use self::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey};
-pub use self::result_callback::CallbackReceiver;
+pub use crate::authorize::callback_url::CallbackReceiver;
+pub use crate::upstream::response::{ResponsePart, ResponseSink};

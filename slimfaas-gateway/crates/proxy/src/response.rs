@@ -1,4 +1,8 @@
-//! The response for the client, and the outcome of its request.
+//! Stage 6: responds to the client, and records the outcome of its request.
+//!
+//! - [`respond`] builds the response, with a [`body`] and the headers of [`cors`];
+//! - [`outcome`] logs and counts the request when that body ends;
+//! - [`early_response`] finishes an upload that outlives its response.
 
 pub mod body;
 pub(crate) mod cors;

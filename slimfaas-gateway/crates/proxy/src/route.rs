@@ -1,4 +1,27 @@
 //! Stage 2: finds the destination of a request.
+//!
+//! - [`router`] parses host name, method and path;
+//! - [`find_function`] looks up the function that a route names;
+//! - [`redirect`] resolves a redirect that a delivery may follow.
 
 pub(crate) mod redirect;
 pub mod router;
+
+use std::sync::Arc;
+
+use slimfaas_registry::view::{Function, View};
+
+/// Finds a function by its name or host name. Skips TCP functions: a database may take parts of an
+/// HTTP request for commands.
+pub(crate) fn find_function<'v>(
+    view: &'v View,
+    name: &str,
+    is_by_host: bool,
+) -> Option<&'v Arc<Function>> {
+    let function = if is_by_host {
+        view.route_host(name)
+    } else {
+        view.route(name)
+    };
+    function.filter(|function| !function.spec.is_tcp)
+}

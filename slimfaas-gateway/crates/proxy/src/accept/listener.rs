@@ -1,8 +1,6 @@
-//! One core of the data path, with its own runtime, listening sockets and connections.
+//! Accepts the connections of one port, and serves each until it ends or times out.
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,28 +18,24 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, LocalOptions};
-use tokio::task::JoinSet;
 
-use super::service_ports::{self, ServicePorts};
 use crate::client::streams::{Stream, StreamExecutor};
 use crate::client::timeouts::{
     ClientStream, ClientTimeouts, ConnectionActivity, ResponseRate, TooSlow,
 };
-use crate::context::connection::Connection;
-use crate::fast_path::{self, HttpDate};
-use crate::queued::deliver::{self, Deliveries};
-use crate::upstream::pool::{Pool, PoolLimits};
+use crate::context::connection::{Connection, ServiceClient};
+use crate::context::gateway::Core;
+use crate::fast_path;
+use crate::forward::tcp;
+use crate::serve::{Handlers, serve_request};
 use crate::wire::h2_limits::LimitedHttp2;
-use crate::wire::io::ReadBuffers;
-use crate::{Core, Gateway, serve_request};
 
 /// HTTP/2 flow-control windows of a stream and of a connection, in bytes.
 const H2_STREAM_WINDOW: u32 = 256 * 1024;
 const H2_CONNECTION_WINDOW: u32 = 1024 * 1024;
 
-/// Divisor of the windows of connections without a permit of [`Gateway::h2_windows`]. The result
-/// matches what an HTTP/1.1 connection may buffer.
+/// Divisor of the windows of connections without a permit of [`crate::Gateway::h2_windows`]. The
+/// result matches what an HTTP/1.1 connection may buffer.
 const H2_NARROWER: u32 = 16;
 
 /// Bytes of an HTTP/2 response that are buffered for a slow client, besides the last piece. This
@@ -53,99 +47,36 @@ const H2_SEND_BYTES: usize = 16 * 1024;
 const H2_PING_INTERVAL: Duration = Duration::from_secs(60);
 const H2_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// hyper's servers for connections with wide and with narrow HTTP/2 windows.
-pub(crate) type Servers = [Rc<auto::Builder<StreamExecutor>>; 2];
+/// Pause after a failure to accept.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Runs one core until drained; call it on a thread of its own. It keeps at most
-/// `idle_upstream_max` unused connections to functions.
-///
-/// # Errors
-///
-/// Fails if the runtime cannot be created, a listener cannot be registered, or an accept loop
-/// panics.
-pub fn run(
-    listeners: Vec<std::net::TcpListener>,
-    service_ports: ServicePorts,
-    gateway: Arc<Gateway>,
-    idle_upstream_max: usize,
-    deliveries: Deliveries,
-    drain: drain::Watch,
-) -> io::Result<()> {
-    let runtime = Builder::new_current_thread()
-        .enable_all()
-        .build_local(LocalOptions::default())?;
-    runtime.block_on(async move {
-        let buffers = Rc::<ReadBuffers>::default();
-        let connector = Arc::clone(&gateway.connector);
-        let limits = pool_limits(&gateway.limits, idle_upstream_max);
-        let pool = Pool::new(
-            limits,
-            Rc::clone(&buffers),
-            connector,
-            gateway.admission.clone(),
-        );
-        let streams = StreamExecutor::default();
-        let servers = [1, H2_NARROWER]
-            .map(|narrower| Rc::new(server(&gateway.limits, narrower, streams.clone())));
-        let core = Rc::new(Core {
-            gateway,
-            pool,
-            streams,
-            buffers,
-            date: HttpDate::default(),
-        });
-        let mut accepting = JoinSet::new();
-        for listener in listeners {
-            let listener = TcpListener::from_std(listener)?;
-            accepting.spawn_local(accept(
-                listener,
-                None,
-                Rc::clone(&core),
-                servers.clone(),
-                drain.clone(),
-            ));
-        }
-        accepting.spawn_local(service_ports::listen(
-            service_ports,
-            Rc::clone(&core),
-            servers,
-            drain.clone(),
-        ));
-        accepting.spawn_local(deliver::run(Rc::clone(&core), deliveries, drain.clone()));
-        let mut end = drain.clone();
-        drop(drain);
-        while let Some(ended) = accepting.join_next().await {
-            ended.map_err(io::Error::other)?;
-        }
-        // Connections hold their own watch; this core's runtime must outlive them.
-        end.signaled().await;
-        core_idle(&core, end).await;
-        Ok(())
-    })
+/// The servers for connections with wide and with narrow HTTP/2 windows.
+#[derive(Clone)]
+pub(super) struct Servers {
+    wide: Rc<Server>,
+    narrow: Rc<Server>,
 }
 
-/// Waits until all connections, which each hold a reference to the core, have closed or the drain
-/// times out.
-async fn core_idle(core: &Rc<Core>, mut end: drain::Watch) {
-    let idle = async {
-        while Rc::strong_count(core) > 1 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::select! {
-        biased; // an idle core needs no force
-        () = idle => {}
-        () = end.forced() => {}
-    }
+struct Server {
+    http: auto::Builder<StreamExecutor>,
+    handlers: Rc<Handlers>,
 }
 
-fn pool_limits(limits: &Limits, idle_total: usize) -> PoolLimits {
-    PoolLimits {
-        idle: limits.idle_upstream,
-        idle_total,
-        idle_timeout: limits.idle_upstream_timeout,
-        connect_timeout: limits.connect_timeout,
-        header_bytes: limits.header_bytes,
+impl Servers {
+    pub(super) fn new(core: &Core, handlers: Handlers) -> Self {
+        let handlers = Rc::new(handlers);
+        let wide = Server {
+            http: http_server(core, 1),
+            handlers: Rc::clone(&handlers),
+        };
+        let narrow = Server {
+            http: http_server(core, H2_NARROWER),
+            handlers,
+        };
+        Self {
+            wide: Rc::new(wide),
+            narrow: Rc::new(narrow),
+        }
     }
 }
 
@@ -160,12 +91,9 @@ fn client_timeouts(limits: &Limits) -> ClientTimeouts {
     }
 }
 
-fn server(
-    limits: &Limits,
-    narrower: u32,
-    streams: StreamExecutor,
-) -> auto::Builder<StreamExecutor> {
-    let mut builder = auto::Builder::new(streams);
+fn http_server(core: &Core, window_divisor: u32) -> auto::Builder<StreamExecutor> {
+    let limits = &core.gateway.limits;
+    let mut builder = auto::Builder::new(core.streams.clone());
     builder
         .http1()
         // `timeouts` does this, with one timer per connection instead of one per request.
@@ -175,8 +103,8 @@ fn server(
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.h2_streams)
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-        .initial_stream_window_size(H2_STREAM_WINDOW / narrower)
-        .initial_connection_window_size(H2_CONNECTION_WINDOW / narrower)
+        .initial_stream_window_size(H2_STREAM_WINDOW / window_divisor)
+        .initial_connection_window_size(H2_CONNECTION_WINDOW / window_divisor)
         .max_send_buf_size(H2_SEND_BYTES)
         .keep_alive_interval(H2_PING_INTERVAL)
         .keep_alive_timeout(H2_PING_TIMEOUT);
@@ -184,62 +112,61 @@ fn server(
 }
 
 /// Accepts connections until the drain; on the port of a `service`, all are for that function.
-pub(crate) async fn accept(
+pub(super) async fn accept(
     listener: TcpListener,
     service: Option<FunctionId>,
     core: Rc<Core>,
-    [wide, narrow]: Servers,
+    servers: Servers,
     mut drain: drain::Watch,
 ) {
     // Only the local mode identifies callers by the exact address that they connect to, which takes
     // a system call.
-    let listening = listener
-        .local_addr()
-        .ok()
-        .filter(|_| !core.gateway.origin_policy.checks_all());
+    let listening = if core.gateway.origin_policy.is_local_mode() {
+        None
+    } else {
+        listener.local_addr().ok()
+    };
+
     loop {
         let accepted = tokio::select! {
             biased; // a drained core must not take another connection
             () = drain.signaled() => return,
             accepted = listener.accept() => accepted,
         };
-        match accepted {
-            Ok((stream, peer)) => {
-                let Some(local) = listening.or_else(|| stream.local_addr().ok()) else {
-                    continue;
-                };
-                let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
-                let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else {
-                    continue;
-                };
-                let mut connection = Connection::new(
-                    &core,
-                    &stream,
-                    peer,
-                    local,
-                    drain.clone(),
-                    activity,
-                    admitted,
-                );
-                if service
-                    .as_ref()
-                    .is_some_and(|function| !connection.bind_to_service(&stream, function))
-                {
-                    continue;
-                }
-                let server = Rc::clone(if connection.has_wide_windows() {
-                    &wide
-                } else {
-                    &narrow
-                });
-                spawn_connection(stream, Rc::new(connection), server, drain.clone());
-            }
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, mostly: those in use must end first.
                 tracing::warn!(%error, "cannot accept connections: check the limit of open files");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
             }
+        };
+        let Some(local) = listening.or_else(|| stream.local_addr().ok()) else {
+            continue;
+        };
+
+        let activity = ConnectionActivity::accepted(Tick::of(clock::now()));
+        let Ok(admitted) = core.gateway.admission.connection(peer.ip(), &activity) else {
+            continue;
+        };
+        let mut connection = Connection::new(
+            &core,
+            &stream,
+            peer,
+            local,
+            drain.clone(),
+            activity,
+            admitted,
+        );
+
+        if let Some(function) = &service {
+            let Some(client) = connection.authorize_service(&stream, function) else {
+                continue;
+            };
+            connection.service = Some(client);
         }
+        spawn_connection(stream, Rc::new(connection), &servers, drain.clone());
     }
 }
 
@@ -250,50 +177,52 @@ pub(crate) async fn accept(
 fn spawn_connection(
     stream: TcpStream,
     connection: Rc<Connection>,
-    server: Rc<auto::Builder<StreamExecutor>>,
+    servers: &Servers,
     drain: drain::Watch,
 ) {
+    let server = if connection.has_wide_windows() {
+        Rc::clone(&servers.wide)
+    } else {
+        Rc::clone(&servers.narrow)
+    };
+
     let holder = Arc::clone(connection.admitted.holding());
     let serving = tokio::task::spawn_local(serve_connection(stream, connection, server, drain));
     holder.served_by(serving.abort_handle());
 }
 
+/// Serves a connection as a TCP relay, on the fast path, or with hyper. The relay and hyper are
+/// boxed to keep the future of an idle connection small.
 async fn serve_connection(
     stream: TcpStream,
     connection: Rc<Connection>,
-    server: Rc<auto::Builder<StreamExecutor>>,
+    server: Rc<Server>,
     mut drain: drain::Watch,
 ) {
-    let gateway = Arc::clone(&connection.core.gateway);
+    let gateway = connection.gateway();
     let _open = gateway.stats.connection();
-    if let Some(service) = &connection.service
+
+    if let Some(ServiceClient { authorization, .. }) = connection.service.as_deref()
         && let Some(function) = connection.service_function()
-        && Box::pin(service.is_relayed(&function, &stream)).await
+        && Box::pin(tcp::is_relayed(authorization, &function, &stream)).await
     {
-        return Box::pin(service_ports::relay(stream, &connection, service, function)).await;
+        return Box::pin(tcp::relay(stream, &connection, authorization, function)).await;
     }
-    let limits = client_timeouts(&gateway.limits);
-    let io = ClientStream::new(stream, &connection.activity, limits.response);
-    let io = if connection.allows_fast_path() {
-        let serving = pin!(fast_path::serve(&connection, io));
-        let is_in_use = |_: Pin<&mut _>| connection.activity.unused_since().is_none();
-        supervise(&connection, limits, &mut drain, serving, is_in_use)
-            .await
-            .flatten()
+
+    let rate = client_timeouts(&gateway.limits).response;
+    let io = ClientStream::new(stream, &connection.activity, rate);
+    let left_for_hyper = if connection.allows_fast_path() {
+        let serving = pin!(fast_path::serve(&connection, &server.handlers, io));
+        let activity = &connection.activity;
+        let ended = supervise(&connection, &mut drain, serving, |_| activity.is_in_use()).await;
+        ended.flatten()
     } else {
         Some(io)
     };
-    if let Some(io) = io {
-        // Boxed to keep the future of other connections small.
-        Box::pin(serve_with_hyper(
-            io,
-            &connection,
-            &server,
-            limits,
-            &mut drain,
-        ))
-        .await;
+    if let Some(io) = left_for_hyper {
+        Box::pin(serve_with_hyper(io, &connection, &server, &mut drain)).await;
     }
+
     if connection.activity.is_stalled() {
         gateway.stats.slow_readers.add(1, &[]);
     }
@@ -303,71 +232,94 @@ async fn serve_connection(
 async fn serve_with_hyper(
     io: ClientStream,
     connection: &Rc<Connection>,
-    server: &auto::Builder<StreamExecutor>,
-    limits: ClientTimeouts,
+    server: &Server,
     drain: &mut drain::Watch,
 ) {
-    let served = Rc::clone(connection);
-    let service = service_fn(move |request: Request<Incoming>| {
-        let stream = (request.version() == Version::HTTP_2).then(|| {
-            let stream = Rc::<Stream>::default();
-            served.streams.add(&stream);
-            served.core.streams.expect(&stream);
-            stream
-        });
+    let service = service_fn(|request: Request<Incoming>| {
+        let stream = open_stream(connection, request.version());
+        let handlers = Rc::clone(&server.handlers);
         // Boxed, so that a rejected HTTP/2 request whose response is never read stays small. An
         // `async` block around the future would double its size.
-        Box::pin(serve_request(Rc::clone(&served), request, stream)).map(Ok::<_, Infallible>)
+        Box::pin(serve_request(
+            Rc::clone(connection),
+            handlers,
+            request,
+            stream,
+        ))
+        .map(Ok::<_, Infallible>)
     });
     let io = TokioIo::new(LimitedHttp2::from_client(TokioIo::new(io)));
-    let serving = pin!(server.serve_connection_with_upgrades(io, service));
-    let finish = |serving: Pin<&mut auto::UpgradeableConnection<'_, _, _, _>>| {
+    let serving = pin!(server.http.serve_connection_with_upgrades(io, service));
+
+    let ended = supervise(connection, drain, serving, |serving| {
+        // hyper ends the connection itself after its last request.
         serving.graceful_shutdown();
         true
-    };
-    if let Some(Err(error)) = supervise(connection, limits, drain, serving, finish).await {
+    })
+    .await;
+    if let Some(Err(error)) = ended {
         tracing::debug!(peer = %connection.peer, error, "connection ended");
     }
+}
+
+/// Registers an HTTP/2 request, whose task hyper spawns next.
+fn open_stream(connection: &Connection, version: Version) -> Option<Rc<Stream>> {
+    if version != Version::HTTP_2 {
+        return None;
+    }
+
+    let stream = Rc::<Stream>::default();
+    connection.streams.add(&stream);
+    connection.core.streams.expect(&stream);
+    Some(stream)
 }
 
 /// Serves the connection until it ends, the client times out, or the drain starts. On drain,
 /// `finish` is called and returns whether requests are still in flight.
 async fn supervise<F: Future>(
     connection: &Connection,
-    limits: ClientTimeouts,
     drain: &mut drain::Watch,
     mut serving: Pin<&mut F>,
     finish: impl FnOnce(Pin<&mut F>) -> bool,
 ) -> Option<F::Output> {
     {
         // `FuturesUnordered` polls this future only when it was woken itself, not on each request.
-        let event = async {
-            tokio::select! {
-                biased; // either
-                too_slow = watch(connection, limits) => Some(too_slow),
-                () = drain.signaled() => None,
-                () = goaway(connection) => None,
-            }
-        };
-        let mut events = FuturesUnordered::from_iter([event]);
-        let event = tokio::select! {
-            biased; // the rest is looked at only when the connection has nothing to do
+        let mut interruptions = FuturesUnordered::from_iter([interruption(connection, drain)]);
+        let interruption = tokio::select! {
+            biased; // timeouts are checked only when the connection has nothing to do
             ended = serving.as_mut() => return Some(ended),
-            event = events.next() => event.flatten(),
+            interruption = interruptions.next() => interruption,
         };
-        if let Some(too_slow) = event {
+        if let Some(Interruption::Timeout(too_slow)) = interruption {
             tracing::debug!(peer = %connection.peer, ?too_slow, "closing a connection");
             return None;
         }
     }
+
     if !finish(serving.as_mut()) {
         return None;
     }
     tokio::select! {
-        biased; // what can still finish does
+        biased; // a finished connection counts
         ended = serving => Some(ended),
-        _too_slow = watch(connection, limits) => None,
+        _too_slow = watch_timeouts(connection) => None,
         () = drain.forced() => None,
+    }
+}
+
+/// The reason why the gateway ends a connection.
+enum Interruption {
+    Timeout(TooSlow),
+    /// The requests in flight may finish.
+    Drain,
+}
+
+async fn interruption(connection: &Connection, drain: &mut drain::Watch) -> Interruption {
+    tokio::select! {
+        biased; // the order does not matter
+        too_slow = watch_timeouts(connection) => Interruption::Timeout(too_slow),
+        () = drain.signaled() => Interruption::Drain,
+        () = goaway(connection) => Interruption::Drain,
     }
 }
 
@@ -381,13 +333,15 @@ async fn goaway(connection: &Connection) {
 
 /// Resolves when the connection times out. Until then, aborts HTTP/2 requests whose responses are
 /// read too slowly.
-async fn watch(connection: &Connection, limits: ClientTimeouts) -> TooSlow {
+async fn watch_timeouts(connection: &Connection) -> TooSlow {
+    let limits = client_timeouts(&connection.gateway().limits);
     loop {
         let now = Tick::of(clock::now());
         let ended = connection.streams.end_too_slow(now, limits.response);
         if ended > 0 {
             connection.core.gateway.stats.slow_readers.add(ended, &[]);
         }
+
         match connection.activity.check(now, limits) {
             Err(fault) => return fault,
             Ok(wait) => tokio::time::sleep(wait.max(Duration::from_millis(1))).await,

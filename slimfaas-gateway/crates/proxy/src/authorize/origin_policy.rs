@@ -5,10 +5,11 @@
 //! domain was made to resolve to the gateway's address (DNS rebinding), which the browser treats as
 //! the same site.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request;
+use http::uri::Authority;
 use slimfaas_config::{Config, CorsOrigins};
 use slimfaas_model::host::{Host, HostRules};
 
@@ -23,7 +24,7 @@ pub struct OriginPolicy {
     pub(crate) cors: CorsOrigins,
     hosts: HostRules,
     /// True once local mode has logged a rejection.
-    pub(crate) has_reported: AtomicBool,
+    has_reported: AtomicBool,
 }
 
 impl OriginPolicy {
@@ -36,8 +37,9 @@ impl OriginPolicy {
         }
     }
 
-    /// Returns whether requests are checked even if they are for public functions.
-    pub(crate) fn checks_all(&self) -> bool {
+    /// Returns whether the gateway runs in local mode, where even requests for public functions are
+    /// checked.
+    pub(crate) fn is_local_mode(&self) -> bool {
         self.hosts.namespace.is_none()
     }
 
@@ -47,7 +49,7 @@ impl OriginPolicy {
         let Some(origin) = head.headers.get(header::ORIGIN) else {
             return false;
         };
-        !self.is_own(origin, head) && !self.is_listed(origin)
+        !self.is_same_origin(origin, head) && !self.is_listed(origin)
     }
 
     /// Checks that an administrative request does not come from a web page other than the gateway's
@@ -59,7 +61,7 @@ impl OriginPolicy {
     pub fn check_administration(&self, head: &request::Parts) -> Result<(), Untrusted> {
         self.check_host(head)?;
         match head.headers.get(header::ORIGIN) {
-            Some(origin) if !self.is_own(origin, head) => Err(Untrusted::Origin),
+            Some(origin) if !self.is_same_origin(origin, head) => Err(Untrusted::Origin),
             _ => Ok(()),
         }
     }
@@ -67,26 +69,35 @@ impl OriginPolicy {
     /// Rejects cross-site requests in local mode: they must not reach the processes on a
     /// developer's machine.
     pub(crate) fn check_local(&self, head: &request::Parts) -> Result<(), Untrusted> {
-        if !self.checks_all() {
+        if !self.is_local_mode() {
             return Ok(());
         }
         if host(head).is_some_and(|host| !self.is_served(host)) {
             return Err(Untrusted::Host);
         }
-        let is_trusted = self.cors == CorsOrigins::Any
-            || !self.is_foreign(head) && !is_embedded(&head.headers)
-            || self.is_from_local_function(head);
-        if is_trusted {
-            Ok(())
-        } else {
-            Err(Untrusted::Origin)
+
+        let is_cross_site = self.is_foreign(head) || is_embedded(&head.headers);
+        if is_cross_site && *self.cors_for(head) != CorsOrigins::Any {
+            return Err(Untrusted::Origin);
+        }
+        Ok(())
+    }
+
+    /// Logs a rejection of [`Self::check_local`], whose response browsers hide from the page's
+    /// developer. Only the first is logged, since a page can send thousands of requests.
+    pub(crate) fn report(&self, head: &request::Parts, untrusted: Untrusted) {
+        let has_reported = self.has_reported.swap(true, Ordering::Relaxed);
+        if !has_reported {
+            let origin = head.headers.get(header::ORIGIN);
+            let host = head.headers.get(header::HOST);
+            tracing::warn!(?origin, ?host, "rejected a request: {untrusted}");
         }
     }
 
     /// Returns the CORS policy for a request. In local mode, the pages of functions may use the
     /// gateway's own host.
     pub(crate) fn cors_for(&self, head: &request::Parts) -> &CorsOrigins {
-        if self.checks_all() && self.is_from_local_function(head) {
+        if self.is_local_mode() && self.is_from_local_function(head) {
             &CorsOrigins::Any
         } else {
             &self.cors
@@ -96,20 +107,16 @@ impl OriginPolicy {
     /// Returns whether a page of a function sent the request. Each has a site of its own, on the
     /// gateway's port.
     fn is_from_local_function(&self, head: &request::Parts) -> bool {
-        let page = head
-            .headers
-            .get(header::ORIGIN)
-            .or_else(|| head.headers.get(header::REFERER));
-        let authority =
-            page.and_then(|url| url.to_str().ok()?.split_once("://")?.1.split('/').next());
-        authority
-            .and_then(Host::parse)
-            .zip(host(head).and_then(Host::parse))
-            .is_some_and(|(page, own)| {
-                page.port == own.port
-                    && (page.name == "localhost"
-                        || self.hosts.function_labels(&page.name).is_some())
-            })
+        let Some(page) = page_host(&head.headers) else {
+            return false;
+        };
+        let Some(gateway) = host(head).and_then(Host::parse) else {
+            return false;
+        };
+
+        let is_local_name =
+            page.name == "localhost" || self.hosts.function_labels(&page.name).is_some();
+        is_local_name && page.port == gateway.port
     }
 
     /// Checks `Host`, which every browser sends, against DNS rebinding.
@@ -124,21 +131,16 @@ impl OriginPolicy {
         }
     }
 
-    fn is_own(&self, origin: &HeaderValue, head: &request::Parts) -> bool {
-        let authority = origin
-            .to_str()
-            .ok()
-            .and_then(|origin| origin.split_once("://"))
-            .map(|(_scheme, rest)| rest);
+    fn is_same_origin(&self, origin: &HeaderValue, head: &request::Parts) -> bool {
+        let Some(host) = host(head).filter(|host| self.is_served(host)) else {
+            return false;
+        };
+
         // Forms send the origin `null` if their page has `Referrer-Policy: no-referrer`.
-        let is_hidden = origin == "null"
-            && head
-                .headers
-                .get(FETCH_SITE)
-                .is_some_and(|site| site == "same-origin");
-        let is_same =
-            |host: &str| is_hidden || authority.is_some_and(|own| own.eq_ignore_ascii_case(host));
-        host(head).is_some_and(|host| is_same(host) && self.is_served(host))
+        if origin == "null" {
+            return has_value(&head.headers, FETCH_SITE, "same-origin");
+        }
+        without_scheme(origin).is_some_and(|authority| authority.eq_ignore_ascii_case(host))
     }
 
     fn is_listed(&self, origin: &HeaderValue) -> bool {
@@ -175,19 +177,36 @@ impl OriginPolicy {
 
 /// The requested host; HTTP/2 has it in the target.
 fn host(head: &request::Parts) -> Option<&str> {
-    let named = head
-        .headers
-        .get(header::HOST)
-        .map(|host| host.to_str().unwrap_or("?"));
-    named.or_else(|| head.uri.authority().map(|authority| authority.as_str()))
+    match head.headers.get(header::HOST) {
+        // An unreadable host must not pass for a missing one.
+        Some(host) => Some(host.to_str().unwrap_or("?")),
+        None => head.uri.authority().map(Authority::as_str),
+    }
+}
+
+/// Returns the host of the page that sent the request.
+fn page_host(headers: &HeaderMap) -> Option<Host<'_>> {
+    let url = headers
+        .get(header::ORIGIN)
+        .or_else(|| headers.get(header::REFERER))?;
+    let authority = without_scheme(url)?.split('/').next()?;
+    Host::parse(authority)
+}
+
+fn without_scheme(url: &HeaderValue) -> Option<&str> {
+    let (_scheme, rest) = url.to_str().ok()?.split_once("://")?;
+    Some(rest)
+}
+
+fn has_value(headers: &HeaderMap, name: HeaderName, expected: &str) -> bool {
+    headers.get(name).is_some_and(|value| value == expected)
 }
 
 /// Returns whether a page of another site loads this as an image, script or frame, for which
 /// browsers send no `Origin`. Following a link is allowed.
 fn is_embedded(headers: &HeaderMap) -> bool {
-    let is = |name: &HeaderName, value: &str| headers.get(name).is_some_and(|found| found == value);
-    is(&FETCH_SITE, "cross-site")
-        && !is(&FETCH_DEST, "document")
+    has_value(headers, FETCH_SITE, "cross-site")
+        && !has_value(headers, FETCH_DEST, "document")
         && !headers.contains_key(header::ORIGIN)
 }
 
@@ -197,14 +216,10 @@ mod tests {
 
     /// Returns the settings of a gateway in a cluster, in the namespace `functions`.
     fn cluster(cors: CorsOrigins) -> OriginPolicy {
-        let (gateway_names, namespace) = (
-            vec!["gateway.corp".to_owned()],
-            Some("functions".to_owned()),
-        );
         let hosts = HostRules {
             function_domains: vec!["apps.corp".to_owned()],
-            gateway_names,
-            namespace,
+            gateway_names: vec!["gateway.corp".to_owned()],
+            namespace: Some("functions".to_owned()),
         };
         OriginPolicy {
             cors,
@@ -241,7 +256,9 @@ mod tests {
 
     #[test]
     fn knows_names_that_outsiders_cannot_register() {
-        let (cluster, local) = (cluster(CorsOrigins::Any), local(CorsOrigins::Any));
+        let cluster = cluster(CorsOrigins::Any);
+        let local = local(CorsOrigins::Any);
+
         for (host, in_cluster, on_laptop) in [
             ("localhost:30021", true, true),
             ("LOCALHOST.", true, true),
@@ -273,17 +290,15 @@ mod tests {
             ("shop.apps.corp", false, false),
             ("", false, false),
         ] {
-            assert_eq!(
-                (cluster.is_known(host), local.is_known(host)),
-                (in_cluster, on_laptop),
-                "{host:?}"
-            );
+            assert_eq!(cluster.is_known(host), in_cluster, "{host:?}");
+            assert_eq!(local.is_known(host), on_laptop, "{host:?}");
         }
     }
 
     #[test]
     fn pages_of_other_sites_are_foreign() {
         let own = ("host", "slimfaas.functions:5000");
+
         for (headers, cors, expected) in [
             (&[own][..], CorsOrigins::Any, false),
             (
@@ -351,8 +366,10 @@ mod tests {
 
     #[test]
     fn queues_are_administered_by_a_known_name_and_own_pages() {
-        let (foreign, unknown) = (Err(Untrusted::Origin), Err(Untrusted::Host));
+        let foreign = Err(Untrusted::Origin);
+        let unknown = Err(Untrusted::Host);
         let own = ("host", "slimfaas");
+
         for (headers, expected) in [
             (&[][..], Ok(())),
             (&[own], Ok(())),
@@ -371,9 +388,11 @@ mod tests {
 
     #[test]
     fn the_local_mode_serves_its_own_pages_and_listed_origins() {
-        let (foreign, unknown) = (Err(Untrusted::Origin), Err(Untrusted::Host));
+        let foreign = Err(Untrusted::Origin);
+        let unknown = Err(Untrusted::Host);
         let own = ("host", "localhost:30021");
         let embedded = ("sec-fetch-site", "cross-site");
+
         for (headers, cors, expected) in [
             (&[own][..], listed(&[]), Ok(())),
             (
@@ -468,6 +487,7 @@ mod tests {
                 "{headers:?}"
             );
         }
+
         let anywhere = head(&[("host", "evil.example"), ("origin", "https://evil.example")]);
         assert_eq!(cluster(CorsOrigins::Any).check_local(&anywhere), Ok(()));
     }

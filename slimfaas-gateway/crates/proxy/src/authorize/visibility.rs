@@ -7,18 +7,10 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::FunctionSpec;
-use slimfaas_model::visibility::{ALL_WORKLOADS, PathRule, Trust, Visibility};
+use slimfaas_model::visibility::{ALL_WORKLOADS, Trust, Visibility};
 use slimfaas_registry::view::Function;
 
 use crate::rejection::{Rejection, Untrusted};
-
-/// The decision that a caller is authorized. Only this module can create it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Authorized(());
-
-/// The caller must get the same response as for an unknown function.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Denied;
 
 /// The visibility of a function's path; private if the path is ambiguous.
 pub fn of_path(spec: &FunctionSpec, path: &RequestPath<'_>) -> Visibility {
@@ -41,14 +33,16 @@ pub(crate) fn of_event(
 /// The first matching rule decides. Private rules match if they may cover the path, public ones
 /// only if they certainly do.
 fn of_path_or(spec: &FunctionSpec, path: &RequestPath<'_>, default: Visibility) -> Visibility {
-    let covers = |rule: &&PathRule| match rule.visibility {
-        Visibility::Private => path.may_be_below(&rule.prefix),
-        Visibility::Public => path.is_below(&rule.prefix),
-    };
-    spec.path_rules
-        .iter()
-        .find(covers)
-        .map_or(default, |rule| rule.visibility)
+    for rule in &spec.path_rules {
+        let covers_path = match rule.visibility {
+            Visibility::Private => path.may_be_below(&rule.prefix),
+            Visibility::Public => path.is_below(&rule.prefix),
+        };
+        if covers_path {
+            return rule.visibility;
+        }
+    }
+    default
 }
 
 /// Returns whether `caller` counts as internal to `function`.
@@ -79,18 +73,19 @@ pub fn is_inside(caller: &Caller, namespace: &str) -> bool {
     }
 }
 
-/// Decides for a path or an event of this visibility.
-pub(crate) fn decide(
+/// Returns whether `caller` is a pod of `function` itself.
+pub(super) fn is_replica(caller: &Caller, function: &FunctionId) -> bool {
+    matches!(caller, Caller::Pod { workload, .. } if workload == function)
+}
+
+/// Returns whether `caller` may use a path or an event of this visibility.
+pub(super) fn allows(
     visibility: Visibility,
     caller: &Caller,
     function: &FunctionId,
     spec: &FunctionSpec,
-) -> Result<Authorized, Denied> {
-    if visibility == Visibility::Public || is_internal(caller, function, spec) {
-        Ok(Authorized(()))
-    } else {
-        Err(Denied)
-    }
+) -> bool {
+    visibility == Visibility::Public || is_internal(caller, function, spec)
 }
 
 /// Checks that the caller may call the function's private paths.
@@ -106,10 +101,9 @@ pub fn authorize_private(
     if *caller == Caller::Page {
         return Err(Untrusted::Origin.into());
     }
-    let function = function.ok_or(Rejection::NotFound)?;
-    match decide(Visibility::Private, caller, &function.id, &function.spec) {
-        Ok(_authorized) => Ok(function),
-        Err(Denied) => Err(Rejection::NotFound),
+    match function {
+        Some(function) if is_internal(caller, &function.id, &function.spec) => Ok(function),
+        _ => Err(Rejection::NotFound),
     }
 }
 
@@ -117,6 +111,7 @@ pub fn authorize_private(
 mod tests {
     use proptest::prelude::*;
     use slimfaas_model::path::PathPrefix;
+    use slimfaas_model::visibility::PathRule;
 
     use super::*;
 
@@ -156,6 +151,7 @@ mod tests {
         ] {
             check(&admin, path, expected);
         }
+
         let closed = spec(Private, &[(Public, "/health")]);
         for (path, expected) in [
             ("/health", Public),
@@ -165,9 +161,11 @@ mod tests {
         ] {
             check(&closed, path, expected);
         }
+
         // On a server that distinguishes case, this is another path than the public one.
         check(&closed, "/HEALTH", Private);
         check(&admin, "/ADMIN", Private);
+
         // Ambiguous paths are private wherever anything is.
         for path in ["/%zz", "/x/../y", "//x/y"] {
             check(&admin, path, Private);
@@ -196,6 +194,7 @@ mod tests {
                 "{subscription:?} {path}"
             );
         }
+
         assert_eq!(
             of_event(&spec(Private, &[]), Public, &RequestPath::new("/x/../y")),
             Public
@@ -211,6 +210,7 @@ mod tests {
             workload: FunctionId::new(namespace, name),
             trust,
         };
+
         for (caller, expected) in [
             (Caller::Outside, false),
             (Caller::Page, false),
@@ -238,10 +238,10 @@ mod tests {
                 "{caller:?}"
             );
             assert_eq!(
-                decide(Visibility::Private, &caller, &function, &spec).is_ok(),
+                allows(Visibility::Private, &caller, &function, &spec),
                 expected
             );
-            assert!(decide(Visibility::Public, &caller, &function, &spec).is_ok());
+            assert!(allows(Visibility::Public, &caller, &function, &spec));
         }
     }
 
@@ -273,19 +273,21 @@ mod tests {
             if self.reads_host && path.starts_with("//") {
                 path = path[2..].split_once('/').unwrap_or_default().1.to_owned();
             }
+
             let mut names = Vec::new();
             for segment in path.split(|c| c == '/' || self.splits_at_backslash && c == '\\') {
-                match if self.cuts_parameters {
-                    segment.split(';').next().unwrap_or_default()
-                } else {
-                    segment
-                } {
+                let name = match segment.split_once(';') {
+                    Some((name, _parameters)) if self.cuts_parameters => name,
+                    _ => segment,
+                };
+                match name {
                     "" if !self.keeps_empty => {}
                     "." => {}
                     ".." => drop(names.pop()),
                     name => names.push(name),
                 }
             }
+
             let path = (0..self.decodes_after).fold(names.join("/"), |path, _| decoded(&path));
             // As file systems do.
             let mut names = Vec::new();
@@ -360,9 +362,11 @@ mod tests {
         #[test]
         fn a_path_that_does_not_climb_stays_below_its_root(path in odd_path()) {
             let path = format!("/function/f{path}");
-            if slimfaas_model::path::is_plain(&path) || !slimfaas_model::path::climbs_above(2, &path) {
+            let climbs = slimfaas_model::path::climbs_above(2, &path);
+            if slimfaas_model::path::is_plain(&path) || !climbs {
                 for server in ServerModel::all() {
-                    prop_assert!(server.file(&path).starts_with("/function/f"), "{} is {}", path, server.file(&path));
+                    let file = server.file(&path);
+                    prop_assert!(file.starts_with("/function/f"), "{} is {}", path, file);
                 }
             }
         }

@@ -1,6 +1,5 @@
 //! Memory for request bodies that are buffered before they are forwarded or stored.
 
-use std::future::Future;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};

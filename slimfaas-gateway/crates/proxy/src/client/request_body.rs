@@ -10,7 +10,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::Version;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use slimfaas_config::Limits;
 use slimfaas_platform::clock::{self, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -27,6 +29,18 @@ use crate::wire::io::ReadBuffers;
 pub(crate) struct UnreadBody {
     pub(crate) client: Client,
     pub(crate) buffers: Rc<ReadBuffers>,
+}
+
+impl UnreadBody {
+    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ClientFault>>> {
+        let mut client = self.client.borrow_mut();
+        if client.body_left() == 0 {
+            return Poll::Ready(None);
+        }
+
+        let data = ready!(client.poll_body(&self.buffers, cx))?;
+        Poll::Ready(Some(Ok(Frame::data(data))))
+    }
 }
 
 enum ClientFrames {
@@ -53,8 +67,17 @@ pub(crate) struct ClientBody {
 }
 
 impl ClientBody {
-    pub(crate) fn new(incoming: Incoming, activity: Option<&Arc<ConnectionActivity>>) -> Self {
-        let activity = activity.filter(|_| !incoming.is_end_stream()).cloned();
+    pub(crate) fn new(
+        incoming: Incoming,
+        version: Version,
+        activity: &Arc<ConnectionActivity>,
+    ) -> Self {
+        // With HTTP/2, an unread body does not affect the connection.
+        let activity = if version < Version::HTTP_2 && !incoming.is_end_stream() {
+            Some(Arc::clone(activity))
+        } else {
+            None
+        };
         Self {
             incoming: ClientFrames::Hyper(incoming),
             activity,
@@ -65,6 +88,14 @@ impl ClientBody {
         Self {
             incoming: ClientFrames::Unread(body),
             activity: Some(Arc::clone(activity)),
+        }
+    }
+
+    /// Rejects a body whose declared length exceeds `limit` bytes.
+    pub(crate) fn check_size(&self, limit: u64) -> Result<(), Rejection> {
+        match self.size_hint().exact() {
+            Some(length) if length > limit => Err(Rejection::BodyTooLarge { limit }),
+            _ => Ok(()),
         }
     }
 }
@@ -81,19 +112,15 @@ impl HttpBody for ClientBody {
             ClientFrames::Hyper(incoming) => {
                 ready!(Pin::new(incoming).poll_frame(cx)).map(|frame| Ok(frame?))
             }
-            ClientFrames::Unread(body) => match &mut *body.client.borrow_mut() {
-                client if client.body_left() == 0 => None,
-                client => Some(
-                    ready!(client.poll_body(&body.buffers, cx))
-                        .map(Frame::data)
-                        .map_err(Into::into),
-                ),
-            },
+            ClientFrames::Unread(body) => ready!(body.poll_frame(cx)),
         };
-        if frame
-            .as_ref()
-            .is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers))
-        {
+
+        let has_ended = match &frame {
+            None => true,
+            Some(Ok(frame)) => frame.is_trailers(),
+            Some(Err(_)) => false,
+        };
+        if has_ended {
             self.activity = None;
         }
         Poll::Ready(frame)
@@ -117,7 +144,9 @@ impl HttpBody for ClientBody {
 impl Drop for ClientBody {
     /// Marks an unfinished body, since the client may still be sending when it gets its response.
     fn drop(&mut self) {
-        if let Some(activity) = self.activity.take().filter(|_| !self.is_end_stream()) {
+        if let Some(activity) = &self.activity
+            && !self.is_end_stream()
+        {
             activity.body_left_unread();
         }
     }
@@ -181,11 +210,32 @@ pub(crate) struct BodyLimits {
     pub(crate) grace: Duration,
 }
 
+impl BodyLimits {
+    pub(crate) fn of(limits: &Limits) -> Self {
+        Self {
+            bytes: limits.body_bytes,
+            bytes_per_second: limits.body_bytes_per_second,
+            grace: limits.body_rate_grace,
+        }
+    }
+
+    pub(crate) fn with_size(self, bytes: u64) -> Self {
+        Self { bytes, ..self }
+    }
+}
+
+/// The result of buffering a body up to a limit.
+pub(crate) enum Buffered {
+    Whole(Bytes),
+    /// The body exceeds the limit. It still starts with what was buffered.
+    Larger(RequestBody),
+}
+
 /// A request body as it is sent to the function.
 pub(crate) struct RequestBody {
     /// The unread rest from the client; `None` if the whole body is in `ahead` or in a file.
     incoming: Option<ClientBody>,
-    stored: Option<Box<StoredFile>>,
+    stored: Option<Box<FileBody>>,
     /// Data that is buffered and not sent yet.
     ahead: Bytes,
     /// Trailers that arrived while buffering.
@@ -242,28 +292,30 @@ impl RequestBody {
 
     /// A body that consists of the first `bytes` of a file.
     pub(crate) fn stored(file: std::fs::File, bytes: u64) -> Self {
-        let stored = StoredFile {
-            file: Arc::new(file),
-            offset: 0,
-            left: bytes,
-            reading: None,
-        };
         Self {
-            stored: Some(Box::new(stored)),
+            stored: Some(Box::new(FileBody::new(file, bytes))),
             ..Self::of(Bytes::new())
         }
     }
 
-    /// Buffers the whole body. `Err`: it has more than `limit` bytes, and starts with what was
-    /// buffered.
+    /// Moves the body out, and leaves an empty one.
+    pub(crate) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::of(Bytes::new()))
+    }
+
+    /// Buffers the whole body if it has at most `limit` bytes.
     pub(crate) async fn whole_within(
         mut self,
         limit: usize,
         buffer: &mut Buffer,
-    ) -> Result<Result<Bytes, Self>, BodyFault> {
+    ) -> Result<Buffered, BodyFault> {
         // Trailers end a body; stored bodies have none.
         let is_whole = self.read_ahead(limit, buffer).await? || self.trailers.is_some();
-        Ok(if is_whole { Ok(self.ahead) } else { Err(self) })
+        if is_whole {
+            Ok(Buffered::Whole(self.ahead))
+        } else {
+            Ok(Buffered::Larger(self))
+        }
     }
 
     /// Puts back data that was not sent.
@@ -300,34 +352,39 @@ impl RequestBody {
         limit: usize,
         buffer: &mut Buffer,
     ) -> Result<bool, BodyFault> {
+        let mut length = self.ahead.len();
+        buffer.arrival().received(length);
+        buffer.reserve(length as u64).await?;
+
         // Joined at once: a client may send single bytes, and each piece has an overhead.
-        let (mut kept, mut joined) = (self.ahead.len(), BytesMut::new());
-        buffer.arrival().received(kept);
-        buffer.reserve(kept as u64).await?;
-        while kept <= limit {
+        let mut joined = BytesMut::new();
+        while length <= limit {
             let Some(frame) = poll_fn(|cx| self.poll_incoming(cx)).await.transpose()? else {
                 self.incoming = None;
                 break;
             };
-            match frame.into_data() {
-                Ok(data) => {
-                    kept += data.len();
-                    buffer.arrival().received(data.len());
-                    buffer.reserve(kept as u64).await?;
-                    if kept == data.len() {
-                        self.ahead = data;
-                        continue;
-                    }
-                    // The first piece is not copied until there is a second one.
-                    joined.extend_from_slice(&std::mem::take(&mut self.ahead));
-                    joined.extend_from_slice(&data);
-                }
+            let data = match frame.into_data() {
+                Ok(data) => data,
                 Err(trailers) => {
                     self.trailers = Some(trailers);
                     break;
                 }
+            };
+
+            let is_first = length == 0;
+            length += data.len();
+            buffer.arrival().received(data.len());
+            buffer.reserve(length as u64).await?;
+
+            // The first piece is not copied until there is a second one.
+            if is_first {
+                self.ahead = data;
+            } else {
+                joined.extend_from_slice(&std::mem::take(&mut self.ahead));
+                joined.extend_from_slice(&data);
             }
         }
+
         if !joined.is_empty() {
             self.ahead = joined.freeze();
         }
@@ -338,13 +395,9 @@ impl RequestBody {
     pub(crate) fn again(&self) -> Self {
         let is_whole = self.incoming.as_ref().is_none_or(HttpBody::is_end_stream);
         debug_assert!(is_whole, "only a whole body can be copied");
-        let copy = |stored: &StoredFile| StoredFile {
-            file: Arc::clone(&stored.file),
-            reading: None,
-            ..*stored
-        };
+
         Self {
-            stored: self.stored.as_deref().map(copy).map(Box::new),
+            stored: self.stored.as_ref().map(|file| Box::new(file.again())),
             ..Self::of(self.ahead.clone())
         }
     }
@@ -358,20 +411,21 @@ impl RequestBody {
             waiting_since: None,
             next_check: Box::pin(tokio::time::sleep_until(now + grace)),
         });
+
         let since = *wait.waiting_since.get_or_insert(now);
         let waited = wait.waited + now.duration_since(since);
-        if waited >= grace
-            && self.read
-                < waited
-                    .as_secs()
-                    .saturating_mul(self.limits.bytes_per_second)
-        {
+        let expected_bytes = waited
+            .as_secs()
+            .saturating_mul(self.limits.bytes_per_second);
+        if waited >= grace && self.read < expected_bytes {
             return Poll::Ready(BodyFault::TooSlow);
         }
+
         if wait.next_check.deadline() <= now {
             wait.next_check.as_mut().reset(now + grace);
         }
         ready!(wait.next_check.as_mut().poll(cx));
+        // The timer has just expired, and would not wake the task again.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -381,37 +435,32 @@ impl RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
         let Some(incoming) = &mut self.incoming else {
-            let Some(stored) = &mut self.stored else {
-                return Poll::Ready(None);
+            return match &mut self.stored {
+                Some(file) => Pin::new(file).poll_frame(cx),
+                None => Poll::Ready(None),
             };
-            return stored
-                .poll(cx)
-                .map(|data| data.map(|data| data.map(Frame::data).map_err(BodyFault::Stored)));
         };
-        match Pin::new(incoming).poll_frame(cx) {
-            Poll::Pending => self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
-            Poll::Ready(Some(Ok(mut frame))) => {
-                self.stop_waiting();
-                if let Some(trailers) = frame.trailers_mut() {
-                    clean_trailers(trailers);
-                }
-                self.read += frame.data_ref().map_or(0, |data| data.len() as u64);
-                if self.read > self.limits.bytes {
-                    return Poll::Ready(Some(Err(BodyFault::TooLarge(self.limits.bytes))));
-                }
-                Poll::Ready(Some(Ok(frame)))
-            }
-            Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(BodyFault::Client(error)))),
-            Poll::Ready(None) => Poll::Ready(None),
+
+        let mut frame = match Pin::new(incoming).poll_frame(cx) {
+            Poll::Ready(Some(frame)) => frame.map_err(BodyFault::Client)?,
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Pending => return self.poll_too_slow(cx).map(|fault| Some(Err(fault))),
+        };
+        self.stop_waiting();
+
+        if let Some(trailers) = frame.trailers_mut() {
+            clean_trailers(trailers);
         }
+        self.read += frame.data_ref().map_or(0, |data| data.len() as u64);
+        if self.read > self.limits.bytes {
+            return Poll::Ready(Some(Err(BodyFault::TooLarge(self.limits.bytes))));
+        }
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn stop_waiting(&mut self) {
-        let since = self
-            .wait
-            .as_mut()
-            .and_then(|wait| wait.waiting_since.take());
-        if let (Some(wait), Some(since)) = (&mut self.wait, since) {
+        let Some(wait) = &mut self.wait else { return };
+        if let Some(since) = wait.waiting_since.take() {
             wait.waited += since.elapsed();
         }
     }
@@ -419,7 +468,7 @@ impl RequestBody {
 
 /// The unread rest of a body in a file. Reads are positional, so that copies can share the
 /// descriptor.
-struct StoredFile {
+pub(crate) struct FileBody {
     file: Arc<std::fs::File>,
     offset: u64,
     left: u64,
@@ -429,27 +478,72 @@ struct StoredFile {
 /// Bytes per read of a body file; small enough for a thousand concurrent deliveries.
 const READ_BYTES: usize = 64 << 10;
 
-impl StoredFile {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+impl FileBody {
+    /// Creates a body of the first `bytes` of a file.
+    pub(crate) fn new(file: std::fs::File, bytes: u64) -> Self {
+        Self {
+            file: Arc::new(file),
+            offset: 0,
+            left: bytes,
+            reading: None,
+        }
+    }
+
+    fn again(&self) -> Self {
+        Self {
+            file: Arc::clone(&self.file),
+            reading: None,
+            ..*self
+        }
+    }
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         let wanted = usize::try_from(self.left)
             .unwrap_or(READ_BYTES)
             .min(READ_BYTES);
         if wanted == 0 {
             return Poll::Ready(None);
         }
+
         let reading = self.reading.get_or_insert_with(|| {
-            let (file, offset, mut data) = (Arc::clone(&self.file), self.offset, vec![0; wanted]);
+            let file = Arc::clone(&self.file);
+            let offset = self.offset;
+            let mut data = vec![0; wanted];
             tokio::task::spawn_blocking(move || {
-                file.read_exact_at(&mut data, offset)
-                    .map(|()| Bytes::from(data))
+                file.read_exact_at(&mut data, offset)?;
+                Ok(Bytes::from(data))
             })
         });
         let read = ready!(Pin::new(reading).poll(cx));
         self.reading = None;
+
         let data = read.map_err(io::Error::other)??;
         self.offset += data.len() as u64;
         self.left -= data.len() as u64;
         Poll::Ready(Some(Ok(data)))
+    }
+}
+
+impl HttpBody for FileBody {
+    type Data = Bytes;
+    type Error = BodyFault;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyFault>>> {
+        self.get_mut()
+            .poll_data(cx)
+            .map_ok(Frame::data)
+            .map_err(BodyFault::Stored)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
     }
 }
 
@@ -471,11 +565,12 @@ impl HttpBody for RequestBody {
         if this.note.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Poll::Ready(Some(Err(BodyFault::Cancelled)));
         }
+
         let frame = this.poll_incoming(cx);
         if let Poll::Ready(Some(Err(fault))) = &frame
             && let Some(note) = this.note.take()
         {
-            let _received = note.send(fault.rejection()).is_ok();
+            let _ = note.send(fault.rejection());
         }
         frame
     }
@@ -517,10 +612,10 @@ mod tests {
     async fn a_file_is_a_body_of_known_length() {
         let bytes = vec![7; 3 * READ_BYTES + 1];
         let body = RequestBody::stored(file(&bytes), bytes.len() as u64);
-        assert_eq!(
-            (body.size_hint().exact(), body.is_end_stream()),
-            (Some(bytes.len() as u64), false)
-        );
+
+        assert_eq!(body.size_hint().exact(), Some(bytes.len() as u64));
+        assert!(!body.is_end_stream());
+
         assert_eq!(body.again().collect().await.unwrap().to_bytes(), bytes);
         assert_eq!(body.collect().await.unwrap().to_bytes(), bytes);
         assert!(RequestBody::stored(file(b""), 0).is_end_stream());

@@ -3,7 +3,6 @@
 //! since hyper does not poll it then.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::future::Future;
 use std::rc::{Rc, Weak};
 
 use slimfaas_platform::clock::Tick;

@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use http::Version;
 use hyper::rt::{Read, ReadBuf, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use slimfaas_platform::clock::{self, Instant, Tick};
@@ -87,6 +88,9 @@ pub(crate) struct ConnectionActivity {
     is_stalled: AtomicBool,
 }
 
+const PHASE_BITS: u32 = 2;
+const PHASE_MASK: u64 = (1 << PHASE_BITS) - 1;
+
 const IDLE: u64 = 0;
 const HEAD: u64 = 1;
 const SERVING: u64 = 2;
@@ -96,7 +100,7 @@ const IDLE_HTTP2: u64 = 3;
 impl ConnectionActivity {
     pub(crate) fn accepted(now: Tick) -> Arc<Self> {
         Arc::new(Self {
-            phase: AtomicU64::new(now.0 << 2 | HEAD),
+            phase: AtomicU64::new(now.0 << PHASE_BITS | HEAD),
             running: AtomicU32::new(0),
             is_body_unread: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
@@ -105,7 +109,7 @@ impl ConnectionActivity {
 
     /// Starts the timeout for a head, if the connection was idle.
     pub(crate) fn received(&self) {
-        if self.phase.load(Ordering::Relaxed) & 3 == IDLE {
+        if self.phase.load(Ordering::Relaxed) & PHASE_MASK == IDLE {
             self.enter(Tick::of(clock::now()), HEAD);
         }
     }
@@ -125,9 +129,14 @@ impl ConnectionActivity {
         self.is_body_unread.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn request_ended(&self, now: Tick, is_http2: bool) {
-        if self.running.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.enter(now, if is_http2 { IDLE_HTTP2 } else { IDLE });
+    pub(crate) fn request_ended(&self, now: Tick, version: Version) {
+        let was_last = self.running.fetch_sub(1, Ordering::Relaxed) == 1;
+        if was_last {
+            let phase = match version {
+                Version::HTTP_2 => IDLE_HTTP2,
+                _ => IDLE,
+            };
+            self.enter(now, phase);
         }
     }
 
@@ -149,14 +158,19 @@ impl ConnectionActivity {
         }
     }
 
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.phase() == ConnectionPhase::Serving
+    }
+
     fn enter(&self, since: Tick, phase: u64) {
-        self.phase.store(since.0 << 2 | phase, Ordering::Relaxed);
+        self.phase
+            .store(since.0 << PHASE_BITS | phase, Ordering::Relaxed);
     }
 
     fn phase(&self) -> ConnectionPhase {
         let bits = self.phase.load(Ordering::Relaxed);
-        let since = Tick(bits >> 2);
-        match bits & 3 {
+        let since = Tick(bits >> PHASE_BITS);
+        match bits & PHASE_MASK {
             HEAD => ConnectionPhase::Head(since),
             SERVING => ConnectionPhase::Serving,
             _ => ConnectionPhase::Idle(since),
@@ -173,6 +187,7 @@ impl ConnectionActivity {
         if deadline <= now {
             return Err(fault);
         }
+
         // The phase can change meanwhile, and a shorter timeout can apply.
         Ok(now.until(deadline).min(limits.shortest()))
     }
@@ -198,14 +213,14 @@ pub(crate) struct ClientStream {
     linger: Option<Linger>,
     rate: ResponseRate,
     /// The current write stall, while the socket's send buffer is full.
-    full: Option<Full>,
+    stall: Option<WriteStall>,
 }
 
 /// Maximum bytes of pipelined requests that are buffered while one is answered.
 const AHEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The start of a period in which the socket's send buffer is full.
-struct Full {
+struct WriteStall {
     at: Instant,
     /// Bytes that the client had acknowledged.
     acknowledged: u64,
@@ -226,7 +241,7 @@ impl ClientStream {
             body_left: 0,
             linger: None,
             rate,
-            full: None,
+            stall: None,
         }
     }
 
@@ -245,6 +260,7 @@ impl ClientStream {
             let ahead = std::mem::take(&mut self.ahead).try_into_mut();
             input = ahead.unwrap_or_else(|shared| BytesMut::from(&*shared));
         }
+
         if !self.is_begun {
             self.is_begun = true;
             self.is_over = is_not_http(&input[..input.len().min(PREFACE_BYTES)]);
@@ -259,9 +275,26 @@ impl ClientStream {
         }
     }
 
-    /// Sets the number of unread bytes of the current request's body.
-    pub(crate) fn expect_body(&mut self, left: u64) {
-        self.body_left = left;
+    /// Takes the next `length` bytes that the client sends, as far as they have arrived. The rest
+    /// is left for its readers.
+    pub(crate) fn take_arrived(
+        &mut self,
+        buffers: &ReadBuffers,
+        mut input: BytesMut,
+        length: u64,
+    ) -> Bytes {
+        let arrived = usize::try_from(length)
+            .unwrap_or(usize::MAX)
+            .min(input.len());
+        let bytes = ReadBuffers::detach(&mut input, arrived);
+        self.body_left = length - arrived as u64;
+
+        if input.is_empty() {
+            buffers.put(input);
+        } else {
+            self.put_back(input.freeze());
+        }
+        bytes
     }
 
     pub(crate) fn body_left(&self) -> u64 {
@@ -280,6 +313,7 @@ impl ClientStream {
         if read == 0 {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
+
         self.body_left -= read as u64;
         let data = ReadBuffers::detach(&mut input, read);
         buffers.put(input);
@@ -294,6 +328,7 @@ impl ClientStream {
             if ready!(stream.poll_read_ready(cx)).is_err() {
                 return Poll::Ready(());
             }
+
             let mut bytes = [0; 1024];
             match stream.try_read(&mut bytes) {
                 Ok(length @ 1..) => self.ahead = [&self.ahead, &bytes[..length]].concat().into(),
@@ -314,30 +349,40 @@ impl ClientStream {
     /// task for it.
     fn watch_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if written.is_ready() {
-            self.full = None;
-            return written;
+            self.stall = None;
+        } else {
+            self.check_stall()?;
         }
+        written
+    }
+
+    /// Measures once per grace period how much the client has read while writes are blocked.
+    fn check_stall(&mut self) -> io::Result<()> {
         let now = clock::now();
-        let waited = self.full.as_ref().map(|full| now.duration_since(full.at));
-        if waited.is_none_or(|waited| waited >= self.rate.grace) {
-            let acknowledged = socket_options::acknowledged(self.stream.inner())?;
-            if let (Some(full), Some(waited)) = (&self.full, waited)
-                && self
-                    .rate
-                    .is_too_slow(acknowledged.saturating_sub(full.acknowledged), waited)
+        if let Some(stall) = &self.stall
+            && now.duration_since(stall.at) < self.rate.grace
+        {
+            return Ok(());
+        }
+
+        let acknowledged = socket_options::acknowledged(self.stream.inner())?;
+        if let Some(stall) = &self.stall {
+            let progress = acknowledged.saturating_sub(stall.acknowledged);
+            if self
+                .rate
+                .is_too_slow(progress, now.duration_since(stall.at))
             {
                 self.activity.is_stalled.store(true, Ordering::Relaxed);
-                return Poll::Ready(Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "the client reads its response too slowly",
-                )));
+                let reason = "the client reads its response too slowly";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
-            self.full = Some(Full {
-                at: now,
-                acknowledged,
-            });
         }
-        Poll::Pending
+
+        self.stall = Some(WriteStall {
+            at: now,
+            acknowledged,
+        });
+        Ok(())
     }
 
     /// Reads the first bytes into a separate buffer, since hyper asks for fewer than the check
@@ -372,11 +417,13 @@ impl Read for ClientStream {
             self.give_ahead(buf);
             return Poll::Ready(Ok(()));
         }
+
         // An empty read is the end of the stream.
         if self.is_over || !self.ahead.is_empty() {
             self.give_ahead(buf);
             return Poll::Ready(Ok(()));
         }
+
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         self.activity.received();
         Poll::Ready(Ok(()))
@@ -418,6 +465,7 @@ impl Write for ClientStream {
                 return Poll::Ready(Ok(()));
             }
         }
+
         let linger = this.linger.get_or_insert_with(Linger::begin);
         linger.poll(this.stream.inner_mut(), cx).map(Ok)
     }
@@ -435,7 +483,12 @@ fn is_not_http(first: &[u8]) -> bool {
     };
     let line = first[..end].strip_suffix(b"\r").unwrap_or(&first[..end]);
     let mut words = line.split(|byte| *byte == b' ').skip(2);
-    matches!((words.next(), words.next()), (Some(version), None) if !version.get(..4).is_some_and(|name| name.eq_ignore_ascii_case(b"HTTP")))
+    let (Some(version), None) = (words.next(), words.next()) else {
+        return false;
+    };
+
+    let protocol = version.get(..b"HTTP".len()).unwrap_or_default();
+    !protocol.eq_ignore_ascii_case(b"HTTP")
 }
 
 /// Maximum time for discarding data that a client still sends after the response.
@@ -524,12 +577,14 @@ mod tests {
             activity.check(after(accepted, 30), LIMITS),
             Err(TooSlow::Head)
         );
+
         activity.request_began();
         assert_eq!(
             activity.check(after(accepted, 3000), LIMITS),
             Ok(Duration::from_secs(30))
         );
-        activity.request_ended(after(accepted, 4000), false);
+
+        activity.request_ended(after(accepted, 4000), Version::HTTP_11);
         activity.received();
         assert!(matches!(activity.phase(), ConnectionPhase::Head(_)));
     }
@@ -539,7 +594,8 @@ mod tests {
         let activity = ConnectionActivity::accepted(Tick(1000));
         activity.request_began();
         let ended = Tick(5000);
-        activity.request_ended(ended, false);
+        activity.request_ended(ended, Version::HTTP_11);
+
         assert_eq!(
             activity.check(after(ended, 1), LIMITS),
             Ok(Duration::from_secs(30))
@@ -595,9 +651,10 @@ mod tests {
         let activity = ConnectionActivity::accepted(Tick(1000));
         activity.request_began();
         activity.request_began();
-        activity.request_ended(Tick(2000), true);
+        activity.request_ended(Tick(2000), Version::HTTP_2);
         assert_eq!(activity.phase(), ConnectionPhase::Serving);
-        activity.request_ended(Tick(3000), true);
+
+        activity.request_ended(Tick(3000), Version::HTTP_2);
         activity.received();
         assert_eq!(activity.phase(), ConnectionPhase::Idle(Tick(3000)));
     }

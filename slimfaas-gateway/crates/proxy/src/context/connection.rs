@@ -1,4 +1,4 @@
-//! Identifies the caller by its connection: once, and only if a decision depends on it.
+//! An accepted connection, which identifies the caller: once, and only if a decision depends on it.
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
@@ -21,11 +21,12 @@ use slimfaas_registry::edges::CallCounts;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::protection::DeniedCaller;
 use slimfaas_registry::view::Function;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit};
 
-use crate::Core;
-use crate::accept::service_ports::ServiceClient;
+use super::gateway::{Core, Gateway};
+use super::stats::IdentityProof;
 use crate::authorize::port_guard::PortGuard;
+use crate::authorize::service::{ServiceAuthorization, ServicePeer, ServiceTraffic};
 use crate::client::admission::Admitted;
 use crate::client::streams::{Stream, Streams};
 use crate::client::timeouts::ConnectionActivity;
@@ -51,7 +52,7 @@ pub(crate) struct Connection {
     /// The caller identified by address, used if the kernel has no answer.
     by_address: OnceCell<Caller>,
     /// The counters that the last request used.
-    counted: RefCell<Option<Counted>>,
+    counted: RefCell<Option<CallerCounters>>,
     pub(crate) activity: Arc<ConnectionActivity>,
     /// Delays the end of the process while the connection is in use.
     pub(crate) drain: drain::Watch,
@@ -62,6 +63,13 @@ pub(crate) struct Connection {
     pub(crate) streams: Streams,
     /// Wakes the connection's task when an upload that outlived its response ends.
     pub(crate) upload_waker: Cell<Option<Waker>>,
+}
+
+/// The client of a connection to a Service's port.
+pub(crate) struct ServiceClient {
+    pub(crate) authorization: ServiceAuthorization,
+    /// Asks an HTTP/2 client to reconnect, which takes it to a pod.
+    pub(crate) goaway: Notify,
 }
 
 impl Connection {
@@ -75,60 +83,76 @@ impl Connection {
         admitted: Admitted,
     ) -> Self {
         // A dual-stack listener reports IPv4 peers as `::ffff:a.b.c.d`.
-        let plain =
-            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        let peer = plain(peer);
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let local = SocketAddr::new(local.ip().to_canonical(), local.port());
         let peer_header =
             HeaderValue::from_str(&peer.ip().to_string()).expect("an address is a header value");
+
         let reply = ask_kernel(core, stream);
+        let kernel = reply
+            .as_ref()
+            .and_then(|reply| kernel_identity(core, reply, peer.ip()));
+        let entry = reply.as_ref().and_then(authenticated);
+        let is_agent = entry.is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT));
+
+        let wide_windows = Arc::clone(&core.gateway.h2_windows).try_acquire_owned();
         Self {
             core: Rc::clone(core),
             peer,
-            local: plain(local),
+            local,
             peer_header,
-            kernel: reply
-                .as_ref()
-                .and_then(|reply| kernel_identity(core, reply, peer.ip())),
-            is_agent: reply
-                .as_ref()
-                .and_then(authenticated)
-                .is_some_and(|entry| entry.flags.has(IdentityFlags::AGENT)),
+            kernel,
+            is_agent,
             service: None,
             by_address: OnceCell::new(),
             counted: RefCell::default(),
             activity,
             drain,
-            wide_windows: Cell::new(
-                Arc::clone(&core.gateway.h2_windows)
-                    .try_acquire_owned()
-                    .ok(),
-            ),
+            wide_windows: Cell::new(wide_windows.ok()),
             admitted,
             streams: Streams::default(),
             upload_waker: Cell::default(),
         }
     }
 
-    /// Dedicates the connection to the function of a Service. Returns false if the client may not
-    /// connect to it.
-    pub(crate) fn bind_to_service(&mut self, stream: &TcpStream, function: &FunctionId) -> bool {
-        let reply = kernel_caller(stream)
-            .ok()
-            .flatten()
-            .filter(|_| self.kernel.is_some());
-        self.service =
-            ServiceClient::of(self, reply.as_ref().and_then(authenticated), function).map(Box::new);
-        self.service.is_some()
+    pub(crate) fn gateway(&self) -> &Gateway {
+        &self.core.gateway
+    }
+
+    /// Authorizes the connection for the port of a function's Services. Returns `None` if it must
+    /// be closed.
+    pub(crate) fn authorize_service(
+        &self,
+        stream: &TcpStream,
+        id: &FunctionId,
+    ) -> Option<Box<ServiceClient>> {
+        let function = Arc::clone(self.gateway().registry.view().function(id)?);
+        let caller = self.known_caller().unwrap_or(Caller::Outside);
+        let reply = match self.kernel {
+            Some(_) => kernel_caller(stream).unwrap_or_default(),
+            None => None,
+        };
+        let peer = ServicePeer {
+            caller: &caller,
+            entry: reply.as_ref().and_then(authenticated),
+            is_proxy: self.has_proxy_address(),
+        };
+
+        let traffic = service_traffic(&function);
+        let Some(authorization) = ServiceAuthorization::new(&function, traffic, &peer) else {
+            self.record_denial(&caller, &function);
+            return None;
+        };
+        Some(Box::new(ServiceClient {
+            authorization,
+            goaway: Notify::new(),
+        }))
     }
 
     /// Returns the function of the Service that has sent this connection.
     pub(crate) fn service_function(&self) -> Option<Arc<Function>> {
-        self.core
-            .gateway
-            .registry
-            .view()
-            .function(&self.service.as_ref()?.function)
-            .cloned()
+        let id = self.service.as_ref()?.authorization.function();
+        self.gateway().registry.view().function(id).cloned()
     }
 
     /// Returns the guard of the port on which the connection was accepted, if it has one.
@@ -141,7 +165,7 @@ impl Connection {
     pub(crate) fn allows_fast_path(&self) -> bool {
         let gateway = &self.core.gateway;
         gateway.fast_path
-            && !gateway.origin_policy.checks_all()
+            && !gateway.origin_policy.is_local_mode()
             && self.guard().is_none()
             && self.service.is_none()
             && !self.admitted.holding().is_reserve()
@@ -167,7 +191,10 @@ impl Connection {
         if self.admitted.holding().is_reserve() {
             return Err(Rejection::TooManyConnections);
         }
-        if let Some(stream) = stream.filter(|_| self.activity.is_shared())
+
+        // The connection's own grant covers its first request.
+        if let Some(stream) = stream
+            && self.activity.is_shared()
             && let Some(task) = stream.task()
         {
             let admitted = self.core.gateway.admission.request(self.peer.ip(), task);
@@ -176,10 +203,23 @@ impl Connection {
         Ok(())
     }
 
+    /// Applies [`crate::Admission::admits_call`] to a call on this connection.
+    pub(crate) fn admits_call(
+        &self,
+        function: &Function,
+        pending_events: impl FnOnce() -> usize,
+    ) -> bool {
+        let Gateway {
+            admission, stats, ..
+        } = self.gateway();
+        let requests = stats.in_progress.load(Ordering::Relaxed).unsigned_abs();
+        admission.admits_call(self.peer.ip(), &function.live, requests, pending_events)
+    }
+
     /// Returns whether the connection closes after the current response. HTTP/2 clients get a
     /// GOAWAY frame instead, which loses no request.
     pub(crate) fn is_last(&self) -> bool {
-        self.core.gateway.leaving.load(Ordering::Relaxed) || self.admitted.holding().is_reserve()
+        self.gateway().shutdown.is_set() || self.admitted.holding().is_reserve()
     }
 
     pub(crate) fn peer_header(&self) -> &HeaderValue {
@@ -189,15 +229,10 @@ impl Connection {
     /// The client that the request's resources are accounted to: the peer, or the last address in a
     /// trusted proxy's `X-Forwarded-For`. It gives no permissions.
     pub(crate) fn client(&self, headers: &HeaderMap) -> IpAddr {
-        let last = || {
-            headers
-                .get_all(X_FORWARDED_FOR)
-                .iter()
-                .next_back()?
-                .to_str()
-                .ok()
-        };
-        self.client_behind(last)
+        self.client_behind(|| {
+            let last = headers.get_all(X_FORWARDED_FOR).iter().next_back()?;
+            last.to_str().ok()
+        })
     }
 
     /// Returns the accounted client like `client`, given the value of the last `X-Forwarded-For`.
@@ -219,6 +254,12 @@ impl Connection {
         })
     }
 
+    /// Returns whether the peer's exact address is declared as a proxy, which makes all its
+    /// requests external.
+    pub(crate) fn has_proxy_address(&self) -> bool {
+        self.is_proxied(false)
+    }
+
     /// Identifies the sender of the request. Without the kernel's answer the first call may take
     /// milliseconds; the result is cached.
     pub(crate) async fn caller(&self, head: &request::Parts) -> Caller {
@@ -230,6 +271,7 @@ impl Connection {
         if self.is_proxied(is_forwarded(&head.headers)) || head.headers.contains_key(CALLBACK) {
             return Caller::Outside;
         }
+
         match self.workload().await {
             Caller::Outside => Caller::Outside,
             _ if self.core.gateway.origin_policy.is_foreign(head) => Caller::Page,
@@ -240,10 +282,14 @@ impl Connection {
     /// Returns the workload at the other end of the connection, if it is known without waiting. If
     /// that runs a browser, the request may still come from a cross-site page.
     pub(crate) fn workload_now(&self) -> Option<Caller> {
-        let kernel = self.kernel_workload();
-        let is_kernel = kernel.is_some();
-        let caller = kernel.or_else(|| self.known_caller())?;
-        self.core.gateway.stats.record_identity(is_kernel);
+        let stats = &self.gateway().stats;
+        if let Some(caller) = self.kernel_workload() {
+            stats.record_identity(IdentityProof::Kernel);
+            return Some(caller);
+        }
+
+        let caller = self.known_caller()?;
+        stats.record_identity(IdentityProof::Address);
         Some(caller)
     }
 
@@ -251,10 +297,11 @@ impl Connection {
     pub(crate) async fn workload(&self) -> Caller {
         let gateway = &self.core.gateway;
         if let Some(caller) = self.kernel_workload() {
-            gateway.stats.record_identity(true);
+            gateway.stats.record_identity(IdentityProof::Kernel);
             return caller;
         }
-        gateway.stats.record_identity(false);
+
+        gateway.stats.record_identity(IdentityProof::Address);
         // Not cached: a pod may become known after its first call, and its address may be reused.
         if let Some(caller) = gateway.callers.identify_now(self.peer) {
             return caller;
@@ -273,28 +320,17 @@ impl Connection {
 
     /// Records that `caller` was denied access to a private path or event of `function`.
     pub(crate) fn record_denial(&self, caller: &Caller, function: &Function) {
-        let rule = match caller {
-            Caller::Pod { workload, .. } if workload.namespace != function.id.namespace => {
-                "other namespace"
-            }
-            Caller::Job { .. } => "other namespace",
-            Caller::Pod {
-                trust: Trust::Untrusted,
-                ..
-            } => "untrusted",
-            Caller::Pod { .. } => "excluded",
-            Caller::Page => "cross-site page",
-            Caller::Outside | Caller::Gateway => "external",
-        };
-        let caller = match self.known_caller() {
+        let rule = denial_rule(caller, &function.id);
+        let name = match self.known_caller() {
             Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
                 format!("{}/{}", id.namespace, id.name)
             }
             _ => self.peer.ip().to_string(),
         };
+
         let reason = format!("rejected by the gateway: {rule}");
         function.live.protection.deny(DeniedCaller {
-            caller,
+            caller: name,
             reason,
             count: 1,
             at: clock::unix_millis(),
@@ -303,46 +339,77 @@ impl Connection {
 
     /// The caller, if it is known without waiting.
     pub(crate) fn known_caller(&self) -> Option<Caller> {
-        let known = self
-            .kernel_workload()
-            .or_else(|| self.core.gateway.callers.identify_now(self.peer));
-        known.or_else(|| self.by_address.get().cloned())
+        self.kernel_workload()
+            .or_else(|| self.gateway().callers.identify_now(self.peer))
+            .or_else(|| self.by_address.get().cloned())
     }
 
     /// Counts a request for the connection's caller, which is looked up once and without waiting.
     pub(crate) fn count_call(&self, function: &Function, status: u16, at: Tick) {
-        let mut counted = self.counted.borrow_mut();
-        if let Some(Counted { live, by }) = &*counted
-            && Arc::ptr_eq(live, &function.live)
+        let mut cached = self.counted.borrow_mut();
+        if let Some(counters) = &*cached
+            && Arc::ptr_eq(&counters.live, &function.live)
         {
-            return by
-                .as_deref()
-                .unwrap_or(&live.stats.callers.outside)
-                .count(status, at);
+            counters.count(status, at);
+            return;
         }
-        let by = match self.known_caller() {
-            Some(
-                Caller::Pod {
-                    workload: caller, ..
-                }
-                | Caller::Job { job: caller },
-            ) => Some(function.live.stats.callers.workload(&caller, at)),
+
+        let workload = match self.known_caller() {
+            Some(Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
+                Some(function.live.stats.callers.workload(&id, at))
+            }
             Some(Caller::Outside | Caller::Page | Caller::Gateway) | None => None,
         };
-        let Counted { live, by } = counted.insert(Counted {
+        let counters = CallerCounters {
             live: Arc::clone(&function.live),
-            by,
-        });
-        by.as_deref()
-            .unwrap_or(&live.stats.callers.outside)
-            .count(status, at);
+            workload,
+        };
+        counters.count(status, at);
+        *cached = Some(counters);
     }
 }
 
-/// The function that a connection called last, and the counts of its caller; `None`: it is outside.
-struct Counted {
+/// The counters of one caller at one function.
+struct CallerCounters {
     live: Arc<Live>,
-    by: Option<Arc<CallCounts>>,
+    /// `None` for an external caller.
+    workload: Option<Arc<CallCounts>>,
+}
+
+impl CallerCounters {
+    fn count(&self, status: u16, at: Tick) {
+        match &self.workload {
+            Some(counts) => counts.count(status, at),
+            None => self.live.stats.callers.outside.count(status, at),
+        }
+    }
+}
+
+fn service_traffic(function: &Function) -> ServiceTraffic {
+    if function.services.is_proxied() {
+        ServiceTraffic::Proxied
+    } else if function.services.is_switched() {
+        ServiceTraffic::Switched
+    } else {
+        ServiceTraffic::Unused
+    }
+}
+
+/// Names the rule by which `caller` is not internal to `function`.
+fn denial_rule(caller: &Caller, function: &FunctionId) -> &'static str {
+    match caller {
+        Caller::Pod { workload, .. } if workload.namespace != function.namespace => {
+            "other namespace"
+        }
+        Caller::Job { .. } => "other namespace",
+        Caller::Pod {
+            trust: Trust::Untrusted,
+            ..
+        } => "untrusted",
+        Caller::Pod { .. } => "excluded",
+        Caller::Page => "cross-site page",
+        Caller::Outside | Caller::Gateway => "external",
+    }
 }
 
 fn forwarded_client<'a>(
@@ -353,16 +420,19 @@ fn forwarded_client<'a>(
     if !trusted.iter().any(|proxy| proxy.contains(peer)) {
         return peer;
     }
-    let last = forwarded()
-        .and_then(|value| value.rsplit(',').next())
-        .map(str::trim);
+    forwarded().and_then(last_address).unwrap_or(peer)
+}
+
+/// Parses the last address in a value of `X-Forwarded-For`.
+fn last_address(chain: &str) -> Option<IpAddr> {
+    let last = chain.rsplit(',').next()?.trim();
+    if let Ok(address) = last.parse() {
+        return Some(address);
+    }
+
     // Some proxies append the port.
-    let address = last.and_then(|text| {
-        text.parse()
-            .ok()
-            .or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip()))
-    });
-    address.unwrap_or(peer)
+    let address: SocketAddr = last.parse().ok()?;
+    Some(address.ip())
 }
 
 /// Returns the caller's entry if its tag is valid and belongs to a known workload.
@@ -374,14 +444,14 @@ fn authenticated(reply: &CallerReply) -> Option<&IdentityEntry> {
 /// this gateway, or the caller's node adds no tags.
 fn kernel_identity(core: &Core, reply: &CallerReply, peer: IpAddr) -> Option<NameDigest> {
     let agents = &core.gateway.registry.agents;
-    let identities = core
-        .gateway
-        .identities
-        .as_ref()
-        .filter(|_| agents.have_reported())?;
-    let lacks_agent = |node: Arc<str>| !agents.is_tagging(&node, Tick::of(clock::now()));
+    let identities = core.gateway.identities.as_ref()?;
+    if !agents.have_reported() {
+        return None;
+    }
+
     if reply.verdict == Verdict::Untagged.as_u32()
-        && identities.node_of(peer).is_some_and(lacks_agent)
+        && let Some(node) = identities.node_of(peer)
+        && !agents.is_tagging(&node, Tick::of(clock::now()))
     {
         return None;
     }

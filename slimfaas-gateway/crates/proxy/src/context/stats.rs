@@ -82,39 +82,38 @@ impl TrafficStats {
     /// Declares the metrics.
     pub fn register(instruments: &Instruments) -> Arc<Self> {
         let stats = Arc::new(Self::new(instruments));
+
         instruments
             .observe(Arc::clone(&stats))
             .counter(
                 "http_requests_received_total",
                 "Requests that have ended.",
-                |it, series| it.report_requests(series),
+                |stats, series| stats.report_requests(series),
             )
             .value(
                 "http_requests_in_progress",
                 "Requests that have begun and not ended.",
-                |it| it.in_progress.load(Ordering::Relaxed),
+                |stats| stats.in_progress.load(Ordering::Relaxed),
             )
             .value(
                 "slimfaas_client_connections",
                 "Open connections of clients.",
-                |it| it.connections.load(Ordering::Relaxed),
+                |stats| stats.connections.load(Ordering::Relaxed),
             );
         stats
     }
 
     fn new(instruments: &Instruments) -> Self {
-        let phases = instruments.histogram(
-            "slimfaas_cold_start_phase_duration_seconds",
-            "Duration of each phase of a cold start; `gateway` is the gateway's own share.",
+        let durations = instruments.histogram(
+            "http_request_duration_seconds",
+            "Time from a request's head to the end of its response.",
         );
-        let phase = |name: &'static str| phases.bind(&[KeyValue::new("phase", name)]);
+
         Self {
             in_progress: AtomicI64::new(0),
             connections: AtomicI64::new(0),
             statuses: Default::default(),
-            durations: instruments
-                .histogram("http_request_duration_seconds", "Time from a request's head to the end of its response.")
-                .bind(&[]),
+            durations: durations.bind(&[]),
             function_durations: instruments.per_workload().histogram(
                 "slimfaas_function_request_duration_seconds",
                 "Time from a call's head to the end of its response, including waits.",
@@ -123,7 +122,7 @@ impl TrafficStats {
                 "slimfaas_function_cold_start_duration_seconds",
                 "Wait of calls that found no ready replica; the count is the number of such calls.",
             ),
-            phases: ColdStart::PARTS.into_iter().chain(["gateway"]).map(phase).collect(),
+            phases: phase_histograms(instruments),
             rejections: instruments.labelled_counter(
                 "slimfaas_rejections_total",
                 "Requests that the gateway refused, by reason.",
@@ -131,26 +130,33 @@ impl TrafficStats {
             ),
             proofs: instruments.labelled_counter(
                 "slimfaas_caller_decisions_total",
-                "Access checks of private calls, by the source of the caller's identity: kernel or address.",
-                [true, false].map(proof),
+                "Access checks of private calls, by the source of the caller's identity: kernel \
+                 or address.",
+                [IdentityProof::Kernel, IdentityProof::Address].map(IdentityProof::label),
             ),
             verdicts: instruments.labelled_counter(
                 "slimfaas_caller_verdicts_total",
-                "Accepted connections, by the kernel's verdict on the caller; `no-agent`: this node has no agent.",
+                "Accepted connections, by the kernel's verdict on the caller; `no-agent`: this \
+                 node has no agent.",
                 VERDICTS.map(|verdict| KeyValue::new("verdict", verdict)),
             ),
             clients_gone: instruments.counter(
                 "slimfaas_clients_gone_total",
-                "Requests whose client disconnected before the end of the response (logged as 499).",
+                "Requests whose client disconnected before the end of the response (logged as \
+                 499).",
             ),
-            responses_aborted: instruments
-                .counter("slimfaas_responses_cut_total", "Responses that the function aborted after their head."),
+            responses_aborted: instruments.counter(
+                "slimfaas_responses_cut_total",
+                "Responses that the function aborted after their head.",
+            ),
             slow_readers: instruments.counter(
                 "slimfaas_responses_not_taken_total",
                 "Responses that were aborted because their client read them too slowly.",
             ),
-            retries: instruments
-                .counter("slimfaas_sync_retries_total", "Retries of synchronous calls, as configured by DefaultSync."),
+            retries: instruments.counter(
+                "slimfaas_sync_retries_total",
+                "Retries of synchronous calls, as configured by DefaultSync.",
+            ),
         }
     }
 
@@ -173,6 +179,7 @@ impl TrafficStats {
             .position(|name| *name == method.as_str())
             .unwrap_or(METHODS.len());
         self.statuses[method].count(status);
+
         let seconds = took.as_secs_f64();
         self.durations.record(seconds);
         if let Some(Function { id, live, .. }) = function {
@@ -190,11 +197,11 @@ impl TrafficStats {
         let waited: Duration = receipt.parts().map(|(_, time)| time).sum();
         self.function_cold_starts
             .record(waited.as_secs_f64(), &function_labels(&function.id));
+
         let times = receipt.parts().map(|(_, time)| time).chain([receipt.own()]);
-        self.phases
-            .iter()
-            .zip(times)
-            .for_each(|(phase, time)| phase.record(time.as_secs_f64()));
+        for (phase, time) in self.phases.iter().zip(times) {
+            phase.record(time.as_secs_f64());
+        }
     }
 
     pub(crate) fn rejected(&self, reason: &'static str) {
@@ -202,9 +209,9 @@ impl TrafficStats {
         self.rejections.add(1, &[KeyValue::new("reason", reason)]);
     }
 
-    /// Counts a caller that was identified by the kernel's tag, or else by its address.
-    pub(crate) fn record_identity(&self, is_kernel: bool) {
-        self.proofs.add(1, &[proof(is_kernel)]);
+    /// Counts an identified caller.
+    pub(crate) fn record_identity(&self, proof: IdentityProof) {
+        self.proofs.add(1, &[proof.label()]);
     }
 
     /// Counts the kernel's verdict on an accepted connection; an unknown one counts as untagged.
@@ -225,6 +232,38 @@ impl TrafficStats {
     }
 }
 
-fn proof(is_kernel: bool) -> KeyValue {
-    KeyValue::new("proof", if is_kernel { "kernel" } else { "address" })
+fn phase_histograms(instruments: &Instruments) -> Vec<BoundHistogram<f64>> {
+    let phases = instruments.histogram(
+        "slimfaas_cold_start_phase_duration_seconds",
+        "Duration of each phase of a cold start; `gateway` is the gateway's own share.",
+    );
+    ColdStart::PARTS
+        .into_iter()
+        .chain(["gateway"])
+        .map(|name| phases.bind(&[KeyValue::new("phase", name)]))
+        .collect()
+}
+
+/// The source of a caller's identity.
+#[derive(Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum IdentityProof {
+    Kernel,
+    Address,
+}
+
+impl IdentityProof {
+    fn label(self) -> KeyValue {
+        KeyValue::new("proof", <&str>::from(self))
+    }
+}
+
+/// Counts a request or a TCP connection that came by a Service.
+pub(crate) fn count_service_call(function: &Function) {
+    let direct = &function.live.direct;
+    if function.is_serving {
+        direct.count_passed();
+    } else {
+        direct.count_held();
+    }
 }

@@ -15,11 +15,11 @@ use slimfaas_telemetry::tracer::{
 };
 
 use super::connection::Connection;
-use crate::Gateway;
+use super::gateway::Gateway;
 use crate::rejection::Rejection;
+use crate::upstream::offer::{ForwardFailure, Offer};
 use crate::upstream::slot::Slot;
-use crate::upstream::{ForwardFailure, Offer};
-use crate::wire::headers::{ELEMENT_ID, TRY_NUMBER};
+use crate::wire::headers::{self, ELEMENT_ID, TRY_NUMBER};
 
 /// The trace of a request; `None` if tracing is off or excludes the path. Boxed to keep request
 /// futures small.
@@ -43,13 +43,16 @@ pub(crate) fn begin<'p>(
     started: Instant,
 ) -> Trace {
     let tracer = connection.core.gateway.tracer.as_ref()?;
-    let is_inside = || {
-        !connection.is_proxied(false)
-            && connection
-                .known_caller()
-                .is_some_and(|it| !it.is_external())
-    };
-    tracer.begin(parent, path(), started, is_inside)
+    tracer.begin(parent, path(), started, || has_internal_caller(connection))
+}
+
+fn has_internal_caller(connection: &Connection) -> bool {
+    if connection.has_proxy_address() {
+        return false;
+    }
+    connection
+        .known_caller()
+        .is_some_and(|caller| !caller.is_external())
 }
 
 /// Records that a replica is ready, and the cold start if the request waited for one.
@@ -82,17 +85,23 @@ pub(crate) fn end_attempt<R: Offer>(
     });
 }
 
-/// Starts the producer span of a message for `destination`. Returns its context and `traceparent`
-/// value.
-pub(crate) fn begin_send(
-    trace: &mut Trace,
-    destination: &Arc<str>,
-) -> (Option<TraceContext>, Option<HeaderValue>) {
+/// The producer span of a message; empty if its request is not traced.
+#[derive(Default)]
+pub(crate) struct ProducerSpan {
+    pub(crate) context: Option<TraceContext>,
+    pub(crate) traceparent: Option<HeaderValue>,
+}
+
+/// Starts the producer span of a message for `destination`.
+pub(crate) fn begin_send(trace: &mut Trace, destination: &Arc<str>) -> ProducerSpan {
     let Some(trace) = trace else {
-        return (None, None);
+        return ProducerSpan::default();
     };
-    let header = trace.begin_send(destination);
-    (trace.sent(), header)
+    let traceparent = trace.begin_send(destination);
+    ProducerSpan {
+        context: trace.sent(),
+        traceparent,
+    }
 }
 
 pub(crate) fn end_send(trace: &mut Trace, id: Option<String>) {
@@ -108,19 +117,15 @@ pub(crate) fn begin_delivery(
     headers: &mut HeaderMap,
 ) -> AttemptTrace {
     let tracer = gateway.tracer.as_ref()?;
-    let text = |name| {
-        headers
-            .get(name)
-            .and_then(|value: &HeaderValue| value.to_str().ok())
-    };
+
+    let attempt = headers::text(headers, TRY_NUMBER).and_then(|number| number.parse().ok());
     let message = Message {
         destination: Arc::clone(&function.name),
-        id: text(ELEMENT_ID).map(str::to_owned),
-        attempt: text(TRY_NUMBER)
-            .and_then(|number| number.parse().ok())
-            .unwrap_or(1),
+        id: headers::text(headers, ELEMENT_ID).map(str::to_owned),
+        attempt: attempt.unwrap_or(1),
         function: None,
     };
+
     let trace = tracer.begin_delivery(sender(headers), message);
     if let Some(header) = trace.header() {
         headers.insert(TRACEPARENT, header);
@@ -137,7 +142,9 @@ pub(crate) fn begin_event(
     request: &mut impl Offer,
 ) -> AttemptTrace {
     // Without a context, the publisher's request has no trace.
-    let (tracer, sender) = (gateway.tracer.as_ref()?, sender?);
+    let sender = sender?;
+    let tracer = gateway.tracer.as_ref()?;
+
     let mut trace = tracer.begin_delivery(Some(sender), message());
     trace.sent_to(replica(endpoint));
     if let Some(header) = trace.header() {
@@ -166,13 +173,16 @@ pub(crate) fn end(connection: &Connection, trace: &RequestTrace, summary: &Reque
     let Some(tracer) = &connection.core.gateway.tracer else {
         return;
     };
-    let caller = || match connection.known_caller()? {
+    tracer.end(trace, summary, || caller_name(connection));
+}
+
+fn caller_name(connection: &Connection) -> Option<String> {
+    match connection.known_caller()? {
         Caller::Pod {
             workload: caller, ..
         }
         | Caller::Job { job: caller } => Some(caller.to_string()),
         Caller::Gateway => Some("gateway".to_owned()),
         Caller::Outside | Caller::Page => Some("outside".to_owned()),
-    };
-    tracer.end(trace, summary, caller);
+    }
 }

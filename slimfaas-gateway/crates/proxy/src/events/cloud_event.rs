@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
 
-use http::{HeaderMap, HeaderValue, header};
+use chrono::DateTime;
+use http::{HeaderMap, HeaderName, header};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use slimfaas_model::percent;
@@ -13,6 +14,9 @@ use slimfaas_model::percent;
 const ATTRIBUTES_MAX: usize = 64;
 
 const PREFIX: &str = "ce-";
+
+/// Characters of an invalid value that an error message repeats.
+const EXCERPT_CHARS: usize = 80;
 
 /// The content mode of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +31,13 @@ pub(crate) enum Mode {
     Batch,
 }
 
+impl Mode {
+    /// Returns whether the attributes are in the body.
+    pub(crate) fn is_structured(self) -> bool {
+        matches!(self, Self::Structured | Self::Batch)
+    }
+}
+
 /// The reason why a request is not a valid CloudEvent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotAnEvent {
@@ -35,6 +46,47 @@ pub(crate) enum NotAnEvent {
     Format(String),
     #[error("{0}")]
     Invalid(String),
+}
+
+/// The reason why the attributes of an event are invalid.
+#[derive(Debug, thiserror::Error)]
+enum AttributeError {
+    #[error(
+        "{0:?} is not a valid attribute: only lower-case letters and digits may be in its name"
+    )]
+    Name(String),
+    #[error("the attribute {0} is not a string, integer or boolean")]
+    NotScalar(String),
+    #[error("the attribute {0} is not a string")]
+    NotText(String),
+    #[error("the attribute {0} is missing")]
+    Missing(&'static str),
+    #[error("the attribute {0} has control characters")]
+    Control(String),
+    #[error("the attribute {0} is not percent-encoded UTF-8")]
+    Encoding(String),
+    #[error("the attribute {name} is {excerpt:?}; allowed: {allowed}")]
+    Value {
+        name: String,
+        excerpt: String,
+        allowed: &'static str,
+    },
+    #[error("the attribute {0:?} appears twice")]
+    Repeated(String),
+    #[error("the header {0} appears twice")]
+    RepeatedHeader(HeaderName),
+    #[error("the content type goes into Content-Type, not into ce-datacontenttype")]
+    ContentTypeHeader,
+    #[error("{0} conflicts with another data field")]
+    RepeatedData(String),
+    #[error("it has more than {ATTRIBUTES_MAX} attributes")]
+    TooMany,
+}
+
+impl From<AttributeError> for NotAnEvent {
+    fn from(error: AttributeError) -> Self {
+        Self::Invalid(error.to_string())
+    }
 }
 
 /// The types of the events in a structured body.
@@ -46,6 +98,7 @@ pub(crate) struct EventTypes {
     pub(crate) other_type: Option<String>,
 }
 
+/// Determines the content mode from the headers.
 pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else {
         return Ok(plain_or_binary(headers));
@@ -56,16 +109,18 @@ pub(crate) fn mode(headers: &HeaderMap) -> Result<Mode, NotAnEvent> {
     if !media_type.starts_with("application/cloudevents") {
         return Ok(plain_or_binary(headers));
     }
+
     let mode = match &*media_type {
         "application/cloudevents+json" => Mode::Structured,
         "application/cloudevents-batch+json" => Mode::Batch,
         _ => {
-            let known = "application/cloudevents+json and application/cloudevents-batch+json";
+            let supported = "application/cloudevents+json and application/cloudevents-batch+json";
             return Err(NotAnEvent::Format(format!(
-                "structured events are read as {known}, not as {media_type:?}"
+                "structured events are read as {supported}, not as {media_type:?}"
             )));
         }
     };
+
     let charset = parts
         .filter_map(|part| part.split_once('='))
         .find(|(key, _)| key.eq_ignore_ascii_case("charset"));
@@ -97,30 +152,19 @@ pub(crate) fn read_binary(headers: &HeaderMap) -> Result<String, NotAnEvent> {
         };
         let mut values = headers.get_all(name).iter();
         let (Some(value), None) = (values.next(), values.next()) else {
-            return Err(NotAnEvent::Invalid(format!(
-                "the header {name} appears twice"
-            )));
+            return Err(AttributeError::RepeatedHeader(name.clone()).into());
         };
         if attribute == "datacontenttype" {
-            return Err(NotAnEvent::Invalid(format!(
-                "the content type goes into Content-Type, not into {name}"
-            )));
+            return Err(AttributeError::ContentTypeHeader.into());
         }
-        attributes.insert(
-            attribute.to_owned(),
-            Scalar::Text(header_text(attribute, value)?),
-        );
-    }
-    check_attributes(&attributes).map_err(NotAnEvent::Invalid)
-}
 
-fn header_text(attribute: &str, value: &HeaderValue) -> Result<String, NotAnEvent> {
-    let text = value.to_str().ok().and_then(percent::decode);
-    text.ok_or_else(|| {
-        NotAnEvent::Invalid(format!(
-            "the attribute {attribute} is not percent-encoded UTF-8"
-        ))
-    })
+        let Some(text) = value.to_str().ok().and_then(percent::decode) else {
+            return Err(AttributeError::Encoding(attribute.to_owned()).into());
+        };
+        attributes.insert(attribute.to_owned(), Scalar::Text(text));
+    }
+
+    Ok(check_attributes(&attributes)?)
 }
 
 /// Validates an event or a batch. Only attributes need memory, not data.
@@ -132,6 +176,7 @@ pub(crate) fn read_structured(mode: Mode, body: impl Read) -> Result<EventTypes,
             other_type: None,
         }),
     };
+
     read.map_err(|error| {
         let what = if error.is_data() {
             "the body is not a CloudEvent"
@@ -147,46 +192,46 @@ struct Structured(String);
 
 impl<'de> Deserialize<'de> for Structured {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct StructuredVisitor;
-        impl<'de> Visitor<'de> for StructuredVisitor {
-            type Value = Structured;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object with the event's attributes")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Structured, A::Error> {
-                let mut attributes = BTreeMap::new();
-                let mut data: Option<String> = None;
-                while let Some(key) = map.next_key::<String>()? {
-                    if matches!(&*key, "data" | "data_base64") {
-                        map.next_value::<IgnoredAny>()?;
-                        if let Some(other) = data.replace(key) {
-                            return Err(A::Error::custom(format!(
-                                "{other} conflicts with another data field"
-                            )));
-                        }
-                        continue;
-                    }
-                    let value = map.next_value()?;
-                    if attributes.len() == ATTRIBUTES_MAX {
-                        return Err(A::Error::custom(format!(
-                            "it has more than {ATTRIBUTES_MAX} attributes"
-                        )));
-                    }
-                    if attributes.contains_key(&key) {
-                        return Err(A::Error::custom(format!(
-                            "the attribute {key:?} appears twice"
-                        )));
-                    }
-                    attributes.insert(key, value);
-                }
-                check_attributes(&attributes)
-                    .map(Structured)
-                    .map_err(A::Error::custom)
-            }
-        }
         deserializer.deserialize_map(StructuredVisitor)
+    }
+}
+
+struct StructuredVisitor;
+
+impl<'de> Visitor<'de> for StructuredVisitor {
+    type Value = Structured;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object with the event's attributes")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Structured, A::Error> {
+        let mut attributes = BTreeMap::new();
+        let mut data_field = None;
+
+        while let Some(key) = map.next_key::<String>()? {
+            if matches!(&*key, "data" | "data_base64") {
+                map.next_value::<IgnoredAny>()?;
+                if let Some(earlier) = data_field {
+                    return Err(A::Error::custom(AttributeError::RepeatedData(earlier)));
+                }
+                data_field = Some(key);
+                continue;
+            }
+
+            let value = map.next_value()?;
+            if attributes.len() == ATTRIBUTES_MAX {
+                return Err(A::Error::custom(AttributeError::TooMany));
+            }
+            if attributes.contains_key(&key) {
+                return Err(A::Error::custom(AttributeError::Repeated(key)));
+            }
+            attributes.insert(key, value);
+        }
+
+        check_attributes(&attributes)
+            .map(Structured)
+            .map_err(A::Error::custom)
     }
 }
 
@@ -194,29 +239,31 @@ struct EventBatch(EventTypes);
 
 impl<'de> Deserialize<'de> for EventBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct BatchVisitor;
-        impl<'de> Visitor<'de> for BatchVisitor {
-            type Value = EventBatch;
+        deserializer.deserialize_seq(BatchVisitor)
+    }
+}
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an array of events")
-            }
+struct BatchVisitor;
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut events: A) -> Result<EventBatch, A::Error> {
-                let mut found = EventTypes::default();
-                while let Some(Structured(event_type)) = events.next_element()? {
-                    match &found.event_type {
-                        None => found.event_type = Some(event_type),
-                        Some(first) if *first != event_type => {
-                            found.other_type.get_or_insert(event_type);
-                        }
-                        Some(_same) => {}
-                    }
+impl<'de> Visitor<'de> for BatchVisitor {
+    type Value = EventBatch;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of events")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut events: A) -> Result<EventBatch, A::Error> {
+        let mut found = EventTypes::default();
+        while let Some(Structured(event_type)) = events.next_element()? {
+            match &found.event_type {
+                None => found.event_type = Some(event_type),
+                Some(first) if *first != event_type => {
+                    found.other_type.get_or_insert(event_type);
                 }
-                Ok(EventBatch(found))
+                Some(_same) => {}
             }
         }
-        deserializer.deserialize_seq(BatchVisitor)
+        Ok(EventBatch(found))
     }
 }
 
@@ -233,89 +280,95 @@ enum Scalar {
 
 impl<'de> Deserialize<'de> for Scalar {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ScalarVisitor;
-        impl<'de> Visitor<'de> for ScalarVisitor {
-            type Value = Scalar;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an attribute's value")
-            }
-
-            fn visit_unit<E>(self) -> Result<Scalar, E> {
-                Ok(Scalar::Null)
-            }
-
-            fn visit_bool<E>(self, _value: bool) -> Result<Scalar, E> {
-                Ok(Scalar::Boolean)
-            }
-
-            fn visit_i64<E>(self, value: i64) -> Result<Scalar, E> {
-                Ok(i32::try_from(value).map_or(Scalar::Other, |_fits| Scalar::Integer))
-            }
-
-            fn visit_u64<E>(self, value: u64) -> Result<Scalar, E> {
-                Ok(i32::try_from(value).map_or(Scalar::Other, |_fits| Scalar::Integer))
-            }
-
-            fn visit_f64<E>(self, _value: f64) -> Result<Scalar, E> {
-                Ok(Scalar::Other)
-            }
-
-            fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
-                Ok(Scalar::Text(text.to_owned()))
-            }
-
-            fn visit_string<E>(self, text: String) -> Result<Scalar, E> {
-                Ok(Scalar::Text(text))
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Scalar, A::Error> {
-                while items.next_element::<IgnoredAny>()?.is_some() {}
-                Ok(Scalar::Other)
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Scalar, A::Error> {
-                while fields.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-                Ok(Scalar::Other)
-            }
-        }
         deserializer.deserialize_any(ScalarVisitor)
     }
 }
 
+struct ScalarVisitor;
+
+impl<'de> Visitor<'de> for ScalarVisitor {
+    type Value = Scalar;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an attribute's value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Scalar, E> {
+        Ok(Scalar::Null)
+    }
+
+    fn visit_bool<E>(self, _value: bool) -> Result<Scalar, E> {
+        Ok(Scalar::Boolean)
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Scalar, E> {
+        Ok(i32::try_from(value).map_or(Scalar::Other, |_fits| Scalar::Integer))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Scalar, E> {
+        Ok(i32::try_from(value).map_or(Scalar::Other, |_fits| Scalar::Integer))
+    }
+
+    fn visit_f64<E>(self, _value: f64) -> Result<Scalar, E> {
+        Ok(Scalar::Other)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
+        Ok(Scalar::Text(text.to_owned()))
+    }
+
+    fn visit_string<E>(self, text: String) -> Result<Scalar, E> {
+        Ok(Scalar::Text(text))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Scalar, A::Error> {
+        while items.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(Scalar::Other)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Scalar, A::Error> {
+        while fields.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
+        Ok(Scalar::Other)
+    }
+}
+
 /// Validates the attributes and returns the event's type.
-fn check_attributes(attributes: &BTreeMap<String, Scalar>) -> Result<String, String> {
+fn check_attributes(attributes: &BTreeMap<String, Scalar>) -> Result<String, AttributeError> {
     for (name, value) in attributes {
-        if name.is_empty()
-            || !name
-                .bytes()
-                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
-        {
-            return Err(format!(
-                "{name:?} is not a valid attribute: only lower-case letters and digits may be in its name"
-            ));
+        if !is_attribute_name(name) {
+            return Err(AttributeError::Name(name.clone()));
         }
         match value {
-            Scalar::Other => {
-                return Err(format!(
-                    "the attribute {name} is not a string, integer or boolean"
-                ));
-            }
+            Scalar::Other => return Err(AttributeError::NotScalar(name.clone())),
             Scalar::Text(text) => check_text(name, text)?,
             Scalar::Boolean | Scalar::Integer if is_text(name) => {
-                return Err(format!("the attribute {name} is not a string"));
+                return Err(AttributeError::NotText(name.clone()));
             }
             Scalar::Null | Scalar::Boolean | Scalar::Integer => {}
         }
     }
-    let required = |name: &str| match attributes.get(name) {
+
+    for name in ["specversion", "id", "source"] {
+        required_text(attributes, name)?;
+    }
+    required_text(attributes, "type").cloned()
+}
+
+fn required_text<'a>(
+    attributes: &'a BTreeMap<String, Scalar>,
+    name: &'static str,
+) -> Result<&'a String, AttributeError> {
+    match attributes.get(name) {
         Some(Scalar::Text(text)) => Ok(text),
-        _ => Err(format!("the attribute {name} is missing")),
-    };
-    required("specversion")?;
-    required("id")?;
-    required("source")?;
-    required("type").cloned()
+        _ => Err(AttributeError::Missing(name)),
+    }
+}
+
+pub(super) fn is_attribute_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 /// The attributes of the specification, which are all strings.
@@ -333,71 +386,62 @@ fn is_text(name: &str) -> bool {
     )
 }
 
-fn check_text(name: &str, text: &str) -> Result<(), String> {
+fn check_text(name: &str, text: &str) -> Result<(), AttributeError> {
     if text.chars().any(char::is_control) {
-        return Err(format!("the attribute {name} has control characters"));
+        return Err(AttributeError::Control(name.to_owned()));
     }
-    let (is_valid, allowed) = match name {
-        "specversion" => (text == "1.0", "1.0"),
-        "id" | "type" | "subject" => (!text.is_empty(), "a text that is not empty"),
-        "source" => (
-            !text.is_empty() && is_uri_reference(text),
-            "a URI reference that is not empty",
-        ),
-        "dataschema" => (is_uri(text), "a URI with a scheme"),
-        "datacontenttype" => (is_media_type(text), "a media type such as application/json"),
-        "time" => (
-            chrono::DateTime::parse_from_rfc3339(text).is_ok(),
-            "a time such as 2026-01-31T12:00:00Z",
-        ),
-        _ => (true, ""),
-    };
-    if is_valid {
-        Ok(())
-    } else {
-        Err(format!(
-            "the attribute {name} is {:?}; allowed: {allowed}",
-            excerpt(text)
-        ))
-    }
-}
 
-fn excerpt(text: &str) -> &str {
-    text.char_indices()
-        .nth(80)
-        .map_or(text, |(end, _)| &text[..end])
+    let allowed = match name {
+        "specversion" if text != "1.0" => "1.0",
+        "id" | "type" | "subject" if text.is_empty() => "a text that is not empty",
+        "source" if text.is_empty() || !is_uri_reference(text) => {
+            "a URI reference that is not empty"
+        }
+        "dataschema" if !is_uri(text) => "a URI with a scheme",
+        "datacontenttype" if !is_media_type(text) => "a media type such as application/json",
+        "time" if DateTime::parse_from_rfc3339(text).is_err() => {
+            "a time such as 2026-01-31T12:00:00Z"
+        }
+        _ => return Ok(()),
+    };
+    Err(AttributeError::Value {
+        name: name.to_owned(),
+        excerpt: text.chars().take(EXCERPT_CHARS).collect(),
+        allowed,
+    })
 }
 
 /// Returns whether `text` has only characters of RFC 3986 and complete percent-encodings.
 fn is_uri_reference(text: &str) -> bool {
-    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,;=%".contains(&b);
-    text.bytes().all(is_allowed)
-        && text.match_indices('%').all(|(at, _)| {
-            let digits = text.as_bytes().get(at + 1..at + 3);
-            digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-        })
+    let mut escapes = text.split('%').skip(1);
+    is_alphanumeric_or(text, b"-._~:/?#[]@!$&'()*+,;=%") && escapes.all(starts_with_hex_byte)
+}
+
+fn starts_with_hex_byte(text: &str) -> bool {
+    matches!(text.as_bytes(), [high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit())
 }
 
 fn is_uri(text: &str) -> bool {
     let scheme = text.split_once(':').map_or("", |(scheme, _)| scheme);
-    let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-        && scheme
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b));
+    let is_scheme =
+        scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && is_alphanumeric_or(scheme, b"+-.");
     is_scheme && is_uri_reference(text)
 }
 
 fn is_media_type(text: &str) -> bool {
-    let is_token = |part: &str| {
-        !part.is_empty()
-            && part
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b))
-    };
     let essence = text.split(';').next().unwrap_or_default().trim();
     essence
         .split_once('/')
         .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
+}
+
+fn is_token(text: &str) -> bool {
+    !text.is_empty() && is_alphanumeric_or(text, b"!#$&-^_.+")
+}
+
+fn is_alphanumeric_or(text: &str, punctuation: &[u8]) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }
 
 #[cfg(test)]

@@ -9,9 +9,7 @@ use slimfaas_model::caller::Caller;
 use slimfaas_model::delivery::{
     CompleteResponse, RETRY_AFTER_IN_MEMORY_MAX, ResponseClass, classify,
 };
-use slimfaas_model::path::RequestPath;
 use slimfaas_model::spec::CallPolicy;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
 use slimfaas_platform::metrics::{InProgress, KeyValue};
@@ -19,21 +17,26 @@ use slimfaas_registry::deliveries;
 use slimfaas_registry::view::{Endpoint, Function};
 use slimfaas_telemetry::trace::TraceContext;
 use slimfaas_telemetry::tracer::{AttemptResult, Message};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::backlog::PendingEvent;
-use super::publish::{DeliveryTarget, Publishing};
+use super::limits::{Events, Publishing};
 use super::report::DeliveryReport;
 use super::spool::Payload;
 use super::stats::DeliveryOutcome;
-use crate::authorize::visibility;
+use super::subscribers::DeliveryTarget;
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::delivery::AuthorizedDelivery;
 use crate::client::request_body::RequestBody;
+use crate::context::gateway::{Core, Gateway};
 use crate::context::trace;
-use crate::forward::{exchange, wake};
+use crate::forward::dispatch::SERVICE_PAUSE;
+use crate::forward::exchange;
+use crate::forward::wake::{self, WakePolicy};
 use crate::rejection::Rejection;
-use crate::upstream::slot::{self, Slot};
-use crate::upstream::{ForwardFailure, Outbound};
-use crate::{Core, SERVICE_PAUSE};
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound::{Outbound, OutboundFailure};
+use crate::upstream::slot::{self, Slot, SlotUse};
 
 /// An event, shared by all its deliveries.
 pub(super) struct PublishedEvent {
@@ -48,6 +51,9 @@ pub(super) struct PublishedEvent {
     /// The label `event` of its metrics.
     pub(super) label: KeyValue,
     pub(super) _publishing: Publishing,
+    /// A permit for each KiB that the event and its deliveries take.
+    pub(super) memory: OwnedSemaphorePermit,
+    pub(super) events: Arc<Events>,
 }
 
 impl PublishedEvent {
@@ -59,147 +65,126 @@ impl PublishedEvent {
         };
         Ok(Outbound::new(self.head.clone(), body))
     }
-
-    /// Returns whether the publisher could have sent the event to this path of a subscriber.
-    fn may_reach(&self, subscriber: &Function, path: &RequestPath<'_>) -> bool {
-        // If the subscription is private, the publisher is internal and may reach every path.
-        let required = visibility::of_event(&subscriber.spec, Visibility::Public, path);
-        visibility::decide(required, &self.publisher, &subscriber.id, &subscriber.spec).is_ok()
-    }
 }
 
-/// All ready replicas, each address once: a URL template may have one address for all of them.
-pub(super) fn targets(function: Arc<Function>) -> Vec<DeliveryTarget> {
-    if !function.is_serving {
-        return vec![DeliveryTarget::Asleep(function)];
-    }
-    let mut endpoints: Vec<&Arc<Endpoint>> = Vec::with_capacity(function.endpoints.len());
-    let mut seen = std::collections::HashSet::with_capacity(function.endpoints.len());
-    endpoints.extend(
-        function
-            .endpoints
-            .iter()
-            .filter(|e| seen.insert(&e.direct().url)),
-    );
-    endpoints
-        .into_iter()
-        .map(|endpoint| DeliveryTarget::Replica(Arc::clone(&function), Arc::clone(endpoint)))
-        .collect()
+/// The context of the task that delivers an event to one target.
+#[derive(Clone)]
+pub(super) struct DeliveryTask {
+    pub(super) core: Rc<Core>,
+    pub(super) event: Rc<PublishedEvent>,
+    pub(super) reports: mpsc::UnboundedSender<DeliveryReport>,
+    pub(super) drain: drain::Watch,
 }
 
-/// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
-/// deadline.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a delivery's task is held by its drain watch"
-)]
-pub(super) fn start(
-    core: &Rc<Core>,
-    event: Rc<PublishedEvent>,
-    target: DeliveryTarget,
-    pending: Option<Rc<PendingEvent>>,
-    reports: mpsc::UnboundedSender<DeliveryReport>,
-    mut drain: drain::Watch,
-) {
-    let core = Rc::clone(core);
-    tokio::task::spawn_local(async move {
-        let stats = &core.gateway.events.stats;
-        let delivering = InProgress::count(&stats.delivering);
+impl DeliveryTask {
+    /// Starts a task that delivers the event, even if the publisher disconnects, until the drain's
+    /// deadline. `pending` keeps the event in the function's backlog meanwhile.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a delivery's task is held by its drain watch"
+    )]
+    pub(super) fn spawn(&self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
+        tokio::task::spawn_local(self.clone().run(target, pending));
+    }
+
+    async fn run(self, target: DeliveryTarget, pending: Option<Rc<PendingEvent>>) {
+        let stats = &self.event.events.stats;
         let mut report = DeliveryReport::begin(&target);
-        let further = drain.clone();
-        let delivery = deliver(
-            &core,
-            &event,
-            target,
-            pending,
-            &mut report,
-            &reports,
-            &further,
-        );
+        let mut drain = self.drain.clone();
+
+        let delivering = InProgress::count(&stats.delivering);
         let outcome = tokio::select! {
             biased; // a finished delivery counts
-            outcome = delivery => outcome,
+            outcome = self.deliver(target, pending, &mut report) => outcome,
             () = drain.forced() => Some(DeliveryOutcome::Aborted),
         };
         drop(delivering);
-        // `None`: tasks for the new replicas deliver it.
         let Some(outcome) = outcome else { return };
-        let took = event.began.elapsed();
+
+        let took = self.event.began.elapsed();
         stats.deliveries.record(took.as_secs_f64(), &[]);
-        stats.delivered(&event.label, outcome);
+        stats.delivered(&self.event.label, outcome);
         report.end(outcome, took);
         if outcome != DeliveryOutcome::Delivered {
             tracing::debug!(?report, "failed to deliver an event");
         }
-        let _received = reports.send(report).is_ok();
-    });
-}
+        // The publisher may not be waiting.
+        let _ = self.reports.send(report);
+    }
 
-async fn deliver(
-    core: &Rc<Core>,
-    event: &Rc<PublishedEvent>,
-    target: DeliveryTarget,
-    pending: Option<Rc<PendingEvent>>,
-    report: &mut DeliveryReport,
-    reports: &mpsc::UnboundedSender<DeliveryReport>,
-    drain: &drain::Watch,
-) -> Option<DeliveryOutcome> {
-    match target {
-        DeliveryTarget::Replica(function, endpoint) => {
-            Some(attempts(core, event, Some(&function), &endpoint, report).await)
-        }
-        DeliveryTarget::External(endpoint) => {
-            Some(attempts(core, event, None, &endpoint, report).await)
-        }
-        DeliveryTarget::Overloaded(_) => Some(DeliveryOutcome::Overloaded),
-        DeliveryTarget::Asleep(function)
-            if function.endpoints.is_empty() && !function.spec.wake_on_event =>
-        {
-            Some(DeliveryOutcome::Asleep)
-        }
-        DeliveryTarget::Asleep(function) => match awake(core, function).await {
-            Ok(function) => {
-                for target in targets(function) {
-                    start(
-                        core,
-                        Rc::clone(event),
-                        target,
-                        pending.clone(),
-                        reports.clone(),
-                        drain.clone(),
-                    );
-                }
-                None
+    /// Returns `None` if the function has woken up, and further tasks deliver to its replicas.
+    async fn deliver(
+        &self,
+        target: DeliveryTarget,
+        pending: Option<Rc<PendingEvent>>,
+        report: &mut DeliveryReport,
+    ) -> Option<DeliveryOutcome> {
+        let (authorized, endpoint) = match &target {
+            DeliveryTarget::Replica(subscriber, endpoint) => (
+                AuthorizedDelivery::event(subscriber, &self.event.publisher),
+                endpoint,
+            ),
+            DeliveryTarget::External(authorized, endpoint) => (*authorized, endpoint),
+            DeliveryTarget::Overloaded(_) => return Some(DeliveryOutcome::Overloaded),
+            DeliveryTarget::Asleep(subscriber) => {
+                return self.wake_and_spawn(subscriber.clone(), pending).await.err();
             }
-            Err(outcome) => Some(outcome),
-        },
+        };
+
+        let external_policy = CallPolicy::queued_default();
+        let policy = match authorized.function() {
+            Some(function) => &function.spec.publish_calls,
+            None => &external_policy,
+        };
+        let delivery = EndpointDelivery {
+            core: &self.core,
+            event: &self.event,
+            authorized,
+            endpoint,
+            policy,
+        };
+        Some(delivery.send_with_retries(report).await)
+    }
+
+    async fn wake_and_spawn(
+        &self,
+        mut subscriber: AuthorizedCall,
+        pending: Option<Rc<PendingEvent>>,
+    ) -> Result<(), DeliveryOutcome> {
+        let serving = wake_subscriber(&self.core.gateway, subscriber.function()).await?;
+        subscriber.refresh(serving);
+        for target in DeliveryTarget::all_of(subscriber) {
+            self.spawn(target, pending.clone());
+        }
+        Ok(())
     }
 }
 
-/// Waits until the function is serving.
-async fn awake(core: &Core, function: Arc<Function>) -> Result<Arc<Function>, DeliveryOutcome> {
-    let gateway = &core.gateway;
-    // Fewer than concurrent events, so that a function that does not start cannot use up their
-    // limit.
-    let waiting_max = gateway
-        .limits
-        .waiting_per_function
-        .min(deliveries::WAITING_MAX);
-    let timeout = function.spec.publish_calls.http_timeout;
-    // No caller retries an event, so it waits even for a broken function.
-    let ready = wake::ready::<false>(
-        &gateway.registry,
-        &*gateway.wake,
-        function,
-        waiting_max,
-        timeout,
-    )
-    .await;
-    let ready = ready.map_err(|rejection| match rejection {
+/// Waits until the function is serving, unless it sleeps through events.
+async fn wake_subscriber(
+    gateway: &Gateway,
+    function: &Function,
+) -> Result<Arc<Function>, DeliveryOutcome> {
+    if function.endpoints.is_empty() && !function.spec.wake_on_event {
+        return Err(DeliveryOutcome::Asleep);
+    }
+
+    let limits = &gateway.limits;
+    let policy = WakePolicy {
+        // Fewer than concurrent events, so that a function that does not start cannot use up their
+        // limit.
+        waiting_max: limits.waiting_per_function.min(deliveries::WAITING_MAX),
+        timeout: function.spec.publish_calls.http_timeout,
+        // No caller retries an event, so it waits even for a broken function.
+        fails_fast: false,
+    };
+    let woken = wake::ready(gateway, function, policy).await;
+    let ready = woken.map_err(|rejection| match rejection {
         Rejection::WakeTimeout { .. } => DeliveryOutcome::NotWoken,
         Rejection::FunctionRemoved => DeliveryOutcome::Gone,
         _ => DeliveryOutcome::Overloaded,
     })?;
+
     if let Some(started) = ready.cold_start {
         gateway.stats.started_cold(&ready.function, &started);
     }
@@ -215,163 +200,191 @@ enum EventAttempt {
     Final(DeliveryOutcome),
 }
 
-async fn attempts(
-    core: &Core,
-    event: &PublishedEvent,
-    function: Option<&Arc<Function>>,
-    endpoint: &Arc<Endpoint>,
-    report: &mut DeliveryReport,
-) -> DeliveryOutcome {
-    let external = CallPolicy::queued_default();
-    let policy = function.map_or(&external, |function| &function.spec.publish_calls);
-    let mut delays = policy.retry_delays.iter();
-    loop {
-        report.attempts += 1;
-        let (outcome, retry_after) =
-            match attempt(core, event, function, endpoint, policy, report.attempts).await {
-                EventAttempt::Final(outcome) => {
-                    report.attempts -= 1;
-                    return outcome;
-                }
-                EventAttempt::Response(CompleteResponse {
-                    status,
-                    retry_after,
-                    redirect_error,
-                }) => {
-                    report.status = Some(status);
-                    // The path of an external subscriber may be a secret.
-                    report.error = redirect_error.filter(|_| function.is_some());
-                    match classify(status, &policy.retry_statuses) {
-                        ResponseClass::Success => return DeliveryOutcome::Delivered,
-                        ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
-                        ResponseClass::TransientFailure => (DeliveryOutcome::Refused, retry_after),
-                    }
-                }
-                // Waiting for the pod's DNS name is not an attempt.
-                EventAttempt::Failed(DeliveryOutcome::Unreachable)
-                    if endpoint.direct().is_lagging() =>
-                {
-                    report.attempts -= 1;
-                    let Ok(_waiting) = endpoint.deliveries.begin_wait() else {
-                        return DeliveryOutcome::Overloaded;
-                    };
-                    tokio::time::sleep(SERVICE_PAUSE).await;
-                    continue;
-                }
-                EventAttempt::Failed(outcome) => {
-                    (report.status, report.error) = (None, None);
-                    (outcome, Duration::ZERO)
-                }
-            };
-        let Some(&delay) = delays.next() else {
-            return outcome;
-        };
-        // A replica that postpones its events must not use up the limit that all events share.
-        let Ok(_waiting) = (retry_after > delay)
-            .then(|| endpoint.deliveries.begin_wait())
-            .transpose()
-        else {
-            return DeliveryOutcome::Overloaded;
-        };
-        core.gateway.events.stats.retries.add(1, &[]);
-        tokio::time::sleep(delay.max(retry_after.min(RETRY_AFTER_IN_MEMORY_MAX))).await;
+impl EventAttempt {
+    fn of(sent: Result<CompleteResponse, OutboundFailure>) -> Self {
+        match sent {
+            Ok(response) => Self::Response(response),
+            Err(ForwardFailure::Unsent(_)) => Self::Failed(DeliveryOutcome::Unreachable),
+            Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
+                Self::Failed(DeliveryOutcome::TimedOut)
+            }
+            Err(ForwardFailure::Final(Rejection::TargetTooLong) | ForwardFailure::ClientGone) => {
+                Self::Final(DeliveryOutcome::Failed)
+            }
+            Err(ForwardFailure::Final(_)) => Self::Failed(DeliveryOutcome::Failed),
+        }
+    }
+
+    fn span_result(&self) -> AttemptResult {
+        match self {
+            Self::Response(response) => AttemptResult::Status(response.status),
+            Self::Failed(outcome) | Self::Final(outcome) => AttemptResult::Failed(outcome.as_str()),
+        }
     }
 }
 
-/// Makes one attempt, after acquiring a permit of the target, a permit for concurrent deliveries,
-/// and a slot.
-async fn attempt(
-    core: &Core,
-    event: &PublishedEvent,
-    function: Option<&Arc<Function>>,
-    endpoint: &Arc<Endpoint>,
-    policy: &CallPolicy,
-    number: u32,
-) -> EventAttempt {
-    let gateway = &core.gateway;
-    let permits = async {
-        (
-            endpoint.deliveries.acquire().await,
-            gateway.events.sending.acquire().await,
-        )
-    };
-    let Ok((Ok(_permit), _sending)) =
-        tokio::time::timeout(gateway.limits.slot_timeout, permits).await
-    else {
-        return EventAttempt::Final(DeliveryOutcome::Overloaded);
-    };
-    let _slot = match function {
-        None => None,
-        Some(function) => match slot(core, function, endpoint).await {
-            Ok(slot) => Some(slot),
-            Err(outcome) => return EventAttempt::Final(outcome),
-        },
-    };
-    let mut outbound = match event.outbound() {
-        Ok(outbound) => outbound,
-        Err(error) => {
-            tracing::error!(%error, "failed to read an event body: check the disk");
-            return EventAttempt::Final(DeliveryOutcome::Failed);
+/// The delivery of an event to one endpoint.
+struct EndpointDelivery<'a> {
+    core: &'a Core,
+    event: &'a PublishedEvent,
+    authorized: AuthorizedDelivery<'a>,
+    endpoint: &'a Arc<Endpoint>,
+    policy: &'a CallPolicy,
+}
+
+impl EndpointDelivery<'_> {
+    async fn send_with_retries(&self, report: &mut DeliveryReport) -> DeliveryOutcome {
+        let mut delays = self.policy.retry_delays.iter();
+        loop {
+            let mut retry_after = Duration::ZERO;
+            let failure = match self.counted_attempt(report).await {
+                EventAttempt::Final(outcome) => return outcome,
+                EventAttempt::Failed(outcome) => {
+                    report.record_no_response();
+                    outcome
+                }
+                EventAttempt::Response(response) => {
+                    report.record_response(&response);
+                    retry_after = response.retry_after;
+                    match classify(response.status, &self.policy.retry_statuses) {
+                        ResponseClass::Success => return DeliveryOutcome::Delivered,
+                        ResponseClass::PermanentFailure => return DeliveryOutcome::Refused,
+                        ResponseClass::TransientFailure => DeliveryOutcome::Refused,
+                    }
+                }
+            };
+
+            let Some(&delay) = delays.next() else {
+                return failure;
+            };
+            if let Err(outcome) = self.back_off(delay, retry_after).await {
+                return outcome;
+            }
         }
-    };
-    let message = || Message {
-        destination: Arc::clone(&event.name),
-        id: None,
-        attempt: number,
-        function: function.map(|function| function.id.clone()),
-    };
-    if function.is_some_and(|function| function.spec.web.preserves_host) {
-        outbound.restore_host();
     }
-    let endpoint = endpoint.direct();
-    let trace = trace::begin_event(gateway, event.sender, message, endpoint, &mut outbound);
-    let id = function.map(|function| &function.id);
-    let may_call =
-        |path: &RequestPath<'_>| function.is_none_or(|function| event.may_reach(function, path));
-    let ended = match exchange::send(
-        &core.pool,
-        id,
-        endpoint,
-        &outbound,
-        &may_call,
-        policy.http_timeout,
-        None,
-    )
-    .await
-    {
-        Ok(response) => EventAttempt::Response(response),
-        Err(ForwardFailure::Unsent(_)) => EventAttempt::Failed(DeliveryOutcome::Unreachable),
-        Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
-            EventAttempt::Failed(DeliveryOutcome::TimedOut)
-        }
-        Err(ForwardFailure::Final(Rejection::TargetTooLong)) => {
-            EventAttempt::Final(DeliveryOutcome::Failed)
-        }
-        Err(ForwardFailure::Final(_)) => EventAttempt::Failed(DeliveryOutcome::Failed),
-        Err(ForwardFailure::ClientGone) => EventAttempt::Final(DeliveryOutcome::Failed),
-    };
-    let result = match &ended {
-        EventAttempt::Response(response) => AttemptResult::Status(response.status),
-        EventAttempt::Failed(outcome) | EventAttempt::Final(outcome) => {
-            AttemptResult::Failed(outcome.as_str())
-        }
-    };
-    trace::end_delivery(gateway, trace, Some(result));
-    if let Some(function) = function {
-        function.live.calls.note_call(Tick::of(clock::now()));
+
+    /// Waits for the policy's `delay`, or longer if the replica has asked for that.
+    async fn back_off(
+        &self,
+        delay: Duration,
+        retry_after: Duration,
+    ) -> Result<(), DeliveryOutcome> {
+        // A replica that postpones its events must not use up the limit that all events share.
+        let _waiting = if retry_after > delay {
+            let waiting = self.endpoint.deliveries.begin_wait();
+            Some(waiting.map_err(|_full| DeliveryOutcome::Overloaded)?)
+        } else {
+            None
+        };
+
+        self.event.events.stats.retries.add(1, &[]);
+        tokio::time::sleep(delay.max(retry_after.min(RETRY_AFTER_IN_MEMORY_MAX))).await;
+        Ok(())
     }
-    ended
+
+    /// Makes one attempt, and counts it in `report` from its start, since a shutdown may abort it.
+    async fn counted_attempt(&self, report: &mut DeliveryReport) -> EventAttempt {
+        loop {
+            report.attempts += 1;
+            let attempt = self.attempt(report.attempts).await;
+
+            let is_unreachable =
+                matches!(attempt, EventAttempt::Failed(DeliveryOutcome::Unreachable));
+            let awaits_dns = is_unreachable && self.endpoint.direct().is_lagging();
+            // Neither an unsent event nor the wait for a new pod's DNS name is an attempt.
+            if awaits_dns || matches!(attempt, EventAttempt::Final(_)) {
+                report.attempts -= 1;
+            }
+            if !awaits_dns {
+                return attempt;
+            }
+
+            let Ok(_waiting) = self.endpoint.deliveries.begin_wait() else {
+                return EventAttempt::Final(DeliveryOutcome::Overloaded);
+            };
+            tokio::time::sleep(SERVICE_PAUSE).await;
+        }
+    }
+
+    /// Makes one attempt, after acquiring a permit of the target, a permit for concurrent
+    /// deliveries, and a slot.
+    async fn attempt(&self, number: u32) -> EventAttempt {
+        let acquiring = async {
+            let of_target = self.endpoint.deliveries.acquire().await;
+            let of_gateway = self.event.events.sending.acquire().await;
+            (of_target, of_gateway)
+        };
+        let permits = tokio::time::timeout(self.core.gateway.limits.slot_timeout, acquiring).await;
+        let Ok((Ok(_of_target), _of_gateway)) = permits else {
+            return EventAttempt::Final(DeliveryOutcome::Overloaded);
+        };
+
+        let _slot = match self.authorized.function() {
+            None => None,
+            Some(function) => match acquire_slot(self.core, function, self.endpoint).await {
+                Ok(slot) => Some(slot),
+                Err(outcome) => return EventAttempt::Final(outcome),
+            },
+        };
+        self.send(number).await
+    }
+
+    async fn send(&self, number: u32) -> EventAttempt {
+        let function = self.authorized.function();
+        let mut outbound = match self.event.outbound() {
+            Ok(outbound) => outbound,
+            Err(error) => {
+                tracing::error!(%error, "failed to read an event body: check the disk");
+                return EventAttempt::Final(DeliveryOutcome::Failed);
+            }
+        };
+        if function.is_some_and(|function| function.spec.web.preserves_host) {
+            outbound.restore_host();
+        }
+
+        let Core { gateway, pool, .. } = self.core;
+        let endpoint = self.endpoint.direct();
+        let trace = trace::begin_event(
+            gateway,
+            self.event.sender,
+            || self.message(number),
+            endpoint,
+            &mut outbound,
+        );
+        let timeout = self.policy.http_timeout;
+        let sent = exchange::send(pool, self.authorized, endpoint, &outbound, timeout, None).await;
+        let attempt = EventAttempt::of(sent);
+
+        trace::end_delivery(gateway, trace, Some(attempt.span_result()));
+        if let Some(function) = function {
+            function.live.calls.note_call(Tick::of(clock::now()));
+        }
+        attempt
+    }
+
+    /// Describes an attempt for its span.
+    fn message(&self, attempt: u32) -> Message {
+        let function = self.authorized.function();
+        Message {
+            destination: Arc::clone(&self.event.name),
+            id: None,
+            attempt,
+            function: function.map(|function| function.id.clone()),
+        }
+    }
 }
 
 /// Takes a slot at this endpoint. It counts as a call, which keeps the function awake.
-async fn slot(
+async fn acquire_slot(
     core: &Core,
     function: &Function,
     endpoint: &Arc<Endpoint>,
 ) -> Result<Slot, DeliveryOutcome> {
     let gateway = &core.gateway;
-    let (kind, timeout) = (slot::SlotUse::Synchronous, gateway.limits.slot_timeout);
+    let kind = SlotUse::Synchronous;
+    let timeout = gateway.limits.slot_timeout;
     let slot = slot::acquire_at(&gateway.registry, &function.id, endpoint, kind, timeout).await;
+
     match slot {
         Ok(Some(slot)) => {
             let now = Tick::of(clock::now());

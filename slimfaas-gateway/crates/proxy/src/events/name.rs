@@ -37,21 +37,25 @@ pub(crate) fn check(name: &str) -> Result<(), NameError> {
 mod tests {
     use super::*;
 
+    #[track_caller]
+    fn check(raw: &str, expected: Result<&str, NameError>) {
+        assert_eq!(from_segment(raw), expected.map(str::to_owned), "{raw}");
+    }
+
     #[test]
     fn names_of_events() {
-        let check = |raw: &str, expected: Result<&str, NameError>| {
-            assert_eq!(from_segment(raw), expected.map(str::to_owned), "{raw}");
-        };
         check("cache-reset", Ok("cache-reset"));
         check("com.example.Order", Ok("com.example.Order"));
         check("a%20b%2Fc", Ok("a b/c"));
         check("%c3%a9", Ok("é"));
+
         check("", Err(NameError::Empty));
         check("a%0ab", Err(NameError::Control));
         check("a%", Err(NameError::Encoding));
         check("a%zz", Err(NameError::Encoding));
         check("a%+1", Err(NameError::Encoding));
         check("%ff", Err(NameError::Encoding));
+
         let longest = "x".repeat(NAME_BYTES_MAX);
         check(&longest, Ok(&longest));
         check(&format!("{longest}x"), Err(NameError::TooLong));

@@ -24,29 +24,28 @@ impl Preferences {
             .iter()
             .filter_map(|value| value.to_str().ok());
         for preference in values.flat_map(|value| value.split(',')) {
-            let preference = preference.split(';').next().unwrap_or_default();
-            let (name, value) = preference.split_once('=').unwrap_or((preference, ""));
-            let (name, value) = (
-                name.trim().to_ascii_lowercase(),
-                value.trim().trim_matches('"'),
-            );
-            match &*name {
-                "return" => {
-                    preferences.representation = value.eq_ignore_ascii_case("representation")
-                }
-                // `wait` takes precedence.
-                "respond-async" => preferences.wait = preferences.wait.or(Some(Duration::ZERO)),
-                "wait" => {
-                    preferences.wait = value
-                        .parse()
-                        .ok()
-                        .map(Duration::from_secs)
-                        .or(preferences.wait)
-                }
-                _ => {}
-            }
+            preferences.apply(preference);
         }
         preferences
+    }
+
+    /// Applies one preference of the form `name=value; parameters`.
+    fn apply(&mut self, preference: &str) {
+        let preference = preference.split(';').next().unwrap_or_default();
+        let (name, value) = preference.split_once('=').unwrap_or((preference, ""));
+        let value = value.trim().trim_matches('"');
+
+        match name.trim().to_ascii_lowercase().as_str() {
+            "return" => self.representation = value.eq_ignore_ascii_case("representation"),
+            // `wait` takes precedence.
+            "respond-async" if self.wait.is_none() => self.wait = Some(Duration::ZERO),
+            "wait" => {
+                if let Ok(seconds) = value.parse() {
+                    self.wait = Some(Duration::from_secs(seconds));
+                }
+            }
+            _ => {}
+        }
     }
 }
 
@@ -54,19 +53,21 @@ impl Preferences {
 mod tests {
     use super::*;
 
+    #[track_caller]
+    fn check(values: &[&'static str], representation: bool, wait: Option<u64>) {
+        let mut headers = HeaderMap::new();
+        for value in values {
+            headers.append(PREFER, http::HeaderValue::from_static(value));
+        }
+        let expected = Preferences {
+            representation,
+            wait: wait.map(Duration::from_secs),
+        };
+        assert_eq!(Preferences::of(&headers), expected, "{values:?}");
+    }
+
     #[test]
     fn preferences() {
-        let check = |values: &[&'static str], representation: bool, wait: Option<u64>| {
-            let mut headers = HeaderMap::new();
-            for value in values {
-                headers.append(PREFER, http::HeaderValue::from_static(value));
-            }
-            let expected = Preferences {
-                representation,
-                wait: wait.map(Duration::from_secs),
-            };
-            assert_eq!(Preferences::of(&headers), expected, "{values:?}");
-        };
         check(&[], false, None);
         check(&["return=representation"], true, None);
         check(

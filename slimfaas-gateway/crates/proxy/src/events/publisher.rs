@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use slimfaas_model::percent;
 use slimfaas_platform::net::client::{self, ClientError};
+
+use super::cloud_event;
+use super::prefer::PREFER;
 
 /// An event with its attributes.
 #[derive(Clone, Debug)]
@@ -48,35 +51,34 @@ pub async fn publish(
     let mut request = Request::new(Full::new(event.data));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static("/events");
+
     let headers = request.headers_mut();
     headers.insert(header::HOST, authority);
-    headers.insert(
-        super::prefer::PREFER,
-        HeaderValue::from_static("return=representation"),
-    );
+    headers.insert(PREFER, HeaderValue::from_static("return=representation"));
     headers.insert("ce-specversion", HeaderValue::from_static("1.0"));
     if let Some(content_type) = event.content_type {
-        let value = HeaderValue::try_from(&content_type)
-            .ok()
-            .ok_or(PublishError::ContentType(content_type))?;
+        let Ok(value) = HeaderValue::try_from(&content_type) else {
+            return Err(PublishError::ContentType(content_type));
+        };
         headers.insert(header::CONTENT_TYPE, value);
     }
     for (name, value) in event.attributes {
-        let refused = || PublishError::Attribute(name.clone());
-        let is_name = !name.is_empty()
-            && name
-                .bytes()
-                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        let header = http::HeaderName::try_from(format!("ce-{name}"))
-            .ok()
-            .filter(|_| is_name)
-            .ok_or_else(refused)?;
-        headers.insert(
-            header,
-            HeaderValue::try_from(percent::encode(value.as_bytes()))
-                .ok()
-                .ok_or_else(refused)?,
-        );
+        let Some((header, encoded)) = attribute_header(&name, &value) else {
+            return Err(PublishError::Attribute(name));
+        };
+        headers.insert(header, encoded);
     }
+
     Ok(client::send(&address, request, timeout).await?)
+}
+
+/// Encodes an attribute for the binary content mode.
+fn attribute_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
+    if !cloud_event::is_attribute_name(name) {
+        return None;
+    }
+
+    let header = HeaderName::try_from(format!("ce-{name}")).ok()?;
+    let encoded = HeaderValue::try_from(percent::encode(value.as_bytes())).ok()?;
+    Some((header, encoded))
 }

@@ -6,12 +6,14 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use serde::{Serialize, Serializer};
 use slimfaas_model::caller::Caller;
+use slimfaas_model::delivery::CompleteResponse;
 use tokio::sync::mpsc;
 
 use super::prefer::Preferences;
-use super::publish::DeliveryTarget;
 use super::stats::DeliveryOutcome;
+use super::subscribers::DeliveryTarget;
 use crate::authorize::visibility::is_inside;
+use crate::context::gateway::Gateway;
 use crate::response::body::Body;
 
 const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
@@ -28,35 +30,67 @@ pub(super) struct DeliveryReport {
     target: Option<Arc<str>>,
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) status: Option<u16>,
+    status: Option<u16>,
     /// The reason why a redirect was not followed, with its `Location`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) error: Option<String>,
+    error: Option<String>,
     pub(super) attempts: u32,
     milliseconds: f64,
 }
 
 impl DeliveryReport {
     pub(super) fn begin(target: &DeliveryTarget) -> Self {
-        let (function, target) = match target {
-            DeliveryTarget::Replica(function, endpoint) => {
-                (Some(function), Some(Arc::clone(&endpoint.pod)))
-            }
-            DeliveryTarget::External(endpoint) => (None, Some(Arc::clone(&endpoint.pod))),
-            DeliveryTarget::Asleep(function) | DeliveryTarget::Overloaded(function) => {
-                (Some(function), None)
+        let (function, endpoint) = match target {
+            DeliveryTarget::Replica(call, endpoint) => (Some(call.function()), Some(endpoint)),
+            DeliveryTarget::External(_, endpoint) => (None, Some(endpoint)),
+            DeliveryTarget::Asleep(call) | DeliveryTarget::Overloaded(call) => {
+                (Some(call.function()), None)
             }
         };
+
         Self {
             function: function.map(|function| Arc::clone(&function.id.name)),
             namespace: function.map(|function| Arc::clone(&function.id.namespace)),
-            target,
+            target: endpoint.map(|endpoint| Arc::clone(&endpoint.pod)),
             outcome: "",
             status: None,
             error: None,
             attempts: 0,
             milliseconds: 0.0,
         }
+    }
+
+    pub(super) fn record_response(&mut self, response: &CompleteResponse) {
+        self.status = Some(response.status);
+        // The path of an external subscriber may be a secret.
+        if self.function.is_some() {
+            self.error.clone_from(&response.redirect_error);
+        }
+    }
+
+    pub(super) fn record_no_response(&mut self) {
+        self.status = None;
+        self.error = None;
+    }
+
+    /// Removes replicas and addresses for a publisher from outside the subscriber's namespace, and
+    /// also the function if the gateway hides private names.
+    fn redact(&mut self, gateway: &Gateway, publisher: &Caller) {
+        let namespace = self.namespace.as_deref();
+        let is_foreign = namespace.is_some_and(|namespace| !is_inside(publisher, namespace));
+        if is_foreign || publisher.is_external() {
+            self.target = None;
+            self.error = None;
+        }
+        if is_foreign && gateway.hides_private {
+            self.function = None;
+            self.namespace = None;
+        }
+    }
+
+    /// Returns the key of an order that does not depend on timing.
+    fn sort_key(&self) -> impl Ord {
+        (&self.namespace, &self.function, &self.target)
     }
 
     pub(super) fn end(&mut self, outcome: DeliveryOutcome, took: Duration) {
@@ -79,61 +113,55 @@ struct Reports<'a> {
     deliveries: Vec<DeliveryReport>,
 }
 
-/// Waits for deliveries as long as the publisher asks for, and reports them on request. Reports for
-/// publishers from outside have neither replicas nor addresses, and with `hides_names` no functions
-/// either.
+/// Waits for deliveries as long as the publisher asks for, and reports them on request.
 pub(super) async fn answer(
+    gateway: &Gateway,
     event: &str,
     publisher: &Caller,
-    hides_names: bool,
     preferences: Preferences,
-    reports: &mut mpsc::UnboundedReceiver<DeliveryReport>,
+    mut reports: mpsc::UnboundedReceiver<DeliveryReport>,
 ) -> Response<Body> {
     let mut deliveries = Vec::new();
-    let complete = collect(&mut deliveries, reports, preferences.wait).await;
-    let status = match (complete, preferences.representation) {
-        (false, _) => StatusCode::ACCEPTED,
-        (true, true) => StatusCode::OK,
-        (true, false) => StatusCode::NO_CONTENT,
-    };
+    let complete = collect(&mut deliveries, &mut reports, preferences.wait).await;
+
     let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    if preferences.representation {
-        // In an order that does not depend on timing.
-        deliveries.sort_by(|a, b| {
-            (&a.namespace, &a.function, &a.target).cmp(&(&b.namespace, &b.function, &b.target))
-        });
-        for delivery in &mut deliveries {
-            let is_foreign = delivery
-                .namespace
-                .as_deref()
-                .is_some_and(|namespace| !is_inside(publisher, namespace));
-            if is_foreign || publisher.is_external() {
-                (delivery.target, delivery.error) = (None, None);
-            }
-            if is_foreign && hides_names {
-                (delivery.function, delivery.namespace) = (None, None);
-            }
-        }
-        let reports = Reports {
-            event,
-            complete,
-            deliveries,
-        };
-        let text = serde_json::to_string(&reports)
-            .expect("our own types have string keys and finite numbers");
-        *response.body_mut() = Body::full(text);
-        let headers = response.headers_mut();
-        headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json; charset=utf-8"),
-        );
-        headers.insert(
-            PREFERENCE_APPLIED,
-            HeaderValue::from_static("return=representation"),
-        );
+    *response.status_mut() = if !complete {
+        StatusCode::ACCEPTED
+    } else if preferences.representation {
+        StatusCode::OK
+    } else {
+        StatusCode::NO_CONTENT
+    };
+    if !preferences.representation {
+        return response;
     }
+
+    deliveries.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+    for delivery in &mut deliveries {
+        delivery.redact(gateway, publisher);
+    }
+    let summary = Reports {
+        event,
+        complete,
+        deliveries,
+    };
+    set_representation(&mut response, &summary);
     response
+}
+
+fn set_representation(response: &mut Response<Body>, reports: &Reports<'_>) {
+    let text = serde_json::to_string(reports).expect("reports have string keys and finite numbers");
+    *response.body_mut() = Body::full(text);
+
+    let headers = response.headers_mut();
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json; charset=utf-8"),
+    );
+    headers.insert(
+        PREFERENCE_APPLIED,
+        HeaderValue::from_static("return=representation"),
+    );
 }
 
 /// Collects reports, and returns whether all deliveries ended within `wait`.
@@ -147,6 +175,7 @@ async fn collect(
             deliveries.push(report);
         }
     };
+
     match wait {
         None => {
             all.await;

@@ -32,6 +32,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for the directory at startup and at exit.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Further attempts to lock a new directory.
+const LOCK_RETRIES: u32 = 3;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SpoolLimits {
     /// Limit of all files together, in bytes; `None` means half of the disk, at most 2 GiB.
@@ -67,27 +70,23 @@ impl Spool {
     /// Creates an empty directory with mode 0700. If that fails, each body tries to create it
     /// again.
     pub(crate) fn open(dir: PathBuf, limits: SpoolLimits) -> (Self, io::Result<()>) {
-        let (lock, made) = match unless_hanging(&dir, prepare) {
+        let (lock, prepared) = match unless_hanging(&dir, prepare) {
             Ok(lock) => (Some(lock), Ok(())),
             Err(error) => (None, Err(error)),
         };
-        let file_bytes = limits.file_bytes.or_else(|| {
-            let disk = rustix::fs::statvfs(&dir).ok()?;
-            Some((disk.f_blocks.saturating_mul(disk.f_frsize) / 2).min(FILE_BYTES_MAX))
-        });
-        let budget = Budget::new(file_bytes.unwrap_or(0));
-        let threads = Arc::new(Semaphore::new(THREADS_MAX));
-        (
-            Self {
-                dir,
-                _lock: lock,
-                disk_reserve: limits.disk_reserve,
-                budget,
-                next: AtomicU64::new(0),
-                threads,
-            },
-            made,
-        )
+
+        let file_bytes = limits
+            .file_bytes
+            .unwrap_or_else(|| default_file_bytes(&dir));
+        let spool = Self {
+            dir,
+            _lock: lock,
+            disk_reserve: limits.disk_reserve,
+            budget: Budget::new(file_bytes),
+            next: AtomicU64::new(0),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+        };
+        (spool, prepared)
     }
 
     pub(crate) fn state(&self) -> BudgetState {
@@ -99,13 +98,17 @@ impl Spool {
         let grant = buffer
             .share_of(&self.budget, 0)
             .map_err(|full| SpoolError::Full(full.limit))?;
+
         let name = self.next.fetch_add(1, Ordering::Relaxed).to_string();
-        let (dir, path) = (self.dir.clone(), self.dir.join(name));
-        let (threads, reserve) = (Arc::clone(&self.threads), self.disk_reserve);
-        let create = move || {
-            let file = create_dir(&dir)
-                .and_then(|()| File::create_new(&path))
-                .map_err(SpoolError::Disk)?;
+        let path = self.dir.join(name);
+        let dir = self.dir.clone();
+        let threads = Arc::clone(&self.threads);
+        let reserve = self.disk_reserve;
+
+        let creating = self.on_disk(move || {
+            create_dir(&dir).map_err(SpoolError::Disk)?;
+            let file = File::create_new(&path).map_err(SpoolError::Disk)?;
+            // Built before the check, so that a failure deletes the file.
             let stored = SpoolFile {
                 path,
                 file: Arc::new(file),
@@ -113,11 +116,12 @@ impl Spool {
                 bytes: 0,
                 threads,
             };
-            check_room(&stored.file, reserve).map(|()| stored)
-        };
+            check_room(&stored.file, reserve)?;
+            Ok(stored)
+        });
         Ok(SpoolWriter {
             spool: self,
-            stored: self.on_disk(create).await?,
+            stored: creating.await?,
         })
     }
 
@@ -125,11 +129,21 @@ impl Spool {
         &self,
         work: impl FnOnce() -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<T, SpoolError> {
-        let done =
-            tokio::time::timeout(WRITE_TIMEOUT, blocking(Arc::clone(&self.threads), work)).await;
-        done.unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(SpoolError::Disk)?
+        let working = blocking(Arc::clone(&self.threads), work);
+        match tokio::time::timeout(WRITE_TIMEOUT, working).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(error)) => Err(SpoolError::Disk(error)),
+            Err(elapsed) => Err(SpoolError::Disk(elapsed.into())),
+        }
     }
+}
+
+/// Returns half of the disk's size, up to [`FILE_BYTES_MAX`]; zero if that is unknown.
+fn default_file_bytes(dir: &Path) -> u64 {
+    let Ok(disk) = rustix::fs::statvfs(dir) else {
+        return 0;
+    };
+    (disk.f_blocks.saturating_mul(disk.f_frsize) / 2).min(FILE_BYTES_MAX)
 }
 
 /// Does work on a blocking thread, which holds a permit even if the caller gives up.
@@ -138,9 +152,11 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let permit = threads.acquire_owned().await;
-    tokio::task::spawn_blocking(move || (work(), permit).0)
-        .await
-        .map_err(io::Error::other)
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    task.await.map_err(io::Error::other)
 }
 
 /// Changes the directory on a new thread, and blocks for at most [`DIRECTORY_TIMEOUT`].
@@ -148,7 +164,8 @@ fn unless_hanging<T: Send + 'static>(
     dir: &Path,
     change: fn(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
-    let (dir, (done, result)) = (dir.to_owned(), std::sync::mpsc::channel());
+    let dir = dir.to_owned();
+    let (done, result) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || done.send(change(&dir)).is_ok())?;
     result
         .recv_timeout(DIRECTORY_TIMEOUT)
@@ -171,19 +188,22 @@ fn create_dir(dir: &Path) -> io::Result<()> {
         .create(dir)
 }
 
+/// Replaces the directory with an empty one, and locks it.
 fn prepare(dir: &Path) -> io::Result<File> {
-    let mut retries = 0..3;
+    let mut retries = 0;
     loop {
         match std::fs::remove_dir_all(dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _removed_or_absent => {}
         }
         create_dir(dir)?;
+
+        // Before it is locked, another process that starts may delete it as abandoned.
         match lock(dir) {
             Ok(lock) if dir.try_exists()? => return Ok(lock),
-            Err(error) if retries.next().is_none() => return Err(error),
-            // Before it is locked, another process that starts may delete it as abandoned.
-            _taken => {}
+            Ok(_deleted) => {}
+            Err(error) if retries == LOCK_RETRIES => return Err(error),
+            Err(_) => retries += 1,
         }
     }
 }
@@ -194,21 +214,23 @@ fn lock(dir: &Path) -> io::Result<File> {
     Ok(opened)
 }
 
-/// Removes directories next to `own` that start with `prefix` and whose process has ended.
-pub(crate) fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
-    let Some(parent) = own.parent() else {
+/// Removes directories next to `current` that start with `prefix` and whose process has ended.
+pub(crate) fn remove_abandoned(current: &Path, prefix: &str) -> io::Result<()> {
+    let Some(parent) = current.parent() else {
         return Ok(());
     };
+
     for entry in std::fs::read_dir(parent)? {
         let entry = entry?;
-        let is_ours = entry
+        let is_spool = entry
             .file_name()
             .to_str()
             .is_some_and(|name| name.starts_with(prefix));
         // Other users may create links in a temporary directory.
-        if !is_ours || !entry.file_type()?.is_dir() || entry.path() == own {
+        if !is_spool || !entry.file_type()?.is_dir() || entry.path() == current {
             continue;
         }
+
         let is_own_user = entry.metadata()?.uid() == rustix::process::geteuid().as_raw();
         if is_own_user && let Ok(_lock) = lock(&entry.path()) {
             std::fs::remove_dir_all(entry.path())?;
@@ -220,7 +242,7 @@ pub(crate) fn remove_abandoned(own: &Path, prefix: &str) -> io::Result<()> {
 impl Drop for Spool {
     fn drop(&mut self) {
         // Fails if it is not empty; the next start removes it then.
-        let _removed = unless_hanging(&self.dir, |dir| std::fs::remove_dir(dir)).is_ok();
+        let _ = unless_hanging(&self.dir, |dir| std::fs::remove_dir(dir));
     }
 }
 
@@ -232,16 +254,19 @@ pub(crate) struct SpoolWriter<'a> {
 
 impl SpoolWriter<'_> {
     pub(crate) async fn write(&mut self, data: Bytes) -> Result<(), SpoolError> {
-        let (before, length) = (self.stored.bytes, data.len() as u64);
-        self.stored.grow(length, &self.spool.budget)?;
-        let (file, reserve) = (Arc::clone(&self.stored.file), self.spool.disk_reserve);
-        let write = move || {
-            if before / ROOM_CHECK_BYTES != (before + length) / ROOM_CHECK_BYTES {
+        let offset = self.stored.bytes;
+        self.stored.grow(data.len() as u64, &self.spool.budget)?;
+        let is_check_due = offset / ROOM_CHECK_BYTES != self.stored.bytes / ROOM_CHECK_BYTES;
+
+        let file = Arc::clone(&self.stored.file);
+        let reserve = self.spool.disk_reserve;
+        let writing = self.spool.on_disk(move || {
+            if is_check_due {
                 check_room(&file, reserve)?;
             }
-            file.write_all_at(&data, before).map_err(SpoolError::Disk)
-        };
-        self.spool.on_disk(write).await
+            file.write_all_at(&data, offset).map_err(SpoolError::Disk)
+        });
+        writing.await
     }
 
     /// Completes the file.
@@ -293,6 +318,7 @@ impl SpoolFile {
             .grow(by)
             .map_err(|full| SpoolError::Full(full.limit))?;
         self.bytes += by;
+
         // Files cannot be revoked during deliveries, so a client may not use more than it leaves
         // free.
         let free = budget.limit().saturating_sub(budget.used());
@@ -306,17 +332,16 @@ impl SpoolFile {
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
-        let (path, file, grant) = (
-            std::mem::take(&mut self.path),
-            Arc::clone(&self.file),
-            self.grant.take(),
-        );
+        let path = std::mem::take(&mut self.path);
+        let file = Arc::clone(&self.file);
+        let grant = self.grant.take();
         let remove = move || {
             if let Err(error) = std::fs::remove_file(&path) {
                 tracing::warn!(%error, path = %path.display(), "failed to delete an event body");
             }
             drop((file, grant));
         };
+
         // Deleting a large file takes milliseconds, which would block the core.
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(blocking(Arc::clone(&self.threads), remove))),
@@ -349,6 +374,7 @@ mod tests {
             .buffer(client, Purpose::Event("e".into()))
             .await
             .expect("room");
+
         let mut writer = spool.write(&buffer).await?;
         for (number, length) in pieces.iter().enumerate() {
             let piece = vec![u8::try_from(number).expect("few pieces"); *length];
@@ -376,6 +402,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let spool = spool(&dir, LIMITS);
         let file = written(&spool, 1, &[4, 6, 1]).await.expect("fits");
+
         for _reader in 0..2 {
             let mut content = vec![0; 11];
             file.open()
@@ -384,7 +411,10 @@ mod tests {
                 .expect("is readable");
             assert_eq!(content, [vec![0; 4], vec![1; 6], vec![2]].concat());
         }
-        assert_eq!((files(&spool), file.bytes, spool.state().used), (1, 11, 11));
+        assert_eq!(files(&spool), 1);
+        assert_eq!(file.bytes, 11);
+        assert_eq!(spool.state().used, 11);
+
         drop(file);
         settled(&spool, 0).await;
         assert_eq!(files(&spool), 0);
@@ -400,11 +430,13 @@ mod tests {
             Err(SpoolError::Full(200))
         ));
         settled(&spool, 100).await;
+
         let other = written(&spool, 2, &[50]).await.expect("half of the rest");
         assert!(matches!(
             written(&spool, 2, &[1]).await,
             Err(SpoolError::Full(200))
         ));
+
         drop((half, other));
         settled(&spool, 0).await;
         assert!(written(&spool, 2, &[100]).await.is_ok());
@@ -422,6 +454,7 @@ mod tests {
             written(&full, 1, &[1]).await,
             Err(SpoolError::DiskFull)
         ));
+
         std::fs::write(full.dir.join("7"), "left").expect("writable");
         assert_eq!(files(&spool(&dir, LIMITS)), 0);
     }
@@ -437,7 +470,9 @@ mod tests {
             std::fs::write(at(name).join("0"), "left").expect("writable");
         }
         std::os::unix::fs::symlink(at("other"), at("events-4")).expect("a link");
+
         remove_abandoned(&at("events-3"), "events-").expect("readable");
+
         let left = ["events-1", "events-2", "events-3", "events-4", "other"]
             .map(|name| at(name).try_exists().expect("readable"));
         assert_eq!(left, [true, false, true, true, true]);

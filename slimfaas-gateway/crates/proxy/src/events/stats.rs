@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use slimfaas_platform::metrics::{Counter, Histogram, Instruments, KeyValue};
 
 /// The outcome of an event at one of its targets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum DeliveryOutcome {
     /// The replica sent a complete response with a status of success.
     Delivered,
@@ -29,24 +30,14 @@ pub(super) enum DeliveryOutcome {
     /// The function or the replica was removed meanwhile.
     Gone,
     /// The gateway shut down.
+    #[strum(serialize = "cut")]
     Aborted,
 }
 
 impl DeliveryOutcome {
     /// Returns the name that metric labels and delivery reports use.
     pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Delivered => "delivered",
-            Self::Refused => "refused",
-            Self::TimedOut => "timed-out",
-            Self::Unreachable => "unreachable",
-            Self::Failed => "failed",
-            Self::Asleep => "asleep",
-            Self::NotWoken => "not-woken",
-            Self::Overloaded => "overloaded",
-            Self::Gone => "gone",
-            Self::Aborted => "cut",
-        }
+        self.into()
     }
 }
 
@@ -74,7 +65,11 @@ impl EventStats {
         let by_name = instruments.per_workload();
         let stats = Arc::new(Self {
             names: Mutex::default(),
-            published: by_name.labelled_counter("slimfaas_events_published_total", "Events that had subscribers.", []),
+            published: by_name.labelled_counter(
+                "slimfaas_events_published_total",
+                "Events that had subscribers.",
+                [],
+            ),
             outcomes: by_name.labelled_counter(
                 "slimfaas_event_deliveries_total",
                 "Deliveries of events that have ended, one for each replica, by outcome.",
@@ -82,23 +77,28 @@ impl EventStats {
             ),
             deliveries: instruments.histogram(
                 "slimfaas_event_delivery_duration_seconds",
-                "Time from receiving an event's body to the end of a delivery, including waits and all attempts.",
+                "Time from receiving an event's body to the end of a delivery, including waits \
+                 and all attempts.",
             ),
-            retries: instruments.counter("slimfaas_event_retries_total", "Retries of event deliveries."),
+            retries: instruments.counter(
+                "slimfaas_event_retries_total",
+                "Retries of event deliveries.",
+            ),
             publishing: AtomicI64::new(0),
             delivering: AtomicI64::new(0),
         });
+
         instruments
             .observe(Arc::clone(&stats))
             .value(
                 "slimfaas_events_in_progress",
                 "Events that are being delivered.",
-                |it| it.publishing.load(Ordering::Relaxed),
+                |stats| stats.publishing.load(Ordering::Relaxed),
             )
             .value(
                 "slimfaas_event_deliveries_in_progress",
                 "Deliveries of events that have not ended.",
-                |it| it.delivering.load(Ordering::Relaxed),
+                |stats| stats.delivering.load(Ordering::Relaxed),
             );
         stats
     }
@@ -107,9 +107,12 @@ impl EventStats {
     /// deliveries.
     pub(super) fn published(&self, name: &Arc<str>) -> KeyValue {
         let mut names = self.names.lock();
-        let has_series =
-            names.contains(name) || (names.len() < NAMES_MAX && names.insert(Arc::clone(name)));
+        if names.len() < NAMES_MAX && !names.contains(name) {
+            names.insert(Arc::clone(name));
+        }
+        let has_series = names.contains(name);
         drop(names);
+
         let label = if has_series {
             KeyValue::new("event", Arc::clone(name))
         } else {
@@ -132,19 +135,21 @@ impl EventStats {
 mod tests {
     use super::*;
 
+    fn label(stats: &EventStats, number: usize) -> String {
+        let name = format!("event-{number}").into();
+        stats.published(&name).value.to_string()
+    }
+
     #[test]
     fn names_beyond_the_limit_share_one_series() {
         let stats = EventStats::register(&Instruments::default());
-        let label = |number: usize| {
-            stats
-                .published(&format!("event-{number}").into())
-                .value
-                .to_string()
-        };
-        let labels: BTreeSet<String> = (0..NAMES_MAX + 10).map(label).collect();
-        assert_eq!(
-            (labels.len(), &*label(0), &*label(NAMES_MAX)),
-            (NAMES_MAX + 1, "event-0", OTHERS)
-        );
+
+        let labels: BTreeSet<String> = (0..NAMES_MAX + 10)
+            .map(|number| label(&stats, number))
+            .collect();
+
+        assert_eq!(labels.len(), NAMES_MAX + 1);
+        assert_eq!(label(&stats, 0), "event-0");
+        assert_eq!(label(&stats, NAMES_MAX), OTHERS);
     }
 }

@@ -15,7 +15,7 @@ use slimfaas_model::path::{self, RequestPath};
 
 use crate::route::router::{self, ASYNC_PREFIX, FUNCTION_PREFIX, FunctionCall};
 use crate::upstream::message::{
-    BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,
+    self, BodyFraming, Malformed, ResponseHead, header_map, parse_length, write_header,
 };
 use crate::wire::headers::{is_hop_by_hop, is_reserved, prepare_response};
 
@@ -23,6 +23,8 @@ pub(super) const HEADERS_MAX: usize = 64;
 /// Maximum length of a request target. With a base path prepended, longer ones may exceed the
 /// limits of servers.
 const TARGET_BYTES_MAX: usize = 8 * 1024;
+/// Typical size in bytes of the headers that the gateway adds to a request.
+const ADDED_HEADER_BYTES: usize = 256;
 
 /// The parsed head of a function call.
 pub struct FastPathRequest {
@@ -39,10 +41,10 @@ pub struct FastPathRequest {
     /// Position of the function's name or host name.
     name: Range<usize>,
     /// Ends of the prefix, of the path, of the target, and of the headers.
-    prefix: usize,
-    path: usize,
-    target: usize,
-    headers: usize,
+    prefix_end: usize,
+    path_end: usize,
+    target_end: usize,
+    headers_end: usize,
     /// The result of [`path::is_plain`].
     is_plain: bool,
     /// The value of `traceparent`, which is not among the headers.
@@ -72,89 +74,55 @@ impl FastPathRequest {
     ) -> Option<(Self, usize)> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
-        let parsing = ParserConfig::default().parse_request_with_uninit_headers(
-            &mut parsed,
-            input,
-            &mut headers,
-        );
-        let (Ok(Status::Complete(head)), Some(1), Some(target)) =
-            (parsing, parsed.version, parsed.path)
-        else {
+        let parser = ParserConfig::default();
+        let status = parser.parse_request_with_uninit_headers(&mut parsed, input, &mut headers);
+        let Ok(Status::Complete(head_length)) = status else {
             return None;
         };
         let method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
-        let path = &target[..target
-            .bytes()
-            .position(|byte| byte == b'?')
-            .unwrap_or(target.len())];
-        if head > header_bytes || target.len() > TARGET_BYTES_MAX || !target.bytes().all(is_common)
-        {
+        let target = parsed.path?;
+        let is_http11 = parsed.version == Some(1);
+        if !is_http11 || head_length > header_bytes || !is_common_target(target) {
             return None;
         }
+
         output.clear();
-        output.reserve(head + 256);
+        output.reserve(head_length + ADDED_HEADER_BYTES);
         output.extend_from_slice(target.as_bytes());
-        let (
-            RequestScan {
-                length,
-                traceparent,
-                origin,
-                closes,
-                is_forwarded,
-            },
-            host,
-        ) = rewrite(parsed.headers, peer, is_api_token, output)?;
-        if origin.is_some() && method == Method::OPTIONS {
+        let (scan, host) = rewrite(parsed.headers, peer, is_api_token, output)?;
+        if scan.origin.is_some() && method == Method::OPTIONS {
             // This may be a CORS preflight request.
             return None;
         }
-        let headers = output.len();
+        let headers_end = output.len();
         output.extend_from_slice(host);
-        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else {
-            return None;
-        };
-        let (is_by_host, is_plain) = (hosts.function_labels(host).is_some(), path::is_plain(path));
-        if !is_plain && router::leaves_function(path, is_by_host) {
-            return None;
-        }
-        let (name, prefix, is_async) = if is_by_host {
-            router::check_host_call(&method, path).ok()?;
-            (headers..headers + host.len(), 0, false)
-        } else {
-            let (rest, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
-                Some(rest) => (rest, false),
-                None => (path.strip_prefix(ASYNC_PREFIX)?, true),
-            };
-            // Only the offset is used, so the path need not be parsed.
-            let prefix = router::function_call(&method, path, rest, true)
-                .ok()?
-                .path_offset;
-            (path.len() - rest.len()..prefix, prefix, is_async)
-        };
+
+        let path = without_query(target);
+        let route = FastRoute::find(&method, path, host, headers_end, hosts)?;
         let request = Self {
             method,
-            is_async,
-            is_by_host,
-            preserves_host: is_by_host,
+            is_async: route.is_async,
+            is_by_host: route.is_by_host,
+            preserves_host: route.is_by_host,
             bytes: output.split().freeze(),
-            name,
-            prefix,
-            path: path.len(),
-            target: target.len(),
-            headers,
-            is_plain,
-            traceparent,
-            origin,
-            closes,
-            is_forwarded,
-            length,
+            name: route.name,
+            prefix_end: route.prefix_end,
+            path_end: path.len(),
+            target_end: target.len(),
+            headers_end,
+            is_plain: route.is_plain,
+            traceparent: scan.traceparent,
+            origin: scan.origin,
+            closes: scan.closes,
+            is_forwarded: scan.is_forwarded,
+            length: scan.length.unwrap_or(0),
         };
-        Some((request, head))
+        Some((request, head_length))
     }
 
     /// Returns the request path, without the query.
     pub fn path(&self) -> &str {
-        self.text(0..self.path)
+        self.text(0..self.path_end)
     }
 
     /// Returns [`FunctionCall::name`].
@@ -164,17 +132,17 @@ impl FastPathRequest {
 
     /// Returns the path in front of the function's own path; it is empty with host routing.
     pub(crate) fn prefix(&self) -> &str {
-        self.text(0..self.prefix)
+        self.text(0..self.prefix_end)
     }
 
     /// Returns whether the path ends with the function's name.
     pub(crate) fn lacks_slash(&self) -> bool {
-        self.prefix == self.path
+        self.prefix_end == self.path_end
     }
 
     /// Returns the client's `Host`.
     pub(crate) fn host(&self) -> &[u8] {
-        &self.bytes[self.headers..]
+        &self.bytes[self.headers_end..]
     }
 
     fn text(&self, range: Range<usize>) -> &str {
@@ -186,30 +154,32 @@ impl FastPathRequest {
         let inner = if self.lacks_slash() {
             "/"
         } else {
-            self.text(self.prefix..self.path)
+            self.text(self.prefix_end..self.path_end)
         };
         let path = if self.is_plain {
             RequestPath::plain(inner)
         } else {
             RequestPath::new(inner)
         };
+
         FunctionCall {
             name: self.name(),
             is_by_host: self.is_by_host,
             path,
-            path_offset: self.prefix,
+            path_offset: self.prefix_end,
         }
     }
 
     /// Returns the target and the headers of an asynchronous call, as they are stored.
     pub fn target_and_headers(&self) -> (Cow<'_, str>, Vec<(&str, &[u8])>) {
-        let inner = self.text(self.prefix..self.target);
+        let inner = self.text(self.prefix_end..self.target_end);
         // `/async-function/name` or `/async-function/name?query`
         let target = if inner.starts_with('/') {
             Cow::from(inner)
         } else {
             format!("/{inner}").into()
         };
+
         let traceparent = self
             .traceparent
             .iter()
@@ -219,12 +189,9 @@ impl FastPathRequest {
 
     /// `X-Forwarded-For` as the client sent it.
     pub(crate) fn forwarded_for(&self) -> Option<&str> {
-        Some(
-            std::str::from_utf8(self.header("x-forwarded-for")?)
-                .ok()?
-                .rsplit_once(", ")?
-                .0,
-        )
+        let chain = std::str::from_utf8(self.header("x-forwarded-for")?).ok()?;
+        let (from_client, _peer) = chain.rsplit_once(", ")?;
+        Some(from_client)
     }
 
     /// Returns the first value of the function's header with this lower-case name.
@@ -236,21 +203,19 @@ impl FastPathRequest {
 
     /// Returns the headers for the function, except `Host` and `traceparent`.
     fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.bytes[self.target..self.headers]
+        self.bytes[self.target_end..self.headers_end]
             .split(|byte| *byte == b'\n')
             .filter_map(|line| {
                 let colon = line.iter().position(|byte| *byte == b':')?;
                 let name = std::str::from_utf8(&line[..colon]).expect("names of headers are ASCII");
-                Some((
-                    name,
-                    line[colon..].strip_prefix(b": ")?.strip_suffix(b"\r")?,
-                ))
+                let value = line[colon..].strip_prefix(b": ")?.strip_suffix(b"\r")?;
+                Some((name, value))
             })
     }
 
     /// Writes the head for an endpoint with this `host` and `base_path`.
     pub fn write_head(&self, host: &HeaderValue, base_path: &str, output: &mut BytesMut) {
-        let inner = &self.bytes[self.prefix..self.target];
+        let inner = &self.bytes[self.prefix_end..self.target_end];
         // `/function/name` or `/function/name?query`
         let slash: &[u8] = if inner.starts_with(b"/") { b"" } else { b"/" };
         let line = [
@@ -261,25 +226,95 @@ impl FastPathRequest {
             inner,
             b" HTTP/1.1\r\nhost: ",
         ];
-        line.iter().for_each(|part| output.extend_from_slice(part));
-        let is_preserved = self.preserves_host && !self.host().is_empty();
-        output.extend_from_slice(if is_preserved {
-            self.host()
+        for part in &line {
+            output.extend_from_slice(part);
+        }
+        if self.preserves_host && !self.host().is_empty() {
+            output.extend_from_slice(self.host());
         } else {
-            host.as_bytes()
-        });
+            output.extend_from_slice(host.as_bytes());
+        }
         output.extend_from_slice(b"\r\n");
+
         if let Some(traceparent) = &self.traceparent {
             write_header(output, "traceparent", traceparent.as_bytes());
         }
-        output.extend_from_slice(&self.bytes[self.target..self.headers]);
+
+        output.extend_from_slice(&self.bytes[self.target_end..self.headers_end]);
         if !self.is_by_host && !self.is_async {
             output.extend_from_slice(b"x-forwarded-prefix: ");
-            output.extend_from_slice(&self.bytes[..self.prefix]);
+            output.extend_from_slice(&self.bytes[..self.prefix_end]);
             output.extend_from_slice(b"\r\n");
         }
         output.extend_from_slice(b"\r\n");
     }
+}
+
+/// The route of a call, as the fields of [`FastPathRequest`] with the same names.
+struct FastRoute {
+    name: Range<usize>,
+    prefix_end: usize,
+    is_async: bool,
+    is_by_host: bool,
+    is_plain: bool,
+}
+
+impl FastRoute {
+    /// Routes like [`router::route`]. `host` starts at `host_start` in the request's bytes.
+    #[inline]
+    fn find(
+        method: &Method,
+        path: &str,
+        host: &[u8],
+        host_start: usize,
+        hosts: &HostRules,
+    ) -> Option<Self> {
+        // A name that had to be normalized is not among the request's bytes.
+        let Cow::Borrowed(host) = Host::parse(std::str::from_utf8(host).ok()?)?.name else {
+            return None;
+        };
+        let is_by_host = hosts.function_labels(host).is_some();
+        let is_plain = path::is_plain(path);
+        if !is_plain && router::leaves_function(path, is_by_host) {
+            return None;
+        }
+
+        if is_by_host {
+            router::check_host_call(method, path).ok()?;
+            return Some(Self {
+                name: host_start..host_start + host.len(),
+                prefix_end: 0,
+                is_async: false,
+                is_by_host,
+                is_plain,
+            });
+        }
+
+        let (rest, is_async) = match path.strip_prefix(FUNCTION_PREFIX) {
+            Some(rest) => (rest, false),
+            None => (path.strip_prefix(ASYNC_PREFIX)?, true),
+        };
+        let name_start = path.len() - rest.len();
+        let name_end = name_start + router::called_name(method, rest).ok()?.len();
+        Some(Self {
+            name: name_start..name_end,
+            prefix_end: name_end,
+            is_async,
+            is_by_host,
+            is_plain,
+        })
+    }
+}
+
+#[inline]
+fn without_query(target: &str) -> &str {
+    let query = target.bytes().position(|byte| byte == b'?');
+    &target[..query.unwrap_or(target.len())]
+}
+
+#[inline]
+fn is_common_target(target: &str) -> bool {
+    target.len() <= TARGET_BYTES_MAX && target.bytes().all(is_common)
 }
 
 /// Characters that no parser of targets treats in a special way.
@@ -287,12 +322,92 @@ fn is_common(byte: u8) -> bool {
     matches!(byte, b'!' | b'$'..=b';' | b'=' | b'?'..=b'Z' | b'_' | b'a'..=b'z' | b'~')
 }
 
-struct RequestScan {
-    length: u64,
+/// What the headers of a request have declared so far.
+#[derive(Default)]
+struct RequestScan<'b> {
+    host: Option<&'b [u8]>,
+    length: Option<u64>,
     traceparent: Option<HeaderValue>,
     origin: Option<HeaderValue>,
     closes: bool,
     is_forwarded: bool,
+    has_forwarded_for: bool,
+    has_forwarded_host: bool,
+    has_forwarded_proto: bool,
+}
+
+/// The way in which a header is passed on to the function.
+enum HeaderAction {
+    Keep,
+    Remove,
+    /// The value is replaced with this number.
+    Normalize(u64),
+    AppendPeer,
+}
+
+impl<'b> RequestScan<'b> {
+    /// Records a header with a lower-case name. Returns `None` if the request needs hyper.
+    #[inline]
+    fn record(
+        &mut self,
+        name: &[u8],
+        value: &'b [u8],
+        is_api_token: impl Fn(&[u8]) -> bool,
+    ) -> Option<HeaderAction> {
+        let action = match name {
+            b"host" if self.host.is_none() => {
+                self.host = Some(value);
+                HeaderAction::Remove
+            }
+            b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => HeaderAction::Remove,
+            b"connection" if value.eq_ignore_ascii_case(b"close") => {
+                self.closes = true;
+                HeaderAction::Remove
+            }
+            b"content-length" if self.length.is_none() => {
+                let length = parse_length(value)?;
+                self.length = Some(length);
+                HeaderAction::Normalize(length)
+            }
+            b"traceparent" if self.traceparent.is_none() => {
+                self.traceparent = Some(HeaderValue::from_bytes(value).ok()?);
+                HeaderAction::Remove
+            }
+            b"origin" if self.origin.is_none() => {
+                self.origin = Some(HeaderValue::from_bytes(value).ok()?);
+                HeaderAction::Keep
+            }
+
+            b"x-forwarded-for" if !self.has_forwarded_for => {
+                self.has_forwarded_for = true;
+                self.is_forwarded = true;
+                HeaderAction::AppendPeer
+            }
+            b"x-forwarded-host" => {
+                self.has_forwarded_host = true;
+                self.is_forwarded = true;
+                HeaderAction::Keep
+            }
+            b"x-real-ip" | b"forwarded" | b"via" => {
+                self.is_forwarded = true;
+                HeaderAction::Keep
+            }
+            b"x-forwarded-proto" => {
+                self.has_forwarded_proto = true;
+                HeaderAction::Keep
+            }
+
+            // Repeated headers, and those that change how the request is served.
+            b"host" | b"content-length" | b"traceparent" | b"origin" | b"x-forwarded-for" => {
+                return None;
+            }
+            b"expect" | b"x-forwarded-prefix" => return None,
+            b"authorization" if is_api_token(value) => return None,
+            name if is_hop_by_hop(name) || is_reserved(name) => return None,
+            _ => HeaderAction::Keep,
+        };
+        Some(action)
+    }
 }
 
 /// Writes the headers for the function, and returns `Host` separately. Returns `None` if the
@@ -302,82 +417,30 @@ fn rewrite<'b>(
     peer: &HeaderValue,
     is_api_token: impl Fn(&[u8]) -> bool,
     output: &mut BytesMut,
-) -> Option<(RequestScan, &'b [u8])> {
-    let mut scan = RequestScan {
-        length: 0,
-        traceparent: None,
-        origin: None,
-        closes: false,
-        is_forwarded: false,
-    };
-    let (mut host, mut has_length, mut has_chain, mut has_host, mut has_proto) =
-        (None, false, false, false, false);
+) -> Option<(RequestScan<'b>, &'b [u8])> {
+    let mut scan = RequestScan::default();
     for Header { name, value } in headers {
         let start = output.len();
         output.extend_from_slice(name.as_bytes());
         output[start..].make_ascii_lowercase();
-        let is_kept = match &output[start..] {
-            b"host" if host.is_none() => {
-                host = Some(*value);
-                false
+        match scan.record(&output[start..], value, &is_api_token)? {
+            HeaderAction::Keep => write_value(output, &[value]),
+            HeaderAction::Remove => output.truncate(start),
+            HeaderAction::Normalize(number) => {
+                write_value(output, &[itoa::Buffer::new().format(number).as_bytes()]);
             }
-            b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => false,
-            b"connection" if value.eq_ignore_ascii_case(b"close") => {
-                scan.closes = true;
-                false
-            }
-            b"content-length" if !has_length => {
-                has_length = true;
-                scan.length = parse_length(value)?;
-                write_value(
-                    output,
-                    &[itoa::Buffer::new().format(scan.length).as_bytes()],
-                );
-                continue;
-            }
-            b"traceparent" if scan.traceparent.is_none() => {
-                scan.traceparent = Some(HeaderValue::from_bytes(value).ok()?);
-                false
-            }
-            b"origin" if scan.origin.is_none() => {
-                scan.origin = Some(HeaderValue::from_bytes(value).ok()?);
-                true
-            }
-            b"x-forwarded-for" if !has_chain => {
-                (has_chain, scan.is_forwarded) = (true, true);
-                write_value(output, &[value, b", ", peer.as_bytes()]);
-                continue;
-            }
-            name @ (b"x-forwarded-host" | b"x-real-ip" | b"forwarded" | b"via") => {
-                has_host |= name == b"x-forwarded-host";
-                scan.is_forwarded = true;
-                true
-            }
-            b"x-forwarded-proto" => {
-                has_proto = true;
-                true
-            }
-            b"host" | b"content-length" | b"traceparent" | b"x-forwarded-for" | b"expect"
-            | b"origin" => return None,
-            b"x-forwarded-prefix" => return None,
-            b"authorization" if is_api_token(value) => return None,
-            name if is_hop_by_hop(name) || is_reserved(name) => return None,
-            _ => true,
-        };
-        if is_kept {
-            write_value(output, &[value]);
-        } else {
-            output.truncate(start);
+            HeaderAction::AppendPeer => write_value(output, &[value, b", ", peer.as_bytes()]),
         }
     }
-    let host = host?;
-    if !has_host {
+
+    let host = scan.host?;
+    if !scan.has_forwarded_host {
         write_header(output, "x-forwarded-host", host);
     }
-    if !has_chain {
+    if !scan.has_forwarded_for {
         write_header(output, "x-forwarded-for", peer.as_bytes());
     }
-    if !has_proto {
+    if !scan.has_forwarded_proto {
         write_header(output, "x-forwarded-proto", b"http");
     }
     Some((scan, host))
@@ -385,7 +448,7 @@ fn rewrite<'b>(
 
 /// Headers that the gateway adds if the function has not sent them.
 #[derive(Clone, Copy, Default)]
-pub struct OwnHeaders {
+pub struct FoundHeaders {
     /// The function sent `Date`.
     pub has_date: bool,
     /// The function sent `Access-Control-Allow-Origin`.
@@ -403,44 +466,57 @@ pub fn write_response(
     method: &Method,
     relocate: impl FnOnce(&mut HeaderMap),
     output: &mut BytesMut,
-) -> Result<OwnHeaders, Malformed> {
+) -> Result<FoundHeaders, Malformed> {
     write_status(output, head.status, head.reason);
+
     let start = output.len();
-    let mut found = OwnHeaders::default();
-    if head.lists_headers || !write_headers(head.headers, output, &mut found) {
-        output.truncate(start);
-        let mut map = header_map(head)?;
-        prepare_response(&mut map);
-        relocate(&mut map);
-        write_map(&map, output);
-        found.has_date = map.contains_key(header::DATE);
-        found.allows_origin = map.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN);
-    }
+    let found = match write_headers(head, output) {
+        Some(found) => found,
+        None => {
+            output.truncate(start);
+            write_rewritten_headers(head, relocate, output)?
+        }
+    };
+
+    write_framing(head, method, output);
+    Ok(found)
+}
+
+/// Writes the headers by way of a map, with the same steps as for responses that hyper sends.
+fn write_rewritten_headers(
+    head: &ResponseHead<'_, '_>,
+    relocate: impl FnOnce(&mut HeaderMap),
+    output: &mut BytesMut,
+) -> Result<FoundHeaders, Malformed> {
+    let mut map = header_map(head)?;
+    prepare_response(&mut map);
+    relocate(&mut map);
+    write_map(&map, output);
+
+    Ok(FoundHeaders {
+        has_date: map.contains_key(header::DATE),
+        allows_origin: map.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN),
+    })
+}
+
+#[inline]
+fn write_framing(head: &ResponseHead<'_, '_>, method: &Method, output: &mut BytesMut) {
+    let never_has_body = matches!(
+        head.status,
+        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+    );
     match head.body {
         BodyFraming::Length(0) if *method == Method::HEAD => {
             if let Some(length) = head.length {
-                write_header(
-                    output,
-                    "content-length",
-                    itoa::Buffer::new().format(length).as_bytes(),
-                );
+                message::write_length(output, length);
             }
         }
-        BodyFraming::Length(0)
-            if matches!(
-                head.status,
-                StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
-            ) => {}
-        BodyFraming::Length(length) => write_header(
-            output,
-            "content-length",
-            itoa::Buffer::new().format(length).as_bytes(),
-        ),
+        BodyFraming::Length(0) if never_has_body => {}
+        BodyFraming::Length(length) => message::write_length(output, length),
         BodyFraming::Chunks(_) | BodyFraming::UntilClose => {
             write_header(output, "transfer-encoding", b"chunked")
         }
     }
-    Ok(found)
 }
 
 pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &str) {
@@ -449,10 +525,15 @@ pub(crate) fn write_status(output: &mut BytesMut, status: StatusCode, reason: &s
     }
 }
 
-/// Writes the end-to-end headers. Returns false if a URL or a hop-by-hop header needs the full
+/// Writes the end-to-end headers. Returns `None` if a URL or a hop-by-hop header needs the full
 /// rewrite.
-fn write_headers(headers: &[Header<'_>], output: &mut BytesMut, found: &mut OwnHeaders) -> bool {
-    for Header { name, value } in headers {
+fn write_headers(head: &ResponseHead<'_, '_>, output: &mut BytesMut) -> Option<FoundHeaders> {
+    if head.lists_headers {
+        return None;
+    }
+
+    let mut found = FoundHeaders::default();
+    for Header { name, value } in head.headers {
         let start = output.len();
         output.extend_from_slice(name.as_bytes());
         output[start..].make_ascii_lowercase();
@@ -463,29 +544,30 @@ fn write_headers(headers: &[Header<'_>], output: &mut BytesMut, found: &mut OwnH
             }
             b"date" => found.has_date = true,
             b"access-control-allow-origin" => found.allows_origin = true,
-            b"location" | b"content-location" => return false,
-            name if is_hop_by_hop(name) => return false,
+            b"location" | b"content-location" => return None,
+            name if is_hop_by_hop(name) => return None,
             _ => {}
         }
         write_value(output, &[value]);
     }
-    true
+    Some(found)
 }
 
 /// Writes what follows a header's name.
 fn write_value(output: &mut BytesMut, parts: &[&[u8]]) {
     output.extend_from_slice(b": ");
-    parts.iter().for_each(|part| output.extend_from_slice(part));
+    for part in parts {
+        output.extend_from_slice(part);
+    }
     output.extend_from_slice(b"\r\n");
 }
 
 /// Writes all headers but the length.
 pub(crate) fn write_map(headers: &HeaderMap, output: &mut BytesMut) {
-    for (name, value) in headers
-        .iter()
-        .filter(|(name, _)| **name != header::CONTENT_LENGTH)
-    {
-        write_header(output, name.as_str(), value.as_bytes());
+    for (name, value) in headers {
+        if *name != header::CONTENT_LENGTH {
+            write_header(output, name.as_str(), value.as_bytes());
+        }
     }
 }
 
@@ -496,14 +578,13 @@ mod tests {
 
     /// The head that the function gets.
     fn forward(input: &str) -> Option<String> {
-        let (peer, host) = (
-            HeaderValue::from_static("192.0.2.1"),
-            HeaderValue::from_static("pod:80"),
-        );
+        let peer = HeaderValue::from_static("192.0.2.1");
+        let host = HeaderValue::from_static("pod:80");
         let hosts = HostRules {
             function_domains: vec!["apps.example".to_owned()],
             ..HostRules::default()
         };
+
         let (request, _length) = FastPathRequest::read(
             input.as_bytes(),
             &peer,
@@ -512,6 +593,7 @@ mod tests {
             |_| false,
             &mut BytesMut::new(),
         )?;
+
         let mut output = BytesMut::new();
         request.write_head(&host, "/base", &mut output);
         Some(String::from_utf8(output.to_vec()).expect("text"))
@@ -520,12 +602,15 @@ mod tests {
     #[test]
     fn requests_are_rewritten_for_the_function() {
         let forwarded = forward(
-            "POST /function/f?a=b HTTP/1.1\r\nHost: shop\r\nConnection: keep-alive\r\nContent-Length: 05\r\n\
-             Traceparent: t\r\nX-Forwarded-For: 1.2.3.4\r\nAccept: */*\r\n\r\nhello",
+            "POST /function/f?a=b HTTP/1.1\r\nHost: shop\r\nConnection: keep-alive\r\n\
+             Content-Length: 05\r\nTraceparent: t\r\nX-Forwarded-For: 1.2.3.4\r\n\
+             Accept: */*\r\n\r\nhello",
         );
-        let expected = "POST /base/?a=b HTTP/1.1\r\nhost: pod:80\r\ntraceparent: t\r\ncontent-length: 5\r\n\
-                        x-forwarded-for: 1.2.3.4, 192.0.2.1\r\naccept: */*\r\nx-forwarded-host: shop\r\n\
-                        x-forwarded-proto: http\r\nx-forwarded-prefix: /function/f\r\n\r\n";
+
+        let expected = "POST /base/?a=b HTTP/1.1\r\nhost: pod:80\r\ntraceparent: t\r\n\
+                        content-length: 5\r\nx-forwarded-for: 1.2.3.4, 192.0.2.1\r\n\
+                        accept: */*\r\nx-forwarded-host: shop\r\nx-forwarded-proto: http\r\n\
+                        x-forwarded-prefix: /function/f\r\n\r\n";
         assert_eq!(forwarded.as_deref(), Some(expected));
     }
 
@@ -533,7 +618,9 @@ mod tests {
     fn requests_for_a_functions_host_keep_path_and_host() {
         let forwarded =
             forward("PROPFIND /function/a%20b HTTP/1.1\r\nHost: f.apps.example.:80\r\n\r\n");
-        let expected = "PROPFIND /base/function/a%20b HTTP/1.1\r\nhost: f.apps.example.:80\r\nx-forwarded-host";
+
+        let expected = "PROPFIND /base/function/a%20b HTTP/1.1\r\n\
+                        host: f.apps.example.:80\r\nx-forwarded-host";
         assert!(
             forwarded
                 .as_ref()
@@ -545,6 +632,7 @@ mod tests {
     #[test]
     fn others_are_left_to_hyper() {
         assert!(forward("GET /function/f HTTP/1.1\r\nHost: h\r\n\r\n").is_some());
+
         for start in [
             "GET / HTTP/1.1",
             "GET /function/ HTTP/1.1",
@@ -572,6 +660,7 @@ mod tests {
                 "{start}"
             );
         }
+
         assert_eq!(forward("GET /function/f HTTP/1.1\r\n\r\n"), None);
         assert_eq!(forward("GET /function/f HTTP/1.1\r\nHost: h\r\n"), None);
         assert_eq!(
@@ -608,12 +697,14 @@ mod tests {
             response,
             "HTTP/1.1 200 Fine\r\netag: x\r\ncontent-length: 5\r\n",
         );
+
         let listed = "HTTP/1.0 200 OK\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\n";
         check_response(
             get,
             listed,
             "HTTP/1.1 200 OK\r\nx-end: 2\r\ntransfer-encoding: chunked\r\n",
         );
+
         check_response(
             get,
             "HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n",

@@ -20,10 +20,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 
 use super::codec::HEADERS_MAX;
-use super::take;
 use crate::client::timeouts::Client;
 use crate::context::connection::Connection;
-use crate::serve_request;
+use crate::serve::{Handlers, serve_request};
 use crate::upstream::message::parse_length;
 use crate::wire::io::ReadBuffers;
 
@@ -40,62 +39,73 @@ pub(super) fn length(input: &[u8], header_bytes: usize) -> Option<u64> {
     if head > header_bytes || parsed.method == Some("CONNECT") {
         return None;
     }
+
     let mut body = None;
     for Header { name, value } in parsed.headers.iter() {
         if name.eq_ignore_ascii_case("content-length") && body.is_none() {
             body = Some(parse_length(value)?);
-        } else if name.eq_ignore_ascii_case("connection")
-            && !value.eq_ignore_ascii_case(b"keep-alive")
-            || ["content-length", "transfer-encoding", "upgrade", "expect"]
-                .iter()
-                .any(|it| name.eq_ignore_ascii_case(it))
-        {
+        } else if needs_whole_connection(name, value) {
             return None;
         }
     }
     body.unwrap_or(0).checked_add(head as u64)
 }
 
+/// Returns whether a header makes the request's length uncertain, or affects the connection.
+fn needs_whole_connection(name: &str, value: &[u8]) -> bool {
+    const FRAMING: [&str; 4] = ["content-length", "transfer-encoding", "upgrade", "expect"];
+
+    if name.eq_ignore_ascii_case("connection") {
+        return !value.eq_ignore_ascii_case(b"keep-alive");
+    }
+    FRAMING.iter().any(|other| name.eq_ignore_ascii_case(other))
+}
+
 /// Serves the request of this `length` at the start of `input`. Returns whether the connection can
 /// be used again.
 pub(super) async fn serve(
     connection: &Rc<Connection>,
+    handlers: &Rc<Handlers>,
     client: &Client,
     input: BytesMut,
     length: u64,
 ) -> bool {
-    let ahead = take(connection, client, input, length);
+    let buffers = Rc::clone(&connection.core.buffers);
+    let ahead = client.borrow_mut().take_arrived(&buffers, input, length);
     let is_written = Rc::new(Cell::new(false));
-    let (client, buffers) = (Rc::clone(client), Rc::clone(&connection.core.buffers));
     let request = SingleRequest {
         ahead,
-        client: Rc::clone(&client),
+        client: Rc::clone(client),
         buffers,
         is_written: Rc::clone(&is_written),
     };
+
     let service = service_fn(|request| {
-        Box::pin(serve_request(Rc::clone(connection), request, None)).map(Ok::<_, Infallible>)
+        let serving = serve_request(Rc::clone(connection), Rc::clone(handlers), request, None);
+        Box::pin(serving).map(Ok::<_, Infallible>)
     });
     let mut server = http1::Builder::new();
     server
         .header_read_timeout(None)
         .max_buf_size(connection.core.gateway.limits.header_bytes);
     let mut serving = server.serve_connection(request, service);
-    let is_open = poll_fn(|cx| match serving.poll_without_shutdown(cx) {
-        Poll::Ready(_ended) => Poll::Ready(false),
-        Poll::Pending => {
-            let is_over = is_written.get()
-                && client.borrow().body_left() == 0
-                && connection.activity.unused_since().is_some();
-            if is_over {
-                return Poll::Ready(true);
-            }
-            connection.upload_waker.set(Some(cx.waker().clone()));
-            Poll::Pending
+
+    let is_open = poll_fn(|cx| {
+        if serving.poll_without_shutdown(cx).is_ready() {
+            return Poll::Ready(false);
         }
-    });
+        let is_read = client.borrow().body_left() == 0;
+        if is_read && is_written.get() && !connection.activity.is_in_use() {
+            return Poll::Ready(true);
+        }
+        // An upload that outlives its response ends in another task.
+        connection.upload_waker.set(Some(cx.waker().clone()));
+        Poll::Pending
+    })
+    .await;
+
     // Leftover bytes mean that hyper parsed a shorter request than `length`.
-    is_open.await && serving.into_parts().read_buf.is_empty()
+    is_open && serving.into_parts().read_buf.is_empty()
 }
 
 /// A view of the client's connection that is limited to one request.
@@ -123,6 +133,7 @@ impl Read for SingleRequest {
             drop(client);
             self.ahead = data;
         }
+
         let length = buf.remaining().min(self.ahead.len());
         buf.put_slice(&self.ahead.split_to(length));
         Poll::Ready(Ok(()))
@@ -199,6 +210,7 @@ mod tests {
             let expected = expected.map(|body: u64| (request.len() - 4) as u64 + body);
             assert_eq!(length(request.as_bytes(), 1000), expected, "{head}");
         }
+
         assert_eq!(length(b"GET / HTTP/1.1\r\nHost: h\r\n", 1000), None);
         assert_eq!(length(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", 20), None);
     }

@@ -9,15 +9,17 @@ use std::time::Duration;
 
 use slimfaas_model::delivery::{self, ResponseClass};
 use slimfaas_platform::clock::{self, Tick};
-use slimfaas_registry::view::Function;
 
-use super::wake::WaitingRequest;
+use super::dispatch::{self, Forwarded};
 use super::web::affinity::Placement;
+use crate::authorize::call::AuthorizedCall;
 use crate::budget::body::Purpose;
+use crate::context::gateway::Core;
 use crate::context::trace::Trace;
 use crate::rejection::Side;
-use crate::upstream::{ForwardFailure, Outbound};
-use crate::{Core, Forwarded, forward};
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound::{Outbound, OutboundFailure};
+use crate::upstream::slot::WaitingRequest;
 
 /// Largest body that is buffered for retries.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024;
@@ -27,24 +29,26 @@ const BUFFERED_BYTES_MAX: usize = 64 * 1024;
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Forwards the request, and retries after each delay of the policy while attempts fail.
-pub(crate) async fn forward_with_retries(
+pub(super) async fn forward(
     core: &Core,
     client: IpAddr,
-    function: Arc<Function>,
+    authorized: AuthorizedCall,
     mut outbound: Box<Outbound>,
     placement: Placement,
     now: Tick,
     trace: &mut Trace,
-) -> Result<Forwarded, ForwardFailure> {
+) -> Result<Forwarded, OutboundFailure> {
     if outbound.wants_upgrade() {
-        return forward(core, function, outbound, placement, now, trace).await;
+        return dispatch::forward(core, authorized, outbound, placement, now, trace).await;
     }
     if !outbound.has_body() {
-        return attempts(core, function, outbound, placement, now, trace).await;
+        return retry_buffered(core, authorized, outbound, placement, now, trace).await;
     }
-    let purpose = Purpose::Call(function.id.clone());
+
+    let purpose = Purpose::Call(authorized.function().id.clone());
     let mut buffer = core.gateway.body_memory.buffer(client, purpose).await?;
     let arrival = Arc::clone(buffer.arrival());
+
     // Boxed to keep the future of requests without a body small.
     let forwarding = Box::pin(async {
         let is_whole = outbound
@@ -52,64 +56,71 @@ pub(crate) async fn forward_with_retries(
             .await?;
         arrival.keep();
         if is_whole {
-            attempts(core, function, outbound, placement, now, trace).await
+            retry_buffered(core, authorized, outbound, placement, now, trace).await
         } else {
-            forward(core, function, outbound, placement, now, trace).await
+            dispatch::forward(core, authorized, outbound, placement, now, trace).await
         }
     });
     arrival.unless_revoked(forwarding).await?
 }
 
-async fn attempts(
+/// Sends copies of a request whose body is empty or completely buffered.
+async fn retry_buffered(
     core: &Core,
-    function: Arc<Function>,
+    authorized: AuthorizedCall,
     outbound: Box<Outbound>,
     placement: Placement,
     now: Tick,
     trace: &mut Trace,
-) -> Result<Forwarded, ForwardFailure> {
-    let policy = function.spec.sync_calls.clone();
+) -> Result<Forwarded, OutboundFailure> {
+    let function = authorized.function();
+    let policy = &function.spec.sync_calls;
     for delay in &policy.retry_delays {
         let attempt = outbound.again();
-        let result = forward(core, Arc::clone(&function), attempt, placement, now, trace).await;
+        let result =
+            dispatch::forward(core, authorized.clone(), attempt, placement, now, trace).await;
         let Some(delay) = retry_delay(&result, &policy.retry_statuses, *delay) else {
             return result;
         };
+
         // The function chooses the delay, during which the call holds a client's connection.
         let waiting_max = core.gateway.limits.waiting_per_function;
-        let Ok(_waiting) = WaitingRequest::enter(&function, waiting_max) else {
+        let Ok(_waiting) = WaitingRequest::enter(function, waiting_max) else {
             return result;
         };
+
         // Releases the slot and the connection before the wait.
         drop(result);
         core.gateway.stats.retries.add(1, &[]);
         tokio::time::sleep(delay).await;
     }
-    forward(core, function, outbound, placement, now, trace).await
+
+    dispatch::forward(core, authorized, outbound, placement, now, trace).await
 }
 
 /// Returns the delay before the next attempt, which is at least the policy's `delay`; `None` if
 /// `result` is final.
 fn retry_delay(
-    result: &Result<Forwarded, ForwardFailure>,
+    result: &Result<Forwarded, OutboundFailure>,
     statuses: &[u16],
     delay: Duration,
 ) -> Option<Duration> {
     match result {
         Ok(forwarded) => {
             let head = &forwarded.response.response;
-            if delivery::classify(head.status().as_u16(), statuses)
-                != ResponseClass::TransientFailure
-            {
+            let class = delivery::classify(head.status().as_u16(), statuses);
+            if class != ResponseClass::TransientFailure {
                 return None;
             }
+
             let retry_after = delivery::retry_after(head.headers(), clock::utc().into());
-            (retry_after <= delay.max(CLIENT_WAIT_MAX)).then_some(delay.max(retry_after))
+            if retry_after > delay.max(CLIENT_WAIT_MAX) {
+                return None;
+            }
+            Some(delay.max(retry_after))
         }
         Err(ForwardFailure::Unsent(_)) => Some(delay),
-        Err(ForwardFailure::Final(rejection)) => {
-            (rejection.side() == Side::Function).then_some(delay)
-        }
-        Err(ForwardFailure::ClientGone) => None,
+        Err(ForwardFailure::Final(rejection)) if rejection.side() == Side::Function => Some(delay),
+        Err(ForwardFailure::Final(_) | ForwardFailure::ClientGone) => None,
     }
 }

@@ -4,33 +4,35 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use slimfaas_config::Limits;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_registry::Registry;
-use slimfaas_registry::calls::RequestGauge;
 use slimfaas_registry::start::{ColdStart, StartReceipt};
 use slimfaas_registry::view::Function;
-use slimfaas_registry::wake::Wake;
 
-use crate::Gateway;
+use crate::context::gateway::Gateway;
 use crate::context::trace::{self, Trace};
 use crate::rejection::Rejection;
+use crate::upstream::slot::WaitingRequest;
 
-/// Counts a waiting request until dropped.
-pub(crate) struct WaitingRequest<'a>(&'a RequestGauge);
-
-impl<'a> WaitingRequest<'a> {
-    pub(crate) fn enter(function: &'a Function, limit: u32) -> Result<Self, Rejection> {
-        let waiting = Self(&function.live.calls.waiting);
-        if waiting.0.enter() >= limit {
-            return Err(Rejection::TooManyWaiting { limit });
-        }
-        Ok(waiting)
-    }
+/// The limits of a wait for a function.
+#[derive(Clone, Copy)]
+pub(crate) struct WakePolicy {
+    /// Maximum number of requests that wait for the function.
+    pub(crate) waiting_max: u32,
+    pub(crate) timeout: Duration,
+    /// The wait also ends once the function is known to be broken. The call still counts as demand.
+    pub(crate) fails_fast: bool,
 }
 
-impl Drop for WaitingRequest<'_> {
-    fn drop(&mut self) {
-        self.0.leave();
+impl WakePolicy {
+    pub(crate) fn for_call(limits: &Limits, function: &Function) -> Self {
+        let http_timeout = function.spec.sync_calls.http_timeout;
+        Self {
+            waiting_max: limits.waiting_per_function,
+            timeout: limits.wake_timeout.unwrap_or(http_timeout),
+            fails_fast: true,
+        }
     }
 }
 
@@ -51,29 +53,27 @@ impl Ready {
     }
 }
 
-/// Returns the function once it is serving; wakes it and waits up to `after` if necessary. With
-/// `FAIL_FAST`, the wait also ends once the function is known to be broken; the call still counts
-/// as demand.
-pub(crate) async fn ready<const FAIL_FAST: bool>(
-    registry: &Registry,
-    wake: &dyn Wake,
-    function: Arc<Function>,
-    waiting_max: u32,
-    after: Duration,
+/// Wakes a function that is not serving, and waits until it is.
+pub(crate) async fn ready(
+    gateway: &Gateway,
+    function: &Function,
+    policy: WakePolicy,
 ) -> Result<Ready, Rejection> {
-    if function.is_serving {
-        return Ok(Ready {
-            function,
-            cold_start: None,
-        });
-    }
     let started = clock::now();
-    let waiting = WaitingRequest::enter(&function, waiting_max)?;
-    wake.wake(&function, Tick::of(started));
-    let ready = tokio::time::timeout_at(started + after, endpoint(registry, &function, FAIL_FAST))
-        .await
-        .map_err(|_elapsed| Rejection::WakeTimeout { after })??;
+    let waiting = WaitingRequest::enter(function, policy.waiting_max)?;
+    gateway.wake.wake(function, Tick::of(started));
+
+    let serving = until_serving(&gateway.registry, function, policy);
+    let ready = match tokio::time::timeout_at(started + policy.timeout, serving).await {
+        Ok(ready) => ready?,
+        Err(_elapsed) => {
+            return Err(Rejection::WakeTimeout {
+                after: policy.timeout,
+            });
+        }
+    };
     drop(waiting);
+
     if !function.endpoints.is_empty() {
         // The request waited for a dependency only.
         return Ok(Ready {
@@ -81,6 +81,7 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
             cold_start: None,
         });
     }
+
     let now = clock::now();
     let waited = function.live.start.receipt(started, now);
     function.live.start.record_receipt(StartReceipt {
@@ -93,19 +94,21 @@ pub(crate) async fn ready<const FAIL_FAST: bool>(
     })
 }
 
-async fn endpoint(
+async fn until_serving(
     registry: &Registry,
     function: &Function,
-    fail_fast: bool,
+    policy: WakePolicy,
 ) -> Result<Arc<Function>, Rejection> {
     loop {
+        // Subscribe before reading the view, so that no change is missed.
         let changed = function.live.changed();
         tokio::pin!(changed);
         changed.as_mut().enable();
+
         match registry.view().function(&function.id) {
             None => return Err(Rejection::FunctionRemoved),
-            Some(now) if now.is_serving => return Ok(Arc::clone(now)),
-            Some(now) if fail_fast && now.live.start.progress().is_broken => {
+            Some(current) if current.is_serving => return Ok(Arc::clone(current)),
+            Some(current) if policy.fails_fast && current.live.start.progress().is_broken => {
                 return Err(Rejection::StartFailed);
             }
             Some(_) => {}

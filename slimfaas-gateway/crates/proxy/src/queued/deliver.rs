@@ -1,30 +1,35 @@
 //! Delivers queued requests over a core's connections, one attempt each.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, request};
+use http::request;
+use http_body_util::Full;
 use slimfaas_model::delivery::CompleteResponse;
 use slimfaas_model::function::{FunctionId, StoredPart};
-use slimfaas_model::path::RequestPath;
-use slimfaas_model::visibility::Visibility;
 use slimfaas_platform::clock::{self, Tick};
 use slimfaas_platform::drain;
+use slimfaas_registry::view::{Endpoint, Function};
 use slimfaas_telemetry::tracer::AttemptResult;
 use tokio::sync::{mpsc, oneshot};
 
-use super::result_callback;
-use crate::authorize::visibility;
-use crate::client::request_body::RequestBody;
+use super::result_callback::{self, CallbackBody};
+use crate::authorize::delivery::AuthorizedDelivery;
+use crate::client::request_body::{FileBody, RequestBody};
+use crate::context::gateway::{Core, Gateway};
 use crate::context::trace::{self, AttemptTrace};
-use crate::forward::exchange;
+use crate::forward::dispatch::CONNECT_ATTEMPTS_MAX;
+use crate::forward::exchange::{self, ResultSink};
 use crate::forward::web::affinity::{Placement, Session};
 use crate::forward::web::mount::Mount;
 use crate::rejection::Rejection;
+use crate::route::router::FUNCTION_PREFIX;
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound::Outbound;
+use crate::upstream::response::ResponseSink;
 use crate::upstream::slot::SlotUse;
-use crate::upstream::{ForwardFailure, Outbound};
-use crate::{CONNECT_ATTEMPTS_MAX, Core};
 
 /// The longest wait for a slot of the function. The log considers an attempt lost if it takes much
 /// longer than this and its timeout.
@@ -49,35 +54,6 @@ pub struct Delivery {
     pub report: oneshot::Sender<Delivered>,
 }
 
-/// Headers that belong to a kept response, and the size in bytes above which one is ignored.
-const CONTENT_HEADERS: [&str; 3] = ["content-type", "content-encoding", "location"];
-const CONTENT_HEADER_BYTES_MAX: usize = 2048;
-
-/// The channel for the response of one attempt. It is complete only if the outcome is
-/// [`Delivered::Response`].
-pub type ResponseSink = mpsc::Sender<ResponsePart>;
-
-/// A part of a function's response.
-#[derive(Debug)]
-pub enum ResponsePart {
-    /// The headers that are kept; sent first.
-    Head(Vec<(String, Bytes)>),
-    /// The next bytes of the body.
-    Data(Bytes),
-}
-
-impl ResponsePart {
-    pub(crate) fn head(headers: &HeaderMap) -> Self {
-        let kept = |name: &str| {
-            let value = headers
-                .get(name)
-                .filter(|value| value.len() <= CONTENT_HEADER_BYTES_MAX)?;
-            Some((name.to_owned(), Bytes::copy_from_slice(value.as_bytes())))
-        };
-        Self::Head(CONTENT_HEADERS.into_iter().filter_map(kept).collect())
-    }
-}
-
 /// The body of a queued request.
 pub enum Content {
     /// A body in memory.
@@ -89,6 +65,22 @@ pub enum Content {
         /// Length of the body in bytes.
         bytes: u64,
     },
+}
+
+impl Content {
+    fn into_request_body(self) -> RequestBody {
+        match self {
+            Self::Whole(bytes) => RequestBody::of(bytes),
+            Self::File { file, bytes } => RequestBody::stored(file, bytes),
+        }
+    }
+
+    fn into_callback_body(self) -> CallbackBody {
+        match self {
+            Self::Whole(bytes) => CallbackBody::Left(Full::new(bytes)),
+            Self::File { file, bytes } => CallbackBody::Right(FileBody::new(file, bytes)),
+        }
+    }
 }
 
 /// The outcome of an attempt.
@@ -113,61 +105,84 @@ pub type Deliveries = mpsc::UnboundedReceiver<Delivery>;
     clippy::disallowed_methods,
     reason = "an attempt's task is held by its drain watch"
 )]
-pub(crate) async fn run(core: std::rc::Rc<Core>, mut deliveries: Deliveries, drain: drain::Watch) {
-    let mut end = drain.clone();
+pub(crate) async fn run(core: Rc<Core>, mut deliveries: Deliveries, mut drain: drain::Watch) {
     loop {
         let delivery = tokio::select! {
-            biased; // after the drain starts, other nodes deliver
-            () = end.signaled() => return,
-            delivery = deliveries.recv() => match delivery {
-                Some(delivery) => delivery,
-                None => return,
-            },
+            biased; // after the drain starts, other gateways deliver
+            () = drain.signaled() => return,
+            delivery = deliveries.recv() => delivery,
         };
-        let (core, mut drain) = (std::rc::Rc::clone(&core), drain.clone());
-        tokio::task::spawn_local(async move {
-            let Delivery {
-                function,
-                mut head,
-                body,
-                is_internal,
+        let Some(delivery) = delivery else { return };
+
+        tokio::task::spawn_local(deliver(Rc::clone(&core), delivery, drain.clone()));
+    }
+}
+
+/// Makes one attempt, and reports its outcome.
+async fn deliver(core: Rc<Core>, mut delivery: Delivery, mut drain: drain::Watch) {
+    let gateway = &core.gateway;
+    let function = &delivery.function;
+    let timeout = delivery.timeout;
+    let mut trace = trace::begin_delivery(gateway, function, &mut delivery.head.headers);
+
+    let sending = async {
+        if function.is_part(StoredPart::Callbacks) {
+            // Boxed to keep the future of other deliveries small.
+            return Box::pin(send_callback(
+                gateway,
+                delivery.head,
+                delivery.body,
                 timeout,
-                response,
-                report,
-            } = delivery;
-            let mut trace = trace::begin_delivery(&core.gateway, &function, &mut head.headers);
-            let body = match body {
-                Content::Whole(bytes) => RequestBody::of(bytes),
-                Content::File { file, bytes } => RequestBody::stored(file, bytes),
-            };
-            let attempt = async {
-                if function.is_part(StoredPart::Callbacks) {
-                    // Boxed to keep the future of other deliveries small.
-                    return Box::pin(result_callback::send(&core.gateway, head, body, timeout))
-                        .await;
-                }
-                let mut outbound = Outbound::new(head, body);
-                attempt(
-                    &core,
-                    &function,
-                    &mut outbound,
-                    is_internal,
-                    timeout,
-                    response,
-                    &mut trace,
-                )
-                .await
-            };
-            let delivered = tokio::select! {
-                biased; // a finished attempt counts
-                delivered = attempt => delivered,
-                // Not the function's failure: without a report the attempt is repeated, and does
-                // not count.
-                () = drain.forced() => return,
-            };
-            trace::end_delivery(&core.gateway, trace, result_of(&delivered));
-            let _received = report.send(delivered).is_ok();
-        });
+            ))
+            .await;
+        }
+        let sink = delivery
+            .response
+            .map(|parts| result_sink(gateway, function, parts));
+        let attempt = QueuedAttempt {
+            function,
+            outbound: Outbound::new(delivery.head, delivery.body.into_request_body()),
+            is_internal: delivery.is_internal,
+            timeout,
+            sink,
+        };
+        attempt.send(&core, &mut trace).await
+    };
+    let delivered = tokio::select! {
+        biased; // a finished attempt counts
+        delivered = sending => delivered,
+        // Not the function's failure: without a report the attempt is repeated, and does not count.
+        () = drain.forced() => return,
+    };
+
+    trace::end_delivery(gateway, trace, result_of(&delivered));
+    // The queue's worker may have stopped.
+    let _ = delivery.report.send(delivered);
+}
+
+async fn send_callback(
+    gateway: &Gateway,
+    head: request::Parts,
+    body: Content,
+    timeout: Duration,
+) -> Delivered {
+    let sending = result_callback::send(gateway, head, body.into_callback_body());
+    match tokio::time::timeout(timeout, sending).await {
+        Ok(Ok(response)) => Delivered::Response(response),
+        Ok(Err(error)) => Delivered::Failed(error.to_string()),
+        Err(_elapsed) => Delivered::TimedOut,
+    }
+}
+
+/// Returns a sink whose URLs lead to the function's synchronous route.
+fn result_sink(gateway: &Gateway, function: &FunctionId, parts: ResponseSink) -> ResultSink {
+    let prefix = format!(
+        "{FUNCTION_PREFIX}{}",
+        gateway.registry.view().name_of(function)
+    );
+    ResultSink {
+        parts,
+        mount: Mount::new(&prefix, None, false),
     }
 }
 
@@ -180,89 +195,92 @@ fn result_of(delivered: &Delivered) -> Option<AttemptResult> {
     }
 }
 
-/// Tries endpoints until one accepts the request.
-async fn attempt(
-    core: &Core,
-    id: &FunctionId,
-    outbound: &mut Outbound,
+/// A [`Delivery`] to a function.
+struct QueuedAttempt<'a> {
+    function: &'a FunctionId,
+    outbound: Box<Outbound>,
     is_internal: bool,
     timeout: Duration,
-    sink: Option<ResponseSink>,
-    trace: &mut AttemptTrace,
-) -> Delivered {
-    let (registry, limits) = (&core.gateway.registry, &core.gateway.limits);
-    let slot_deadline = clock::now() + limits.slot_timeout.min(SLOT_WAIT_MAX);
-    let mut affinity = None;
-    if let Some(function) = registry.view().function(id) {
-        affinity =
-            Session::extract(function, outbound.headers_mut()).map(|session| session.affinity);
-        if function.spec.web.preserves_host {
-            outbound.restore_host();
+    sink: Option<ResultSink>,
+}
+
+impl QueuedAttempt<'_> {
+    /// Tries endpoints until one accepts the request.
+    async fn send(mut self, core: &Core, trace: &mut AttemptTrace) -> Delivered {
+        let gateway = &*core.gateway;
+        let slot_deadline = clock::now() + gateway.limits.slot_timeout.min(SLOT_WAIT_MAX);
+        let placement = self.apply_web_options(gateway);
+
+        for refusals in 0..CONNECT_ATTEMPTS_MAX {
+            let function = match gateway.registry.view().function(self.function) {
+                Some(function) if function.is_serving => Arc::clone(function),
+                _ => break,
+            };
+
+            let now = Tick::of(clock::now());
+            function.live.calls.note_call(now);
+            let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
+            let slot = placement
+                .acquire(gateway, &function, now, refusals, slot_timeout)
+                .await;
+            let Ok(Some(slot)) = slot else { break };
+            if let Some(trace) = trace {
+                trace.sent_to(trace::replica(&slot.endpoint));
+            }
+
+            let delivered = self
+                .send_to(core, &function, placement.endpoint(&slot))
+                .await;
+            if delivered != Delivered::Unsent {
+                return delivered;
+            }
+        }
+        Delivered::Unsent
+    }
+
+    /// Restores the caller's host and extracts its session, as far as the function uses them.
+    fn apply_web_options(&mut self, gateway: &Gateway) -> Placement {
+        let mut session = None;
+        if let Some(function) = gateway.registry.view().function(self.function) {
+            session = Session::extract(function, &mut self.outbound.head.headers);
+            if function.spec.web.preserves_host {
+                self.outbound.restore_host();
+            }
+        }
+        Placement {
+            kind: SlotUse::Asynchronous,
+            affinity: session.map(|session| session.affinity),
         }
     }
-    let placement = Placement {
-        kind: SlotUse::Asynchronous,
-        affinity,
-    };
-    let sink = sink.map(|sink| {
-        (
-            sink,
-            Mount::new(
-                &format!("/function/{}", registry.view().name_of(id)),
-                None,
-                false,
-            ),
-        )
-    });
-    for attempt in 0..CONNECT_ATTEMPTS_MAX {
-        let Some(function) = registry.view().function(id).map(Arc::clone) else {
-            return Delivered::Unsent;
-        };
-        if !function.is_serving {
-            return Delivered::Unsent;
-        }
-        let now = Tick::of(clock::now());
-        function.live.calls.note_call(now);
-        let slot_timeout = slot_deadline.saturating_duration_since(clock::now());
-        let slot = placement
-            .acquire(&core.gateway, &function, now, attempt > 0, slot_timeout)
-            .await;
-        let Ok(Some(slot)) = slot else {
-            return Delivered::Unsent;
-        };
-        if let Some(trace) = trace {
-            trace.sent_to(trace::replica(&slot.endpoint));
-        }
-        let may_call = |path: &RequestPath<'_>| {
-            is_internal || visibility::of_path(&function.spec, path) == Visibility::Public
-        };
-        let endpoint = placement.endpoint(&slot);
-        match exchange::send(
+
+    async fn send_to(
+        &self,
+        core: &Core,
+        function: &Function,
+        endpoint: &Arc<Endpoint>,
+    ) -> Delivered {
+        let authorized = AuthorizedDelivery::queued(function, self.is_internal);
+        let sent = exchange::send(
             &core.pool,
-            Some(id),
+            authorized,
             endpoint,
-            outbound,
-            &may_call,
-            timeout,
-            sink.as_ref(),
+            &self.outbound,
+            self.timeout,
+            self.sink.as_ref(),
         )
-        .await
-        {
+        .await;
+
+        match sent {
             Ok(response) => {
                 function.live.calls.note_call(Tick::of(clock::now()));
-                return Delivered::Response(response);
+                Delivered::Response(response)
             }
-            Err(ForwardFailure::Unsent(_)) => {}
-            Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => {
-                return Delivered::TimedOut;
-            }
-            Err(ForwardFailure::Final(rejection)) => {
-                return Delivered::Failed(rejection.name().to_owned());
-            }
+            Err(ForwardFailure::Unsent(_)) => Delivered::Unsent,
+            Err(ForwardFailure::Final(Rejection::ResponseTimeout { .. })) => Delivered::TimedOut,
+            Err(ForwardFailure::Final(rejection)) => Delivered::Failed(rejection.name().to_owned()),
             Err(ForwardFailure::ClientGone) => {
-                return Delivered::Failed("failed to send the request body".to_owned());
+                Delivered::Failed("failed to send the request body".to_owned())
             }
         }
     }
-    Delivered::Unsent
 }

@@ -1,6 +1,7 @@
 //! Asynchronous calls: the request is stored before the caller gets a 202. `queue` delivers it.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,27 +13,28 @@ use slimfaas_model::call::{self, CallSecret};
 use slimfaas_model::caller::Caller;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
-use slimfaas_model::path::RequestPath;
 use slimfaas_model::request::PayloadHead;
 use slimfaas_platform::clock;
 use slimfaas_registry::view::Function;
 use slimfaas_telemetry::tracer::TRACEPARENT;
 
 use super::options::{CallHeaders, Delay, Header, KeyScope, ScopedKey, ordering_digest};
-use super::result_callback::{self, CallbackReceiver};
-use crate::admit;
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::callback_url::{CallbackPolicy, CallbackReceiver};
 use crate::authorize::visibility;
 use crate::budget::body::{Buffer, Purpose};
-use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
 use crate::context::connection::Connection;
+use crate::context::gateway::Gateway;
 use crate::context::trace;
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::response::outcome::RequestOutcome;
-use crate::route::router::{CompletionReport, FunctionCall};
-use crate::upstream::{self, ForwardFailure};
+use crate::route;
+use crate::route::router::CompletionReport;
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound;
 use crate::wire::headers::{ELEMENT_ID, IDEMPOTENT_REPLAYED, is_forwarded};
-use crate::{Gateway, body_limits};
 
 /// Largest body in the log; larger ones are stored in files. A log entry delays those behind it,
 /// and the store limits its size, headers included.
@@ -85,6 +87,10 @@ pub(crate) struct CallHead<'a> {
     pub(crate) headers: &'a [Header<'a>],
     /// The client's `Host`.
     pub(crate) host: &'a [u8],
+    /// The declared length of the body, in bytes.
+    pub(crate) length: Option<u64>,
+    /// The caller is internal to the function, so redirects may lead to private paths.
+    pub(crate) is_internal: bool,
     /// A page or a client of a proxy has sent it, which do not get the permissions of the workload
     /// that connects.
     pub(crate) is_indirect: bool,
@@ -139,38 +145,31 @@ pub type IntakeFuture<'a, T> = BoxFuture<'a, Result<T, Rejection>>;
 /// Queues an authorized call. The function's own path starts at byte `path_offset` of the request's
 /// path.
 pub(crate) async fn serve(
-    connection: &Connection,
-    function: Arc<Function>,
+    intake: Option<&dyn Intake>,
+    authorized: AuthorizedCall,
     path_offset: usize,
     mut head: request::Parts,
     body: ClientBody,
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
-    let gateway = &connection.core.gateway;
-    let declared = body.size_hint().exact();
+    let connection = Rc::clone(&outcome.connection);
+    let function = authorized.function();
+
+    // These describe the client's request, so they are read before it is rewritten.
     let client = connection.client(&head.headers);
-    // Identifying a caller may take milliseconds, and only matters for redirects to private paths.
-    let is_internal = function.spec.has_private_paths()
-        && visibility::is_internal(
-            &connection.caller(&head).await,
-            &function.id,
-            &function.spec,
-        );
+    let host = requested_host(&head).to_vec();
     let is_indirect = head.headers.contains_key(header::ORIGIN)
         || connection.is_proxied(is_forwarded(&head.headers));
-    let host = head.uri.authority().map(|host| host.as_str().as_bytes());
-    let host = host
-        .or(head.headers.get(header::HOST).map(HeaderValue::as_bytes))
-        .unwrap_or_default()
-        .to_vec();
-    upstream::prepare(&mut head, path_offset, connection.peer_header(), &[]);
-    let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    let (_context, traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name);
-    if let Some(value) = traceparent {
-        head.headers.insert(TRACEPARENT, value);
+    let is_internal = may_reach_private_paths(&connection, function, &head).await;
+
+    outbound::prepare(&mut head, path_offset, connection.peer_header(), &[]);
+    if let Some(traceparent) = trace::begin_send(&mut outcome.trace, &function.id.name).traceparent
+    {
+        head.headers.insert(TRACEPARENT, traceparent);
     }
     // Each attempt sets the endpoint's host.
     head.headers.remove(header::HOST);
+
     let headers: Vec<_> = head
         .headers
         .iter()
@@ -178,143 +177,162 @@ pub(crate) async fn serve(
         .collect();
     let call = CallHead {
         method: head.method.as_str(),
-        target,
+        target: head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
         headers: &headers,
         host: &host,
+        length: body.size_hint().exact(),
+        is_internal,
         is_indirect,
     };
-    let (intake, request, limits) = match prepare(
-        connection,
-        function,
-        &call,
-        is_internal,
-        declared,
-        &mut outcome,
-    )
-    .await
-    {
+    let prepared = match prepare(intake, authorized, &call, &mut outcome).await {
         Ok(prepared) => prepared,
         Err(rejection) => return outcome.reject(rejection),
     };
-    let stored = store(
-        gateway,
-        intake,
-        client,
-        request,
-        declared,
-        RequestBody::new(body, limits),
-    )
-    .await;
+
+    let body = RequestBody::new(body, prepared.limits);
+    let stored = prepared.store(connection.gateway(), client, body).await;
     answer(stored, outcome)
 }
 
-/// Checks what is known before the body is read. Returns the request without its body, and the
-/// limits of the body.
+fn requested_host(head: &request::Parts) -> &[u8] {
+    match (head.uri.authority(), head.headers.get(header::HOST)) {
+        (Some(authority), _) => authority.as_str().as_bytes(),
+        (None, Some(host)) => host.as_bytes(),
+        (None, None) => b"",
+    }
+}
+
+async fn may_reach_private_paths(
+    connection: &Connection,
+    function: &Function,
+    head: &request::Parts,
+) -> bool {
+    // Identifying a caller may take milliseconds.
+    if !function.spec.has_private_paths() {
+        return false;
+    }
+    let caller = connection.caller(head).await;
+    visibility::is_internal(&caller, &function.id, &function.spec)
+}
+
+/// A call that has passed all checks of its head. Its body is not read yet.
+pub(crate) struct PreparedCall<'a> {
+    intake: &'a dyn Intake,
+    request: Accepted,
+    /// The declared length of the body, in bytes.
+    length: Option<u64>,
+    pub(crate) limits: BodyLimits,
+}
+
+/// Checks what is known before the body is read.
 pub(crate) async fn prepare<'a>(
-    connection: &'a Connection,
-    function: Arc<Function>,
+    intake: Option<&'a dyn Intake>,
+    authorized: AuthorizedCall,
     call: &CallHead<'_>,
-    is_internal: bool,
-    declared: Option<u64>,
     outcome: &mut RequestOutcome,
-) -> Result<(&'a dyn Intake, Accepted, BodyLimits), Rejection> {
+) -> Result<PreparedCall<'a>, Rejection> {
+    let function = authorized.into_function();
     outcome.set_passive(&function);
-    let gateway = &connection.core.gateway;
-    let intake = gateway
-        .intake
-        .as_deref()
-        .ok_or(Rejection::QueueUnavailable)?;
-    let limit = gateway.limits.body_bytes.min(intake.body_bytes_max());
-    if declared.is_some_and(|length| length > limit) {
+    let intake = intake.ok_or(Rejection::QueueUnavailable)?;
+
+    let limits = BodyLimits::of(&outcome.connection.gateway().limits);
+    let limit = limits.bytes.min(intake.body_bytes_max());
+    if call.length.is_some_and(|length| length > limit) {
         return Err(Rejection::BodyTooLarge { limit });
     }
-    let asked = CallHeaders::parse(
-        call.headers,
-        !function.spec.durable.callback_urls.is_empty(),
-        clock::utc,
-    )?;
+
+    let has_callbacks = !function.spec.durable.callback_urls.is_empty();
+    let requested = CallHeaders::parse(call.headers, has_callbacks, clock::utc)?;
     // The function starts while the call is stored, unless it may sleep through a delay.
-    if asked.delay.is_none() {
+    if requested.delay.is_none() {
         outcome.set_function(&function);
     }
     // A repeated request needs no room, and is recognized by its body.
-    if asked.key.is_none() || declared.is_some_and(|length| length > LOGGED_BODY_BYTES_MAX as u64) {
-        intake.has_room(&function.id, declared.unwrap_or(0))?;
+    if requested.key.is_none() || needs_file(call.length) {
+        intake.has_room(&function.id, call.length.unwrap_or(0))?;
     }
-    let has_options = asked != CallHeaders::default();
-    let options = if has_options {
-        Some(authorize(connection, &function, call, asked).await?)
-    } else {
+
+    let options = if requested == CallHeaders::default() {
         None
+    } else {
+        Some(authorize_options(&outcome.connection, &function, call, requested).await?)
     };
-    let head = PayloadHead::new(call.method, call.target, call.headers).internal(is_internal);
-    let limits = BodyLimits {
-        bytes: limit,
-        ..body_limits(&gateway.limits)
+    let head = PayloadHead::new(call.method, call.target, call.headers).internal(call.is_internal);
+    let request = Accepted {
+        function,
+        head,
+        body: Bytes::new(),
+        options,
     };
-    Ok((
+    Ok(PreparedCall {
         intake,
-        Accepted {
-            function,
-            head,
-            body: Bytes::new(),
-            options,
-        },
-        limits,
-    ))
+        request,
+        length: call.length,
+        limits: limits.with_size(limit),
+    })
+}
+
+/// Returns whether a body of this declared length is too large for the log.
+fn needs_file(length: Option<u64>) -> bool {
+    length.is_some_and(|length| length > LOGGED_BODY_BYTES_MAX as u64)
 }
 
 /// Binds the options to the caller.
-async fn authorize(
+async fn authorize_options(
     connection: &Connection,
     function: &Function,
     call: &CallHead<'_>,
-    CallHeaders {
-        key,
-        delay,
-        ordering,
-        callback,
-    }: CallHeaders<'_>,
+    requested: CallHeaders<'_>,
 ) -> Result<Box<RequestedOptions>, Rejection> {
-    let CallHead {
-        method,
-        target,
-        headers,
-        host,
-        is_indirect,
-    } = *call;
-    let is_needed = !is_indirect && (key.is_some() || callback.is_some());
-    let caller = if is_needed {
+    let gateway = connection.gateway();
+    let needs_identity = requested.key.is_some() || requested.callback.is_some();
+    let caller = if needs_identity && !call.is_indirect {
         connection.workload().await
     } else {
         Caller::Outside
     };
-    let (workload, identity_headers) =
-        (&function.id, &connection.core.gateway.identity_headers[..]);
-    let scope = KeyScope {
-        kind: "call",
-        workload,
-        caller: &caller,
-        method,
-        target,
-        headers,
-        identity_headers,
-    };
-    let callback = callback.map(|url| {
-        result_callback::authorize(&connection.core.gateway, function, &caller, host, url)
-    });
-    let traceparent = headers
+
+    let mut options = Box::<RequestedOptions>::default();
+    options.delay = requested.delay;
+    if let Some(key) = requested.ordering {
+        options.ordering = Some(ordering_digest(&function.id, key));
+    }
+
+    if let Some(key) = requested.key {
+        let scope = KeyScope {
+            kind: "call",
+            workload: &function.id,
+            caller: &caller,
+            method: call.method,
+            target: call.target,
+            headers: call.headers,
+            identity_headers: &gateway.identity_headers,
+        };
+        options.key = Some(ScopedKey::new(key, &scope));
+    }
+
+    if let Some(url) = requested.callback {
+        let policy = CallbackPolicy {
+            caller: &caller,
+            host: call.host,
+            prefixes: &function.spec.durable.callback_urls,
+            networks: &gateway.callback_networks,
+        };
+        let view = gateway.registry.view();
+        let receiver = policy.authorize(&url, |name| {
+            route::find_function(&view, name, false).cloned()
+        })?;
+        options.callback = Some(receiver);
+        options.traceparent = find_traceparent(call.headers);
+    }
+    Ok(options)
+}
+
+fn find_traceparent(headers: &[Header<'_>]) -> Option<Bytes> {
+    let (_, value) = headers
         .iter()
-        .find(|(name, value)| *name == TRACEPARENT && value.len() <= TRACEPARENT_BYTES_MAX);
-    Ok(Box::new(RequestedOptions {
-        key: key.map(|key| ScopedKey::new(key, &scope)),
-        delay,
-        ordering: ordering.map(|key| ordering_digest(&function.id, key)),
-        traceparent: traceparent
-            .filter(|_| callback.is_some())
-            .map(|(_, value)| Bytes::copy_from_slice(value)),
-        callback: callback.transpose()?,
-    }))
+        .find(|(name, value)| *name == TRACEPARENT && value.len() <= TRACEPARENT_BYTES_MAX)?;
+    Some(Bytes::copy_from_slice(value))
 }
 
 /// Responds with 202 and the id of the queued request, or with the failure.
@@ -323,28 +341,9 @@ pub(crate) fn answer(
     mut outcome: RequestOutcome,
 ) -> Response<Body> {
     match stored {
-        Ok(Receipt {
-            id,
-            secret,
-            is_replayed,
-        }) => {
-            let value = |text: String| {
-                HeaderValue::try_from(text).expect("ids and secrets are hexadecimal")
-            };
-            let (location, id) = (
-                secret.map(|secret| call::status_path(id, secret)),
-                id.to_string(),
-            );
-            trace::end_send(&mut outcome.trace, Some(id.clone()));
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::ACCEPTED;
-            let headers = response.headers_mut();
-            headers.insert(ELEMENT_ID, value(id));
-            headers.extend(location.map(|path| (header::LOCATION, value(path))));
-            headers.extend(
-                is_replayed.then(|| (IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"))),
-            );
-            outcome.answer(response)
+        Ok(receipt) => {
+            trace::end_send(&mut outcome.trace, Some(receipt.id.to_string()));
+            outcome.answer(accepted_response(receipt))
         }
         // Callers back off on 429, whereas a 503 may mean that the outcome is unknown.
         Err(ForwardFailure::Final(Rejection::BuffersFull)) => {
@@ -356,94 +355,90 @@ pub(crate) fn answer(
     }
 }
 
-/// Buffers the body within the memory budget and stores the request.
-pub(crate) async fn store(
-    gateway: &Gateway,
-    intake: &dyn Intake,
-    client: IpAddr,
-    request: Accepted,
-    declared: Option<u64>,
-    body: RequestBody,
-) -> Result<Receipt, ForwardFailure> {
-    if body.is_end_stream() {
-        return Ok(intake.store(request).await?);
+fn accepted_response(receipt: Receipt) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::ACCEPTED;
+
+    let headers = response.headers_mut();
+    let id = HeaderValue::try_from(receipt.id.to_string()).expect("ids are hexadecimal");
+    headers.insert(ELEMENT_ID, id);
+    if let Some(secret) = receipt.secret {
+        let path = call::status_path(receipt.id, secret);
+        let location = HeaderValue::try_from(path).expect("ids and secrets are hexadecimal");
+        headers.insert(header::LOCATION, location);
     }
-    let mut buffer = gateway
-        .body_memory
-        .buffer(client, Purpose::Call(request.function.id.clone()))
-        .await?;
-    let arrival = Arc::clone(buffer.arrival());
-    let storing = async {
-        // A body that is declared large is not read before the upload has been accepted.
-        let is_large = declared.is_some_and(|length| length > LOGGED_BODY_BYTES_MAX as u64);
-        let read = if is_large {
-            Err(body)
-        } else {
-            body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer)
-                .await?
-        };
-        match read {
-            Ok(body) => {
-                buffer.arrival().hand_on();
-                Ok(intake.store(Accepted { body, ..request }).await?)
-            }
-            // Boxed to keep the future of small bodies small.
-            Err(body) => Box::pin(upload(intake, request, declared, body, buffer)).await,
+    if receipt.is_replayed {
+        headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
+    }
+    response
+}
+
+impl PreparedCall<'_> {
+    /// Buffers the body within the memory budget of `client`, and stores the request.
+    pub(crate) async fn store(
+        mut self,
+        gateway: &Gateway,
+        client: IpAddr,
+        body: RequestBody,
+    ) -> Result<Receipt, ForwardFailure> {
+        if body.is_end_stream() {
+            return Ok(self.intake.store(self.request).await?);
         }
-    };
-    arrival.unless_revoked(storing).await?
-}
 
-/// Stores a request with its body in a file.
-async fn upload(
-    intake: &dyn Intake,
-    request: Accepted,
-    declared: Option<u64>,
-    mut body: RequestBody,
-    buffer: Buffer,
-) -> Result<Receipt, ForwardFailure> {
-    let mut upload = intake
-        .upload(request.function.id.clone(), declared, buffer)
-        .await?;
-    while let Some(data) = body.next_data().await? {
-        upload.write(data).await?;
+        let purpose = Purpose::Call(self.request.function.id.clone());
+        let mut buffer = gateway.body_memory.buffer(client, purpose).await?;
+        let arrival = Arc::clone(buffer.arrival());
+
+        let storing = async {
+            // A body that is declared large is not read before the upload has been accepted.
+            let buffered = if needs_file(self.length) {
+                Buffered::Larger(body)
+            } else {
+                body.whole_within(LOGGED_BODY_BYTES_MAX, &mut buffer)
+                    .await?
+            };
+            match buffered {
+                Buffered::Whole(bytes) => {
+                    buffer.arrival().hand_on();
+                    self.request.body = bytes;
+                    Ok(self.intake.store(self.request).await?)
+                }
+                // Boxed to keep the future of small bodies small.
+                Buffered::Larger(body) => Box::pin(self.upload(body, buffer)).await,
+            }
+        };
+        arrival.unless_revoked(storing).await?
     }
-    Ok(upload.finish(request).await?)
+
+    /// Stores a request with its body in a file.
+    async fn upload(
+        self,
+        mut body: RequestBody,
+        buffer: Buffer,
+    ) -> Result<Receipt, ForwardFailure> {
+        let function = self.request.function.id.clone();
+        let mut upload = self.intake.upload(function, self.length, buffer).await?;
+        while let Some(data) = body.next_data().await? {
+            upload.write(data).await?;
+        }
+        Ok(upload.finish(self.request).await?)
+    }
 }
 
-/// Serves `/async-function-callback/{name}/{id}/{status}`. The body is ignored.
-pub(crate) async fn serve_callback(
-    connection: &Connection,
-    callback: CompletionReport<'_>,
-    head: &request::Parts,
+/// Completes the queued request that a report names. The report's body is ignored.
+pub(crate) async fn complete(
+    intake: Option<&dyn Intake>,
+    authorized: AuthorizedCall,
+    report: CompletionReport<'_>,
     outcome: RequestOutcome,
 ) -> Response<Body> {
-    let call = FunctionCall {
-        name: callback.name,
-        is_by_host: false,
-        path: RequestPath::ROOT,
-        path_offset: 0,
-    };
-    let function = match admit(connection, &call, head).await {
-        Ok(function) => function,
-        Err(rejection) => return outcome.reject(rejection),
-    };
-    // Ids appear in logs, and must not let others decide a result.
-    if !function.spec.durable.result_ttl.is_zero() {
-        let caller = connection.caller(head).await;
-        let is_own = matches!(&caller, Caller::Pod { workload, .. } if *workload == function.id);
-        if !is_own && !visibility::is_internal(&caller, &function.id, &function.spec) {
-            return outcome.reject(Rejection::NotFound);
-        }
-    }
-    let Some(intake) = &connection.core.gateway.intake else {
+    let Some(intake) = intake else {
         return outcome.reject(Rejection::QueueUnavailable);
     };
-    let succeeded = callback.status.eq_ignore_ascii_case("success");
-    match intake
-        .called_back(&function.id, callback.id, succeeded)
-        .await
-    {
+
+    let function = &authorized.function().id;
+    let succeeded = report.status.eq_ignore_ascii_case("success");
+    match intake.called_back(function, report.id, succeeded).await {
         Ok(()) => outcome.answer(Response::new(Body::empty())),
         Err(rejection) => outcome.reject(rejection),
     }

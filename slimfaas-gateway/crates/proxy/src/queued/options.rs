@@ -30,8 +30,16 @@ const NAMES: [&str; 6] = [
     "SlimFaas-Delay",
     "SlimFaas-Not-Before",
     "SlimFaas-Ordering-Key",
-    "X-Callback-Url",
+    CALLBACK_URL,
 ];
+const CALLBACK_URL: &str = "X-Callback-Url";
+
+/// The valid values of the headers, as they are described in messages.
+const EXPECTED_KEY: &str = "1 to 255 printable ASCII characters";
+const EXPECTED_TTL: &str = "seconds from 0 to 86400";
+const EXPECTED_DELAY: &str = "seconds from 0 to 2592000 (30 days)";
+const EXPECTED_TIME: &str = "a time such as 2030-01-31T12:00:00Z, at most 30 days ahead";
+const EXPECTED_URL: &str = "an http or https URL without user and fragment, or a path";
 
 /// A header with its name in lower case.
 pub type Header<'a> = (&'a str, &'a [u8]);
@@ -69,53 +77,65 @@ impl<'a> CallHeaders<'a> {
         has_callbacks: bool,
         now: impl FnOnce() -> DateTime<Utc>,
     ) -> Result<Self, Rejection> {
-        let names = &NAMES[..NAMES.len() - usize::from(!has_callbacks)];
-        let mut values = NAMES.map(|name| Field { name, value: None });
-        for (name, value) in headers {
-            let Some(at) = names
-                .iter()
-                .position(|known| known.eq_ignore_ascii_case(name))
-            else {
-                continue;
-            };
-            if values[at].value.replace(value).is_some() {
-                return Err(values[at].invalid("only one such header"));
-            }
-        }
-        let [key, ttl, delay, not_before, ordering, callback] = values;
-        let ttl = ttl.read("seconds from 0 to 86400", |text| {
-            seconds(text, KEY_RETENTION)
-        })?;
-        if delay.value.is_some() && not_before.value.is_some() {
-            return Err(delay.invalid("either this header or SlimFaas-Not-Before"));
-        }
-        let delay = delay.read("seconds from 0 to 2592000 (30 days)", |text| {
-            seconds(text, DELAY_MAX)
-        })?;
-        let not_before = not_before.read(
-            "a time such as 2030-01-31T12:00:00Z, at most 30 days ahead",
-            |text| {
-                DateTime::parse_from_rfc3339(text)
-                    .ok()
-                    .map(|time| time.to_utc())
-                    .filter(|time| *time <= now() + DELAY_MAX)
-            },
-        )?;
-        let keys = "1 to 255 printable ASCII characters";
+        let relevant = headers
+            .iter()
+            .filter(|(name, _)| has_callbacks || !name.eq_ignore_ascii_case(CALLBACK_URL));
+        let [key, ttl, delay, not_before, ordering, callback] = collect_fields(relevant)?;
+
+        let ttl = ttl.read(EXPECTED_TTL, |text| seconds(text, KEY_RETENTION))?;
+        let delay = parse_delay(delay, not_before, now)?;
+        let key = key.read(EXPECTED_KEY, parse_key)?;
         Ok(Self {
-            key: key
-                .read(keys, parse_key)?
-                .map(|key| (key, ttl.unwrap_or(KEY_RETENTION))),
-            delay: delay.map(Delay::For).or(not_before.map(Delay::Until)),
-            ordering: ordering.read(keys, parse_key)?,
-            callback: callback.read(
-                "an http or https URL without user and fragment, or a path",
-                CallbackUrl::parse,
-            )?,
+            key: key.map(|key| (key, ttl.unwrap_or(KEY_RETENTION))),
+            delay,
+            ordering: ordering.read(EXPECTED_KEY, parse_key)?,
+            callback: callback.read(EXPECTED_URL, CallbackUrl::parse)?,
         })
     }
 }
 
+/// Finds the value of each of [`NAMES`], and rejects a repeated one.
+fn collect_fields<'h, 'a: 'h>(
+    headers: impl Iterator<Item = &'h Header<'a>>,
+) -> Result<[Field<'a>; NAMES.len()], Rejection> {
+    let mut fields = NAMES.map(|name| Field { name, value: None });
+    for (name, value) in headers {
+        let position = NAMES
+            .iter()
+            .position(|option| option.eq_ignore_ascii_case(name));
+        let Some(position) = position else { continue };
+
+        let field = &mut fields[position];
+        if field.value.is_some() {
+            return Err(field.invalid("only one such header"));
+        }
+        field.value = Some(value);
+    }
+    Ok(fields)
+}
+
+fn parse_delay(
+    delay: Field<'_>,
+    not_before: Field<'_>,
+    now: impl FnOnce() -> DateTime<Utc>,
+) -> Result<Option<Delay>, Rejection> {
+    if delay.value.is_some() && not_before.value.is_some() {
+        return Err(delay.invalid("either this header or SlimFaas-Not-Before"));
+    }
+
+    if let Some(duration) = delay.read(EXPECTED_DELAY, |text| seconds(text, DELAY_MAX))? {
+        return Ok(Some(Delay::For(duration)));
+    }
+    not_before.read(EXPECTED_TIME, |text| {
+        let time = DateTime::parse_from_rfc3339(text).ok()?.to_utc();
+        if time > now() + DELAY_MAX {
+            return None;
+        }
+        Some(Delay::Until(time))
+    })
+}
+
+/// One of [`NAMES`], with its unparsed value if the request has it.
 #[derive(Clone, Copy)]
 struct Field<'a> {
     name: &'static str,
@@ -128,12 +148,13 @@ impl<'a> Field<'a> {
         expected: &str,
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<Option<T>, Rejection> {
-        let parsed = self
-            .value
-            .map(|value| std::str::from_utf8(value).ok().and_then(parse));
-        parsed
-            .map(|parsed| parsed.ok_or_else(|| self.invalid(expected)))
-            .transpose()
+        let Some(value) = self.value else {
+            return Ok(None);
+        };
+        match std::str::from_utf8(value).ok().and_then(parse) {
+            Some(parsed) => Ok(Some(parsed)),
+            None => Err(self.invalid(expected)),
+        }
     }
 
     fn invalid(self, expected: &str) -> Rejection {
@@ -146,9 +167,15 @@ fn seconds(text: &str, max: Duration) -> Option<Duration> {
     let is_decimal = text
         .bytes()
         .all(|byte| byte.is_ascii_digit() || byte == b'.');
-    Duration::try_from_secs_f64(text.parse().ok().filter(|_| is_decimal)?)
-        .ok()
-        .filter(|time| *time <= max)
+    if !is_decimal {
+        return None;
+    }
+
+    let duration = Duration::try_from_secs_f64(text.parse().ok()?).ok()?;
+    if duration > max {
+        return None;
+    }
+    Some(duration)
 }
 
 /// The IETF draft puts a key in quotes, and most clients do not.
@@ -157,9 +184,12 @@ fn parse_key(text: &str) -> Option<&str> {
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
         .unwrap_or(text);
-    ((1..=KEY_BYTES_MAX).contains(&key.len())
-        && key.bytes().all(|byte| matches!(byte, b' '..=b'~')))
-    .then_some(key)
+
+    let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if !is_printable || key.is_empty() || key.len() > KEY_BYTES_MAX {
+        return None;
+    }
+    Some(key)
 }
 
 /// An idempotency key whose request has not been read to its end.
@@ -191,58 +221,66 @@ pub struct KeyScope<'a> {
     pub identity_headers: &'a [String],
 }
 
+impl<'a> KeyScope<'a> {
+    /// Returns the role, namespace and name of the caller. They are empty for an external one.
+    fn identity(&self) -> [&'a str; 3] {
+        match self.caller {
+            Caller::Pod { workload, .. } if !self.caller.is_external() => {
+                ["pod", &workload.namespace, &workload.name]
+            }
+            Caller::Job { job } => ["job", &job.namespace, &job.name],
+            _ => [""; 3],
+        }
+    }
+
+    /// Returns the credentials in headers, cookies and query, each with the name of its source.
+    fn credentials(&self) -> Vec<Header<'a>> {
+        let mut found = Vec::new();
+        let mut cookies = Vec::new();
+        for &(name, value) in self.headers {
+            if !self.identifies_caller(name) {
+                continue;
+            }
+            if name == "cookie" {
+                let pairs = value.split(|byte| *byte == b';');
+                cookies.extend(pairs.map(|pair| (name, pair.trim_ascii())));
+            } else {
+                found.push((name, value));
+            }
+        }
+
+        // HTTP/2 clients split their cookies, and proxies reorder headers.
+        found.sort_unstable();
+        cookies.sort_unstable();
+
+        found.extend(cookies);
+        found.extend(credentials::in_query(self.target).map(|pair| ("?", pair.as_bytes())));
+        found
+    }
+
+    fn identifies_caller(&self, header: &str) -> bool {
+        credentials::identifies_caller(header)
+            || self.identity_headers.iter().any(|name| name == header)
+    }
+}
+
 impl ScopedKey {
     /// Binds a key to its scope, so that one caller can neither suppress nor read the call of
     /// another.
     pub fn new((key, retention): (&str, Duration), scope: &KeyScope<'_>) -> Self {
-        let KeyScope {
-            kind,
-            workload,
-            caller,
-            method,
-            target,
-            headers,
-            identity_headers,
-        } = scope;
-        let (role, owner) = match caller {
-            Caller::Pod { workload, .. } if !caller.is_external() => ("pod", Some(workload)),
-            Caller::Job { job } => ("job", Some(job)),
-            _ => ("", None),
-        };
-        let (namespace, name) = owner.map_or(("", ""), |owner| (&*owner.namespace, &*owner.name));
-        let identifies = |name: &str| {
-            credentials::identifies_caller(name) || identity_headers.iter().any(|it| it == name)
-        };
-        let mut identifying: Vec<_> = headers
-            .iter()
-            .filter(|(name, _)| identifies(name))
-            .collect();
-        // HTTP/2 clients split their cookies, and proxies reorder headers.
-        let mut cookies: Vec<_> = (identifying.extract_if(.., |(name, _)| *name == "cookie"))
-            .flat_map(|(_, value)| value.split(|byte| *byte == b';').map(<[u8]>::trim_ascii))
-            .collect();
-        identifying.sort_unstable();
-        cookies.sort_unstable();
-        let fixed = [
-            kind,
-            &*workload.namespace,
-            &*workload.name,
-            role,
-            namespace,
-            name,
-            key,
-        ]
-        .map(str::as_bytes);
-        let headers = identifying
-            .into_iter()
-            .flat_map(|(name, value)| [name.as_bytes(), value]);
-        let cookies = cookies.into_iter().flat_map(|cookie| [b"cookie", cookie]);
-        let query = credentials::in_query(target).flat_map(|pair| [b"?", pair.as_bytes()]);
-        let digest = digest_of(fixed.into_iter().chain(headers).chain(cookies).chain(query));
+        // The digest is stored, so its parts and their order must not change.
+        let FunctionId { namespace, name } = scope.workload;
+        let mut parts = vec![scope.kind.as_bytes(), namespace.as_bytes(), name.as_bytes()];
+        parts.extend(scope.identity().map(str::as_bytes));
+        parts.push(key.as_bytes());
+        for (source, value) in scope.credentials() {
+            parts.extend([source.as_bytes(), value]);
+        }
+
         Self {
-            digest,
+            digest: digest_of(parts),
             retention,
-            head: digest_of([method.as_bytes(), target.as_bytes()]),
+            head: digest_of([scope.method.as_bytes(), scope.target.as_bytes()]),
         }
     }
 
@@ -290,9 +328,58 @@ mod tests {
         CallHeaders::parse(&headers, true, || DateTime::UNIX_EPOCH)
     }
 
+    fn is_rejected_for(name: &str, headers: &[(&str, &str)]) -> bool {
+        matches!(parse(headers), Err(Rejection::Invalid(text)) if text.starts_with(name))
+    }
+
+    fn digest(caller: &Caller, target: &str, headers: &[(&str, &str)]) -> [u8; 16] {
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (*name, value.as_bytes()))
+            .collect();
+        let scope = KeyScope {
+            kind: "call",
+            workload: &FunctionId::new("default", "f"),
+            caller,
+            method: "POST",
+            target,
+            headers: &headers,
+            identity_headers: &["x-who".to_owned()],
+        };
+        ScopedKey::new(("k", DAY), &scope).digest
+    }
+
+    fn outside(headers: &[(&str, &str)]) -> [u8; 16] {
+        digest(&Caller::Outside, "/", headers)
+    }
+
+    fn pod(trust: Trust) -> [u8; 16] {
+        let workload = FunctionId::new("default", "kafka");
+        digest(&Caller::Pod { workload, trust }, "/", &[])
+    }
+
+    #[test]
+    fn stored_digest_keeps_the_order_of_its_parts() {
+        let caller = Caller::Job {
+            job: FunctionId::new("shop", "report"),
+        };
+        let headers = [
+            ("x-who", "w"),
+            ("cookie", "b=2; a=1"),
+            ("authorization", "t"),
+        ];
+        let parts = "call default f job shop report k authorization t x-who w \
+                     cookie a=1 cookie b=2 ? token=q";
+
+        let expected = digest_of(parts.split(' ').map(str::as_bytes));
+        assert_eq!(digest(&caller, "/?token=q", &headers), expected);
+    }
+
     #[test]
     fn accepts_the_limits_and_names_the_header_beyond_them() {
-        let (longest, too_long) = ("k".repeat(255), "k".repeat(256));
+        let longest = "k".repeat(255);
+        let too_long = "k".repeat(256);
+
         for (name, valid, invalid) in [
             (
                 "Idempotency-Key",
@@ -321,15 +408,14 @@ mod tests {
                 vec!["ftp://a", "a.test", "http://u@a/", ""],
             ),
         ] {
-            let is_named = |result: Result<_, _>| matches!(result, Err(Rejection::Invalid(text)) if text.starts_with(name));
-            valid
-                .iter()
-                .for_each(|value| assert!(parse(&[(name, value)]).is_ok(), "{name}: {value}"));
-            invalid
-                .iter()
-                .for_each(|value| assert!(is_named(parse(&[(name, value)])), "{name}: {value}"));
+            for value in &valid {
+                assert!(parse(&[(name, value)]).is_ok(), "{name}: {value}");
+            }
+            for value in &invalid {
+                assert!(is_rejected_for(name, &[(name, value)]), "{name}: {value}");
+            }
             assert!(
-                is_named(parse(&[(name, valid[0]), (name, valid[0])])),
+                is_rejected_for(name, &[(name, valid[0]), (name, valid[0])]),
                 "{name} twice"
             );
         }
@@ -337,31 +423,13 @@ mod tests {
 
     #[test]
     fn key_is_scoped_by_identity_and_credentials_only() {
-        let workload = FunctionId::new("default", "f");
-        let digest = |caller: &Caller, target: &str, headers: &[(&str, &str)]| {
-            let headers: Vec<_> = headers
-                .iter()
-                .map(|(name, value)| (*name, value.as_bytes()))
-                .collect();
-            let (workload, headers, identity_headers) =
-                (&workload, &headers[..], &["x-who".to_owned()][..]);
-            let scope = KeyScope {
-                kind: "call",
-                workload,
-                caller,
-                method: "POST",
-                target,
-                headers,
-                identity_headers,
-            };
-            ScopedKey::new(("k", DAY), &scope).digest
-        };
-        let outside = |headers: &[(&str, &str)]| digest(&Caller::Outside, "/", headers);
-        let identifying = "authorization cookie x-api-key x-forwarded-user x-tenant-id ssl-client-subject-dn x-client-id \
-                           x-ssl-client-s-dn x-consumer-custom-id x-org-id x-uid x-login x-who";
+        let identifying = "authorization cookie x-api-key x-forwarded-user x-tenant-id \
+                           ssl-client-subject-dn x-client-id x-ssl-client-s-dn \
+                           x-consumer-custom-id x-org-id x-uid x-login x-who";
         for name in identifying.split_whitespace() {
             assert_ne!(outside(&[(name, "a")]), outside(&[(name, "b")]), "{name}");
         }
+
         for name in [
             "user-agent",
             "x-request-id",
@@ -372,10 +440,12 @@ mod tests {
         ] {
             assert_eq!(outside(&[(name, "a")]), outside(&[]), "{name}");
         }
+
         assert_eq!(
             outside(&[("cookie", "a=1; b=2")]),
             outside(&[("cookie", "b=2"), ("cookie", "a=1")])
         );
+
         for (names, is_scoping) in [
             ("token apiKey api_key accessToken sig", true),
             ("author keyword monkey", false),
@@ -388,16 +458,7 @@ mod tests {
                 );
             }
         }
-        let pod = |trust| {
-            digest(
-                &Caller::Pod {
-                    workload: FunctionId::new("default", "kafka"),
-                    trust,
-                },
-                "/",
-                &[],
-            )
-        };
+
         assert_ne!(pod(Trust::Trusted), outside(&[]));
         assert_eq!(pod(Trust::Untrusted), outside(&[]));
     }

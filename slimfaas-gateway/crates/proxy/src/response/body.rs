@@ -1,6 +1,5 @@
 //! Response bodies.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};

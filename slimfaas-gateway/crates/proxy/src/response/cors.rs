@@ -7,15 +7,16 @@ use slimfaas_config::CorsOrigins;
 use super::body::Body;
 
 /// The gateway's own response headers, which pages may read.
-const EXPOSED: &str = "Idempotent-Replayed, Location, Preference-Applied, Retry-After, Server-Timing, \
-                       SlimFaas-Call-State, SlimFaas-Element-Id, SlimFaas-Ignored-Fields, SlimFaas-State";
+const EXPOSED: &str = "Idempotent-Replayed, Location, Preference-Applied, Retry-After, \
+                       Server-Timing, SlimFaas-Call-State, SlimFaas-Element-Id, \
+                       SlimFaas-Ignored-Fields, SlimFaas-State";
 
-/// Returns whether a request with `Origin` is a preflight request.
+/// Returns whether a browser asks for permission to send a cross-origin request.
 pub(crate) fn is_preflight(head: &request::Parts) -> bool {
+    let headers = &head.headers;
     head.method == Method::OPTIONS
-        && head
-            .headers
-            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+        && headers.contains_key(header::ORIGIN)
+        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
 /// Answers a preflight request, with a denial if there is no `origin` to allow.
@@ -26,32 +27,34 @@ pub(crate) fn preflight(
 ) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
+    let Some(origin) = origin else {
+        return response;
+    };
+
     let headers = response.headers_mut();
-    if origin.is_some_and(|origin| allow(origins, origin, headers)) {
-        for (asked, allowed) in [
-            (
-                header::ACCESS_CONTROL_REQUEST_METHOD,
-                header::ACCESS_CONTROL_ALLOW_METHODS,
-            ),
-            (
-                header::ACCESS_CONTROL_REQUEST_HEADERS,
-                header::ACCESS_CONTROL_ALLOW_HEADERS,
-            ),
-        ] {
-            headers.extend(
-                head.headers
-                    .get(asked)
-                    .map(|value| (allowed, value.clone())),
-            );
-        }
+    let is_allowed = allow(origins, origin, headers);
+    if !is_allowed {
+        return response;
+    }
+
+    // An allowed origin may use any method and any headers.
+    if let Some(method) = head.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD) {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, method.clone());
+    }
+    if let Some(names) = head.headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
     }
     response
 }
 
 /// Allows `origin` to read the response, unless the function has sent its own CORS headers.
 pub(crate) fn annotate(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) {
-    if !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) && allow(origins, origin, headers)
-    {
+    if headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN) {
+        return;
+    }
+
+    let is_allowed = allow(origins, origin, headers);
+    if is_allowed {
         headers.append(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static(EXPOSED),
@@ -66,6 +69,7 @@ pub(crate) fn headers(origins: &CorsOrigins, origin: &HeaderValue) -> HeaderMap 
     headers
 }
 
+/// Sets `Access-Control-Allow-Origin` if `origin` is allowed, and returns whether it is.
 fn allow(origins: &CorsOrigins, origin: &HeaderValue, headers: &mut HeaderMap) -> bool {
     match origins {
         CorsOrigins::Any => {
@@ -100,6 +104,7 @@ mod tests {
             .header("access-control-request-headers", "x-one, x-two")
             .body(())
             .expect("a valid request");
+
         let response = preflight(
             origins,
             &request.into_parts().0,
@@ -120,9 +125,11 @@ mod tests {
     #[test]
     fn a_listed_origin_is_named_and_others_are_not_allowed() {
         let origins = CorsOrigins::Listed(vec!["https://a.example".to_owned()]);
+
         let headers = preflight_of(&origins, "https://a.example");
         assert_eq!(headers["access-control-allow-origin"], "https://a.example");
         assert_eq!(headers["vary"], "origin");
+
         let headers = preflight_of(&origins, "https://a.example.evil");
         assert!(!headers.contains_key("access-control-allow-origin"));
         assert!(!headers.contains_key("access-control-allow-methods"));
@@ -144,11 +151,13 @@ mod tests {
             "access-control-allow-origin",
             HeaderValue::from_static("https://own.example"),
         );
+
         annotate(
             &CorsOrigins::Any,
             &HeaderValue::from_static("https://a.example"),
             &mut headers,
         );
+
         assert_eq!(
             headers["access-control-allow-origin"],
             "https://own.example"
@@ -163,6 +172,7 @@ mod tests {
             .header("access-control-request-method", "DELETE")
             .body(())
             .expect("a valid request");
+
         let response = preflight(&CorsOrigins::Any, &request.into_parts().0, None);
         assert!(response.headers().is_empty(), "{:?}", response.headers());
     }

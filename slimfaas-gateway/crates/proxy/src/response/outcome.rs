@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::{HeaderValue, Method};
+use http::{HeaderValue, Method, Version};
 use slimfaas_model::call;
 use slimfaas_platform::clock::{self, Instant, Tick};
 use slimfaas_platform::drain;
@@ -27,7 +27,7 @@ pub(crate) struct RequestOutcome {
     pub(crate) connection: Rc<Connection>,
     pub(crate) function: Option<Arc<Function>>,
     method: Method,
-    is_http2: bool,
+    version: Version,
     /// The path, kept only for the access log or a trace. It excludes the query, which may contain
     /// a token.
     path: Option<Box<str>>,
@@ -71,30 +71,33 @@ impl RequestOutcome {
     pub(crate) fn begin<'p>(
         connection: &Rc<Connection>,
         method: &Method,
-        is_http2: bool,
+        version: Version,
         path: impl Fn() -> &'p str,
         parent: Option<&HeaderValue>,
     ) -> Self {
-        connection
-            .core
-            .gateway
-            .stats
-            .in_progress
-            .fetch_add(1, Ordering::Relaxed);
+        let stats = &connection.gateway().stats;
+        stats.in_progress.fetch_add(1, Ordering::Relaxed);
         connection.activity.request_began();
-        if !is_http2 {
+        if version != Version::HTTP_2 {
             connection.release_windows();
         }
+
         let started = clock::now();
         let trace = trace::begin(connection, parent, &path, started);
-        let is_shown =
+        let is_logged =
             trace.is_some() || tracing::enabled!(target: "access", tracing::Level::DEBUG);
+        let logged_path = if is_logged {
+            Some(call::without_secret(path()).into())
+        } else {
+            None
+        };
+
         Self {
             connection: Rc::clone(connection),
             function: None,
             method: method.clone(),
-            is_http2,
-            path: is_shown.then(|| call::without_secret(path()).into()),
+            version,
+            path: logged_path,
             started,
             trace,
             status: CLIENT_GONE,
@@ -105,17 +108,16 @@ impl RequestOutcome {
 
     /// Marks the request as an authorized call of `function`.
     pub(crate) fn set_function(&mut self, function: &Arc<Function>) {
-        self.connection
-            .core
-            .gateway
-            .wake
-            .called(function, Tick::of(self.started));
-        (self.function, self.is_passive) = (Some(Arc::clone(function)), false);
+        let wake = &self.connection.gateway().wake;
+        wake.called(function, Tick::of(self.started));
+        self.function = Some(Arc::clone(function));
+        self.is_passive = false;
     }
 
     /// Marks the request as an authorized call that must let `function` sleep.
     pub(crate) fn set_passive(&mut self, function: &Arc<Function>) {
-        (self.function, self.is_passive) = (Some(Arc::clone(function)), true);
+        self.function = Some(Arc::clone(function));
+        self.is_passive = true;
     }
 
     pub(crate) fn drain(&self) -> drain::Watch {
@@ -159,7 +161,8 @@ impl RequestOutcome {
         let took = now.duration_since(self.started);
         self.connection
             .activity
-            .request_ended(Tick::of(now), self.is_http2);
+            .request_ended(Tick::of(now), self.version);
+
         let stats = &self.connection.core.gateway.stats;
         stats.in_progress.fetch_sub(1, Ordering::Relaxed);
         stats.ended(self.function.as_deref(), &self.method, self.status, took);
@@ -176,6 +179,7 @@ impl RequestOutcome {
             RequestEnd::ClientGone => stats.clients_gone.add(1, &[]),
             RequestEnd::Cut(_) => stats.responses_aborted.add(1, &[]),
         }
+
         self.log(end, took);
         if let Some(trace) = self.trace.take() {
             trace::end(&self.connection, &trace, &self.summary(end));
@@ -192,10 +196,11 @@ impl RequestOutcome {
             RequestEnd::ClientGone => (Some("client-gone"), false),
             RequestEnd::Cut(_) => (Some("response-cut"), true),
         };
+
         RequestSummary {
             method: &self.method,
             path: self.path.as_deref().unwrap_or("/"),
-            is_http2: self.is_http2,
+            is_http2: self.version == Version::HTTP_2,
             status: self.status,
             error,
             is_failure,
@@ -204,38 +209,48 @@ impl RequestOutcome {
     }
 
     fn log(&self, end: RequestEnd<'_>, took: Duration) {
-        let function = self.function.as_ref().map(|function| &function.id);
-        let (method, status, peer) = (&self.method, self.status, self.connection.peer);
+        let function = self
+            .function
+            .as_ref()
+            .map(|function| tracing::field::display(&function.id));
+        let Self { method, status, .. } = self;
+        let peer = self.connection.peer;
         let context = self.trace.as_ref().map(|trace| trace.context());
         let trace_id = context.map(|context| tracing::field::display(context.trace));
         let span_id = context.map(|context| tracing::field::display(context.span));
+
         match end {
-            RequestEnd::Rejected(rejection) if rejection.side() != Side::Client => {
-                tracing::warn!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
-                    function = function.map(tracing::field::display),
-                    reason = rejection.name(), side = ?rejection.side(), "rejected a request");
-            }
-            RequestEnd::Cut(error) => {
-                tracing::warn!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
-                    function = function.map(tracing::field::display),
-                    %error, "upstream closed the connection before the response was complete");
-            }
-            RequestEnd::ClientGone => {
-                let reason = if self.connection.admitted.holding().is_revoked() {
-                    "evicted the connection in favor of a client with fewer"
-                } else if self.connection.activity.is_stalled() {
-                    "closed the connection: the client reads the response too slowly"
-                } else {
-                    "client closed the connection before the response was complete"
-                };
-                tracing::info!(target: "access", %method, status, %peer, ?took, trace_id, span_id,
-                    function = function.map(tracing::field::display),
-                    "{reason}");
-            }
-            RequestEnd::Complete | RequestEnd::Rejected(_) => {
-                let target = self.path.as_deref();
-                tracing::debug!(target: "access", %method, target, status, %peer, ?took, trace_id, span_id, "served");
-            }
+            RequestEnd::Rejected(rejection) if rejection.side() != Side::Client => tracing::warn!(
+                target: "access",
+                %method, status, %peer, ?took, trace_id, span_id, function,
+                reason = rejection.name(), side = ?rejection.side(),
+                "rejected a request"
+            ),
+            RequestEnd::Cut(error) => tracing::warn!(
+                target: "access",
+                %method, status, %peer, ?took, trace_id, span_id, function, %error,
+                "upstream closed the connection before the response was complete"
+            ),
+            RequestEnd::ClientGone => tracing::info!(
+                target: "access",
+                %method, status, %peer, ?took, trace_id, span_id, function,
+                "{}", self.disconnect_reason()
+            ),
+            RequestEnd::Complete | RequestEnd::Rejected(_) => tracing::debug!(
+                target: "access",
+                %method, target = self.path.as_deref(), status, %peer, ?took, trace_id, span_id,
+                "served"
+            ),
+        }
+    }
+
+    fn disconnect_reason(&self) -> &'static str {
+        if self.connection.admitted.holding().is_revoked() {
+            "evicted the connection in favor of a client with fewer"
+        } else if self.connection.activity.is_stalled() {
+            "closed the connection: the client reads the response too slowly"
+        } else {
+            "client closed the connection before the response was complete"
         }
     }
 }

@@ -5,9 +5,10 @@ use http::{HeaderValue, Response, header, response};
 use super::body::{Body, ResponseBody};
 use super::outcome::RequestOutcome;
 use crate::rejection::Rejection;
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound::{UpstreamBody, UpstreamResponse};
 use crate::upstream::slot::Slot;
 use crate::upstream::upgrade::{self, Tunnel};
-use crate::upstream::{ForwardFailure, UpstreamBody, UpstreamResponse};
 
 impl RequestOutcome {
     /// Ends the request with a response of the gateway itself.

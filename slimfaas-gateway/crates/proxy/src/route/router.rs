@@ -1,7 +1,7 @@
 //! Maps host, method and path to the routes that involve a function. Pure.
 
 use http::uri::PathAndQuery;
-use http::{Method, Version, header, request};
+use http::{Method, Uri, Version, header, request};
 use slimfaas_model::host::{Host, HostRules};
 use slimfaas_model::path::{self, RequestPath};
 
@@ -14,6 +14,11 @@ pub(crate) const FUNCTION_METHODS: &str = "GET, POST, PUT, DELETE, PATCH, HEAD, 
 /// Path prefix of synchronous calls.
 pub(crate) const FUNCTION_PREFIX: &str = "/function/";
 pub(crate) const ASYNC_PREFIX: &str = "/async-function/";
+const COMPLETION_PREFIX: &str = "/async-function-callback/";
+const EVENT_PREFIX: &str = "/publish-event/";
+
+const MALFORMED_HOST: Rejection =
+    Rejection::BadRequest("the host is malformed: send a name or an address, and a port");
 
 /// The destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,38 +85,56 @@ pub fn function_host(
     head: &request::Parts,
     rules: &HostRules,
 ) -> Result<Option<String>, Rejection> {
-    const MALFORMED: Rejection =
-        Rejection::BadRequest("the host is malformed: send a name or an address, and a port");
-    let mut headers = head.headers.get_all(header::HOST).iter();
-    let named = match (headers.next(), headers.next()) {
-        (_, Some(_)) => return Err(Rejection::BadRequest("more than one Host header")),
-        (None, None) if head.version == Version::HTTP_11 => {
-            return Err(Rejection::BadRequest("no Host header"));
-        }
-        (value, None) => value
-            .map(|value| value.to_str().ok().and_then(Host::parse).ok_or(MALFORMED))
-            .transpose()?,
+    let in_header = host_header(head)?;
+    let in_target = match head.uri.authority() {
+        Some(authority) => Some(Host::parse(authority.as_str()).ok_or(MALFORMED_HOST)?),
+        None => None,
     };
-    let target = head
-        .uri
-        .authority()
-        .map(|authority| Host::parse(authority.as_str()).ok_or(MALFORMED))
-        .transpose()?;
-    let is_functions = |host: &Host<'_>| rules.function_labels(&host.name).is_some();
+
     // Among the gateway's own names the target outranks `Host` (RFC 9112 §3.2.2), since both lead
     // to the same routes.
-    if let (Some(named), Some(target)) = (&named, &target)
-        && named.name != target.name
-        && (is_functions(named) || is_functions(target))
+    if let (Some(header), Some(target)) = (&in_header, &in_target)
+        && header.name != target.name
+        && (belongs_to_functions(header, rules) || belongs_to_functions(target, rules))
     {
         return Err(Rejection::BadRequest(
             "the Host header and the request's target name different hosts",
         ));
     }
-    Ok(target
-        .or(named)
-        .filter(is_functions)
-        .map(|host| host.name.into_owned()))
+
+    match in_target.or(in_header) {
+        Some(host) if belongs_to_functions(&host, rules) => Ok(Some(host.name.into_owned())),
+        _ => Ok(None),
+    }
+}
+
+/// Parses `Host`, which only HTTP/1.1 requires.
+fn host_header(head: &request::Parts) -> Result<Option<Host<'_>>, Rejection> {
+    let mut values = head.headers.get_all(header::HOST).iter();
+    let Some(value) = values.next() else {
+        return match head.version {
+            Version::HTTP_11 => Err(Rejection::BadRequest("no Host header")),
+            _ => Ok(None),
+        };
+    };
+    if values.next().is_some() {
+        return Err(Rejection::BadRequest("more than one Host header"));
+    }
+
+    let host = value.to_str().ok().and_then(Host::parse);
+    host.map(Some).ok_or(MALFORMED_HOST)
+}
+
+fn belongs_to_functions(host: &Host<'_>, rules: &HostRules) -> bool {
+    rules.function_labels(&host.name).is_some()
+}
+
+/// Returns the path and query of a URI; `/` if it has neither.
+pub(crate) fn target_of(uri: &Uri) -> PathAndQuery {
+    match uri.path_and_query() {
+        Some(target) => target.clone(),
+        None => PathAndQuery::from_static("/"),
+    }
 }
 
 /// Returns whether a `..` in a path that is not plain could leave the function, or the base path of
@@ -138,100 +161,105 @@ pub fn route<'a>(
     if !is_plain && leaves_function(path, host.is_some()) {
         return Err(Rejection::NotFound);
     }
+    let parse_path = if is_plain {
+        RequestPath::plain
+    } else {
+        RequestPath::new
+    };
+
     if let Some(name) = host {
         check_host_call(method, path)?;
-        let path = if is_plain {
-            RequestPath::plain(path)
-        } else {
-            RequestPath::new(path)
-        };
         return Ok(Route::Function(FunctionCall {
             name,
             is_by_host: true,
-            path,
+            path: parse_path(path),
             path_offset: 0,
         }));
     }
+
     if let Some(rest) = path.strip_prefix(FUNCTION_PREFIX) {
-        return function_call(method, path, rest, is_plain).map(Route::Function);
+        return function_call(method, path, rest, parse_path).map(Route::Function);
     }
     if let Some(rest) = path.strip_prefix(ASYNC_PREFIX) {
-        return function_call(method, path, rest, is_plain).map(Route::Async);
+        return function_call(method, path, rest, parse_path).map(Route::Async);
     }
-    if let Some(rest) = path.strip_prefix("/async-function-callback/") {
-        let mut parts = rest.split('/');
-        let (Some(name), Some(id), Some(status), None) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
-            return Err(Rejection::NotFound);
-        };
-        return allow(method, "POST")
-            .map(|()| Route::Completion(CompletionReport { name, id, status }));
+    if let Some(rest) = path.strip_prefix(COMPLETION_PREFIX) {
+        return completion_report(method, rest).map(Route::Completion);
     }
-    if let Some(rest) = path.strip_prefix("/publish-event/") {
-        let FunctionCall {
-            name,
-            path,
-            path_offset,
-            ..
-        } = function_call(method, path, rest, is_plain)?;
+
+    if let Some(rest) = path.strip_prefix(EVENT_PREFIX) {
+        let call = function_call(method, path, rest, parse_path)?;
         return Ok(Route::Event(EventCall {
-            event: Some(name),
-            path,
-            path_offset,
+            event: Some(call.name),
+            path: call.path,
+            path_offset: call.path_offset,
         }));
     }
     if path == "/events" {
-        let call = EventCall {
+        allow(method, "POST")?;
+        return Ok(Route::Event(EventCall {
             event: None,
             path: RequestPath::ROOT,
             path_offset: path.len(),
-        };
-        return allow(method, "POST").map(|()| Route::Event(call));
+        }));
     }
+
     Ok(Route::GatewayApi)
 }
 
+/// Parses `{name}/{id}/{status}`.
+fn completion_report<'a>(
+    method: &Method,
+    rest: &'a str,
+) -> Result<CompletionReport<'a>, Rejection> {
+    let mut parts = rest.split('/');
+    let (Some(name), Some(id), Some(status), None) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
+    else {
+        return Err(Rejection::NotFound);
+    };
+
+    allow(method, "POST")?;
+    Ok(CompletionReport { name, id, status })
+}
+
 /// Parses a function call. `rest` is the suffix of `path` that starts with the function's name.
-pub(crate) fn function_call<'a>(
+fn function_call<'a>(
     method: &Method,
     path: &'a str,
     rest: &'a str,
-    is_plain: bool,
+    parse_path: fn(&'a str) -> RequestPath<'a>,
 ) -> Result<FunctionCall<'a>, Rejection> {
-    let name_end = rest.find('/').unwrap_or(rest.len());
-    let (name, inner) = rest.split_at(name_end);
-    if name.is_empty() {
-        return Err(Rejection::NotFound);
-    }
-    // The methods of `FUNCTION_METHODS`, without searching the text for each request.
-    if !matches!(
-        *method,
-        Method::GET
-            | Method::POST
-            | Method::PUT
-            | Method::DELETE
-            | Method::PATCH
-            | Method::HEAD
-            | Method::OPTIONS
-    ) {
-        return Err(Rejection::MethodNotAllowed {
-            allow: FUNCTION_METHODS,
-        });
-    }
-    let path_offset = path.len() - inner.len();
-    let inner = if inner.is_empty() { "/" } else { inner };
-    let path = if is_plain {
-        RequestPath::plain(inner)
-    } else {
-        RequestPath::new(inner)
-    };
+    let name = called_name(method, rest)?;
+    let inner = &rest[name.len()..];
     Ok(FunctionCall {
         name,
         is_by_host: false,
-        path,
-        path_offset,
+        path: parse_path(if inner.is_empty() { "/" } else { inner }),
+        path_offset: path.len() - inner.len(),
     })
+}
+
+/// Returns the function's name at the start of `rest`, if it may be called with `method`.
+pub(crate) fn called_name<'a>(method: &Method, rest: &'a str) -> Result<&'a str, Rejection> {
+    let name = &rest[..rest.find('/').unwrap_or(rest.len())];
+    if name.is_empty() {
+        return Err(Rejection::NotFound);
+    }
+
+    // The methods of `FUNCTION_METHODS`, without searching the text for each request.
+    match *method {
+        Method::GET
+        | Method::POST
+        | Method::PUT
+        | Method::DELETE
+        | Method::PATCH
+        | Method::HEAD
+        | Method::OPTIONS => Ok(name),
+        _ => Err(Rejection::MethodNotAllowed {
+            allow: FUNCTION_METHODS,
+        }),
+    }
 }
 
 /// Rejects the requests for a function's host that have no path: `CONNECT` and `OPTIONS *`.

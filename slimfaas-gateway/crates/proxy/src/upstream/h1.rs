@@ -2,13 +2,14 @@
 //! a call costs no channel and no second task.
 
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use http::{HeaderMap, Method};
+use http::{HeaderMap, Method, StatusCode};
 use hyper::body::{Body as _, Frame, SizeHint};
 use slimfaas_model::delivery;
 use slimfaas_platform::clock;
@@ -67,6 +68,7 @@ pub(crate) async fn send<R: H1Request>(
 ) -> Result<(R::Head, H1Body), H1Failure> {
     // The function may have received the request, and closed the connection.
     let mut is_repeated = false;
+
     loop {
         let (mut connection, is_new) = match pool.take(endpoint.id) {
             Some(kept) => (kept, false),
@@ -81,28 +83,26 @@ pub(crate) async fn send<R: H1Request>(
         if !is_new && !connection.is_usable() {
             continue;
         }
+
         let may_repeat = !is_new && !is_repeated && request.is_repeatable();
         let mut upload = request.upload(endpoint);
         let closes = upload.has_body() && may_ignore_body(endpoint, request.method());
         if closes {
             upload.announce_close();
         }
-        match connection
+
+        let exchanged = connection
             .exchange(pool, endpoint, request, &mut upload)
-            .await
-        {
-            Ok((head, framing, keeps_open)) => {
-                let connection = PooledConnection::new(pool, endpoint.id, connection);
-                let upload = (!upload.is_complete()).then(|| Box::new(upload));
-                return Ok((
-                    head,
-                    H1Body {
-                        connection,
-                        upload,
-                        framing,
-                        keeps_open: keeps_open && !closes,
-                    },
-                ));
+            .await;
+        match exchanged {
+            Ok(received) => {
+                let body = H1Body {
+                    connection: PooledConnection::new(pool, endpoint.id, connection),
+                    upload: upload.into_rest(),
+                    framing: received.framing,
+                    keeps_open: received.keeps_open && !closes,
+                };
+                return Ok((received.head, body));
             }
             Err(ExchangeFailure::Unsent) => {
                 request.take_back(upload);
@@ -142,14 +142,22 @@ impl From<Malformed> for ExchangeFailure {
     }
 }
 
+/// The head of a final response, and what it says about the connection.
+struct FinalHead<H> {
+    head: H,
+    framing: BodyFraming,
+    keeps_open: bool,
+}
+
 impl H1 {
+    /// Sends the request until the head of its final response has arrived.
     async fn exchange<R: H1Request>(
         &mut self,
         pool: &Pool,
         endpoint: &Endpoint,
         request: &mut R,
         upload: &mut H1Upload,
-    ) -> Result<(R::Head, BodyFraming, bool), ExchangeFailure> {
+    ) -> Result<FinalHead<R::Head>, ExchangeFailure> {
         let mut interim_heads = 0;
         poll_fn(|cx| {
             // The response may come before all of the request was sent.
@@ -162,44 +170,77 @@ impl H1 {
                 }
                 Poll::Ready(Ok(()) | Err(UploadFault::Connection)) | Poll::Pending => {}
             }
+
             loop {
-                match ready!(self.poll_read(pool, usize::MAX, cx)) {
-                    Ok(1..) => {}
-                    Ok(0) | Err(_) if self.input.is_empty() => {
-                        return Poll::Ready(Err(ExchangeFailure::Closed));
-                    }
-                    Ok(0) | Err(_) => return Poll::Ready(Err(ExchangeFailure::Malformed)),
+                ready!(self.poll_head_bytes(pool, cx))?;
+                if let Some(head) = self.take_final_head(endpoint, request, &mut interim_heads)? {
+                    return Poll::Ready(Ok(head));
                 }
-                while !self.input.is_empty() {
-                    let read = |head: &ResponseHead<'_, '_>| {
-                        let is_interim =
-                            head.status.is_informational() && head.status.as_u16() != 101;
-                        let read = (!is_interim)
-                            .then(|| request.read(head, endpoint))
-                            .transpose()?;
-                        Ok(read.map(|read| (read, head.body, head.keeps_open)))
-                    };
-                    let Some((length, answer)) =
-                        read_response(&self.input, request.method(), read)?
-                    else {
-                        if self.input.len() > pool.head_bytes_max() {
-                            return Poll::Ready(Err(ExchangeFailure::Malformed));
-                        }
-                        break;
-                    };
-                    self.input.advance(length);
-                    if let Some(answer) = answer {
-                        return Poll::Ready(Ok(answer));
-                    }
-                    interim_heads += 1;
-                    if interim_heads == HEADS_MAX {
-                        return Poll::Ready(Err(ExchangeFailure::Malformed));
-                    }
+                if self.input.len() > pool.head_bytes_max() {
+                    return Poll::Ready(Err(ExchangeFailure::Malformed));
                 }
             }
         })
         .await
     }
+
+    /// Receives more of a response's head.
+    #[inline]
+    fn poll_head_bytes(
+        &mut self,
+        pool: &Pool,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), ExchangeFailure>> {
+        self.poll_read(pool, usize::MAX, cx).map(|read| match read {
+            Ok(1..) => Ok(()),
+            Ok(0) | Err(_) if self.input.is_empty() => Err(ExchangeFailure::Closed),
+            Ok(0) | Err(_) => Err(ExchangeFailure::Malformed),
+        })
+    }
+
+    /// Consumes the received heads up to the final one. Returns `None` if that is incomplete.
+    #[inline]
+    fn take_final_head<R: H1Request>(
+        &mut self,
+        endpoint: &Endpoint,
+        request: &R,
+        interim_heads: &mut u8,
+    ) -> Result<Option<FinalHead<R::Head>>, Malformed> {
+        while !self.input.is_empty() {
+            let parsed = read_response(&self.input, request.method(), |head| {
+                read_if_final(request, head, endpoint)
+            })?;
+            let Some((length, final_head)) = parsed else {
+                break;
+            };
+            self.input.advance(length);
+            if final_head.is_some() {
+                return Ok(final_head);
+            }
+
+            *interim_heads += 1;
+            if *interim_heads == HEADS_MAX {
+                return Err(Malformed);
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[inline]
+fn read_if_final<R: H1Request>(
+    request: &R,
+    head: &ResponseHead<'_, '_>,
+    endpoint: &Endpoint,
+) -> Result<Option<FinalHead<R::Head>>, Malformed> {
+    if head.status.is_informational() && head.status != StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(None);
+    }
+    Ok(Some(FinalHead {
+        head: request.read(head, endpoint)?,
+        framing: head.body,
+        keeps_open: head.keeps_open,
+    }))
 }
 
 /// A request on its way to a function.
@@ -291,8 +332,13 @@ impl H1Upload {
         self.start.extend_from_slice(&headers);
     }
 
-    fn is_complete(&self) -> bool {
-        self.is_last && !self.has_pending()
+    /// Returns the upload unless all of it was sent.
+    #[inline]
+    fn into_rest(self) -> Option<Box<Self>> {
+        if self.is_last && !self.has_pending() {
+            return None;
+        }
+        Some(Box::new(self))
     }
 
     fn has_pending(&self) -> bool {
@@ -307,40 +353,58 @@ impl H1Upload {
     ) -> Poll<Result<(), UploadFault>> {
         loop {
             // The first data goes with the head, so that small requests are one packet.
-            if let Some(body) = self.body.as_mut().filter(|_| !self.is_last)
-                && self.data.is_empty()
-                && self.end.is_empty()
-            {
-                match Pin::new(&mut body.frames).poll_frame(cx) {
-                    Poll::Ready(Some(Ok(frame))) => self.add(frame)?,
-                    Poll::Ready(Some(Err(fault))) => {
-                        return Poll::Ready(Err(UploadFault::Body(fault)));
-                    }
-                    Poll::Ready(None) => self.finish(HeaderMap::new())?,
-                    Poll::Pending if self.start.is_empty() && !self.is_flushing => {
-                        return Poll::Pending;
-                    }
-                    Poll::Pending => {}
-                }
-            }
-            let mut pending = (&mut self.start).chain((&mut self.data).chain(&mut self.end));
-            let length = pending.remaining();
-            let written = poll_write_all(&mut *stream, &mut pending, cx);
-            self.is_begun |= pending.remaining() < length;
-            if ready!(written).is_err() {
-                return Poll::Ready(Err(UploadFault::Connection));
-            }
-            if let UpstreamStream::Tls(tls) = stream {
-                let flushed = Pin::new(tls).poll_flush(cx);
-                self.is_flushing = !matches!(flushed, Poll::Ready(Ok(())));
-                ready!(flushed).map_err(|_closed| UploadFault::Connection)?;
-            }
+            ready!(self.poll_refill(cx))?;
+            ready!(self.poll_write(stream, cx)).map_err(|_closed| UploadFault::Connection)?;
             if self.is_last {
                 return Poll::Ready(Ok(()));
             }
         }
     }
 
+    /// Takes the next frame of the body once the previous one was written. Pending only if there is
+    /// nothing to write meanwhile.
+    #[inline]
+    fn poll_refill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), UploadFault>> {
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(Ok(()));
+        };
+        if self.is_last || !self.data.is_empty() || !self.end.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+
+        match Pin::new(&mut body.frames).poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(self.add(frame)),
+            Poll::Ready(Some(Err(fault))) => Poll::Ready(Err(UploadFault::Body(fault))),
+            Poll::Ready(None) => Poll::Ready(self.finish(HeaderMap::new())),
+            Poll::Pending if self.has_pending() => Poll::Ready(Ok(())),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Writes and flushes the pending bytes.
+    #[inline]
+    fn poll_write(
+        &mut self,
+        stream: &mut UpstreamStream,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut pending = (&mut self.start).chain((&mut self.data).chain(&mut self.end));
+        let length = pending.remaining();
+        let written = poll_write_all(&mut *stream, &mut pending, cx);
+        if pending.remaining() < length {
+            self.is_begun = true;
+        }
+        ready!(written)?;
+
+        let UpstreamStream::Tls(tls) = stream else {
+            return Poll::Ready(Ok(()));
+        };
+        let flushed = Pin::new(tls).poll_flush(cx);
+        self.is_flushing = !matches!(flushed, Poll::Ready(Ok(())));
+        flushed
+    }
+
+    /// Makes a frame of the body pending, with its framing.
     fn add(&mut self, frame: Frame<Bytes>) -> Result<(), UploadFault> {
         let Some(body) = &mut self.body else {
             return Ok(());
@@ -349,12 +413,14 @@ impl H1Upload {
             Ok(data) => data,
             Err(frame) => return self.finish(frame.into_trailers().unwrap_or_default()),
         };
+
         match &mut body.left {
             Some(left) => {
                 data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                 *left -= data.len() as u64;
                 self.is_last = *left == 0;
             }
+            // An empty chunk would end the body.
             None if data.is_empty() => {}
             None => {
                 self.start
@@ -380,6 +446,7 @@ impl H1Upload {
             // The server would wait for the rest.
             return Err(UploadFault::Body(BodyFault::Short));
         }
+
         self.is_last = true;
         self.start.extend_from_slice(b"0\r\n");
         for (name, value) in trailers.iter().filter(|(name, _)| announced.contains(name)) {
@@ -427,6 +494,7 @@ impl H1Body {
         let PooledConnection {
             connection, pool, ..
         } = &mut self.connection;
+
         loop {
             match self.framing.next(&mut connection.input)? {
                 BodyPart::Data(0) => match ready!(connection.poll_read(pool, usize::MAX, cx)) {
@@ -451,6 +519,7 @@ impl H1Body {
         let Some(upload) = &mut self.upload else {
             return Ok(());
         };
+
         match upload.poll_send(&mut self.connection.connection.stream, cx) {
             Poll::Pending => {}
             Poll::Ready(Err(UploadFault::Body(fault))) => {
@@ -458,7 +527,9 @@ impl H1Body {
             }
             Poll::Ready(Ok(())) => self.upload = None,
             Poll::Ready(Err(UploadFault::Connection)) => {
-                (self.upload, self.keeps_open) = (None, false)
+                // The server has stopped reading, but its response may still be complete.
+                self.upload = None;
+                self.keeps_open = false;
             }
         }
         Ok(())
@@ -505,21 +576,22 @@ impl H1Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, ResponseFault>>> {
         Poll::Ready(match ready!(self.poll_part(cx)) {
-            Ok(BodyPart::Data(bytes)) => {
-                let data = if bytes > COPIED_BYTES_MAX {
-                    self.framing.take(bytes);
-                    self.connection.connection.input.split_to(bytes).freeze()
-                } else {
-                    let data = Bytes::copy_from_slice(self.data(bytes));
-                    self.skip(bytes);
-                    data
-                };
-                Some(Ok(Frame::data(data)))
-            }
+            Ok(BodyPart::Data(bytes)) => Some(Ok(Frame::data(self.take_data(bytes)))),
             Ok(BodyPart::Trailers(trailers)) => Some(Ok(Frame::trailers(trailers))),
             Ok(BodyPart::End) => None,
             Err(fault) => Some(Err(fault)),
         })
+    }
+
+    fn take_data(&mut self, bytes: usize) -> Bytes {
+        if bytes > COPIED_BYTES_MAX {
+            self.framing.take(bytes);
+            return self.connection.connection.input.split_to(bytes).freeze();
+        }
+
+        let data = Bytes::copy_from_slice(self.data(bytes));
+        self.skip(bytes);
+        data
     }
 
     pub(crate) fn framing(&self) -> BodyFraming {

@@ -1,20 +1,20 @@
 //! HTTP/2 over TLS or with prior knowledge (gRPC): one connection per core and endpoint, shared by
 //! its requests.
 
-use std::future::Future;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use http::uri::{Parts, Scheme};
-use http::{Response, Uri, Version, header};
+use http::{HeaderValue, Request, Response, Uri, Version, header, request};
+use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use slimfaas_registry::view::Endpoint;
 
+use super::offer::{ForwardFailure, body_failure};
 use super::pool::Pool;
 use super::response::FunctionBody;
-use super::{ForwardFailure, Outbound, body_failure, failure_of};
-use crate::client::request_body::RequestBody;
+use crate::client::request_body::{BodyFault, RequestBody, UploadNote};
+use crate::rejection::Rejection;
 use crate::wire::h2_limits::LimitedHttp2;
 
 /// Flow-control windows in bytes. A stream's window is what a client that stops reading leaves in
@@ -45,80 +45,102 @@ where
 
 async fn open(pool: &Rc<Pool>, endpoint: &Endpoint) -> Option<SendRequest<RequestBody>> {
     let stream = Box::pin(pool.connect(endpoint)).await.ok()?;
-    let mut builder = http2::Builder::new(LocalExecutor);
-    builder
+    let (sender, driver) = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
-        .max_send_buf_size(SEND_BYTES);
-    builder
+        .max_send_buf_size(SEND_BYTES)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    let (sender, driver) = builder
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .handshake(TokioIo::new(LimitedHttp2::to_function(stream)))
         .await
         .ok()?;
+
     hyper::rt::Executor::execute(&LocalExecutor, driver);
     pool.put_shared(endpoint, sender.clone());
     Some(sender)
 }
 
+/// Sends a request that [`address`] has prepared. If it stays unsent, `head` and `body` are intact.
 pub(super) async fn send(
     pool: &Rc<Pool>,
-    endpoint: &Arc<Endpoint>,
-    mut outbound: Box<Outbound>,
+    endpoint: &Endpoint,
+    head: &mut request::Parts,
+    body: &mut RequestBody,
 ) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
-    outbound.head.version = Version::HTTP_2;
-    outbound.head.headers.remove(header::HOST);
-    outbound.head.uri = absolute(&outbound, endpoint);
-    let known = pool.share(endpoint.id);
-    let mut reused = known.is_some();
-    let mut sender = known;
-    loop {
-        let mut open_sender = match sender.take() {
-            Some(sender) => sender,
-            None => match open(pool, endpoint).await {
-                Some(opened) => opened,
-                None => return Err(ForwardFailure::Unsent(outbound)),
-            },
-        };
-        let mut note = outbound.body.note();
-        match open_sender.try_send_request(outbound.take_request()).await {
-            Ok(response) => {
-                let (mut head, body) = response.into_parts();
-                // Clients close the connection after a response of an older version.
-                head.version = Version::HTTP_11;
-                return Ok((
-                    Response::from_parts(head, ()),
-                    FunctionBody::Http2(body, note),
-                ));
-            }
-            Err(mut unsent) => match unsent.take_message() {
-                Some(request) => {
-                    outbound.put_back(request);
-                    if !std::mem::take(&mut reused) {
-                        return Err(ForwardFailure::Unsent(outbound));
-                    }
-                }
-                None => {
-                    let fault = note.try_recv().ok();
-                    return Err(fault.map_or_else(|| failure_of(unsent.error()), body_failure));
-                }
-            },
+    if let Some(sender) = pool.share(endpoint.id) {
+        match send_on(sender, head, body).await {
+            // The shared connection has just closed.
+            Err(ForwardFailure::Unsent(())) => {}
+            sent => return sent,
         }
+    }
+
+    match open(pool, endpoint).await {
+        Some(sender) => send_on(sender, head, body).await,
+        None => Err(ForwardFailure::Unsent(())),
     }
 }
 
-fn absolute(outbound: &Outbound, endpoint: &Endpoint) -> Uri {
-    let mut parts = Parts::default();
-    parts.scheme = Some(if endpoint.url.is_https {
+async fn send_on(
+    mut sender: SendRequest<RequestBody>,
+    head: &mut request::Parts,
+    body: &mut RequestBody,
+) -> Result<(Response<()>, FunctionBody), ForwardFailure> {
+    // hyper takes the request, and returns it if nothing was sent.
+    let mut note = body.note();
+    let (placeholder, ()) = Request::new(()).into_parts();
+    let request = Request::from_parts(std::mem::replace(head, placeholder), body.take());
+
+    let mut error = match sender.try_send_request(request).await {
+        Ok(response) => return Ok(split_response(response, note)),
+        Err(error) => error,
+    };
+    let Some(unsent) = error.take_message() else {
+        return Err(failure_of(error.error(), &mut note));
+    };
+
+    let (unsent_head, unsent_body) = unsent.into_parts();
+    *head = unsent_head;
+    *body = unsent_body.without_note();
+    Err(ForwardFailure::Unsent(()))
+}
+
+fn split_response(response: Response<Incoming>, note: UploadNote) -> (Response<()>, FunctionBody) {
+    let (mut head, body) = response.into_parts();
+    // Clients close the connection after a response of an older version.
+    head.version = Version::HTTP_11;
+    (
+        Response::from_parts(head, ()),
+        FunctionBody::Http2(body, note),
+    )
+}
+
+/// Attributes a failed request to its body if that has failed, and otherwise to the function.
+fn failure_of(error: &hyper::Error, note: &mut UploadNote) -> ForwardFailure {
+    if let Ok(rejection) = note.try_recv() {
+        return body_failure(rejection);
+    }
+    match BodyFault::behind(error) {
+        Some(fault) => body_failure(fault.rejection()),
+        None => Rejection::ResponseFailed.into(),
+    }
+}
+
+/// Makes the target absolute, as HTTP/2 requires. Its authority is `host` if that is valid, and
+/// otherwise the endpoint's.
+pub(super) fn address(head: &mut request::Parts, host: Option<&HeaderValue>, endpoint: &Endpoint) {
+    let scheme = if endpoint.url.is_https {
         Scheme::HTTPS
     } else {
         Scheme::HTTP
-    });
-    parts.authority = outbound
-        .host
-        .iter()
-        .chain([&endpoint.authority])
-        .find_map(|host| host.as_bytes().try_into().ok());
-    parts.path_and_query = outbound.head.uri.path_and_query().cloned();
-    Uri::from_parts(parts).expect("scheme, authority and path make a target")
+    };
+    let mut hosts = host.into_iter().chain([&endpoint.authority]);
+
+    let mut parts = Parts::default();
+    parts.scheme = Some(scheme);
+    parts.authority = hosts.find_map(|host| host.as_bytes().try_into().ok());
+    parts.path_and_query = head.uri.path_and_query().cloned();
+
+    head.uri = Uri::from_parts(parts).expect("scheme, authority and path make a target");
+    head.version = Version::HTTP_2;
+    head.headers.remove(header::HOST);
 }

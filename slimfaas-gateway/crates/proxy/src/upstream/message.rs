@@ -96,101 +96,118 @@ pub fn read_response<T>(
         return Err(Malformed);
     };
     let status = StatusCode::from_u16(code).map_err(|_invalid| Malformed)?;
-    let scan = ConnectionScan::of(parsed.headers, version == 1)?;
-    let has_body = *method != Method::HEAD
-        && !status.is_informational()
-        && !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    let body = match (scan.is_chunked, scan.length) {
-        _ if !has_body => BodyFraming::Length(0),
-        // The length has no meaning then.
-        (true, _) => BodyFraming::Chunks(ChunkState::Size),
-        (false, Some(length)) => BodyFraming::Length(length),
-        (false, None) => BodyFraming::UntilClose,
-    };
-    let keeps_open = scan.keeps_open
-        && body != BodyFraming::UntilClose
-        && !(scan.is_chunked && scan.length.is_some());
-    let (headers, lists_headers) = (&*parsed.headers, scan.lists_headers);
-    read(&ResponseHead {
+
+    let scan = ConnectionScan::of(parsed.headers, version)?;
+    let body = scan.framing(method, status);
+    let head = ResponseHead {
         status,
         reason,
-        headers,
+        headers: parsed.headers,
         body,
         length: scan.length,
-        keeps_open,
-        lists_headers,
-    })
-    .map(|read| Some((length, read)))
+        keeps_open: scan.keeps_open(body),
+        lists_headers: scan.lists_headers,
+    };
+    Ok(Some((length, read(&head)?)))
 }
 
 /// The connection options and framing that a response's headers declare.
+#[derive(Default)]
 struct ConnectionScan {
-    keeps_open: bool,
+    is_persistent: bool,
+    closes: bool,
     lists_headers: bool,
     is_chunked: bool,
     length: Option<u64>,
 }
 
 impl ConnectionScan {
-    fn of(headers: &[Header<'_>], is_http11: bool) -> Result<Self, Malformed> {
+    fn of(headers: &[Header<'_>], minor_version: u8) -> Result<Self, Malformed> {
+        let is_http11 = minor_version == 1;
         let mut scan = Self {
-            keeps_open: is_http11,
-            lists_headers: false,
-            is_chunked: false,
-            length: None,
+            is_persistent: is_http11,
+            ..Self::default()
         };
-        let mut closes = false;
+
         for Header { name, value } in headers {
-            // The lengths exclude nearly all other names.
-            match name.len() {
-                10 if name.eq_ignore_ascii_case("connection") => {
-                    for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
-                        match option {
-                            _ if option.eq_ignore_ascii_case(b"close") => closes = true,
-                            _ if option.eq_ignore_ascii_case(b"keep-alive") => {
-                                scan.keeps_open = true
-                            }
-                            _ => scan.lists_headers = true,
-                        }
-                    }
+            if name.eq_ignore_ascii_case("connection") {
+                scan.add_options(value);
+            } else if name.eq_ignore_ascii_case("content-length") {
+                scan.add_lengths(value)?;
+            } else if name.eq_ignore_ascii_case("transfer-encoding") {
+                // Other encodings would reach the client without the header that names them.
+                if scan.is_chunked || !is_http11 || !value.eq_ignore_ascii_case(b"chunked") {
+                    return Err(Malformed);
                 }
-                14 if name.eq_ignore_ascii_case("content-length") => {
-                    // Some proxies make a list of repeated lengths.
-                    for length in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
-                        let length = parse_length(length).ok_or(Malformed)?;
-                        if scan
-                            .length
-                            .replace(length)
-                            .is_some_and(|former| former != length)
-                        {
-                            return Err(Malformed);
-                        }
-                    }
-                }
-                17 if name.eq_ignore_ascii_case("transfer-encoding") => {
-                    // Other encodings would reach the client without the header that names them.
-                    if scan.is_chunked || !is_http11 || !value.eq_ignore_ascii_case(b"chunked") {
-                        return Err(Malformed);
-                    }
-                    scan.is_chunked = true;
-                }
-                _ => {}
+                scan.is_chunked = true;
             }
         }
-        scan.keeps_open &= !closes;
         Ok(scan)
     }
+
+    fn add_options(&mut self, value: &[u8]) {
+        for option in list_items(value) {
+            if option.eq_ignore_ascii_case(b"close") {
+                self.closes = true;
+            } else if option.eq_ignore_ascii_case(b"keep-alive") {
+                self.is_persistent = true;
+            } else {
+                self.lists_headers = true;
+            }
+        }
+    }
+
+    /// Some proxies make a list of repeated lengths, which must all be equal.
+    fn add_lengths(&mut self, value: &[u8]) -> Result<(), Malformed> {
+        for item in list_items(value) {
+            let length = parse_length(item).ok_or(Malformed)?;
+            if self.length.is_some_and(|former| former != length) {
+                return Err(Malformed);
+            }
+            self.length = Some(length);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn framing(&self, method: &Method, status: StatusCode) -> BodyFraming {
+        let has_body = *method != Method::HEAD
+            && !status.is_informational()
+            && !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+        if !has_body {
+            return BodyFraming::Length(0);
+        }
+        if self.is_chunked {
+            return BodyFraming::Chunks(ChunkState::Size);
+        }
+        self.length
+            .map_or(BodyFraming::UntilClose, BodyFraming::Length)
+    }
+
+    #[inline]
+    fn keeps_open(&self, body: BodyFraming) -> bool {
+        // An intermediary may have used the length instead of the chunks.
+        let is_ambiguous = self.is_chunked && self.length.is_some();
+        self.is_persistent && !self.closes && !is_ambiguous && body != BodyFraming::UntilClose
+    }
+}
+
+fn list_items(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
 }
 
 /// Parses a length of digits only: servers disagree on other forms, such as `+5` or `5, 5`.
 pub(crate) fn parse_length(value: &[u8]) -> Option<u64> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(10).map(u64::from);
-    value
-        .get(1..)?
-        .iter()
-        .try_fold(digit(&value[0])?, |length, byte| {
-            length.checked_mul(10)?.checked_add(digit(byte)?)
-        })
+    if value.is_empty() {
+        return None;
+    }
+
+    let mut length: u64 = 0;
+    for byte in value {
+        let digit = char::from(*byte).to_digit(10)?;
+        length = length.checked_mul(10)?.checked_add(u64::from(digit))?;
+    }
+    Some(length)
 }
 
 impl BodyFraming {
@@ -214,59 +231,42 @@ impl BodyFraming {
                 Self::UntilClose => return Ok(BodyPart::Data(input.len())),
                 Self::Chunks(state) => state,
             };
-            match state {
-                ChunkState::Data(0) => {
-                    if input.len() < 2 {
-                        return Ok(BodyPart::Data(0));
-                    }
-                    if !input.starts_with(b"\r\n") {
-                        return Err(Malformed);
-                    }
-                    input.advance(2);
-                    *state = ChunkState::Size;
-                }
-                ChunkState::Data(left) => return Ok(BodyPart::Data(available(*left, input))),
-                ChunkState::Size => {
-                    let Status::Complete((length, size)) =
-                        httparse::parse_chunk_size(input).map_err(|_invalid| Malformed)?
-                    else {
-                        return more(input);
-                    };
-                    // The parser takes a line without a digit for a zero.
-                    if !input[0].is_ascii_hexdigit() || has_other_line_end(&input[..length]) {
-                        return Err(Malformed);
-                    }
-                    input.advance(length);
-                    *state = if size == 0 {
-                        ChunkState::Trailers
-                    } else {
-                        ChunkState::Data(size)
-                    };
-                }
-                ChunkState::Trailers => {
-                    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-                    let Status::Complete((length, trailers)) =
-                        httparse::parse_headers(input, &mut headers)
-                            .map_err(|_invalid| Malformed)?
-                    else {
-                        return more(input);
-                    };
-                    if has_other_line_end(&input[..length]) {
-                        return Err(Malformed);
-                    }
-                    let trailers = trailers
-                        .iter()
-                        .map(owned)
-                        .collect::<Result<HeaderMap, _>>()?;
-                    input.advance(length);
-                    *self = Self::Length(0);
-                    return Ok(if trailers.is_empty() {
-                        BodyPart::End
-                    } else {
-                        BodyPart::Trailers(trailers)
-                    });
-                }
+
+            let next = match *state {
+                ChunkState::Size => read_chunk_size(input)?,
+                ChunkState::Data(0) => read_chunk_end(input)?,
+                ChunkState::Data(left) => return Ok(BodyPart::Data(available(left, input))),
+                ChunkState::Trailers => return self.read_trailers(input),
+            };
+            match next {
+                Some(next) => *state = next,
+                None => return more(input),
             }
+        }
+    }
+
+    /// Consumes the trailer section, which ends a chunked body.
+    fn read_trailers(&mut self, input: &mut BytesMut) -> Result<BodyPart, Malformed> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let parsed = httparse::parse_headers(input, &mut headers).map_err(|_invalid| Malformed)?;
+        let Status::Complete((length, trailers)) = parsed else {
+            return more(input);
+        };
+        if has_other_line_end(&input[..length]) {
+            return Err(Malformed);
+        }
+
+        let trailers = trailers
+            .iter()
+            .map(owned)
+            .collect::<Result<HeaderMap, _>>()?;
+        input.advance(length);
+        *self = Self::Length(0);
+
+        if trailers.is_empty() {
+            Ok(BodyPart::End)
+        } else {
+            Ok(BodyPart::Trailers(trailers))
         }
     }
 
@@ -276,6 +276,38 @@ impl BodyFraming {
             *left -= bytes as u64;
         }
     }
+}
+
+/// Consumes a chunk-size line, and returns the next state; `None` if the line is incomplete.
+fn read_chunk_size(input: &mut BytesMut) -> Result<Option<ChunkState>, Malformed> {
+    let parsed = httparse::parse_chunk_size(input).map_err(|_invalid| Malformed)?;
+    let Status::Complete((length, size)) = parsed else {
+        return Ok(None);
+    };
+    // The parser takes a line without a digit for a zero.
+    if !input[0].is_ascii_hexdigit() || has_other_line_end(&input[..length]) {
+        return Err(Malformed);
+    }
+
+    input.advance(length);
+    match size {
+        0 => Ok(Some(ChunkState::Trailers)),
+        _ => Ok(Some(ChunkState::Data(size))),
+    }
+}
+
+/// Consumes the line break after a chunk, and returns the next state; `None` if it is incomplete.
+fn read_chunk_end(input: &mut BytesMut) -> Result<Option<ChunkState>, Malformed> {
+    const CRLF: &[u8] = b"\r\n";
+
+    if input.len() < CRLF.len() {
+        return Ok(None);
+    }
+    if !input.starts_with(CRLF) {
+        return Err(Malformed);
+    }
+    input.advance(CRLF.len());
+    Ok(Some(ChunkState::Size))
 }
 
 /// Returns whether a line ends without a carriage return, which some parsers ignore.
@@ -307,6 +339,11 @@ pub(crate) fn write_header(output: &mut BytesMut, name: &str, value: &[u8]) {
     }
 }
 
+pub(crate) fn write_length(output: &mut BytesMut, length: u64) {
+    let mut digits = itoa::Buffer::new();
+    write_header(output, "content-length", digits.format(length).as_bytes());
+}
+
 fn owned(header: &Header<'_>) -> Result<(HeaderName, HeaderValue), Malformed> {
     let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
     HeaderValue::from_bytes(header.value)
@@ -318,10 +355,11 @@ fn owned(header: &Header<'_>) -> Result<(HeaderName, HeaderValue), Malformed> {
 pub(crate) fn header_map(head: &ResponseHead<'_, '_>) -> Result<HeaderMap, Malformed> {
     let mut values =
         BytesMut::with_capacity(head.headers.iter().map(|header| header.value.len()).sum());
-    head.headers
-        .iter()
-        .for_each(|header| values.extend_from_slice(header.value));
+    for header in head.headers {
+        values.extend_from_slice(header.value);
+    }
     let mut values = values.freeze();
+
     let mut map = HeaderMap::with_capacity(head.headers.len());
     for header in head.headers {
         let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(|_invalid| Malformed)?;
@@ -363,12 +401,14 @@ mod tests {
             "Content-Length: 0\r\nConnection: Close\r\n",
             Ok((BodyFraming::Length(0), false)),
         );
+
         check("Transfer-Encoding: chunked\r\n", Ok((chunks, true)));
         // An intermediary may have used the length.
         check(
             "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
             Ok((chunks, false)),
         );
+
         check(
             "Connection: keep-alive\r\n",
             Ok((BodyFraming::UntilClose, false)),
@@ -377,6 +417,7 @@ mod tests {
             "Connection: close, x\r\nConnection: keep-alive\r\nContent-Length: 1\r\n",
             Ok((BodyFraming::Length(1), false)),
         );
+
         for ambiguous in [
             "Content-Length: 5\r\nContent-Length: 6\r\n",
             "Content-Length: 5, 6\r\n",
@@ -389,6 +430,7 @@ mod tests {
         ] {
             check(ambiguous, Err(Malformed));
         }
+
         let length = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n";
         assert_eq!(
             read(&Method::HEAD, length),
@@ -409,6 +451,7 @@ mod tests {
             ),
             Err(Malformed)
         );
+
         assert_eq!(read(&Method::GET, &length[..30]), Ok(None));
         assert_eq!(read(&Method::GET, "SSH-2.0\r\n"), Err(Malformed));
     }
@@ -416,8 +459,11 @@ mod tests {
     /// The data of a body in chunks that arrives in pieces of so many bytes, and whether it is
     /// complete.
     fn decode(input: &str, piece: usize) -> Result<(String, bool, HeaderMap), Malformed> {
-        let (mut framing, mut received) = (BodyFraming::Chunks(ChunkState::Size), BytesMut::new());
-        let (mut data, mut trailers) = (Vec::new(), HeaderMap::new());
+        let mut framing = BodyFraming::Chunks(ChunkState::Size);
+        let mut received = BytesMut::new();
+        let mut data = Vec::new();
+        let mut trailers = HeaderMap::new();
+
         for piece in input.as_bytes().chunks(piece) {
             received.extend_from_slice(piece);
             loop {
@@ -432,6 +478,7 @@ mod tests {
                 }
             }
         }
+
         Ok((
             String::from_utf8(data).expect("text"),
             framing.is_over() && received.is_empty(),
@@ -444,9 +491,11 @@ mod tests {
         let body = "5;a=b\r\nhello\r\nA \r\n 0123\r\n789\r\n0\r\nX-Sum: 1\r\n\r\n";
         for piece in 1..=body.len() {
             let (data, is_over, trailers) = decode(body, piece).expect("valid");
-            assert_eq!((&*data, is_over), ("hello 0123\r\n789", true), "{piece}");
+            assert_eq!(data, "hello 0123\r\n789", "{piece}");
+            assert!(is_over, "{piece}");
             assert_eq!(trailers["x-sum"], "1");
         }
+
         assert_eq!(
             decode("5\r\nhel", 100),
             Ok(("hel".to_owned(), false, HeaderMap::new()))
@@ -469,6 +518,7 @@ mod tests {
         ] {
             assert_eq!(decode(body, 100), Err(Malformed), "{body:?}");
         }
+
         let endless = format!("1;{}", "x".repeat(FRAMING_BYTES_MAX));
         assert_eq!(decode(&endless, 1000), Err(Malformed));
     }

@@ -193,6 +193,7 @@ impl Pool {
                 self.limits.connect_timeout,
             )
             .await;
+
         match &connected {
             Ok(_) => endpoint.record_connected(),
             Err(error) => record_failure(endpoint, error),
@@ -227,11 +228,12 @@ impl Pool {
         let connection = shared
             .get_mut(&endpoint)
             .filter(|shared| !shared.sender.is_closed())?;
+
         connection.used = clock::now();
-        connection
-            .expires
-            .is_none_or(|expires| connection.used < expires)
-            .then(|| connection.sender.clone())
+        match connection.expires {
+            Some(expires) if connection.used >= expires => None,
+            _ => Some(connection.sender.clone()),
+        }
     }
 
     pub(super) fn put_shared(
@@ -256,7 +258,8 @@ impl Pool {
     }
 
     fn start_sweeping(self: &Rc<Self>) {
-        if !self.sweeping.replace(true) {
+        if !self.sweeping.get() {
+            self.sweeping.set(true);
             self.spawn_sweep();
         }
     }
@@ -289,10 +292,12 @@ impl Pool {
         });
         self.idle.set(idle.values().map(Vec::len).sum());
         self.fit_buffers();
+
         let mut shared = self.h2.borrow_mut();
         shared.retain(|_, shared| {
             !shared.sender.is_closed() && now.duration_since(shared.used) < self.limits.idle_timeout
         });
+
         !idle.is_empty() || !shared.is_empty()
     }
 }
@@ -304,6 +309,7 @@ fn record_failure(endpoint: &Endpoint, error: &UpstreamConnectError) {
     tracing::debug!(%pod, address = %url.address, %error, "failed to connect");
     let now = Tick::of(clock::now());
     endpoint.avoid_until(now + AVOIDED_AFTER_REFUSAL);
+
     let (failure, remedy) = match error {
         UpstreamConnectError::Tls(_) => (
             UrlFailure::Tls,

@@ -6,14 +6,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::HeaderMap;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use slimfaas_model::delivery;
 use slimfaas_platform::clock;
+use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::h1::{H1Body, ResponseFault};
 use crate::client::request_body::{BodyFault, UploadNote};
-use crate::queued::deliver::{ResponsePart, ResponseSink};
 
 /// Bytes of a body that are discarded at full speed. The rest is paced, so that an endless body
 /// takes little CPU.
@@ -25,6 +26,37 @@ const DISCARD_PAUSE: Duration = Duration::from_millis(10);
 
 /// A smaller frame counts as this many bytes, since it takes as much work.
 const FRAME_BYTES_MIN: usize = 256;
+
+/// Headers that belong to a kept response, and the size in bytes above which one is ignored.
+const CONTENT_HEADERS: [&str; 3] = ["content-type", "content-encoding", "location"];
+const CONTENT_HEADER_BYTES_MAX: usize = 2048;
+
+/// The channel for the response of one attempt. It is complete only if the outcome is
+/// [`Delivered::Response`](crate::queued::Delivered::Response).
+pub type ResponseSink = mpsc::Sender<ResponsePart>;
+
+/// A part of a function's response.
+#[derive(Debug)]
+pub enum ResponsePart {
+    /// The headers that are kept; sent first.
+    Head(Vec<(String, Bytes)>),
+    /// The next bytes of the body.
+    Data(Bytes),
+}
+
+impl ResponsePart {
+    pub(crate) fn head(headers: &HeaderMap) -> Self {
+        let mut kept = Vec::new();
+        for name in CONTENT_HEADERS {
+            if let Some(value) = headers.get(name)
+                && value.len() <= CONTENT_HEADER_BYTES_MAX
+            {
+                kept.push((name.to_owned(), Bytes::copy_from_slice(value.as_bytes())));
+            }
+        }
+        Self::Head(kept)
+    }
+}
 
 /// A response body as it arrives.
 pub(crate) enum FunctionBody {
@@ -84,8 +116,9 @@ impl FunctionBody {
             Self::Http1(body) => body.expects_upload(status),
             // A fault stays in the note for `finish_upload`.
             Self::Http2(_, note) => {
-                (!note.is_empty() || note.try_recv() == Err(TryRecvError::Empty))
-                    && delivery::is_success(status)
+                let has_fault = !note.is_empty();
+                let is_unfinished = has_fault || note.try_recv() == Err(TryRecvError::Empty);
+                is_unfinished && delivery::is_success(status)
             }
         }
     }
@@ -121,8 +154,9 @@ pub(super) async fn consume(
         let data = frame.into_data().unwrap_or_default();
         allowance = allowance.saturating_sub(data.len().max(FRAME_BYTES_MIN));
         if let Some(sink) = sink {
-            let _unwanted = sink.send(ResponsePart::Data(data)).await.is_err();
+            let _ = sink.send(ResponsePart::Data(data)).await;
         }
+
         if allowance == 0 {
             tokio::time::sleep(DISCARD_PAUSE).await;
             allowance = DISCARD_STEP_BYTES;
@@ -131,6 +165,7 @@ pub(super) async fn consume(
         // tasks.
         tokio::task::coop::consume_budget().await;
     }
+
     if incoming.expects_upload(status) {
         return incoming.finish_upload().await;
     }

@@ -11,8 +11,27 @@ use slimfaas_registry::calls::RequestGauge;
 use slimfaas_registry::live::Live;
 use slimfaas_registry::view::{Endpoint, Function};
 
-use crate::forward::wake::WaitingRequest;
 use crate::rejection::Rejection;
+
+/// Counts a waiting request until dropped.
+pub(crate) struct WaitingRequest<'a>(&'a RequestGauge);
+
+impl<'a> WaitingRequest<'a> {
+    pub(crate) fn enter(function: &'a Function, limit: u32) -> Result<Self, Rejection> {
+        let waiting = Self(&function.live.calls.waiting);
+        let others = waiting.0.enter();
+        if others >= limit {
+            return Err(Rejection::TooManyWaiting { limit });
+        }
+        Ok(waiting)
+    }
+}
+
+impl Drop for WaitingRequest<'_> {
+    fn drop(&mut self) {
+        self.0.leave();
+    }
+}
 
 /// The kind of request that takes a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +47,10 @@ pub enum SlotUse {
 
 impl SlotUse {
     pub(crate) fn needs_permit(self, function: &Function) -> bool {
-        function.spec.concurrency.includes_synchronous
-            || self == Self::Asynchronous && function.is_limited()
+        if function.spec.concurrency.includes_synchronous {
+            return true;
+        }
+        self == Self::Asynchronous && function.is_limited()
     }
 
     /// Returns the function's counter of such requests.
@@ -89,49 +110,63 @@ pub(crate) async fn acquire_at(
     kind: SlotUse,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
-    let take_now = || match registry.view().function(id) {
-        Some(function) => Ok(take(
-            registry,
-            function,
-            kind,
-            kind.needs_permit(function),
-            Some(endpoint),
-        )),
-        None => Err(Rejection::FunctionRemoved),
-    };
-    let queued = async {
-        let Some(function) = registry.view().function(id).cloned() else {
-            return Err(Rejection::FunctionRemoved);
-        };
-        if !kind.needs_permit(&function) || function.live.permits.queue.is_empty() {
-            match take_now()? {
-                Ok(slot) => return Ok(Some(slot)),
-                Err(NoSlot::Gone) => return Ok(None),
-                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
-            }
-        }
-        loop {
-            let waiter = function.live.permits.queue.join();
-            let (freed, _awaiting) = endpoint.deliveries.await_slot();
-            registry.note_shortage(&function);
-            tokio::pin!(freed);
-            loop {
-                waiter.notified().await;
-                freed.as_mut().enable();
-                match take_now()? {
-                    Ok(slot) => return Ok(Some(slot)),
-                    Err(NoSlot::Gone) => return Ok(None),
-                    Err(NoSlot::FunctionBusy) => {}
-                    Err(NoSlot::EndpointBusy) => break,
-                }
-            }
-            drop(waiter);
-            freed.await;
-        }
-    };
-    tokio::time::timeout(timeout, queued)
+    tokio::time::timeout(timeout, wait_at(registry, id, endpoint, kind))
         .await
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
+}
+
+async fn wait_at(
+    registry: &Registry,
+    id: &FunctionId,
+    endpoint: &Arc<Endpoint>,
+    kind: SlotUse,
+) -> Result<Option<Slot>, Rejection> {
+    let Some(function) = registry.view().function(id).cloned() else {
+        return Err(Rejection::FunctionRemoved);
+    };
+
+    // A request that needs a permit must not overtake those that are waiting.
+    if !kind.needs_permit(&function) || function.live.permits.queue.is_empty() {
+        match take_at(registry, id, endpoint, kind)? {
+            Ok(slot) => return Ok(Some(slot)),
+            Err(NoSlot::Gone) => return Ok(None),
+            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+        }
+    }
+
+    loop {
+        let waiter = function.live.permits.queue.join();
+        let (freed, _awaiting) = endpoint.deliveries.await_slot();
+        registry.note_shortage(&function);
+        tokio::pin!(freed);
+        loop {
+            waiter.notified().await;
+            // Subscribe before the attempt, so that no release is missed.
+            freed.as_mut().enable();
+            match take_at(registry, id, endpoint, kind)? {
+                Ok(slot) => return Ok(Some(slot)),
+                Err(NoSlot::Gone) => return Ok(None),
+                Err(NoSlot::FunctionBusy) => {}
+                Err(NoSlot::EndpointBusy) => break,
+            }
+        }
+
+        // Requests for other endpoints may pass while this one is busy.
+        drop(waiter);
+        freed.await;
+    }
+}
+
+/// Tries to take a slot of `endpoint`, under the limits of the current view.
+fn take_at(
+    registry: &Registry,
+    id: &FunctionId,
+    endpoint: &Arc<Endpoint>,
+    kind: SlotUse,
+) -> Result<Result<Slot, NoSlot>, Rejection> {
+    let view = registry.view();
+    let function = view.function(id).ok_or(Rejection::FunctionRemoved)?;
+    Ok(take(registry, function, kind, endpoint))
 }
 
 /// Takes a slot of the least loaded endpoint, at once or in order of arrival within `timeout`.
@@ -149,66 +184,72 @@ pub async fn acquire(
     waiting_max: u32,
     timeout: Duration,
 ) -> Result<Option<Slot>, Rejection> {
-    let is_limited = kind.needs_permit(function);
-    if !is_limited || function.live.permits.queue.is_empty() {
-        match take(
-            registry,
-            function,
-            kind,
-            is_limited,
-            least_loaded(function, is_limited, now),
-        ) {
+    // A request that needs a permit must not overtake those that are waiting.
+    if !kind.needs_permit(function) || function.live.permits.queue.is_empty() {
+        match take_any(registry, function, kind, now) {
             Ok(slot) => return Ok(Some(slot)),
             // The endpoints were retired after the request read its view.
             Err(NoSlot::Gone) => return Ok(None),
             Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
         }
     }
+
     let _waiting = WaitingRequest::enter(function, waiting_max)?;
-    let waiter = function.live.permits.queue.join();
-    registry.note_shortage(function);
-    let queued = async {
-        loop {
-            waiter.notified().await;
-            let view = registry.view();
-            let Some(current) = view.function(&function.id) else {
-                return Err(Rejection::FunctionRemoved);
-            };
-            let is_limited = kind.needs_permit(current);
-            match take(
-                registry,
-                current,
-                kind,
-                is_limited,
-                least_loaded(current, is_limited, now),
-            ) {
-                Ok(mut slot) => {
-                    slot.was_queued = true;
-                    return Ok(Some(slot));
-                }
-                Err(NoSlot::Gone) => return Ok(None),
-                Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
-            }
-        }
-    };
-    tokio::time::timeout(timeout, queued)
+    tokio::time::timeout(timeout, wait_for_any(registry, function, kind, now))
         .await
         .map_err(|_elapsed| Rejection::SlotTimeout { after: timeout })?
 }
 
-/// Takes a slot of the function and of the endpoint, with permits if the request `is_limited`.
+async fn wait_for_any(
+    registry: &Registry,
+    function: &Function,
+    kind: SlotUse,
+    now: Tick,
+) -> Result<Option<Slot>, Rejection> {
+    let waiter = function.live.permits.queue.join();
+    registry.note_shortage(function);
+
+    loop {
+        waiter.notified().await;
+        let view = registry.view();
+        let Some(current) = view.function(&function.id) else {
+            return Err(Rejection::FunctionRemoved);
+        };
+        match take_any(registry, current, kind, now) {
+            Ok(mut slot) => {
+                slot.was_queued = true;
+                return Ok(Some(slot));
+            }
+            Err(NoSlot::Gone) => return Ok(None),
+            Err(NoSlot::FunctionBusy | NoSlot::EndpointBusy) => {}
+        }
+    }
+}
+
+fn take_any(
+    registry: &Registry,
+    function: &Function,
+    kind: SlotUse,
+    now: Tick,
+) -> Result<Slot, NoSlot> {
+    let endpoint = least_loaded(function, kind, now).ok_or(NoSlot::Gone)?;
+    take(registry, function, kind, endpoint)
+}
+
+/// Takes a slot of the function and of the endpoint, with permits if the request needs them.
 fn take(
     registry: &Registry,
     function: &Function,
     kind: SlotUse,
-    is_limited: bool,
-    endpoint: Option<&Arc<Endpoint>>,
+    endpoint: &Arc<Endpoint>,
 ) -> Result<Slot, NoSlot> {
-    let endpoint = endpoint.ok_or(NoSlot::Gone)?;
+    let is_limited = kind.needs_permit(function);
     if is_limited {
         take_permits(registry, function, endpoint)?;
     }
-    let (live, endpoint) = (Arc::clone(&function.live), Arc::clone(endpoint));
+
+    let live = Arc::clone(&function.live);
+    let endpoint = Arc::clone(endpoint);
     kind.counter(&live).enter();
     endpoint.in_flight.enter();
     let is_measured = function.spec.scales_by_demand().is_some() && kind != SlotUse::Passive;
@@ -223,7 +264,8 @@ fn take(
         has_permits: is_limited,
         kind,
     };
-    // After raising the counter: clusters retire an endpoint first and read its counter then.
+
+    // After raising the counter: orchestrators retire an endpoint first and read its counter then.
     if slot.endpoint.is_retired() {
         Err(NoSlot::Gone)
     } else {
@@ -252,25 +294,29 @@ fn take_permits(
 
 /// The endpoint with the fewest requests in flight, in rotation among equals. Those that recently
 /// refused a connection come last.
-fn least_loaded(function: &Function, is_limited: bool, now: Tick) -> Option<&Arc<Endpoint>> {
+fn least_loaded(function: &Function, kind: SlotUse, now: Tick) -> Option<&Arc<Endpoint>> {
     let endpoints = &function.endpoints;
     if let [only] = &**endpoints {
         return Some(only);
     }
+
     let start = function.live.calls.next_rotation() as usize;
-    let is_limited = is_limited && function.spec.concurrency.per_pod.is_some();
-    let load = |endpoint: &Endpoint| {
-        let in_flight = endpoint.in_flight();
-        let is_full = is_limited && endpoint.permits.is_exhausted();
-        (
-            endpoint.is_retired(),
-            is_full,
-            endpoint.avoided_until() > now,
-            in_flight,
-        )
-    };
-    (0..endpoints.len())
-        .map(|i| &endpoints[(start + i) % endpoints.len()])
-        .min_by_key(|endpoint| load(endpoint))
-        .filter(|endpoint| !endpoint.is_retired())
+    let has_pod_limit = kind.needs_permit(function) && function.spec.concurrency.per_pod.is_some();
+    let rotated = (0..endpoints.len()).map(|i| &endpoints[(start + i) % endpoints.len()]);
+    let best = rotated.min_by_key(|endpoint| EndpointLoad {
+        is_retired: endpoint.is_retired(),
+        is_full: has_pod_limit && endpoint.permits.is_exhausted(),
+        has_refused: endpoint.avoided_until() > now,
+        in_flight: endpoint.in_flight(),
+    });
+    best.filter(|endpoint| !endpoint.is_retired())
+}
+
+/// The order of preference among endpoints: the least is chosen, and earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EndpointLoad {
+    is_retired: bool,
+    is_full: bool,
+    has_refused: bool,
+    in_flight: u32,
 }

@@ -1,7 +1,6 @@
 //! Upgraded connections (WebSocket): after the function's 101, bytes are copied both ways until one
 //! side closes.
 
-use std::future::Future;
 use std::io;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use slimfaas_platform::net::upstream::UpstreamStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 
 use super::h1::H1Body;
+use crate::wire::headers;
 
 /// Time for which one side may still send after the other has closed, so that an idle peer does not
 /// keep the slot.
@@ -49,24 +49,13 @@ pub(super) fn remember(head: &mut request::Parts, others: &[String]) {
     let (Some(protocol), None) = (protocols.next(), protocols.next()) else {
         return;
     };
+
     let is_allowed = protocol.to_str().is_ok_and(|name| {
         name.eq_ignore_ascii_case(WEBSOCKET)
             || others.iter().any(|other| name.eq_ignore_ascii_case(other))
     });
-    let lists_upgrade = |value: &HeaderValue| {
-        value.to_str().is_ok_and(|value| {
-            value
-                .split(',')
-                .any(|name| name.trim().eq_ignore_ascii_case("upgrade"))
-        })
-    };
-    if is_allowed
-        && head
-            .headers
-            .get_all(header::CONNECTION)
-            .iter()
-            .any(lists_upgrade)
-    {
+    let mut options = headers::list(&head.headers, header::CONNECTION);
+    if is_allowed && options.any(|option| option.eq_ignore_ascii_case("upgrade")) {
         let requested = RequestedUpgrade(protocol.clone());
         head.extensions.insert(requested);
     }
@@ -100,6 +89,7 @@ impl Tunnel {
             .get(header::UPGRADE)
             .cloned()
             .unwrap_or(protocol);
+
         let (function, ahead) = body.into_connection().into_parts();
         Some(Self {
             client,
@@ -121,12 +111,13 @@ pub(crate) async fn relay(
     let up = one_way(from_client, to_function);
     let down = one_way(ahead.chain(from_function), to_client);
     tokio::pin!(up, down);
+
     tokio::select! {
         biased; // the order does not matter
         ended = &mut up => {
             if ended.is_err() {
                 // A function that takes no more may have sent its last data before.
-                let _ended = tokio::time::timeout(LAST_DATA, &mut down).await;
+                let _ = tokio::time::timeout(LAST_DATA, &mut down).await;
             }
             rest(ended, down).await
         }

@@ -38,6 +38,28 @@ pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwar
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
+/// Returns the first value of a header, if it is ASCII.
+pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns the items of a header whose values are comma-separated lists.
+pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
+}
+
+/// Returns the valid header names that a header lists.
+fn listed_names(headers: &HeaderMap, name: HeaderName) -> Vec<HeaderName> {
+    list(headers, name)
+        .filter_map(|item| item.parse().ok())
+        .collect()
+}
+
 /// Returns whether a request has a header that proxies add. `X-Forwarded-Proto` does not count,
 /// since the sidecars of a service mesh add it to every request.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
@@ -66,13 +88,12 @@ impl HeaderScan {
         let mut has_length = false;
         for (name, value) in headers {
             match name.as_str().as_bytes() {
-                b"content-length" => {
-                    scan.has_ambiguous_length |= has_length || !is_length(value);
-                    has_length = true;
-                }
+                b"content-length" if !has_length && is_length(value) => has_length = true,
+                b"content-length" => scan.has_ambiguous_length = true,
                 b"expect" => scan.has_expect = true,
                 name if is_hop_by_hop(name) => scan.has_hop_by_hop = true,
-                name => scan.has_reserved |= is_reserved(name),
+                name if is_reserved(name) => scan.has_reserved = true,
+                _ => {}
             }
         }
         scan
@@ -85,21 +106,17 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         headers.remove(header::CONTENT_LENGTH);
     }
-    let listed: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect();
+
+    let listed = listed_names(headers, header::CONNECTION);
     // gRPC needs `TE: trailers`, which is safe to forward.
-    let trailers = headers
+    let accepts_trailers = headers
         .get(header::TE)
         .is_some_and(|te| te.as_bytes().eq_ignore_ascii_case(b"trailers"));
+
     remove_all(headers, |name| {
         is_hop_by_hop(name.as_str().as_bytes()) || listed.contains(name)
     });
-    if trailers {
+    if accepts_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
 }
@@ -127,6 +144,7 @@ pub(crate) fn is_reserved(name: &[u8]) -> bool {
     if !matches!(name, [b's', b'l', ..] | [b'x', _, b's', b'l', ..]) {
         return false;
     }
+
     let hyphenated = name.iter().map(|byte| {
         if byte.is_ascii_alphanumeric() {
             *byte
@@ -170,14 +188,7 @@ pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
 
 /// Returns the names in `Trailer`. Servers do not expect other trailers.
 pub(crate) fn announced_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
-    let lists = headers
-        .get_all(header::TRAILER)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    lists
-        .flat_map(|names| names.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect()
+    listed_names(headers, header::TRAILER)
 }
 
 /// Joins cookies that HTTP/2 has split into several fields (RFC 9113 §8.2.3).
@@ -216,8 +227,15 @@ pub(crate) fn prepare_request(
         // The gateway itself answers `Expect: 100-continue`.
         headers.remove(header::EXPECT);
     }
+
+    add_forwarded(headers, authority, peer);
+}
+
+/// Adds `X-Forwarded-Host`, `-For` and `-Proto`, and keeps what an outer proxy has set.
+fn add_forwarded(headers: &mut HeaderMap, authority: Option<&Authority>, peer: &HeaderValue) {
     // Grows the map once for all `X-Forwarded-*` headers.
     headers.reserve(4);
+
     let host = match authority {
         Some(authority) => HeaderValue::from_str(authority.as_str()).ok(),
         None => headers.get(header::HOST).cloned(),
@@ -225,6 +243,7 @@ pub(crate) fn prepare_request(
     if let Some(host) = host {
         headers.entry(X_FORWARDED_HOST).or_insert(host);
     }
+
     match headers.entry(X_FORWARDED_FOR) {
         header::Entry::Vacant(entry) => {
             entry.insert(peer.clone());
@@ -234,6 +253,7 @@ pub(crate) fn prepare_request(
             entry.insert(chain);
         }
     }
+
     let scheme = headers
         .entry(X_FORWARDED_PROTO)
         .or_insert(HeaderValue::from_static("http"));
@@ -285,22 +305,18 @@ pub(crate) fn below(base: &str, inner: &Uri) -> Option<Uri> {
 mod tests {
     use super::*;
 
-    fn map(headers: &[(&'static str, &'static str)]) -> HeaderMap {
-        let pair = |&(name, value)| {
-            (
-                HeaderName::from_static(name),
-                HeaderValue::from_static(value),
-            )
-        };
-        headers.iter().map(pair).collect()
+    fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        headers
     }
 
     #[track_caller]
     fn check(given: &[(&'static str, &'static str)], forwarded: &[(&'static str, &'static str)]) {
-        let mut headers = HeaderMap::new();
-        for (name, value) in given {
-            headers.append(*name, HeaderValue::from_static(value));
-        }
+        let mut headers = map(given);
+
         let scan = HeaderScan::of(&headers);
         prepare_request(
             &mut headers,
@@ -388,6 +404,7 @@ mod tests {
             below("/api/v1", &inner).expect("short").to_string(),
             "/api/v1/a/?b=c"
         );
+
         let long: Uri = format!("/{}", "a".repeat(65_500))
             .parse()
             .expect("a valid target");
@@ -425,6 +442,7 @@ mod tests {
             ("te", "trailers"),
             ("content-length", "5"),
         ]);
+
         clean_trailers(&mut trailers);
         assert_eq!(trailers, map(&[("x-sum", "1")]));
     }

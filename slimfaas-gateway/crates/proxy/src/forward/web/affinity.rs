@@ -12,14 +12,14 @@ use std::time::Duration;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use slimfaas_model::spec::AffinityKey;
 use slimfaas_platform::clock::Tick;
+use slimfaas_registry::Registry;
 use slimfaas_registry::pod::PodState;
 use slimfaas_registry::view::{Endpoint, Function, stable_hash};
 
-use crate::Gateway;
-use crate::forward::wake::WaitingRequest;
+use crate::context::gateway::Gateway;
 use crate::rejection::Rejection;
-use crate::upstream::slot::{self, Slot, SlotUse};
-use crate::wire::headers::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
+use crate::upstream::slot::{self, Slot, SlotUse, WaitingRequest};
+use crate::wire::headers::{self, X_FORWARDED_FOR, X_FORWARDED_PROTO};
 
 /// Maximum wait for a replica that another gateway has found ready first.
 const READINESS_LAG_MAX: Duration = Duration::from_secs(5);
@@ -58,39 +58,49 @@ impl Session {
         let is_https = headers
             .get(X_FORWARDED_PROTO)
             .is_some_and(|scheme| scheme == "https");
-        let (mut affinity, mut cookie, mut chosen) = (None, None, Vec::new());
+        let mut session = Self {
+            affinity: Affinity::default(),
+            cookie: None,
+            chosen: Vec::new(),
+            is_https,
+        };
+
+        // The first key that the request has decides, but the tags of all must be removed.
+        let mut first = None;
         for key in keys {
             let found = match key {
-                AffinityKey::Cookie => {
-                    cookie = cookie_tag(headers, &cookie_name(function));
-                    cookie.map(|tag| Affinity {
-                        tag: Some(tag),
-                        key: client_key(headers),
-                    })
-                }
+                AffinityKey::Cookie => session.read_cookie(function, headers),
                 AffinityKey::ClientIp => client_key(headers).map(|key| Affinity {
                     tag: None,
                     key: Some(key),
                 }),
-                AffinityKey::Header(name) => headers
-                    .get_mut(name)
-                    .filter(|value| !value.is_empty())
-                    .map(|value| {
-                        let tag = remove_tag(value);
-                        chosen.extend(tag.is_none().then(|| (name.clone(), value.clone())));
-                        Affinity {
-                            tag,
-                            key: Some(stable_hash(&[value.as_bytes()])),
-                        }
-                    }),
+                AffinityKey::Header(name) => session.read_header(name, headers),
             };
-            affinity = affinity.or(found);
+            first = first.or(found);
         }
-        Some(Self {
-            affinity: affinity.unwrap_or_default(),
-            cookie,
-            chosen,
-            is_https,
+
+        session.affinity = first.unwrap_or_default();
+        Some(session)
+    }
+
+    fn read_cookie(&mut self, function: &Function, headers: &HeaderMap) -> Option<Affinity> {
+        let tag = cookie_tag(headers, &cookie_name(function))?;
+        self.cookie = Some(tag);
+        Some(Affinity {
+            tag: Some(tag),
+            key: client_key(headers),
+        })
+    }
+
+    fn read_header(&mut self, name: &HeaderName, headers: &mut HeaderMap) -> Option<Affinity> {
+        let value = headers.get_mut(name).filter(|value| !value.is_empty())?;
+        let tag = remove_tag(value);
+        if tag.is_none() {
+            self.chosen.push((name.clone(), value.clone()));
+        }
+        Some(Affinity {
+            tag,
+            key: Some(stable_hash(&[value.as_bytes()])),
         })
     }
 
@@ -99,49 +109,53 @@ impl Session {
         for key in &function.spec.web.affinity {
             match key {
                 AffinityKey::Cookie if self.cookie != Some(tag) => {
-                    // Browsers send cookies with the requests of other sites' pages only over TLS.
-                    let scope = if self.is_https {
-                        "SameSite=None; Secure"
-                    } else {
-                        "SameSite=Lax"
-                    };
-                    let cookie = format!(
-                        "{}={tag:016x}; Path=/; HttpOnly; {scope}",
-                        cookie_name(function)
-                    );
-                    headers.append(
-                        header::SET_COOKIE,
-                        HeaderValue::try_from(cookie).expect("the cookie is ASCII"),
-                    );
-                    // A shared cache would send all clients to this replica (RFC 9111 §5.2.2.4).
-                    headers.append(
-                        header::CACHE_CONTROL,
-                        HeaderValue::from_static("no-cache=\"set-cookie\""),
-                    );
+                    self.set_cookie(function, tag, headers);
                 }
-                AffinityKey::Header(name) => {
-                    let is_echo = |value: &HeaderValue| {
-                        self.chosen
-                            .iter()
-                            .any(|(of, own)| of == name && own == value)
-                    };
-                    if let Some(value) = headers
-                        .get_mut(name)
-                        .filter(|value| !value.is_empty() && !is_echo(value))
-                    {
-                        let tagged = [
-                            value.as_bytes(),
-                            &[TAG_MARK],
-                            format!("{tag:016x}").as_bytes(),
-                        ]
-                        .concat();
-                        *value = HeaderValue::from_bytes(&tagged)
-                            .expect("a value with an ASCII suffix is a value");
-                    }
-                }
+                AffinityKey::Header(name) => self.append_tag(name, tag, headers),
                 AffinityKey::Cookie | AffinityKey::ClientIp => {}
             }
         }
+    }
+
+    fn set_cookie(&self, function: &Function, tag: u64, headers: &mut HeaderMap) {
+        // Browsers send cookies with the requests of other sites' pages only over TLS.
+        let scope = if self.is_https {
+            "SameSite=None; Secure"
+        } else {
+            "SameSite=Lax"
+        };
+        let cookie = format!(
+            "{}={tag:016x}; Path=/; HttpOnly; {scope}",
+            cookie_name(function)
+        );
+        headers.append(
+            header::SET_COOKIE,
+            HeaderValue::try_from(cookie).expect("the cookie is ASCII"),
+        );
+
+        // A shared cache would send all clients to this replica (RFC 9111 §5.2.2.4).
+        headers.append(
+            header::CACHE_CONTROL,
+            HeaderValue::from_static("no-cache=\"set-cookie\""),
+        );
+    }
+
+    /// Tags a session id that the function has issued.
+    fn append_tag(&self, name: &HeaderName, tag: u64, headers: &mut HeaderMap) {
+        let Some(value) = headers.get_mut(name) else {
+            return;
+        };
+        let is_echo = self
+            .chosen
+            .iter()
+            .any(|(header, chosen)| header == name && *chosen == *value);
+        if value.is_empty() || is_echo {
+            return;
+        }
+
+        let digits = format!("{tag:016x}");
+        let tagged = [value.as_bytes(), &[TAG_MARK], digits.as_bytes()].concat();
+        *value = HeaderValue::from_bytes(&tagged).expect("a value with an ASCII suffix is a value");
     }
 }
 
@@ -160,32 +174,24 @@ impl Placement {
         affinity: None,
     };
 
-    /// Takes a slot like [`slot::acquire`], at the session's replica if there is one. After a
-    /// failed connection (`is_retry`), a session moves to a replica without a recent failure.
+    /// Takes a slot like [`slot::acquire`], at the session's replica if there is one. After
+    /// `refusals` of its connections, a session moves to a replica without a recent failure.
     pub(crate) async fn acquire(
         self,
         gateway: &Gateway,
         function: &Arc<Function>,
         now: Tick,
-        is_retry: bool,
+        refusals: u32,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
         let waiting_max = gateway.limits.waiting_per_function;
+        let registry = &gateway.registry;
+
         match self.affinity {
-            None => {
-                slot::acquire(
-                    &gateway.registry,
-                    function,
-                    self.kind,
-                    now,
-                    waiting_max,
-                    timeout,
-                )
-                .await
-            }
+            None => slot::acquire(registry, function, self.kind, now, waiting_max, timeout).await,
             // Boxed to keep the future of other calls small.
             Some(affinity) => {
-                Box::pin(affinity.acquire(gateway, function, self.kind, now, is_retry, timeout))
+                Box::pin(affinity.acquire(gateway, function, self.kind, now, refusals, timeout))
                     .await
             }
         }
@@ -208,65 +214,80 @@ impl Affinity {
         function: &Arc<Function>,
         kind: SlotUse,
         now: Tick,
-        is_retry: bool,
+        refusals: u32,
         timeout: Duration,
     ) -> Result<Option<Slot>, Rejection> {
-        let (registry, waiting_max) = (&gateway.registry, gateway.limits.waiting_per_function);
+        let registry = &gateway.registry;
+        let waiting_max = gateway.limits.waiting_per_function;
+        let is_retry = refusals > 0;
+
         let mut current = Arc::clone(function);
         if !is_retry && self.is_starting(function) {
             let _waiting = WaitingRequest::enter(function, waiting_max)?;
-            let ready = async {
-                loop {
-                    let changed = function.live.changed();
-                    tokio::pin!(changed);
-                    changed.as_mut().enable();
-                    let Some(latest) = registry.view().function(&function.id).cloned() else {
-                        return;
-                    };
-                    current = latest;
-                    if !self.is_starting(&current) {
-                        return;
-                    }
-                    changed.await;
-                }
-            };
-            let _is_late = tokio::time::timeout(READINESS_LAG_MAX, ready)
-                .await
-                .is_err();
+            // If the replica takes longer, the session moves to another one.
+            let starting = self.wait_for_start(registry, &mut current);
+            let _ = tokio::time::timeout(READINESS_LAG_MAX, starting).await;
         }
-        let is_usable =
-            |endpoint: &&Arc<Endpoint>| !is_retry || endpoint.direct().avoided_until() <= now;
-        let Some(endpoint) = self.choose(current.endpoints.iter().filter(is_usable)) else {
+
+        let usable = current
+            .endpoints
+            .iter()
+            .filter(|endpoint| !is_retry || endpoint.direct().avoided_until() <= now);
+        let Some(endpoint) = self.choose(usable) else {
             return slot::acquire(registry, &current, kind, now, waiting_max, timeout).await;
         };
-        let _waiting = kind
-            .needs_permit(&current)
-            .then(|| WaitingRequest::enter(function, waiting_max))
-            .transpose()?;
+
+        let _waiting = if kind.needs_permit(&current) {
+            Some(WaitingRequest::enter(function, waiting_max)?)
+        } else {
+            None
+        };
         slot::acquire_at(registry, &function.id, endpoint, kind, timeout).await
     }
 
+    /// Updates `function` from the registry until the session's replica is no longer starting.
+    async fn wait_for_start(self, registry: &Registry, function: &mut Arc<Function>) {
+        let live = Arc::clone(&function.live);
+        loop {
+            // Subscribe before reading the view, so that no change is missed.
+            let changed = live.changed();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+
+            let Some(latest) = registry.view().function(&function.id).cloned() else {
+                return;
+            };
+            *function = latest;
+            if !self.is_starting(function) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the endpoint with the session's tag, or else the one that its key hashes to.
     fn choose<'e>(
         self,
-        mut endpoints: impl Iterator<Item = &'e Arc<Endpoint>> + Clone,
+        endpoints: impl Iterator<Item = &'e Arc<Endpoint>> + Clone,
     ) -> Option<&'e Arc<Endpoint>> {
-        let all = endpoints.clone();
-        endpoints
-            .find(|endpoint| Some(endpoint.tag) == self.tag)
-            .or_else(|| {
-                let key = self.key?.to_le_bytes();
-                all.max_by_key(|endpoint| stable_hash(&[&key, &endpoint.tag.to_le_bytes()]))
-            })
+        let tagged = endpoints
+            .clone()
+            .find(|endpoint| Some(endpoint.tag) == self.tag);
+        if tagged.is_some() {
+            return tagged;
+        }
+
+        let key = self.key?.to_le_bytes();
+        endpoints.max_by_key(|endpoint| stable_hash(&[&key, &endpoint.tag.to_le_bytes()]))
     }
 
     /// Returns whether the session's replica exists, but is not ready as far as this gateway knows.
     fn is_starting(self, function: &Function) -> bool {
-        let Some(tag) = self
-            .tag
-            .filter(|tag| function.endpoints.iter().all(|ready| ready.tag != *tag))
-        else {
+        let Some(tag) = self.tag else { return false };
+        if function.endpoints.iter().any(|ready| ready.tag == tag) {
             return false;
-        };
+        }
+
         let mut starting = function
             .pods
             .iter()
@@ -289,25 +310,17 @@ fn cookie_tag(headers: &HeaderMap, name: &str) -> Option<u64> {
     let lines = headers.get_all(header::COOKIE).iter();
     let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     cookies.find_map(|cookie| {
-        parse_tag(
-            cookie
-                .trim_ascii()
-                .strip_prefix(name.as_bytes())?
-                .strip_prefix(b"=")?,
-        )
+        let after_name = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
+        parse_tag(after_name.strip_prefix(b"=")?)
     })
 }
 
 /// Hashes the first address in `X-Forwarded-For`, which is the same through any proxy. The header
 /// ends with the connection's own address.
 fn client_key(headers: &HeaderMap) -> Option<u64> {
-    let first = headers
-        .get(X_FORWARDED_FOR)?
-        .to_str()
-        .ok()?
-        .split(',')
-        .next()?
-        .trim();
+    let chain = headers::text(headers, X_FORWARDED_FOR)?;
+    let first = chain.split(',').next()?.trim();
+
     // Some proxies append the port.
     let address = first
         .parse::<SocketAddr>()
@@ -317,17 +330,17 @@ fn client_key(headers: &HeaderMap) -> Option<u64> {
 
 /// Removes the tag at the end of a value, and returns it.
 fn remove_tag(value: &mut HeaderValue) -> Option<u64> {
-    let (own, suffix) = value
-        .as_bytes()
-        .split_at_checked(value.len().checked_sub(1 + TAG_DIGITS)?)?;
+    let mark = value.len().checked_sub(1 + TAG_DIGITS)?;
+    let (untagged, suffix) = value.as_bytes().split_at(mark);
     let tag = parse_tag(suffix.strip_prefix(&[TAG_MARK])?)?;
-    *value = HeaderValue::from_bytes(own).ok()?;
+    *value = HeaderValue::from_bytes(untagged).ok()?;
     Some(tag)
 }
 
 fn parse_tag(digits: &[u8]) -> Option<u64> {
-    let digits = Some(digits)
-        .filter(|digits| digits.len() == TAG_DIGITS && digits.iter().all(u8::is_ascii_hexdigit))?;
+    if digits.len() != TAG_DIGITS || !digits.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
 
@@ -368,24 +381,29 @@ mod tests {
                     .is_some()
             );
         }
+
         assert!(Affinity::default().choose(all.iter()).is_none());
+    }
+
+    fn chosen(key: u64, endpoints: &[Arc<Endpoint>]) -> u64 {
+        let affinity = Affinity {
+            tag: None,
+            key: Some(key),
+        };
+        affinity
+            .choose(endpoints.iter())
+            .expect("there are endpoints")
+            .id
     }
 
     #[test]
     fn a_new_replica_takes_only_its_share_of_the_keys() {
         let all = endpoints(4);
-        let chosen = |key, endpoints: &[Arc<Endpoint>]| {
-            Affinity {
-                tag: None,
-                key: Some(key),
-            }
-            .choose(endpoints.iter())
-            .expect("there are endpoints")
-            .id
-        };
+
         let moved: Vec<u64> = (0..4000)
             .filter(|key| chosen(*key, &all[..3]) != chosen(*key, &all))
             .collect();
+
         assert!(
             (900..1100).contains(&moved.len()),
             "{} keys moved",
@@ -414,10 +432,8 @@ mod tests {
             ("~ff", "~ff", None),
         ] {
             let mut value = HeaderValue::from_static(text);
-            assert_eq!(
-                (remove_tag(&mut value), value),
-                (tag, HeaderValue::from_static(rest))
-            );
+            assert_eq!(remove_tag(&mut value), tag);
+            assert_eq!(value, rest);
         }
     }
 }

@@ -10,6 +10,15 @@ use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::wire::headers::STATE;
 
+/// The reason why a request lets its function sleep.
+#[derive(Clone, Copy)]
+pub(crate) enum PassiveReason {
+    /// Its path or user agent is listed. A sleeping function counts as healthy.
+    Monitor,
+    /// It came by a Service from a client that needs the function's real response.
+    ExemptCaller,
+}
+
 /// Returns whether the function's annotations exempt the request. The closures run only if they
 /// name anything.
 pub(crate) fn applies<'a>(
@@ -18,16 +27,24 @@ pub(crate) fn applies<'a>(
     path: impl FnOnce() -> RequestPath<'a>,
     user_agent: impl FnOnce() -> Option<&'a [u8]>,
 ) -> bool {
-    let (paths, agents) = (&spec.no_wake_paths, &spec.no_wake_user_agents);
-    let is_listed_path = |path: RequestPath<'_>| paths.iter().any(|prefix| path.is_below(prefix));
-    let is_listed_agent = |agent| {
-        agents
+    let paths = &spec.no_wake_paths;
+    let agents = &spec.no_wake_user_agents;
+
+    let mut is_listed = false;
+    if !paths.is_empty() {
+        let path = path();
+        is_listed = paths.iter().any(|prefix| path.is_below(prefix));
+    }
+    if !is_listed
+        && !agents.is_empty()
+        && let Some(agent) = user_agent()
+    {
+        is_listed = agents
             .iter()
-            .any(|part| contains_ignoring_case(agent, part.as_bytes()))
-    };
-    (!paths.is_empty() && is_listed_path(path())
-        || !agents.is_empty() && user_agent().is_some_and(is_listed_agent))
-        && matches!(*method, Method::GET | Method::HEAD)
+            .any(|part| contains_ignoring_case(agent, part.as_bytes()));
+    }
+
+    is_listed && matches!(*method, Method::GET | Method::HEAD)
 }
 
 /// Searches `text` for a `part` that is not empty.
@@ -36,36 +53,45 @@ fn contains_ignoring_case(text: &[u8], part: &[u8]) -> bool {
         .any(|window| window.eq_ignore_ascii_case(part))
 }
 
-/// Answers for a function that is not awake, with 503 if that `is_failure`. Returns `None` if the
-/// request can be forwarded.
+/// Answers for a function that is not awake. Returns `None` if the request can be forwarded.
 pub(crate) fn answer(
     function: &Function,
-    is_failure: bool,
+    reason: PassiveReason,
 ) -> Option<Result<Response<Body>, Rejection>> {
-    // A connection would thaw a pod, or keep it from being frozen.
-    let is_frozen = || {
-        function.live.decision().may_freeze == MayFreeze::Yes || function.frozen_pods().frozen > 0
-    };
-    let state = match function.endpoints.is_empty() {
-        true if function.live.start.progress().has_failed => {
-            return Some(Err(Rejection::StartFailed));
-        }
-        true if function.replicas_requested > 0 => "starting",
-        true => "asleep",
-        false if function.spec.freeze_for.is_some() && is_frozen() => "frozen",
-        // It waits for a dependency, or is about to sleep.
-        false if !function.is_serving => "asleep",
-        false => return None,
-    };
+    if function.endpoints.is_empty() && function.live.start.progress().has_failed {
+        return Some(Err(Rejection::StartFailed));
+    }
+    let state = dormant_state(function)?;
+
     let mut response = Response::new(Body::full(format!("{state}\n")));
-    *response.status_mut() = if is_failure {
-        StatusCode::SERVICE_UNAVAILABLE
-    } else {
-        StatusCode::OK
+    *response.status_mut() = match reason {
+        PassiveReason::Monitor => StatusCode::OK,
+        PassiveReason::ExemptCaller => StatusCode::SERVICE_UNAVAILABLE,
     };
     let headers = response.headers_mut();
     headers.insert(STATE, HeaderValue::from_static(state));
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Some(Ok(response))
+}
+
+/// Returns the value of `SlimFaas-State`, or `None` if the function is awake.
+fn dormant_state(function: &Function) -> Option<&'static str> {
+    if function.endpoints.is_empty() {
+        let is_starting = function.replicas_requested > 0;
+        return Some(if is_starting { "starting" } else { "asleep" });
+    }
+    if function.spec.freeze_for.is_some() && is_freezing(function) {
+        return Some("frozen");
+    }
+    // The function waits for a dependency, or is about to sleep.
+    if !function.is_serving {
+        return Some("asleep");
+    }
+    None
+}
+
+/// Returns whether a connection would thaw a pod, or keep it from being frozen.
+fn is_freezing(function: &Function) -> bool {
+    function.live.decision().may_freeze == MayFreeze::Yes || function.frozen_pods().frozen > 0
 }

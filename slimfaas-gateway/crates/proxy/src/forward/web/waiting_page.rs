@@ -1,7 +1,7 @@
 //! The page that a browser gets while a function starts. It names neither the function nor the
 //! cause of a failure.
 
-use std::sync::Arc;
+use std::ops::Range;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
@@ -9,9 +9,9 @@ use slimfaas_platform::clock;
 use slimfaas_registry::start::StartProgress;
 use slimfaas_registry::view::Function;
 
-use crate::Gateway;
+use crate::context::gateway::Gateway;
 use crate::context::trace::Trace;
-use crate::forward::wake::{self, Ready};
+use crate::forward::wake::{self, Ready, WakePolicy};
 use crate::rejection::Rejection;
 use crate::response::body::Body;
 use crate::wire::headers::STATE;
@@ -23,72 +23,91 @@ const TEMPLATE: &str = include_str!("waiting_page.html");
 const POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:";
 
-/// Wakes the function and waits briefly for it. The error is the answer for the browser.
-pub(crate) async fn wait(
-    gateway: &Gateway,
-    function: Arc<Function>,
-    trace: &mut Trace,
-) -> Result<Ready, Result<Response<Body>, Rejection>> {
-    let waiting_max = gateway.limits.waiting_per_function;
-    match wake::ready::<true>(
-        &gateway.registry,
-        &*gateway.wake,
-        Arc::clone(&function),
-        waiting_max,
-        SHOWN_AFTER,
-    )
-    .await
-    {
-        Ok(ready) => {
-            ready.record(gateway, trace);
-            Ok(ready)
-        }
-        Err(Rejection::WakeTimeout { .. } | Rejection::TooManyWaiting { .. }) => {
-            Err(Ok(page(&function, false)))
-        }
-        Err(Rejection::StartFailed) => Err(Ok(page(&function, true))),
-        Err(rejection) => Err(Err(rejection)),
-    }
+/// Range of the estimated seconds left in which a start is described as almost complete.
+const ALMOST_READY_SECS: Range<f64> = -3.0..1.5;
+
+/// Returns whether a browser that loads a page of the function may get the waiting page.
+pub(crate) fn applies(function: &Function) -> bool {
+    function.spec.web.has_waiting_page && !function.is_serving
 }
 
-/// Returns the page for a function that is starting, or whose start `has_failed`.
-fn page(function: &Function, has_failed: bool) -> Response<Body> {
+/// Wakes the function and waits briefly for it. [`answer`] turns a failure into the page.
+pub(crate) async fn wait(
+    gateway: &Gateway,
+    function: &Function,
+    trace: &mut Trace,
+) -> Result<Ready, Rejection> {
+    let policy = WakePolicy {
+        timeout: SHOWN_AFTER,
+        ..WakePolicy::for_call(&gateway.limits, function)
+    };
+    let ready = wake::ready(gateway, function, policy).await?;
+    ready.record(gateway, trace);
+    Ok(ready)
+}
+
+/// Returns the page for a function that is starting or has failed to, and passes on other
+/// rejections.
+pub(crate) fn answer(
+    function: &Function,
+    rejection: Rejection,
+) -> Result<Response<Body>, Rejection> {
     let StartProgress {
         since, previous, ..
     } = function.live.start.progress();
     let elapsed = since
         .map(|since| clock::now().duration_since(since))
         .unwrap_or_default();
-    let (state, title, text, reload_secs) = if has_failed {
-        (
-            "failed",
-            "The application could not start",
-            "This page will try again in a few seconds.".to_owned(),
-            10,
-        )
-    } else {
-        (
-            "starting",
-            "Starting the application",
-            describe(elapsed, previous),
-            1,
-        )
+
+    let content = match rejection {
+        Rejection::WakeTimeout { .. } | Rejection::TooManyWaiting { .. } => PageContent {
+            state: "starting",
+            title: "Starting the application",
+            text: describe(elapsed, previous),
+            reload_secs: 1,
+        },
+        Rejection::StartFailed => PageContent {
+            state: "failed",
+            title: "The application could not start",
+            text: "This page will try again in a few seconds.".to_owned(),
+            reload_secs: 10,
+        },
+        _ => return Err(rejection),
     };
-    // Without an estimate that still holds, the bar is indeterminate.
-    let estimate = previous.filter(|previous| elapsed < *previous);
-    let value =
-        estimate.map(|total| format!("value={} max={}", elapsed.as_millis(), total.as_millis()));
+    Ok(render(&content, &progress_attributes(elapsed, previous)))
+}
+
+struct PageContent {
+    state: &'static str,
+    title: &'static str,
+    text: String,
+    reload_secs: u32,
+}
+
+/// Returns the attributes of the progress bar. Without an estimate that still holds, it is
+/// indeterminate.
+fn progress_attributes(elapsed: Duration, previous: Option<Duration>) -> String {
+    match previous {
+        Some(total) if elapsed < total => {
+            format!("value={} max={}", elapsed.as_millis(), total.as_millis())
+        }
+        _ => String::new(),
+    }
+}
+
+fn render(content: &PageContent, progress: &str) -> Response<Body> {
     let html = TEMPLATE
-        .replace("{state}", state)
-        .replace("{title}", title)
-        .replace("{text}", &text)
-        .replace("{value}", &value.unwrap_or_default())
-        .replace("{reload}", &reload_secs.to_string());
+        .replace("{state}", content.state)
+        .replace("{title}", content.title)
+        .replace("{text}", &content.text)
+        .replace("{value}", progress)
+        .replace("{reload}", &content.reload_secs.to_string());
     let mut response = Response::new(Body::full(html));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+
     let headers = response.headers_mut();
-    headers.insert(STATE, HeaderValue::from_static(state));
-    headers.insert(header::RETRY_AFTER, HeaderValue::from(reload_secs));
+    headers.insert(STATE, HeaderValue::from_static(content.state));
+    headers.insert(header::RETRY_AFTER, HeaderValue::from(content.reload_secs));
     headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("text/html; charset=utf-8"),
@@ -105,8 +124,8 @@ fn page(function: &Function, has_failed: bool) -> Response<Body> {
 fn describe(elapsed: Duration, previous: Option<Duration>) -> String {
     let estimate = match previous.map(|previous| previous.as_secs_f64() - elapsed.as_secs_f64()) {
         None => String::new(),
-        Some(left) if left >= 1.5 => format!("About {left:.0} seconds left. "),
-        Some(left) if left >= -3.0 => "Almost ready. ".to_owned(),
+        Some(left) if ALMOST_READY_SECS.contains(&left) => "Almost ready. ".to_owned(),
+        Some(left) if left > 0.0 => format!("About {left:.0} seconds left. "),
         Some(_) => "This is taking longer than last time. ".to_owned(),
     };
     format!("{estimate}It will open here by itself.")

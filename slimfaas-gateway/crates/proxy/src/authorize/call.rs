@@ -1,0 +1,98 @@
+//! Authorizes requests for a function. Pure.
+//!
+//! Identifying a caller may take milliseconds, so a call is decided in two steps:
+//! [`AuthorizedCall::public`] needs no caller, and [`AuthorizedCall::internal`] decides the rest.
+
+use std::sync::Arc;
+
+use slimfaas_model::caller::Caller;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::visibility::Visibility;
+use slimfaas_registry::view::Function;
+
+use super::visibility;
+use crate::rejection::Rejection;
+
+/// Proof that a request may reach its function. It is unrelated to the permits of concurrency
+/// limits.
+#[derive(Clone)]
+pub(crate) struct AuthorizedCall {
+    pub(super) function: Arc<Function>,
+}
+
+impl AuthorizedCall {
+    /// Authorizes any caller if the path is public. The path is parsed only if the function has
+    /// private ones.
+    #[inline]
+    pub(crate) fn public<'p>(
+        function: &Arc<Function>,
+        path: impl FnOnce() -> RequestPath<'p>,
+    ) -> Option<Self> {
+        let spec = &function.spec;
+        if spec.has_private_paths() && visibility::of_path(spec, &path()) == Visibility::Private {
+            return None;
+        }
+        Some(Self::new(function))
+    }
+
+    /// Authorizes an internal caller for any path. Other callers cannot tell from the rejection
+    /// whether the function exists.
+    pub(crate) fn internal(
+        function: Option<&Arc<Function>>,
+        caller: &Caller,
+    ) -> Result<Self, Rejection> {
+        let function = visibility::authorize_private(caller, function.cloned())?;
+        Ok(Self { function })
+    }
+
+    /// Authorizes an event if the function subscribes to it, and `publisher` may send it to `path`.
+    pub(crate) fn event(
+        function: &Arc<Function>,
+        publisher: &Caller,
+        event: &str,
+        path: &RequestPath<'_>,
+    ) -> Option<Self> {
+        let spec = &function.spec;
+        for subscription in &spec.subscribe_events {
+            if subscription.event != event {
+                continue;
+            }
+            let required = visibility::of_event(spec, subscription.visibility, path);
+            if visibility::allows(required, publisher, &function.id, spec) {
+                return Some(Self::new(function));
+            }
+        }
+        None
+    }
+
+    /// Narrows a call to the report that completes a queued request with a kept result. Ids appear
+    /// in logs, so only the function itself and its internal callers may decide a result.
+    pub(crate) fn completion(self, caller: &Caller) -> Result<Self, Rejection> {
+        let Function { id, spec, .. } = &*self.function;
+        if visibility::is_replica(caller, id) || visibility::is_internal(caller, id, spec) {
+            Ok(self)
+        } else {
+            Err(Rejection::NotFound)
+        }
+    }
+
+    pub(super) fn new(function: &Arc<Function>) -> Self {
+        Self {
+            function: Arc::clone(function),
+        }
+    }
+
+    /// Replaces the function with its state in a later view.
+    pub(crate) fn refresh(&mut self, current: Arc<Function>) {
+        assert_eq!(current.id, self.function.id, "a proof is for one function");
+        self.function = current;
+    }
+
+    pub(crate) fn function(&self) -> &Arc<Function> {
+        &self.function
+    }
+
+    pub(crate) fn into_function(self) -> Arc<Function> {
+        self.function
+    }
+}

@@ -1,0 +1,183 @@
+//! Authorizes connections that a Kubernetes Service sends to the gateway. Pure.
+
+use std::sync::Arc;
+
+use slimfaas_ebpf::contract::{IdentityEntry, IdentityFlags};
+use slimfaas_ebpf::identity::{name_digest, namespace_digest};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::visibility::CallerSelector;
+use slimfaas_registry::view::Function;
+
+use super::call::AuthorizedCall;
+use super::visibility;
+
+/// The way in which a function's Services use the gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ServiceTraffic {
+    /// The Services lead straight to the pods while the function is awake. The gateway stands in
+    /// for the pods, and applies the rules of their guard.
+    Switched,
+    /// A Service without a selector always leads to the gateway, so the rules of the gateway's
+    /// routes apply. They apply to all Services of the function, since these share one port.
+    Proxied,
+    /// No Service leads to the gateway.
+    Unused,
+}
+
+/// The client of a connection to a Service's port.
+pub(crate) struct ServicePeer<'a> {
+    pub(crate) caller: &'a Caller,
+    /// The client's identity, if the kernel has authenticated it.
+    pub(crate) entry: Option<&'a IdentityEntry>,
+    /// The client has the address of a declared proxy.
+    pub(crate) is_proxy: bool,
+}
+
+/// The decision on a connection to a Service's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServiceAccess {
+    /// The connection is closed, as the guard of the pods would drop it.
+    Deny,
+    /// Each request is authorized like one to the gateway's port.
+    CheckEachPath,
+    /// The client could also connect to the pods, so no path is private to it.
+    AllowAll,
+}
+
+/// Proof that a client may use the port of one function's Services.
+pub(crate) struct ServiceAuthorization {
+    function: FunctionId,
+    access: ServiceAccess,
+    is_passive: bool,
+    may_relay: bool,
+}
+
+impl ServiceAuthorization {
+    /// Authorizes a connection. Returns `None` if it must be closed.
+    pub(crate) fn new(
+        function: &Function,
+        traffic: ServiceTraffic,
+        peer: &ServicePeer<'_>,
+    ) -> Option<Self> {
+        let access = decide_access(function, traffic, peer);
+        if access == ServiceAccess::Deny {
+            return None;
+        }
+
+        let calls_itself =
+            traffic != ServiceTraffic::Proxied && visibility::is_replica(peer.caller, &function.id);
+        let is_exempt = peer.matches_any(&function.spec.passive_callers, &function.id);
+        Some(Self {
+            function: function.id.clone(),
+            access,
+            is_passive: calls_itself || is_exempt,
+            may_relay: traffic == ServiceTraffic::Switched && !peer.is_callback(),
+        })
+    }
+
+    /// Authorizes anything that the client sends, without reading it. Returns `None` if the
+    /// decision depends on the path.
+    pub(crate) fn any_request(&self, function: &Arc<Function>) -> Option<AuthorizedCall> {
+        let is_allowed =
+            self.access == ServiceAccess::AllowAll || !function.spec.has_private_paths();
+        if !is_allowed || function.id != self.function {
+            return None;
+        }
+        Some(AuthorizedCall::new(function))
+    }
+
+    pub(crate) fn function(&self) -> &FunctionId {
+        &self.function
+    }
+
+    /// Returns whether the client must neither wake the function nor keep it awake.
+    pub(crate) fn is_passive(&self) -> bool {
+        self.is_passive
+    }
+
+    /// Returns whether the client may use any protocol, because its bytes would reach a pod
+    /// unchanged if the function were awake.
+    pub(crate) fn may_relay(&self) -> bool {
+        self.may_relay
+    }
+}
+
+pub(super) fn decide_access(
+    function: &Function,
+    traffic: ServiceTraffic,
+    peer: &ServicePeer<'_>,
+) -> ServiceAccess {
+    let spec = &function.spec;
+    // A database may take parts of a callback's HTTP request for commands.
+    if spec.is_tcp && peer.is_callback() {
+        return ServiceAccess::Deny;
+    }
+
+    let is_decided_per_connection = spec.is_tcp || traffic == ServiceTraffic::Switched;
+    if !is_decided_per_connection || !spec.has_private_paths() {
+        return ServiceAccess::CheckEachPath;
+    }
+
+    if peer.is_internal(function, traffic) || peer.is_allowed_caller(function) {
+        ServiceAccess::AllowAll
+    } else {
+        ServiceAccess::Deny
+    }
+}
+
+impl ServicePeer<'_> {
+    /// Result callbacks come from a gateway's address, and have none of its permissions.
+    fn is_callback(&self) -> bool {
+        *self.caller == Caller::Gateway
+    }
+
+    fn is_internal(&self, function: &Function, traffic: ServiceTraffic) -> bool {
+        let is_forwarded = self.is_proxy && traffic == ServiceTraffic::Proxied;
+        if is_forwarded || self.is_callback() {
+            return false;
+        }
+        visibility::is_internal(self.caller, &function.id, &function.spec)
+    }
+
+    /// Returns whether `SlimFaas/AllowedCallers` admits the client. An address is not proof enough,
+    /// and an exclusion takes precedence.
+    fn is_allowed_caller(&self, function: &Function) -> bool {
+        let Some(entry) = self.entry else {
+            return false;
+        };
+        if entry.flags.has(IdentityFlags::UNTRUSTED) {
+            return false;
+        }
+
+        if let Caller::Pod { workload, .. } = self.caller
+            && workload.namespace == function.id.namespace
+            && function.spec.excluded_callers.contains(&*workload.name)
+        {
+            return false;
+        }
+        self.matches_any(&function.spec.allowed_callers, &function.id)
+    }
+
+    fn matches_any<'s>(
+        &self,
+        selectors: impl IntoIterator<Item = &'s CallerSelector>,
+        function: &FunctionId,
+    ) -> bool {
+        selectors
+            .into_iter()
+            .any(|selector| self.matches(&selector.relative_to(&function.namespace)))
+    }
+
+    fn matches(&self, selector: &CallerSelector) -> bool {
+        let namespace = selector.namespace.as_str();
+        match (self.entry, selector.workload.as_deref(), self.caller) {
+            (Some(entry), Some(name), _) => entry.name == name_digest(namespace, name),
+            (Some(entry), None, _) => entry.namespace == namespace_digest(namespace),
+            (None, Some(name), Caller::Pod { workload: id, .. } | Caller::Job { job: id }) => {
+                &*id.namespace == namespace && &*id.name == name
+            }
+            (None, ..) => false,
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The decision table of each way in. All are for the function `shop/orders`.
+
+use std::sync::Arc;
+
+use slimfaas_ebpf::contract::{IdentityEntry, IdentityFlags};
+use slimfaas_ebpf::identity::{name_digest, namespace_digest};
+use slimfaas_model::callback::{CallbackNetworks, CallbackUrl};
+use slimfaas_model::caller::Caller;
+use slimfaas_model::function::{FunctionId, WorkloadKind};
+use slimfaas_model::path::{PathPrefix, RequestPath};
+use slimfaas_model::spec::FunctionSpec;
+use slimfaas_model::visibility::Visibility::{Private, Public};
+use slimfaas_model::visibility::{CallerSelector, EventSubscription, PathRule, Trust};
+use slimfaas_registry::view::Function;
+use slimfaas_registry::{FunctionReport, Registry};
+
+use super::call::AuthorizedCall;
+use super::callback_url::{CallbackDenied, CallbackPolicy};
+use super::delivery::AuthorizedDelivery;
+use super::service::ServiceAccess::{AllowAll, CheckEachPath, Deny};
+use super::service::ServiceTraffic::{Proxied, Switched, Unused};
+use super::service::{ServiceAuthorization, ServicePeer, decide_access};
+use crate::rejection::{Rejection, Untrusted};
+
+fn function(spec: FunctionSpec) -> Arc<Function> {
+    let id = FunctionId::new("shop", "orders");
+    let registry = Registry::new("shop");
+    registry.put(FunctionReport {
+        id: id.clone(),
+        kind: WorkloadKind::Deployment,
+        created: 0,
+        spec: Arc::new(spec),
+        problems: Arc::default(),
+        image: None,
+        replicas_requested: 0,
+        autoscaler: None,
+        pods: Vec::new(),
+    });
+    Arc::clone(registry.view().function(&id).unwrap())
+}
+
+/// Returns a spec whose path `/admin` is private, and which excludes the workload `tracker`.
+fn restricted() -> FunctionSpec {
+    FunctionSpec {
+        path_rules: vec![PathRule {
+            prefix: PathPrefix::new("/admin"),
+            visibility: Private,
+        }],
+        excluded_callers: ["tracker".to_owned()].into(),
+        ..FunctionSpec::default()
+    }
+}
+
+fn pod(namespace: &str, name: &str) -> Caller {
+    Caller::Pod {
+        workload: FunctionId::new(namespace, name),
+        trust: Trust::Trusted,
+    }
+}
+
+fn untrusted(name: &str) -> Caller {
+    Caller::Pod {
+        workload: FunctionId::new("shop", name),
+        trust: Trust::Untrusted,
+    }
+}
+
+fn selector(namespace: &str, name: &str) -> CallerSelector {
+    CallerSelector {
+        namespace: namespace.to_owned(),
+        workload: Some(name.to_owned()),
+    }
+}
+
+/// Returns a client that is known by its address only.
+fn peer(caller: &Caller) -> ServicePeer<'_> {
+    ServicePeer {
+        caller,
+        entry: None,
+        is_proxy: false,
+    }
+}
+
+#[test]
+fn only_public_paths_need_no_caller() {
+    let function = function(restricted());
+
+    for (path, expected) in [("/", true), ("/admin", false), ("/x/../admin", false)] {
+        let authorized = AuthorizedCall::public(&function, || RequestPath::new(path));
+        assert_eq!(authorized.is_some(), expected, "{path}");
+    }
+}
+
+#[test]
+fn a_denied_caller_cannot_tell_a_private_function_from_an_unknown_one() {
+    let function = function(restricted());
+
+    for caller in [Caller::Gateway, pod("shop", "web")] {
+        assert!(AuthorizedCall::internal(Some(&function), &caller).is_ok());
+    }
+    for (caller, expected) in [
+        (Caller::Outside, Rejection::NotFound),
+        (pod("bank", "web"), Rejection::NotFound),
+        (pod("shop", "tracker"), Rejection::NotFound),
+        (untrusted("web"), Rejection::NotFound),
+        (Caller::Page, Untrusted::Origin.into()),
+    ] {
+        for called in [Some(&function), None] {
+            let rejection = AuthorizedCall::internal(called, &caller).err();
+            assert_eq!(rejection.as_ref(), Some(&expected), "{caller:?}");
+        }
+    }
+}
+
+#[test]
+fn results_are_reported_by_the_function_and_its_internal_callers() {
+    let call = AuthorizedCall::new(&function(restricted()));
+
+    for (caller, expected) in [
+        (untrusted("orders"), true),
+        (pod("shop", "web"), true),
+        (untrusted("web"), false),
+        (pod("bank", "orders"), false),
+        (Caller::Outside, false),
+    ] {
+        let authorized = call.clone().completion(&caller);
+        assert_eq!(authorized.is_ok(), expected, "{caller:?}");
+    }
+}
+
+#[test]
+fn an_event_needs_access_to_its_subscription_and_its_path() {
+    let mut spec = restricted();
+    for (event, visibility) in [("open", Public), ("closed", Private)] {
+        let event = event.to_owned();
+        spec.subscribe_events
+            .push(EventSubscription { event, visibility });
+    }
+    let function = function(spec);
+
+    for (caller, event, path, expected) in [
+        (Caller::Outside, "open", "/", true),
+        (Caller::Outside, "open", "/admin", false),
+        (Caller::Outside, "closed", "/", false),
+        (pod("shop", "web"), "closed", "/admin", true),
+        (pod("shop", "web"), "other", "/", false),
+    ] {
+        let authorized = AuthorizedCall::event(&function, &caller, event, &RequestPath::new(path));
+        assert_eq!(authorized.is_some(), expected, "{caller:?} {event} {path}");
+    }
+}
+
+#[test]
+fn private_external_subscribers_accept_the_namespace_of_the_gateway() {
+    for (subscription, caller, expected) in [
+        (Public, Caller::Outside, true),
+        (Private, Caller::Outside, false),
+        (Private, pod("bank", "web"), false),
+        (Private, pod("shop", "web"), true),
+    ] {
+        let authorized = AuthorizedDelivery::external(subscription, &caller, "shop");
+        assert_eq!(authorized.is_some(), expected, "{caller:?}");
+    }
+}
+
+#[test]
+fn redirects_have_the_permissions_of_the_original_caller() {
+    let function = function(restricted());
+    let call = AuthorizedCall::new(&function);
+    let private = RequestPath::new("/admin");
+
+    for (delivery, expected) in [
+        (AuthorizedDelivery::queued(&function, true), true),
+        (AuthorizedDelivery::queued(&function, false), false),
+        (AuthorizedDelivery::event(&call, &Caller::Gateway), true),
+        (AuthorizedDelivery::event(&call, &Caller::Outside), false),
+    ] {
+        assert!(delivery.allows_redirect(&RequestPath::ROOT));
+        assert_eq!(delivery.allows_redirect(&private), expected);
+    }
+}
+
+#[test]
+fn a_service_port_applies_the_rules_of_the_pods_or_of_the_gateway() {
+    let public = function(FunctionSpec::default());
+    let private = function(restricted());
+    let public_tcp = function(FunctionSpec {
+        is_tcp: true,
+        ..FunctionSpec::default()
+    });
+    let private_tcp = function(FunctionSpec {
+        is_tcp: true,
+        ..restricted()
+    });
+
+    let cases = [
+        (&public, Switched, Caller::Outside, CheckEachPath),
+        (&public, Switched, Caller::Gateway, CheckEachPath),
+        (&private, Switched, pod("shop", "web"), AllowAll),
+        (&private, Switched, pod("shop", "tracker"), Deny),
+        (&private, Switched, Caller::Outside, Deny),
+        (&private, Switched, Caller::Gateway, Deny),
+        (&private, Proxied, pod("shop", "web"), CheckEachPath),
+        (&private, Proxied, Caller::Outside, CheckEachPath),
+        (&private, Unused, Caller::Outside, CheckEachPath),
+        (&public_tcp, Proxied, Caller::Outside, CheckEachPath),
+        (&public_tcp, Switched, Caller::Gateway, Deny),
+        (&private_tcp, Proxied, pod("shop", "web"), AllowAll),
+        (&private_tcp, Proxied, pod("bank", "web"), Deny),
+    ];
+    for (row, (function, traffic, caller, expected)) in cases.into_iter().enumerate() {
+        let access = decide_access(function, traffic, &peer(&caller));
+        assert_eq!(access, expected, "row {row}");
+    }
+
+    let ingress = pod("shop", "ingress");
+    let proxy = ServicePeer {
+        is_proxy: true,
+        ..peer(&ingress)
+    };
+    assert_eq!(decide_access(&private_tcp, Proxied, &proxy), Deny);
+    assert_eq!(decide_access(&private_tcp, Switched, &proxy), AllowAll);
+}
+
+#[test]
+fn allowed_callers_must_be_authenticated_trusted_and_not_excluded() {
+    let function = function(FunctionSpec {
+        allowed_callers: vec![selector("bank", "web"), selector("shop", "tracker")],
+        ..restricted()
+    });
+    let trusted = Some(IdentityFlags::default());
+
+    for (namespace, name, flags, expected) in [
+        ("bank", "web", trusted, AllowAll),
+        ("bank", "web", None, Deny),
+        ("bank", "web", Some(IdentityFlags::UNTRUSTED), Deny),
+        ("bank", "other", trusted, Deny),
+        ("shop", "tracker", trusted, Deny),
+    ] {
+        let caller = pod(namespace, name);
+        let entry = flags.map(|flags| IdentityEntry {
+            namespace: namespace_digest(namespace),
+            name: name_digest(namespace, name),
+            flags,
+            ..IdentityEntry::default()
+        });
+        let client = ServicePeer {
+            entry: entry.as_ref(),
+            ..peer(&caller)
+        };
+
+        let access = decide_access(&function, Switched, &client);
+        assert_eq!(access, expected, "{caller:?} {flags:?}");
+    }
+}
+
+#[test]
+fn a_service_connection_is_checked_again_once_its_function_is_private() {
+    let public = function(FunctionSpec::default());
+    let service = ServiceAuthorization::new(&public, Switched, &peer(&Caller::Outside)).unwrap();
+
+    assert!(service.any_request(&public).is_some());
+    assert!(service.any_request(&function(restricted())).is_none());
+}
+
+#[test]
+fn replicas_and_listed_callers_do_not_wake_by_a_service() {
+    let function = function(FunctionSpec {
+        passive_callers: vec![selector("shop", "monitor")],
+        ..FunctionSpec::default()
+    });
+
+    for (name, traffic, expected) in [
+        ("web", Switched, false),
+        ("monitor", Proxied, true),
+        ("orders", Switched, true),
+        ("orders", Proxied, false),
+    ] {
+        let caller = pod("shop", name);
+        let service = ServiceAuthorization::new(&function, traffic, &peer(&caller)).unwrap();
+        assert_eq!(service.is_passive(), expected, "{name} {traffic:?}");
+    }
+}
+
+#[test]
+fn a_result_callback_needs_a_listed_url_that_the_caller_may_reach() {
+    use CallbackDenied::{Address, NotAFunctionPath, NotListed, UnknownFunction};
+
+    let receiver = function(restricted());
+    let prefixes = ["/function/", "/job/", "https://a.test/", "http://10.0.0.1/"]
+        .map(|prefix| CallbackUrl::parse(prefix).unwrap());
+    let inside = &pod("shop", "web");
+    let outside = &Caller::Outside;
+
+    for (caller, url, expected) in [
+        (outside, "/function/orders", None),
+        (outside, "http://gateway/function/orders", None),
+        (outside, "/function/orders/admin", Some(UnknownFunction)),
+        (inside, "/function/orders/admin", None),
+        (inside, "/job/report", Some(NotAFunctionPath)),
+        (outside, "https://a.test/done", None),
+        (outside, "https://b.test/function/orders", Some(NotListed)),
+        (outside, "http://10.0.0.1/done", Some(Address)),
+    ] {
+        let policy = CallbackPolicy {
+            caller,
+            host: b"gateway",
+            prefixes: &prefixes,
+            networks: &CallbackNetworks::default_for(false),
+        };
+        let url = CallbackUrl::parse(url).unwrap();
+
+        let decision = policy.authorize(&url, |_name| Some(Arc::clone(&receiver)));
+        assert_eq!(decision.err(), expected, "{caller:?} {url}");
+    }
+}

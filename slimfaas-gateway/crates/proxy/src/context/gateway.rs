@@ -1,0 +1,122 @@
+//! The state that all cores share, and the state of one core.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use slimfaas_config::Limits;
+use slimfaas_model::callback::CallbackNetworks;
+use slimfaas_model::network::IpNetwork;
+use slimfaas_platform::net::upstream::UpstreamConnector;
+use slimfaas_registry::{CallerIndex, IdentityIndex, Registry};
+use slimfaas_telemetry::tracer::Tracer;
+use tokio::sync::Semaphore;
+
+use super::proxy_warnings::ProxyWarnings;
+use super::stats::TrafficStats;
+use crate::authorize::origin_policy::OriginPolicy;
+use crate::authorize::port_guard::PortGuard;
+use crate::budget::body::BodyMemory;
+use crate::client::admission::Admission;
+use crate::client::streams::StreamExecutor;
+use crate::upstream::pool::{Pool, PoolLimits};
+use crate::wire::date::HttpDate;
+use crate::wire::io::ReadBuffers;
+
+/// State shared by all cores.
+pub struct Gateway {
+    /// The budget of client connections.
+    pub admission: Admission,
+    /// The current functions and their endpoints.
+    pub registry: Arc<Registry>,
+    /// Identifies callers by their address.
+    pub callers: Arc<dyn CallerIndex>,
+    /// Callers as the node agent's eBPF programs identify them. Their answer takes precedence over
+    /// `callers`.
+    pub identities: Option<Arc<dyn IdentityIndex>>,
+    /// Reports calls to the scaler, which wakes functions.
+    pub wake: Arc<dyn slimfaas_registry::wake::Wake>,
+    /// Addresses that result callbacks may connect to.
+    pub callback_networks: CallbackNetworks,
+    /// Names of further headers that scope an idempotency key, in lower case.
+    pub identity_headers: Vec<String>,
+    /// Memory for bodies that are buffered before they are forwarded or stored.
+    pub body_memory: Arc<BodyMemory>,
+    /// Opens connections to functions and event targets.
+    pub connector: Arc<UpstreamConnector>,
+    /// Trusted origins and host names.
+    pub origin_policy: OriginPolicy,
+    /// Serves common HTTP/1.1 calls without hyper.
+    pub fast_path: bool,
+    /// A listening port with access control of its own, and its guard.
+    pub guarded_port: Option<(u16, Box<dyn PortGuard>)>,
+    /// Size limits and timeouts of requests and connections.
+    pub limits: Limits,
+    /// Permits for HTTP/2 connections with wide windows.
+    pub h2_windows: Arc<Semaphore>,
+    /// Proxies whose `X-Forwarded-For` names the client that a request is accounted to. Their
+    /// requests are external.
+    pub trusted_proxies: Vec<IpNetwork>,
+    /// Reports internal callers that appear to be proxies.
+    pub proxy_warnings: ProxyWarnings,
+    /// Hides the names of private functions and jobs from external callers.
+    pub hides_private: bool,
+    /// Traffic counters for metrics.
+    pub stats: Arc<TrafficStats>,
+    /// Records spans; `None` if no traces are exported.
+    pub tracer: Option<Arc<Tracer>>,
+    /// Once it is set, responses ask clients to close the connection.
+    pub shutdown: ShutdownFlag,
+}
+
+/// Tells the cores that the process is shutting down.
+#[derive(Debug, Default)]
+pub struct ShutdownFlag(AtomicBool);
+
+impl ShutdownFlag {
+    /// Marks the start of the shutdown.
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// State of one core: the shared part, and its own connections to functions.
+pub(crate) struct Core {
+    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) pool: Rc<Pool>,
+    pub(crate) streams: StreamExecutor,
+    pub(crate) buffers: Rc<ReadBuffers>,
+    pub(crate) date: HttpDate,
+}
+
+impl Core {
+    /// Creates a core that keeps at most `idle_upstream_max` unused connections to functions.
+    pub(crate) fn new(gateway: Arc<Gateway>, idle_upstream_max: usize) -> Self {
+        let limits = PoolLimits {
+            idle: gateway.limits.idle_upstream,
+            idle_total: idle_upstream_max,
+            idle_timeout: gateway.limits.idle_upstream_timeout,
+            connect_timeout: gateway.limits.connect_timeout,
+            header_bytes: gateway.limits.header_bytes,
+        };
+        let buffers = Rc::<ReadBuffers>::default();
+        let pool = Pool::new(
+            limits,
+            Rc::clone(&buffers),
+            Arc::clone(&gateway.connector),
+            gateway.admission.clone(),
+        );
+
+        Self {
+            gateway,
+            pool,
+            streams: StreamExecutor::default(),
+            buffers,
+            date: HttpDate::default(),
+        }
+    }
+}

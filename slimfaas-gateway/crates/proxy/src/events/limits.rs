@@ -1,0 +1,282 @@
+//! The limits and resources that all events share.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::request;
+use slimfaas_config::{Config, EventLimits};
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::stats::BudgetState;
+use slimfaas_platform::metrics::Instruments;
+use slimfaas_platform::resources::ProcessBudget;
+use slimfaas_registry::view::Function;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::backlog::{EventBacklogs, EventUsage};
+use super::spool::{self, Payload, Spool, SpoolLimits};
+use super::stats::EventStats;
+use super::subscribers::{ExternalTarget, Subscribers};
+use crate::client::admission;
+use crate::context::connection::Connection;
+use crate::rejection::Rejection;
+
+/// Subdirectory of the store's directory for event bodies.
+const DIR: &str = "events";
+
+/// Directory for event bodies if there is no store: this prefix and the process id, in the
+/// temporary directory.
+const TEMPORARY_DIR: &str = "slimfaas-events-";
+
+/// Errors of a full or hanging disk, which must not prevent the start.
+const DISK_FAULTS: [io::ErrorKind; 3] = [
+    io::ErrorKind::StorageFull,
+    io::ErrorKind::QuotaExceeded,
+    io::ErrorKind::TimedOut,
+];
+
+/// Structured bodies in files that are parsed at once: each takes memory for its attributes.
+const CHECKS_AT_ONCE: usize = 4;
+
+/// Memory of one delivery in bytes, without the event's head and body, and of one that streams a
+/// file.
+const DELIVERY_BYTES: usize = 4 << 10;
+const FILE_DELIVERY_BYTES: usize = 128 << 10;
+
+/// Limits, counters and body files of event delivery, shared by all cores.
+pub struct Events {
+    pub(super) stats: Arc<EventStats>,
+    pub(super) spool: Spool,
+    pub(super) external: Vec<ExternalTarget>,
+    /// A permit for each event in delivery.
+    at_once: Arc<Semaphore>,
+    /// A permit for each of the `memory_kib` that events in delivery may take.
+    memory: Arc<Semaphore>,
+    memory_kib: u32,
+    pub(super) backlogs: EventBacklogs,
+    /// A permit for each attempt in flight.
+    pub(super) sending: Semaphore,
+    /// A permit for each file that is being parsed.
+    pub(super) checking: Semaphore,
+    pub(super) limits: EventLimits,
+}
+
+/// The directory for event bodies could not be prepared.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to prepare {dir} for event bodies: {source} (check that it is a writable directory)"
+)]
+pub struct EventsError {
+    dir: PathBuf,
+    source: io::Error,
+}
+
+impl Events {
+    /// Prepares an empty directory for large event bodies, which leave `disk_reserve` bytes of its
+    /// disk free.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store's directory is configured but not writable.
+    pub fn open(
+        config: &Config,
+        budget: &ProcessBudget,
+        disk_reserve: u64,
+        instruments: &Instruments,
+    ) -> Result<Self, EventsError> {
+        let limits = effective_limits(config, budget);
+        let spool_limits = SpoolLimits {
+            file_bytes: limits.file_bytes,
+            disk_reserve,
+        };
+        let spool = open_spool(config.store_directory.as_deref(), spool_limits)?;
+
+        let external = config
+            .event_targets
+            .iter()
+            .map(|target| ExternalTarget::new(target, &config.namespace))
+            .collect();
+        let memory_kib = u32::try_from(budget.event_memory / 1024).unwrap_or(u32::MAX);
+
+        Ok(Self {
+            stats: EventStats::register(instruments),
+            spool,
+            external,
+            at_once: Arc::new(Semaphore::new(limits.at_once.min(Semaphore::MAX_PERMITS))),
+            sending: Semaphore::new(limits.deliveries.min(Semaphore::MAX_PERMITS)),
+            checking: Semaphore::new(CHECKS_AT_ONCE),
+            memory: Arc::new(Semaphore::new(memory_kib as usize)),
+            memory_kib,
+            backlogs: EventBacklogs::default(),
+            limits,
+        })
+    }
+
+    /// The budget for bodies in files.
+    pub fn files(&self) -> BudgetState {
+        self.spool.state()
+    }
+
+    /// Returns the number of events that are in delivery to a function.
+    pub(crate) fn backlog(&self, function: &FunctionId) -> usize {
+        self.backlogs.of(function).events
+    }
+
+    /// Counts an event against the limit until the guard is dropped.
+    pub(super) fn begin(&self) -> Result<Publishing, Rejection> {
+        let permit = Arc::clone(&self.at_once).try_acquire_owned();
+        let Ok(permit) = permit else {
+            return Err(Rejection::EventsFull {
+                limit: "events at once",
+            });
+        };
+
+        let stats = Arc::clone(&self.stats);
+        stats.publishing.fetch_add(1, Ordering::Relaxed);
+        Ok(Publishing {
+            stats,
+            _permit: permit,
+        })
+    }
+
+    /// Reserves the memory of an event and its deliveries. An event that exceeds the budget is
+    /// delivered alone.
+    pub(super) fn reserve(
+        &self,
+        head: &request::Parts,
+        payload: &Payload,
+        deliveries: usize,
+    ) -> Result<OwnedSemaphorePermit, Rejection> {
+        let head_bytes = admission::head_bytes(head);
+        let (body_bytes, delivery_bytes) = match payload {
+            Payload::Memory(body) => (body.len(), DELIVERY_BYTES),
+            Payload::File(_) => (0, FILE_DELIVERY_BYTES),
+        };
+        // The deliveries share the body, and each copies the head.
+        let bytes = head_bytes + body_bytes + deliveries * (head_bytes + delivery_bytes);
+
+        let kib = u32::try_from(bytes / 1024)
+            .unwrap_or(u32::MAX)
+            .min(self.memory_kib);
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(kib);
+        permit.map_err(|_exhausted| Rejection::EventsFull {
+            limit: "memory for events",
+        })
+    }
+
+    /// Marks the functions whose backlog exceeds what is free as overloaded. They miss the event
+    /// only for the sake of a subscriber that keeps up; without one, the publisher is asked to
+    /// retry.
+    pub(super) fn shed(
+        &self,
+        connection: &Connection,
+        subscribers: &mut Subscribers,
+    ) -> Result<(), Rejection> {
+        let free = EventUsage {
+            events: self.at_once.available_permits(),
+            kib: self.memory.available_permits(),
+        };
+        let functions = &mut subscribers.functions;
+        subscribers.overloaded = functions
+            .extract_if(.., |call| {
+                self.is_overloaded(connection, call.function(), free)
+            })
+            .collect();
+        if subscribers.overloaded.is_empty() {
+            return Ok(());
+        }
+
+        let another_keeps_up = !subscribers.external.is_empty()
+            || functions.iter().any(|call| self.keeps_up(call.function()));
+        if another_keeps_up {
+            return Ok(());
+        }
+        Err(Rejection::EventsFull {
+            limit: "backlog of a subscriber",
+        })
+    }
+
+    fn is_overloaded(
+        &self,
+        connection: &Connection,
+        function: &Function,
+        free: EventUsage,
+    ) -> bool {
+        let backlog = self.backlogs.of(&function.id);
+        if backlog.keeps_up() {
+            return false;
+        }
+        backlog.exceeds(free) || !connection.admits_call(function, || backlog.events)
+    }
+
+    fn keeps_up(&self, function: &Function) -> bool {
+        function.is_serving && self.backlogs.of(&function.id).keeps_up()
+    }
+}
+
+/// Lowers the configured limits to what requests and the volume allow.
+fn effective_limits(config: &Config, budget: &ProcessBudget) -> EventLimits {
+    let mut limits = config.events;
+    limits.body_bytes = limits.body_bytes.min(config.limits.body_bytes);
+
+    if limits.file_bytes.is_none() && config.store_directory.is_some() {
+        limits.file_bytes = Some(budget.event_files);
+        // A client may use half of the files' budget, so no retry of a larger body could
+        // succeed.
+        let largest = (budget.event_files / 2).max(limits.memory_bytes as u64);
+        limits.body_bytes = limits.body_bytes.min(largest);
+    }
+    limits
+}
+
+/// Opens the spool below the store's directory, or else below the temporary one. Small events need
+/// no file, so only a misconfigured store is an error.
+fn open_spool(store: Option<&Path>, limits: SpoolLimits) -> Result<Spool, EventsError> {
+    let dir = match store {
+        Some(store) => store.join(DIR),
+        None => temporary_directory(),
+    };
+
+    let (spool, prepared) = Spool::open(dir.clone(), limits);
+    match prepared {
+        Ok(()) => {}
+        Err(error) if DISK_FAULTS.contains(&error.kind()) => {
+            tracing::warn!(
+                %error,
+                ?dir,
+                "rejecting large events while the volume is full or hangs"
+            );
+        }
+        Err(source) if store.is_some() => return Err(EventsError { dir, source }),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                dir = %dir.display(),
+                "no directory for large events, rejecting them: set SlimFaas__Store__Directory"
+            );
+        }
+    }
+    Ok(spool)
+}
+
+/// Names this process's temporary directory, and removes those of ended processes.
+fn temporary_directory() -> PathBuf {
+    let dir = std::env::temp_dir().join(format!("{TEMPORARY_DIR}{}", std::process::id()));
+    if let Err(error) = spool::remove_abandoned(&dir, TEMPORARY_DIR) {
+        tracing::warn!(%error, "failed to remove event bodies of earlier processes");
+    }
+    dir
+}
+
+/// An event between the end of its body and the end of its last delivery.
+pub(super) struct Publishing {
+    stats: Arc<EventStats>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Publishing {
+    fn drop(&mut self) {
+        self.stats.publishing.fetch_sub(1, Ordering::Relaxed);
+    }
+}

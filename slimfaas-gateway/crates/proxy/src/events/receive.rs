@@ -1,0 +1,161 @@
+//! Reads and validates the name and the body of an event.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::{HeaderMap, header};
+
+use super::cloud_event::{self, EventTypes, Mode, NotAnEvent};
+use super::limits::Events;
+use super::name::{self, NameError};
+use super::spool::{Payload, SpoolError};
+use crate::budget::body::{Buffer, Purpose};
+use crate::client::request_body::{BodyLimits, Buffered, ClientBody, RequestBody};
+use crate::context::gateway::Gateway;
+use crate::rejection::Rejection;
+use crate::upstream::offer::ForwardFailure;
+
+/// The event's name, if the head has it. Validates binary CloudEvents in any case.
+pub(super) fn name_in_head(
+    segment: Option<&str>,
+    mode: Mode,
+    headers: &HeaderMap,
+) -> Result<Option<String>, Rejection> {
+    let event_type = match mode {
+        Mode::Binary => Some(cloud_event::read_binary(headers)?),
+        Mode::Plain | Mode::Structured | Mode::Batch => None,
+    };
+
+    if let Some(segment) = segment {
+        return Ok(Some(name::from_segment(segment)?));
+    }
+    if let Some(event_type) = event_type {
+        name::check(&event_type)?;
+        return Ok(Some(event_type));
+    }
+    if mode.is_structured() {
+        return Ok(None);
+    }
+
+    let content_type = headers
+        .get(header::CONTENT_TYPE)
+        .map_or("none", |value| value.to_str().unwrap_or("?"));
+    let reason = format!(
+        "this route takes CloudEvents: with ce-… headers, or as application/cloudevents+json or \
+         application/cloudevents-batch+json; the content type is {content_type}"
+    );
+    Err(Rejection::InvalidEvent(reason.into()))
+}
+
+/// Returns the type of the events in a body as their name. A batch must have only one type.
+pub(super) fn name_in_body(types: EventTypes) -> Result<String, Rejection> {
+    let Some(first) = types.event_type else {
+        return Err(Rejection::InvalidEvent("the batch is empty".into()));
+    };
+    if let Some(other) = types.other_type {
+        let reason = format!(
+            "the batch has events of the types {first:?} and {other:?}: send a batch for each type"
+        );
+        return Err(Rejection::InvalidEvent(reason.into()));
+    }
+
+    name::check(&first)?;
+    Ok(first)
+}
+
+/// Reads the whole body, within the budgets of `client`.
+pub(super) async fn read_body(
+    gateway: &Gateway,
+    events: &Events,
+    client: IpAddr,
+    name: Option<&str>,
+    mode: Mode,
+    body: ClientBody,
+) -> Result<Payload, ForwardFailure> {
+    let mut limit = events.limits.body_bytes;
+    if mode.is_structured() {
+        limit = limit.min(events.limits.structured_bytes);
+    }
+    body.check_size(limit)?;
+    let body = RequestBody::new(body, BodyLimits::of(&gateway.limits).with_size(limit));
+
+    let purpose = Purpose::Event(name.unwrap_or_default().into());
+    let buffer = gateway.body_memory.buffer(client, purpose).await?;
+    let arrival = Arc::clone(buffer.arrival());
+    arrival
+        .unless_revoked(buffer_body(events, body, buffer))
+        .await?
+}
+
+/// Keeps a small body in memory, and writes a large one to the spool.
+async fn buffer_body(
+    events: &Events,
+    body: RequestBody,
+    mut buffer: Buffer,
+) -> Result<Payload, ForwardFailure> {
+    let limit = events.limits.memory_bytes;
+    let mut body = match body.whole_within(limit, &mut buffer).await? {
+        Buffered::Whole(bytes) => return Ok(Payload::Memory(bytes)),
+        Buffered::Larger(body) => body,
+    };
+
+    let mut writer = events.spool.write(&buffer).await.map_err(Rejection::from)?;
+    while let Some(data) = body.next_data().await? {
+        buffer.arrival().received(data.len());
+        writer.write(data).await.map_err(Rejection::from)?;
+    }
+    Ok(Payload::File(writer.finish()))
+}
+
+/// Validates a structured body, and returns the types of its events. A file is parsed on a blocking
+/// thread.
+pub(super) async fn check_body(
+    events: &Events,
+    mode: Mode,
+    payload: &Payload,
+) -> Result<EventTypes, Rejection> {
+    if !mode.is_structured() {
+        return Ok(EventTypes::default());
+    }
+    let file = match payload {
+        Payload::Memory(bytes) => return Ok(cloud_event::read_structured(mode, &**bytes)?),
+        Payload::File(file) => file.open().map_err(SpoolError::Disk)?,
+    };
+
+    let _permit = events.checking.acquire().await;
+    let check = tokio::task::spawn_blocking(move || {
+        cloud_event::read_structured(mode, io::BufReader::new(file))
+    });
+    Ok(check.await.expect("parsing an event does not panic")?)
+}
+
+impl From<NotAnEvent> for Rejection {
+    fn from(error: NotAnEvent) -> Self {
+        match error {
+            NotAnEvent::Format(reason) => Self::UnsupportedEventFormat(reason.into()),
+            NotAnEvent::Invalid(reason) => Self::InvalidEvent(reason.into()),
+        }
+    }
+}
+
+impl From<NameError> for Rejection {
+    fn from(error: NameError) -> Self {
+        Self::InvalidEvent(error.to_string().into())
+    }
+}
+
+impl From<SpoolError> for Rejection {
+    fn from(error: SpoolError) -> Self {
+        match error {
+            SpoolError::Full(_) => Self::EventsFull {
+                limit: "bytes of bodies in files",
+            },
+            SpoolError::DiskFull => Self::StorageFull,
+            SpoolError::Disk(error) => {
+                tracing::error!(%error, "failed to write an event body: check the disk");
+                Self::StorageFull
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Finds the functions and external addresses to which a publisher may send an event.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use slimfaas_config::EventTarget;
+use slimfaas_model::caller::Caller;
+use slimfaas_model::path::RequestPath;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_model::visibility::Visibility;
+use slimfaas_registry::view::{Endpoint, Function};
+
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::delivery::AuthorizedDelivery;
+use crate::context::connection::Connection;
+use crate::rejection::Rejection;
+
+/// An address outside the cluster that subscribes to one event.
+pub(super) struct ExternalTarget {
+    event: String,
+    visibility: Visibility,
+    endpoint: Arc<Endpoint>,
+    /// The gateway's namespace, whose callers may publish to a private target.
+    namespace: String,
+}
+
+impl ExternalTarget {
+    pub(super) fn new(target: &EventTarget, namespace: &str) -> Self {
+        let url = &target.url;
+        let endpoint = Endpoint::new(&url.origin().into(), url.clone(), UpstreamProtocol::Http1);
+        Self {
+            event: target.event.clone(),
+            visibility: target.visibility,
+            endpoint: Arc::new(endpoint),
+            namespace: namespace.to_owned(),
+        }
+    }
+
+    fn authorize(&self, publisher: &Caller) -> Option<DeliveryTarget> {
+        let authorized = AuthorizedDelivery::external(self.visibility, publisher, &self.namespace)?;
+        Some(DeliveryTarget::External(
+            authorized,
+            Arc::clone(&self.endpoint),
+        ))
+    }
+}
+
+/// The destination of one delivery.
+pub(super) enum DeliveryTarget {
+    Replica(AuthorizedCall, Arc<Endpoint>),
+    External(AuthorizedDelivery<'static>, Arc<Endpoint>),
+    /// The function has no replica, or waits for a dependency.
+    Asleep(AuthorizedCall),
+    /// The backlog of the function is too large for another event.
+    Overloaded(AuthorizedCall),
+}
+
+impl DeliveryTarget {
+    /// Returns all ready replicas, each address once: a URL template may have one for all of them.
+    pub(super) fn all_of(subscriber: AuthorizedCall) -> Vec<Self> {
+        if !subscriber.function().is_serving {
+            return vec![Self::Asleep(subscriber)];
+        }
+
+        let endpoints = &subscriber.function().endpoints;
+        let mut urls = HashSet::with_capacity(endpoints.len());
+        let mut targets = Vec::with_capacity(endpoints.len());
+        for endpoint in endpoints.iter() {
+            let is_new = urls.insert(&endpoint.direct().url);
+            if is_new {
+                targets.push(Self::Replica(subscriber.clone(), Arc::clone(endpoint)));
+            }
+        }
+        targets
+    }
+}
+
+/// The authorized receivers of one event.
+pub(super) struct Subscribers {
+    pub(super) functions: Vec<AuthorizedCall>,
+    /// Functions that miss the event because of their backlog.
+    pub(super) overloaded: Vec<AuthorizedCall>,
+    pub(super) external: Vec<DeliveryTarget>,
+}
+
+impl Subscribers {
+    /// Finds the subscribers that `caller` may publish to. If there is none, records a denial for
+    /// each private one.
+    pub(super) fn find(
+        connection: &Connection,
+        targets: &[ExternalTarget],
+        caller: &Caller,
+        event: &str,
+        path: &RequestPath<'_>,
+    ) -> Result<Self, Rejection> {
+        let view = connection.gateway().registry.view();
+        let mut functions: Vec<_> = view
+            .iter()
+            .filter_map(|function| AuthorizedCall::event(function, caller, event, path))
+            .collect();
+        functions.sort_unstable_by(|left, right| left.function().id.cmp(&right.function().id));
+
+        let external: Vec<_> = targets
+            .iter()
+            .filter(|target| target.event == event)
+            .filter_map(|target| target.authorize(caller))
+            .collect();
+
+        if functions.is_empty() && external.is_empty() {
+            // The gateway may publish to every subscriber.
+            for function in view.iter() {
+                if AuthorizedCall::event(function, &Caller::Gateway, event, path).is_some() {
+                    connection.record_denial(caller, function);
+                }
+            }
+            return Err(Rejection::NotFound);
+        }
+        Ok(Self {
+            functions,
+            overloaded: Vec::new(),
+            external,
+        })
+    }
+
+    /// Returns the functions that an external publisher would not have reached.
+    pub(super) fn private(
+        &self,
+        event: &str,
+        path: &RequestPath<'_>,
+    ) -> impl Iterator<Item = &Arc<Function>> {
+        let functions = self.functions.iter().map(AuthorizedCall::function);
+        functions.filter(move |function| {
+            AuthorizedCall::event(function, &Caller::Outside, event, path).is_none()
+        })
+    }
+
+    /// Returns the number of deliveries. A sleeping function counts as one.
+    pub(super) fn deliveries(&self) -> usize {
+        let replicas: usize = self
+            .functions
+            .iter()
+            .map(|subscriber| subscriber.function().endpoints.len().max(1))
+            .sum();
+        replicas + self.external.len()
+    }
+}

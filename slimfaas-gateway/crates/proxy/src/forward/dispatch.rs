@@ -1,0 +1,176 @@
+//! Offers a request to the endpoints of its function until one accepts it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use slimfaas_platform::clock::{self, Instant, Tick};
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::Function;
+
+use super::wake::{self, WakePolicy};
+use super::web::affinity::Placement;
+use crate::authorize::call::AuthorizedCall;
+use crate::context::gateway::{Core, Gateway};
+use crate::context::trace::{self, Trace};
+use crate::rejection::Rejection;
+use crate::upstream::offer::{self, ForwardFailure, Offer};
+use crate::upstream::outbound::UpstreamResponse;
+use crate::upstream::slot::{Slot, SlotUse, WaitingRequest};
+
+/// Connection attempts per request.
+pub(crate) const CONNECT_ATTEMPTS_MAX: u32 = 10;
+
+/// Maximum pause after all endpoints have refused a connection.
+const CONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Time for the response to a call that came by a Service. A direct call has no timeout.
+const UNTIMED: Duration = Duration::from_hours(24);
+
+/// Pause between further connection attempts while a Service does not route to its ready pods yet.
+pub(crate) const SERVICE_PAUSE: Duration = Duration::from_millis(500);
+
+/// A function's response whose body has not been relayed yet.
+pub(crate) struct Forwarded<R = UpstreamResponse> {
+    pub(crate) response: R,
+    pub(crate) slot: Slot,
+    pub(crate) cold_start: Option<Box<ColdStart>>,
+    /// The request has thawed its pod.
+    pub(crate) was_frozen: bool,
+}
+
+/// Waits for an endpoint and a slot, then sends the request. Retries with another endpoint while
+/// nothing was sent.
+pub(crate) async fn forward<R: Offer>(
+    core: &Core,
+    authorized: AuthorizedCall,
+    mut request: R,
+    placement: Placement,
+    now: Tick,
+    trace: &mut Trace,
+) -> Result<Forwarded<R::Response>, ForwardFailure<R>> {
+    let gateway = &*core.gateway;
+    let mut function = authorized.into_function();
+    let mut attempts = 0;
+    let mut cold_start = None;
+
+    loop {
+        if function.is_serving {
+            trace::ready(gateway, trace, None);
+        } else if placement.kind == SlotUse::Passive {
+            return Err(ForwardFailure::Unsent(request));
+        } else {
+            let policy = WakePolicy::for_call(&gateway.limits, &function);
+            let ready = wake::ready(gateway, &function, policy).await?;
+            ready.record(gateway, trace);
+            function = ready.function;
+            cold_start = ready.cold_start.or(cold_start);
+        }
+
+        let slot_timeout = gateway.limits.slot_timeout;
+        let Some(slot) = placement
+            .acquire(gateway, &function, now, attempts, slot_timeout)
+            .await?
+        else {
+            function = reload(gateway, &function)?;
+            continue;
+        };
+
+        let timeout = response_timeout(&function, &request);
+        let was_frozen = is_frozen(&function, &slot, now);
+        trace::begin_attempt(trace, &slot, &mut request);
+        let sent = offer::send(&core.pool, placement.endpoint(&slot), request, timeout).await;
+        trace::end_attempt(trace, &sent);
+        match sent {
+            Ok(response) => {
+                if was_frozen {
+                    function.live.freezing.thawed(&slot.endpoint.pod);
+                }
+                return Ok(Forwarded {
+                    response,
+                    slot,
+                    cold_start,
+                    was_frozen,
+                });
+            }
+            Err(ForwardFailure::Unsent(unsent)) => request = unsent,
+            Err(failure) => return Err(failure),
+        }
+
+        attempts += 1;
+        let deadline = now + gateway.limits.wake_timeout.unwrap_or(timeout);
+        match back_off(gateway, &function, slot, attempts, deadline).await? {
+            AfterRefusal::Retry => function = reload(gateway, &function)?,
+            AfterRefusal::GiveUp => return Err(ForwardFailure::Unsent(request)),
+        }
+    }
+}
+
+enum AfterRefusal {
+    Retry,
+    GiveUp,
+}
+
+/// Releases the slot of a refused connection, and waits until another attempt is worthwhile. A
+/// Service that does not route to its ready pods yet is retried until `deadline`.
+async fn back_off(
+    gateway: &Gateway,
+    function: &Function,
+    slot: Slot,
+    attempts: u32,
+    deadline: Tick,
+) -> Result<AfterRefusal, Rejection> {
+    let is_lagging = slot.endpoint.is_lagging();
+    let waiting_max = gateway.limits.waiting_per_function;
+    let _waiting = if is_lagging {
+        Some(WaitingRequest::enter(function, waiting_max)?)
+    } else {
+        None
+    };
+    drop(slot);
+
+    if attempts >= CONNECT_ATTEMPTS_MAX {
+        if !is_lagging || Tick::of(clock::now()) >= deadline {
+            return Ok(AfterRefusal::GiveUp);
+        }
+        tokio::time::sleep(SERVICE_PAUSE).await;
+    } else if attempts as usize >= function.endpoints.len() {
+        // All endpoints refused: the view is about to change, or the function is overloaded.
+        let _ = tokio::time::timeout(CONNECT_PAUSE, function.live.changed()).await;
+    }
+    Ok(AfterRefusal::Retry)
+}
+
+/// Returns the function's state in the current view.
+fn reload(gateway: &Gateway, function: &Function) -> Result<Arc<Function>, Rejection> {
+    let current = gateway.registry.view().function(&function.id).cloned();
+    current.ok_or(Rejection::FunctionRemoved)
+}
+
+fn response_timeout(function: &Function, request: &impl Offer) -> Duration {
+    if request.is_untimed() {
+        UNTIMED
+    } else {
+        function.spec.sync_calls.http_timeout
+    }
+}
+
+#[inline]
+fn is_frozen(function: &Function, slot: &Slot, now: Tick) -> bool {
+    function.spec.freeze_for.is_some() && function.live.freezing.is_frozen(&slot.endpoint.pod, now)
+}
+
+/// Returns the `Server-Timing` value for a request that waited for a cold start or a thaw.
+pub(crate) fn server_timing(
+    cold_start: Option<&ColdStart>,
+    was_frozen: bool,
+    started: Instant,
+) -> Option<String> {
+    match cold_start {
+        Some(cold_start) => Some(cold_start.server_timing()),
+        None if was_frozen => {
+            let millis = started.elapsed().as_secs_f64() * 1000.0;
+            Some(format!("frozen;dur={millis:.3}"))
+        }
+        None => None,
+    }
+}

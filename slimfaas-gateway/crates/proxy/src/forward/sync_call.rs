@@ -1,0 +1,273 @@
+//! Serves an authorized synchronous call that hyper has parsed.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request};
+use slimfaas_config::Limits;
+use slimfaas_model::function::FunctionId;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_platform::clock::Tick;
+use slimfaas_registry::start::ColdStart;
+use slimfaas_registry::view::Function;
+
+use super::dispatch::{self, Forwarded, server_timing};
+use super::retry;
+use super::web::affinity::{Placement, Session};
+use super::web::mount::Mount;
+use super::web::no_wake::{self, PassiveReason};
+use super::web::{self, waiting_page};
+use crate::authorize::call::AuthorizedCall;
+use crate::client::request_body::{BodyLimits, ClientBody, RequestBody};
+use crate::context::connection::Connection;
+use crate::context::gateway::Gateway;
+use crate::rejection::Rejection;
+use crate::response::body::Body;
+use crate::response::outcome::RequestOutcome;
+use crate::response::respond;
+use crate::route::router::FunctionCall;
+use crate::upstream::offer::ForwardFailure;
+use crate::upstream::outbound::{self, Outbound};
+use crate::upstream::slot::SlotUse;
+use crate::wire::headers;
+
+/// Prometheus and compatible collectors send this header with each scrape.
+const SCRAPE_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
+
+/// Answers in place of the function where its annotations say so, and forwards the call otherwise.
+/// `pending_events` counts the undelivered events of a function.
+pub(crate) async fn serve(
+    mut authorized: AuthorizedCall,
+    call: FunctionCall<'_>,
+    head: request::Parts,
+    body: ClientBody,
+    mut outcome: RequestOutcome,
+    pending_events: impl FnOnce(&FunctionId) -> usize,
+) -> Response<Body> {
+    let connection = Rc::clone(&outcome.connection);
+    let gateway = connection.gateway();
+    let function = authorized.function();
+
+    let passive = passive_reason(&connection, function, &call, &head);
+    if let Some(reason) = passive {
+        outcome.set_passive(function);
+        if let Some(answer) = no_wake::answer(function, reason) {
+            return outcome.answer_or_reject(answer);
+        }
+    } else {
+        outcome.set_function(function);
+    }
+
+    let mount = Mount::of(&head, call.path_offset, function.spec.web.preserves_host);
+    if let Some(redirect) = redirect_to_root(&mount, &call, &head) {
+        return outcome.answer(redirect);
+    }
+
+    if !connection.admits_call(function, || pending_events(&function.id)) {
+        return outcome.reject(Rejection::TooManyConnections);
+    }
+    if let Err(rejection) = body.check_size(gateway.limits.body_bytes) {
+        return outcome.reject(rejection);
+    }
+    let body = RequestBody::new(body, call_body_limits(&gateway.limits, function, &head));
+
+    let mut cold_start = None;
+    if waiting_page::applies(function) && web::is_navigation(&head) {
+        // Boxed to keep the future of other calls small.
+        let ready = match Box::pin(waiting_page::wait(gateway, function, &mut outcome.trace)).await
+        {
+            Ok(ready) => ready,
+            Err(rejection) => {
+                return outcome.answer_or_reject(waiting_page::answer(function, rejection));
+            }
+        };
+        authorized.refresh(ready.function);
+        cold_start = ready.cold_start;
+    }
+
+    let call = SyncCall {
+        authorized,
+        path_offset: call.path_offset,
+        mount,
+        passive,
+        cold_start,
+    };
+    call.forward(&connection, Outbound::new(head, body), outcome)
+        .await
+}
+
+/// A call that its function must answer.
+struct SyncCall {
+    authorized: AuthorizedCall,
+    /// See [`FunctionCall::path_offset`].
+    path_offset: usize,
+    mount: Mount,
+    passive: Option<PassiveReason>,
+    /// The start that ended before a waiting page was due.
+    cold_start: Option<Box<ColdStart>>,
+}
+
+impl SyncCall {
+    async fn forward(
+        self,
+        connection: &Connection,
+        mut outbound: Box<Outbound>,
+        mut outcome: RequestOutcome,
+    ) -> Response<Body> {
+        let retry_client = self.retry_client(connection, &outbound.head.headers);
+        self.rewrite_request(connection, &mut outbound);
+        let session = Session::extract(self.authorized.function(), &mut outbound.head.headers);
+        let placement = self.placement(session.as_ref());
+
+        let core = &connection.core;
+        let authorized = self.authorized.clone();
+        let now = Tick::of(outcome.started);
+        let trace = &mut outcome.trace;
+        let forwarded = match retry_client {
+            None => dispatch::forward(core, authorized, outbound, placement, now, trace).await,
+            Some(client) => {
+                // Boxed to keep the future of calls without retries small.
+                let retrying =
+                    retry::forward(core, client, authorized, outbound, placement, now, trace);
+                Box::pin(retrying).await
+            }
+        };
+
+        match forwarded {
+            Ok(forwarded) => self.respond(forwarded, session.as_ref(), outcome),
+            Err(ForwardFailure::Final(rejection)) => outcome.reject(rejection),
+            Err(ForwardFailure::Unsent(_)) => {
+                outcome.answer_or_reject(self.answer_unsent(connection.gateway()))
+            }
+            Err(ForwardFailure::ClientGone) => outcome.abandon(),
+        }
+    }
+
+    /// Returns the client that the buffered body is accounted to, or `None` if the call is not
+    /// retried.
+    fn retry_client(&self, connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
+        let policy = &self.authorized.function().spec.sync_calls;
+        // Waiting for a retry would count as activity of the function.
+        if policy.retry_delays.is_empty() || self.passive.is_some() {
+            return None;
+        }
+        Some(connection.client(headers))
+    }
+
+    fn rewrite_request(&self, connection: &Connection, outbound: &mut Outbound) {
+        let protocols = &self.authorized.function().spec.upgrade_protocols;
+        outbound::prepare(
+            &mut outbound.head,
+            self.path_offset,
+            connection.peer_header(),
+            protocols,
+        );
+        self.mount.announce(&mut outbound.head.headers);
+        outbound.host = self.mount.preserved_host().cloned();
+        outbound.is_untimed = connection.service.is_some();
+    }
+
+    fn placement(&self, session: Option<&Session>) -> Placement {
+        let kind = match self.passive {
+            Some(_) => SlotUse::Passive,
+            None => SlotUse::Synchronous,
+        };
+        Placement {
+            kind,
+            affinity: session.map(|session| session.affinity),
+        }
+    }
+
+    /// Rewrites the function's response for the client, and starts to relay its body.
+    fn respond(
+        self,
+        forwarded: Forwarded,
+        session: Option<&Session>,
+        outcome: RequestOutcome,
+    ) -> Response<Body> {
+        let Forwarded {
+            mut response,
+            slot,
+            cold_start,
+            was_frozen,
+        } = forwarded;
+
+        let headers = response.response.headers_mut();
+        headers::prepare_response(headers);
+        let endpoint = self.placement(session).endpoint(&slot);
+        self.mount.relocate(headers, &endpoint.url);
+        if let Some(session) = session {
+            session.bind(self.authorized.function(), slot.endpoint.tag, headers);
+        }
+
+        let cold_start = cold_start.or(self.cold_start);
+        if let Some(timing) = server_timing(cold_start.as_deref(), was_frozen, outcome.started)
+            && let Ok(timing) = HeaderValue::try_from(timing)
+        {
+            headers.append(HeaderName::from_static("server-timing"), timing);
+        }
+
+        respond::relay(response, slot, outcome)
+    }
+
+    /// Answers a call that reached no endpoint. A passive call may have let its function go to
+    /// sleep.
+    fn answer_unsent(&self, gateway: &Gateway) -> Result<Response<Body>, Rejection> {
+        let id = &self.authorized.function().id;
+        if let Some(reason) = self.passive
+            && let Some(current) = gateway.registry.view().function(id)
+            && let Some(answer) = no_wake::answer(current, reason)
+        {
+            return answer;
+        }
+        Err(Rejection::ConnectFailed)
+    }
+}
+
+/// Returns why the call must neither wake the function nor keep it awake, if so.
+fn passive_reason(
+    connection: &Connection,
+    function: &Function,
+    call: &FunctionCall<'_>,
+    head: &request::Parts,
+) -> Option<PassiveReason> {
+    let headers = &head.headers;
+    if let Some(service) = &connection.service
+        && (service.authorization.is_passive() || headers.contains_key(SCRAPE_HEADER))
+    {
+        return Some(PassiveReason::ExemptCaller);
+    }
+
+    let is_monitor = no_wake::applies(
+        &function.spec.web,
+        &head.method,
+        || call.path.clone(),
+        || headers.get(header::USER_AGENT).map(HeaderValue::as_bytes),
+    );
+    is_monitor.then_some(PassiveReason::Monitor)
+}
+
+/// Redirects a browser from `/function/name` to `/function/name/`.
+fn redirect_to_root(
+    mount: &Mount,
+    call: &FunctionCall<'_>,
+    head: &request::Parts,
+) -> Option<Response<Body>> {
+    let lacks_slash = call.path_offset == head.uri.path().len();
+    if !lacks_slash || !web::is_navigation(head) {
+        return None;
+    }
+    mount.redirect_to_root(head.uri.query())
+}
+
+fn call_body_limits(limits: &Limits, function: &Function, head: &request::Parts) -> BodyLimits {
+    let mut limits = BodyLimits::of(limits);
+    // A gRPC stream may pause between messages for any time, like a WebSocket.
+    if function.spec.protocol == UpstreamProtocol::H2c
+        && let Some(content_type) = head.headers.get(header::CONTENT_TYPE)
+        && content_type.as_bytes().starts_with(b"application/grpc")
+    {
+        limits.bytes_per_second = 0;
+    }
+    limits
+}

@@ -1,0 +1,198 @@
+//! Relays the connections of a Service whose protocol is not HTTP.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
+use slimfaas_platform::clock::Tick;
+use slimfaas_platform::net::{self, TcpStream};
+use slimfaas_registry::view::{Endpoint, Function};
+
+use super::dispatch;
+use super::web::affinity::Placement;
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::service::ServiceAuthorization;
+use crate::context::connection::Connection;
+use crate::context::stats;
+use crate::rejection::Rejection;
+use crate::response::outcome::RequestOutcome;
+use crate::upstream::offer::{ForwardFailure, Offer};
+use crate::upstream::pool::Pool;
+use crate::upstream::slot::SlotUse;
+
+/// Time after which a silent client counts as one of another protocol than HTTP.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Bytes that are enough for a method and the start of a target.
+const PEEKED_BYTES: usize = 64;
+
+/// The ways in which the target of an HTTP request can start.
+const TARGET_STARTS: [&[u8]; 4] = [b"/", b"*", b"http:", b"https:"];
+
+/// Returns whether the connection is relayed as bytes: by the function's annotation, or because
+/// it is not HTTP.
+pub(crate) async fn is_relayed(
+    service: &ServiceAuthorization,
+    function: &Function,
+    stream: &TcpStream,
+) -> bool {
+    if function.spec.is_tcp {
+        return true;
+    }
+    if !service.may_relay() {
+        return false;
+    }
+
+    let mut start = [0; PEEKED_BYTES];
+    match tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut start)).await {
+        Ok(read) => read.is_ok_and(|length| !may_be_http(&start[..length])),
+        // In protocols such as MySQL's, the server speaks first.
+        Err(_elapsed) => true,
+    }
+}
+
+/// Returns whether a connection's first bytes may begin a request line or the HTTP/2 preface.
+fn may_be_http(start: &[u8]) -> bool {
+    let method_length = start
+        .iter()
+        .take_while(|byte| byte.is_ascii_uppercase() || **byte == b'-')
+        .count();
+
+    match &start[method_length..] {
+        [] | [b' '] => true,
+        // The target may be incomplete.
+        [b' ', target @ ..] if method_length > 0 => TARGET_STARTS
+            .iter()
+            .any(|prefix| target.starts_with(prefix) || prefix.starts_with(target)),
+        _ => false,
+    }
+}
+
+/// Wakes the function, and copies bytes both ways until both sides have closed. A failure closes
+/// the connection.
+pub(crate) async fn relay(
+    mut client: TcpStream,
+    connection: &Rc<Connection>,
+    service: &ServiceAuthorization,
+    function: Arc<Function>,
+) {
+    let mut outcome =
+        RequestOutcome::begin(connection, &Method::CONNECT, Version::HTTP_11, || "/", None);
+    if connection.admit(None).is_err() || !connection.admits_call(&function, || 0) {
+        return outcome.rejected(&Rejection::TooManyConnections);
+    }
+    let Some(authorized) = service.any_request(&function) else {
+        return outcome.rejected(&Rejection::NotFound);
+    };
+
+    stats::count_service_call(&function);
+    let kind = if service.is_passive() {
+        outcome.set_passive(&function);
+        SlotUse::Passive
+    } else {
+        outcome.set_function(&function);
+        SlotUse::Synchronous
+    };
+
+    let mut drain = connection.drain.clone();
+    let ended = tokio::select! {
+        biased; // received data is forwarded first
+        ended = connect_and_copy(&mut client, authorized, kind, &mut outcome) => ended,
+        () = drain.forced() => Ok(Ok(())),
+    };
+
+    match ended {
+        Ok(ended) => {
+            outcome.set_status(StatusCode::OK);
+            outcome.tunnel_ended(ended);
+        }
+        Err(ForwardFailure::Final(rejection)) => outcome.rejected(&rejection),
+        Err(ForwardFailure::Unsent(_) | ForwardFailure::ClientGone) => {
+            outcome.rejected(&Rejection::ConnectFailed);
+        }
+    }
+}
+
+/// Connects to a pod, and returns the result of copying. The slot is held until then.
+async fn connect_and_copy(
+    client: &mut TcpStream,
+    authorized: AuthorizedCall,
+    kind: SlotUse,
+    outcome: &mut RequestOutcome,
+) -> Result<io::Result<()>, ForwardFailure<TcpOffer>> {
+    let core = &outcome.connection.core;
+    let offer = TcpOffer {
+        connect_timeout: core.gateway.limits.connect_timeout,
+    };
+    let placement = Placement {
+        kind,
+        affinity: None,
+    };
+    let now = Tick::of(outcome.started);
+    let mut forwarded =
+        dispatch::forward(core, authorized, offer, placement, now, &mut outcome.trace).await?;
+
+    let copied = tokio::io::copy_bidirectional(client, &mut forwarded.response).await;
+    Ok(copied.map(drop))
+}
+
+/// A connection that needs an endpoint.
+struct TcpOffer {
+    connect_timeout: Duration,
+}
+
+impl Offer for TcpOffer {
+    type Response = TcpStream;
+
+    fn set_header(&mut self, _: HeaderName, _: HeaderValue) {}
+
+    async fn send(
+        self,
+        _: &Rc<Pool>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<TcpStream, ForwardFailure<Self>> {
+        net::connect(&endpoint.direct().url.address, self.connect_timeout)
+            .await
+            .map_err(|_refused| ForwardFailure::Unsent(self))
+    }
+
+    fn status(_: &TcpStream) -> StatusCode {
+        StatusCode::OK
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_protocols_are_told_from_http() {
+        for start in [
+            "",
+            "GE",
+            "GET ",
+            "GET /a HTTP/1.1",
+            "PRI * HTTP/2.0",
+            "M-SEARCH *",
+            "GET ht",
+            "GET http://a/",
+        ] {
+            assert!(may_be_http(start.as_bytes()), "{start:?}");
+        }
+
+        // PostgreSQL, TLS, Redis in both forms, AMQP, memcached and SSH.
+        for start in [
+            "\0\0\0\x08",
+            "\x16\x03\x01",
+            "*1\r\n",
+            "GET key\r\n",
+            "AMQP\0",
+            "get /a",
+            "SSH-2.0",
+        ] {
+            assert!(!may_be_http(start.as_bytes()), "{start:?}");
+        }
+    }
+}

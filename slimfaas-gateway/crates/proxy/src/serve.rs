@@ -1,0 +1,351 @@
+//! The life of a request that hyper has parsed: [`serve_request`] calls the stages in order.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header, request};
+use hyper::body::Incoming;
+use slimfaas_model::path::RequestPath;
+use slimfaas_registry::view::Function;
+use slimfaas_telemetry::tracer::TRACEPARENT;
+
+use crate::authorize::call::AuthorizedCall;
+use crate::authorize::callback_url;
+use crate::client::request_body::ClientBody;
+use crate::client::streams::Stream;
+use crate::context::connection::Connection;
+use crate::context::stats;
+use crate::events::{Events, publish};
+use crate::forward::sync_call;
+use crate::gateway_api::{self, GatewayApi};
+use crate::queued::enqueue::{self, Intake};
+use crate::rejection::Rejection;
+use crate::response::body::Body;
+use crate::response::cors;
+use crate::response::outcome::RequestOutcome;
+use crate::route;
+use crate::route::router::{self, CompletionReport, EventCall, FunctionCall, Route};
+
+/// The receivers of all requests other than synchronous calls.
+#[derive(Clone)]
+pub struct Handlers {
+    /// Answers all requests that are not for a function.
+    pub api: Arc<dyn GatewayApi>,
+    /// Stores asynchronous calls; `None` if this gateway has no store.
+    pub intake: Option<Arc<dyn Intake>>,
+    /// Delivers events.
+    pub events: Arc<Events>,
+}
+
+/// A [`Route`] that the caller may use.
+enum AuthorizedRoute<'a> {
+    Call(AuthorizedCall, FunctionCall<'a>),
+    Enqueue(AuthorizedCall, FunctionCall<'a>),
+    Completion(AuthorizedCall, CompletionReport<'a>),
+    /// Each subscriber is authorized later, since the event's name may be in the body.
+    Event(EventCall<'a>),
+    /// The API authorizes its routes itself.
+    GatewayApi,
+}
+
+/// Serves a request up to the head of its response. The body and the outcome outlive this call.
+/// `stream` is set for HTTP/2.
+pub(crate) async fn serve_request(
+    connection: Rc<Connection>,
+    handlers: Rc<Handlers>,
+    request: Request<Incoming>,
+    stream: Option<Rc<Stream>>,
+) -> Response<Body> {
+    let gateway = connection.gateway();
+    let (mut head, body) = request.into_parts();
+    let version = head.version;
+    let target = router::target_of(&head.uri);
+    let body = ClientBody::new(body, version, &connection.activity);
+    let parent = head.headers.get(TRACEPARENT);
+    let outcome =
+        RequestOutcome::begin(&connection, &head.method, version, || target.path(), parent);
+
+    // Route.
+    let host = match check_host(&connection, &head) {
+        Ok(host) => host,
+        Err(rejection) => return outcome.reject(rejection),
+    };
+    let route = find_route(&connection, &mut head, host.as_deref(), &target);
+    if !matches!(route, Ok(Route::GatewayApi)) {
+        remove_api_token(&*handlers.api, &mut head.headers);
+    }
+
+    // Admit.
+    let is_admitted = admit(&connection, stream.as_deref(), &route).is_ok();
+    let Ok(_large_head) = gateway.admission.head(&connection.admitted, &head) else {
+        return outcome.reject(overloaded(&route));
+    };
+
+    // Authorize.
+    let route = if is_admitted {
+        authorize(&connection, route, &head).await
+    } else {
+        Err(overloaded(&route))
+    };
+
+    // Apply CORS, unless the function does.
+    let origins = gateway.origin_policy.cors_for(&head);
+    let mut origin = None;
+    if host.is_none() && !function_owns_cors(&route) {
+        origin = cors_origin(&connection, &*handlers.api, &head);
+        if is_admitted && is_preflight(&connection, &head) {
+            return outcome.answer(cors::preflight(origins, &head, origin.as_ref()));
+        }
+    }
+
+    // Forward. The other futures are boxed to keep that of synchronous calls small.
+    let intake = handlers.intake.as_deref();
+    let events = &handlers.events;
+    let mut response = match route {
+        Ok(AuthorizedRoute::Call(authorized, call)) => {
+            sync_call::serve(authorized, call, head, body, outcome, |id| {
+                events.backlog(id)
+            })
+            .await
+        }
+        Ok(AuthorizedRoute::Enqueue(authorized, call)) => {
+            let storing = enqueue::serve(intake, authorized, call.path_offset, head, body, outcome);
+            Box::pin(storing).await
+        }
+        Ok(AuthorizedRoute::Completion(authorized, report)) => {
+            Box::pin(enqueue::complete(intake, authorized, report, outcome)).await
+        }
+        Ok(AuthorizedRoute::Event(call)) => {
+            Box::pin(publish::serve(events, call, head, body, outcome)).await
+        }
+        Ok(AuthorizedRoute::GatewayApi) => {
+            let api = &*handlers.api;
+            let serving = gateway_api::serve(api, stream.as_deref(), &head, &target, body, outcome);
+            Box::pin(serving).await
+        }
+        Err(rejection) => outcome.reject(rejection),
+    };
+
+    // Respond.
+    if let Some(origin) = &origin {
+        cors::annotate(origins, origin, response.headers_mut());
+    }
+    if let Some(guard) = connection.guard() {
+        guard.protect(target.path(), response.headers_mut());
+    }
+    announce_close(&connection, &mut response, version);
+    if let Some(stream) = stream {
+        response.body_mut().offer_on(stream);
+    }
+    response
+}
+
+/// Checks the host and origin of a request, and returns its host name if that belongs to functions.
+fn check_host(connection: &Connection, head: &request::Parts) -> Result<Option<String>, Rejection> {
+    let gateway = connection.gateway();
+    let host = router::function_host(head, gateway.registry.view().host_rules())?;
+    if let Err(untrusted) = gateway.origin_policy.check_local(head) {
+        gateway.origin_policy.report(head, untrusted);
+        return Err(untrusted.into());
+    }
+
+    // A Service's port is like a host of its function.
+    if let Some(service) = &connection.service {
+        return Ok(Some(service.authorization.function().name.to_string()));
+    }
+    // A guarded port has the same routes for all hosts.
+    if connection.guard().is_some() {
+        return Ok(None);
+    }
+    Ok(host)
+}
+
+/// Finds the route, among those that result callbacks and the port's guard leave open.
+fn find_route<'a>(
+    connection: &Connection,
+    head: &mut request::Parts,
+    host: Option<&'a str>,
+    target: &'a PathAndQuery,
+) -> Result<Route<'a>, Rejection> {
+    let route = router::route(&head.method, host, target)
+        .and_then(|route| callback_url::confine(head, route));
+    match connection.guard() {
+        Some(guard) => guard.authorize(&connection.gateway().origin_policy, head, route),
+        None => route,
+    }
+}
+
+/// Keeps a token of the gateway's API from reaching a function.
+fn remove_api_token(api: &dyn GatewayApi, headers: &mut HeaderMap) {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    if values.any(|value| api.is_api_token(value.as_bytes())) {
+        headers.remove(header::AUTHORIZATION);
+    }
+}
+
+/// Counts the request against the connection budget.
+fn admit(
+    connection: &Connection,
+    stream: Option<&Stream>,
+    route: &Result<Route<'_>, Rejection>,
+) -> Result<(), Rejection> {
+    match route {
+        // The API admits its requests itself, because health probes are exempt.
+        Ok(Route::GatewayApi) | Err(_) => Ok(()),
+        Ok(_) => connection.admit(stream),
+    }
+}
+
+/// Returns the rejection of a request that exceeds the connection budget.
+fn overloaded(route: &Result<Route<'_>, Rejection>) -> Rejection {
+    match route {
+        Ok(Route::Async(_)) => Rejection::TooManyAsyncConnections,
+        _ => Rejection::TooManyConnections,
+    }
+}
+
+async fn authorize<'a>(
+    connection: &Connection,
+    route: Result<Route<'a>, Rejection>,
+    head: &request::Parts,
+) -> Result<AuthorizedRoute<'a>, Rejection> {
+    match route? {
+        Route::Async(call) if !is_preflight(connection, head) => {
+            let authorized = authorize_call(connection, &call, head).await?;
+            Ok(AuthorizedRoute::Enqueue(authorized, call))
+        }
+        // The preflight request of an asynchronous call is never stored.
+        Route::Function(call) | Route::Async(call) => {
+            let authorized = authorize_call(connection, &call, head).await?;
+            Ok(AuthorizedRoute::Call(authorized, call))
+        }
+        Route::Completion(report) => {
+            let authorized = authorize_completion(connection, report, head).await?;
+            Ok(AuthorizedRoute::Completion(authorized, report))
+        }
+        Route::Event(call) => Ok(AuthorizedRoute::Event(call)),
+        Route::GatewayApi => Ok(AuthorizedRoute::GatewayApi),
+    }
+}
+
+/// Finds the function, and checks that the caller may call this path.
+async fn authorize_call(
+    connection: &Connection,
+    call: &FunctionCall<'_>,
+    head: &request::Parts,
+) -> Result<AuthorizedCall, Rejection> {
+    let function = called_function(connection, call);
+    if let Some(function) = &function {
+        if let Some(service) = &connection.service
+            && let Some(authorized) = service.authorization.any_request(function)
+        {
+            return Ok(authorized);
+        }
+        if let Some(authorized) = AuthorizedCall::public(function, || call.path.clone()) {
+            return Ok(authorized);
+        }
+    }
+
+    // Also for unknown functions, so that response times do not distinguish them from private ones.
+    let caller = connection.caller(head).await;
+    let decision = AuthorizedCall::internal(function.as_ref(), &caller);
+
+    let warnings = &connection.gateway().proxy_warnings;
+    match &function {
+        Some(function) if decision.is_ok() => warnings.check(&head.headers, &caller, &function.id),
+        Some(function) => connection.record_denial(&caller, function),
+        None => {}
+    }
+    decision
+}
+
+/// Finds the function of a call. On the port of a Service, also counts the call.
+fn called_function(connection: &Connection, call: &FunctionCall<'_>) -> Option<Arc<Function>> {
+    if connection.service.is_none() {
+        let view = connection.gateway().registry.view();
+        return route::find_function(&view, call.name, call.is_by_host).cloned();
+    }
+
+    let function = connection.service_function()?;
+    if function.spec.is_tcp {
+        return None;
+    }
+    stats::count_service_call(&function);
+    Some(function)
+}
+
+/// Authorizes a completion report like a call of the function's root, and more strictly if the
+/// function keeps results.
+async fn authorize_completion(
+    connection: &Connection,
+    report: CompletionReport<'_>,
+    head: &request::Parts,
+) -> Result<AuthorizedCall, Rejection> {
+    let root = FunctionCall {
+        name: report.name,
+        is_by_host: false,
+        path: RequestPath::ROOT,
+        path_offset: 0,
+    };
+    let authorized = authorize_call(connection, &root, head).await?;
+    if authorized.function().spec.durable.result_ttl.is_zero() {
+        return Ok(authorized);
+    }
+
+    let caller = connection.caller(head).await;
+    authorized.completion(&caller)
+}
+
+/// Returns whether the function answers cross-origin requests itself. Only authorized callers get
+/// its policy, since it must look like an unknown function to others.
+fn function_owns_cors(route: &Result<AuthorizedRoute<'_>, Rejection>) -> bool {
+    match route {
+        Ok(AuthorizedRoute::Call(authorized, _)) => authorized.function().spec.web.owns_cors,
+        _ => false,
+    }
+}
+
+/// Returns the request's `Origin`, unless no page of another origin may use its port or route.
+fn cors_origin(
+    connection: &Connection,
+    api: &dyn GatewayApi,
+    head: &request::Parts,
+) -> Option<HeaderValue> {
+    let origin = head.headers.get(header::ORIGIN)?;
+    let target = router::target_of(&head.uri);
+    if connection.guard().is_some() || api.is_same_origin_only(target.path()) {
+        return None;
+    }
+    Some(origin.clone())
+}
+
+/// Returns whether this is a CORS preflight request. A guarded port has no CORS.
+fn is_preflight(connection: &Connection, head: &request::Parts) -> bool {
+    cors::is_preflight(head) && connection.guard().is_none()
+}
+
+/// Tells the client if its connection ends with this response.
+fn announce_close(connection: &Connection, response: &mut Response<Body>, version: Version) {
+    // The client's next connection to the Service goes straight to a pod.
+    let should_reconnect = connection
+        .service_function()
+        .is_some_and(|function| function.services.is_direct());
+    if version >= Version::HTTP_2 {
+        if should_reconnect && let Some(service) = &connection.service {
+            service.goaway.notify_one();
+        }
+        return;
+    }
+
+    // hyper may close a connection with an unread body unannounced, and the client's retry would
+    // fail on it.
+    let retry_would_fail = connection.activity.is_body_unread()
+        && response.headers().contains_key(header::RETRY_AFTER);
+    let closes = should_reconnect || retry_would_fail || connection.is_last();
+    if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+}

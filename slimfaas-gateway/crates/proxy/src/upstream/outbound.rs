@@ -1,0 +1,314 @@
+//! A request with a map of headers on its way to an endpoint, over HTTP/1.1 or HTTP/2.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use http::uri::PathAndQuery;
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request};
+use hyper::body::Body as _;
+use hyper::ext::ReasonPhrase;
+use slimfaas_model::host::Host;
+use slimfaas_model::spec::UpstreamProtocol;
+use slimfaas_registry::view::Endpoint;
+
+use super::h1::{self, H1Failure, H1Request, H1Upload, ResponseFault};
+use super::h2;
+use super::message::{self, Malformed, ResponseHead, write_header};
+use super::offer::{ForwardFailure, Offer};
+use super::pool::Pool;
+use super::response::{self, FunctionBody, ResponseSink};
+use super::upgrade::{self, Tunnel};
+use crate::budget::body::Buffer;
+use crate::client::request_body::{BodyFault, RequestBody};
+use crate::rejection::Rejection;
+use crate::wire::headers::{self, HeaderScan};
+
+/// A request for an endpoint, with headers that can be changed and a body that may still arrive.
+pub(crate) struct Outbound {
+    pub(crate) head: request::Parts,
+    body: RequestBody,
+    /// The target without the endpoint's base path.
+    inner: Option<Uri>,
+    /// The target comes from a redirect, and already includes the endpoint's base path.
+    is_redirected: bool,
+    /// The host to ask for; `None` asks for the endpoint's address.
+    pub(crate) host: Option<HeaderValue>,
+    /// See [`Offer::is_untimed`].
+    pub(crate) is_untimed: bool,
+}
+
+pub(crate) type OutboundFailure = ForwardFailure<Box<Outbound>>;
+
+/// A function's response with its connection; `relay` turns it into the client's response.
+pub(crate) struct UpstreamResponse {
+    pub(crate) response: Response<()>,
+    pub(crate) body: UpstreamBody,
+}
+
+pub(crate) enum UpstreamBody {
+    Function(FunctionBody),
+    Tunnel(Tunnel),
+}
+
+impl UpstreamResponse {
+    pub(crate) fn status(&self) -> StatusCode {
+        self.response.status()
+    }
+
+    /// Reads the whole body into `sink`, finishes the upload, and returns the head. Closing the
+    /// connection instead would cancel the handler.
+    pub(crate) async fn consume_body(
+        self,
+        sink: Option<&ResponseSink>,
+    ) -> Result<Response<()>, ResponseFault> {
+        if let UpstreamBody::Function(body) = self.body {
+            response::consume(body, self.response.status().as_u16(), sink).await?;
+        }
+        Ok(self.response)
+    }
+}
+
+/// Rewrites the head for the function. `path_offset` is where the function's own path starts;
+/// `peer` is the client's address. Clients may upgrade the connection to WebSocket and to
+/// `upgrade_protocols`.
+pub fn prepare(
+    head: &mut request::Parts,
+    path_offset: usize,
+    peer: &HeaderValue,
+    upgrade_protocols: &[String],
+) {
+    let scan = HeaderScan::of(&head.headers);
+    if scan.has_hop_by_hop {
+        upgrade::remember(head, upgrade_protocols);
+    }
+    if head.version == Version::HTTP_2 {
+        headers::join_cookies(&mut head.headers);
+    }
+
+    let target = head
+        .uri
+        .path_and_query()
+        .expect("a routed request has a path");
+    let inner = headers::inner_target(target, path_offset);
+    headers::prepare_request(&mut head.headers, scan, head.uri.authority(), peer);
+    head.uri = inner;
+}
+
+impl Outbound {
+    /// Creates a request, boxed because it is moved through several futures that would each reserve
+    /// space for it.
+    pub(crate) fn new(head: request::Parts, body: RequestBody) -> Box<Self> {
+        Box::new(Self {
+            head,
+            body,
+            inner: None,
+            is_redirected: false,
+            host: None,
+            is_untimed: false,
+        })
+    }
+
+    /// Asks for the host that the caller of a queued request or an event has named.
+    pub(crate) fn restore_host(&mut self) {
+        let named = self.head.headers.get(headers::X_FORWARDED_HOST);
+        self.host = named.filter(|host| is_valid_host(host)).cloned();
+    }
+
+    pub(crate) fn wants_upgrade(&self) -> bool {
+        upgrade::is_requested(&self.head)
+    }
+
+    /// Buffers up to `limit` bytes of the body. True: it is complete, and `again` can copy the
+    /// request.
+    pub(crate) async fn buffer_body(
+        &mut self,
+        limit: usize,
+        buffer: &mut Buffer,
+    ) -> Result<bool, BodyFault> {
+        self.body.read_ahead(limit, buffer).await
+    }
+
+    pub(crate) fn has_body(&self) -> bool {
+        !self.body.is_end_stream()
+    }
+
+    /// Copies a request that is buffered or repeatable.
+    pub(crate) fn again(&self) -> Box<Self> {
+        Box::new(Self {
+            head: self.head.clone(),
+            body: self.body.again(),
+            inner: self.inner.clone(),
+            host: self.host.clone(),
+            ..*self
+        })
+    }
+
+    /// Copies the request like `again`, for a `target` that includes the endpoint's base path.
+    pub(crate) fn redirected(&self, target: Uri) -> Box<Self> {
+        let mut copy = self.again();
+        copy.head.uri = target;
+        copy.is_redirected = true;
+        copy
+    }
+
+    fn prepend_base_path(&mut self, endpoint: &Endpoint) -> Result<(), Rejection> {
+        if let Some(base) = &endpoint.url.path
+            && !self.is_redirected
+        {
+            // The target without a base path is kept for the next endpoint.
+            let inner = self.inner.get_or_insert_with(|| self.head.uri.clone());
+            self.head.uri = headers::below(base, inner).ok_or(Rejection::TargetTooLong)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_valid_host(host: &HeaderValue) -> bool {
+    !host.is_empty() && host.to_str().ok().and_then(Host::parse).is_some()
+}
+
+impl Offer for Box<Outbound> {
+    type Response = UpstreamResponse;
+
+    fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
+        self.head.headers.insert(name, value);
+    }
+
+    fn is_untimed(&self) -> bool {
+        self.is_untimed
+    }
+
+    async fn send(
+        mut self,
+        pool: &Rc<Pool>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<UpstreamResponse, OutboundFailure> {
+        self.prepend_base_path(endpoint)?;
+
+        if endpoint.protocol == UpstreamProtocol::H2c {
+            h2::address(&mut self.head, self.host.as_ref(), endpoint);
+            let sent = h2::send(pool, endpoint, &mut self.head, &mut self.body).await;
+            let (response, body) = sent.map_err(|failure| failure.returning(self))?;
+            let body = UpstreamBody::Function(body);
+            return Ok(UpstreamResponse { response, body });
+        }
+
+        let protocol = upgrade::announce(&mut self.head);
+        let (response, body) = match h1::send(pool, endpoint, &mut *self).await {
+            Ok(answer) => answer,
+            Err(H1Failure::Unsent) => return Err(ForwardFailure::Unsent(self)),
+            Err(H1Failure::NoResponse) => return Err(Rejection::ResponseFailed.into()),
+            Err(H1Failure::Body(fault)) => return Err(fault.into()),
+        };
+
+        let body = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            // Without a tunnel, the client would take the bytes of the other protocol for a
+            // response.
+            let protocol = protocol.ok_or(Rejection::ResponseFailed)?;
+            let tunnel = Tunnel::new(&mut self.head, &response, protocol, body);
+            UpstreamBody::Tunnel(tunnel.ok_or(Rejection::ResponseFailed)?)
+        } else {
+            UpstreamBody::Function(FunctionBody::Http1(body))
+        };
+        Ok(UpstreamResponse { response, body })
+    }
+
+    fn status(response: &UpstreamResponse) -> StatusCode {
+        response.status()
+    }
+}
+
+impl H1Request for Outbound {
+    type Head = Response<()>;
+
+    fn method(&self) -> &Method {
+        &self.head.method
+    }
+
+    fn is_repeatable(&self) -> bool {
+        self.head.method.is_idempotent() && self.body.is_end_stream()
+    }
+
+    fn upload(&mut self, endpoint: &Endpoint) -> H1Upload {
+        let headers = &self.head.headers;
+        let declared = headers
+            .get(header::CONTENT_LENGTH)
+            .and_then(|value| message::parse_length(value.as_bytes()));
+        let length = if self.body.is_end_stream() {
+            Some(0)
+        } else {
+            declared.or(self.body.size_hint().exact())
+        };
+
+        let host = self.host.as_ref().unwrap_or(&endpoint.authority);
+        let head = write_request(&self.head, host, length);
+        if length == Some(0) {
+            return H1Upload::whole(head, Bytes::new());
+        }
+
+        // Only a chunked body can have trailers.
+        let trailers = if length.is_none() {
+            headers::announced_trailers(headers)
+        } else {
+            Vec::new()
+        };
+        H1Upload::streamed(head, self.body.take(), length, trailers)
+    }
+
+    fn take_back(&mut self, unsent: H1Upload) {
+        if let Some(body) = unsent.into_body() {
+            self.body = body;
+        }
+    }
+
+    fn read(
+        &self,
+        head: &ResponseHead<'_, '_>,
+        _endpoint: &Endpoint,
+    ) -> Result<Response<()>, Malformed> {
+        let mut response = Response::new(());
+        *response.status_mut() = head.status;
+        *response.headers_mut() = message::header_map(head)?;
+        if head.status.canonical_reason() != Some(head.reason)
+            && let Ok(reason) = ReasonPhrase::try_from(head.reason.as_bytes())
+        {
+            response.extensions_mut().insert(reason);
+        }
+        Ok(response)
+    }
+}
+
+/// Serializes an HTTP/1.1 request head. `length` is the body's size in bytes; `None` selects
+/// chunked encoding.
+pub fn write_request(head: &request::Parts, host: &HeaderValue, length: Option<u64>) -> BytesMut {
+    const TYPICAL_LINE_BYTES: usize = 64;
+
+    let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    // One line each for the request line and `Host`.
+    let lines = head.headers.len() + 2;
+    let mut output = BytesMut::with_capacity(target.len() + lines * TYPICAL_LINE_BYTES);
+    for part in [head.method.as_str(), " ", target, " HTTP/1.1\r\n"] {
+        output.extend_from_slice(part.as_bytes());
+    }
+    write_header(&mut output, "host", host.as_bytes());
+
+    // The client's framing headers are replaced by those of the body as it is sent.
+    for (name, value) in &head.headers {
+        match (name, length) {
+            (&header::HOST | &header::TRANSFER_ENCODING, _) | (&header::CONTENT_LENGTH, None) => {}
+            (&header::CONTENT_LENGTH, Some(length)) => message::write_length(&mut output, length),
+            _ => write_header(&mut output, name.as_str(), value.as_bytes()),
+        }
+    }
+    match length {
+        None => write_header(&mut output, "transfer-encoding", b"chunked"),
+        // Without a body most methods need no length.
+        Some(0) => {}
+        Some(_) if head.headers.contains_key(header::CONTENT_LENGTH) => {}
+        Some(length) => message::write_length(&mut output, length),
+    }
+
+    output.extend_from_slice(b"\r\n");
+    output
+}

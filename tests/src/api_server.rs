@@ -4,11 +4,24 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+
+/// The resources that this server lists and watches.
+const RESOURCES: &[&str] = &[
+    "deployments",
+    "statefulsets",
+    "pods",
+    "services",
+    "endpointslices",
+    "secrets",
+    "serviceaccounts",
+    "daemonsets",
+    "namespaces",
+];
 
 #[derive(Default)]
 struct State {
@@ -36,6 +49,7 @@ impl ApiServer {
             address: listener.local_addr()?,
             state: Arc::default(),
         };
+
         let state = Arc::clone(&server.state);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -44,7 +58,12 @@ impl ApiServer {
                 thread::spawn(move || serve(stream, &state).ok());
             }
         });
+
         Ok(server)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("lock is not poisoned")
     }
 
     /// Adds a pod and notifies all watches.
@@ -54,14 +73,11 @@ impl ApiServer {
 
     /// Adds an object, or replaces the one with its UID.
     pub fn add_object(&self, kind: &str, object: Value) {
-        self.state
-            .lock()
-            .expect("lock is not poisoned")
-            .publish(kind, "ADDED", object);
+        self.state().publish(kind, "ADDED", object);
     }
 
     pub fn delete(&self, kind: &str, uid: &str) {
-        let mut state = self.state.lock().expect("lock is not poisoned");
+        let mut state = self.state();
         let object = state.events[kind][uid]["object"].clone();
         state.publish(kind, "DELETED", object);
     }
@@ -69,11 +85,11 @@ impl ApiServer {
     /// Adds the gateways' ServiceAccount `slimfaas`, whose UID is `namespace`, and sets where it is
     /// authorized.
     pub fn install(&self, namespace: &str, authorized: &[&str]) {
-        let mut state = self.state.lock().expect("lock is not poisoned");
+        let mut state = self.state();
         let user = format!("system:serviceaccount:{namespace}:slimfaas");
-        state
-            .grants
-            .insert(user, authorized.iter().map(ToString::to_string).collect());
+        let namespaces = authorized.iter().map(ToString::to_string).collect();
+        state.grants.insert(user, namespaces);
+
         let labels = json!({"slimfaas.io/gateway": "true"});
         let metadata =
             json!({"name": "slimfaas", "namespace": namespace, "uid": namespace, "labels": labels});
@@ -82,37 +98,28 @@ impl ApiServer {
 
     /// Sets whether requests for Secrets are rejected as if no Role allowed them.
     pub fn forbid_secrets(&self, forbids: bool) {
-        self.state
-            .lock()
-            .expect("lock is not poisoned")
-            .forbids_secrets = forbids;
+        self.state().forbids_secrets = forbids;
     }
 
     pub fn secrets(&self) -> Vec<Value> {
-        self.state
-            .lock()
-            .expect("lock is not poisoned")
-            .objects("secrets")
-            .cloned()
-            .collect()
+        self.state().objects("secrets").cloned().collect()
     }
 
     /// A kubeconfig for this server.
     pub fn kubeconfig(&self) -> String {
-        let cluster = format!(
-            "clusters: [{{name: c, cluster: {{server: \"http://{}\"}}}}]\n",
+        format!(
+            "apiVersion: v1\n\
+             kind: Config\n\
+             clusters: [{{name: c, cluster: {{server: \"http://{}\"}}}}]\n\
+             contexts: [{{name: c, context: {{cluster: c, user: u}}}}]\n\
+             current-context: c\n\
+             users: [{{name: u, user: {{}}}}]\n",
             self.address
-        );
-        let context = "contexts: [{name: c, context: {cluster: c, user: u}}]\ncurrent-context: c\nusers: [{name: u, user: {}}]\n";
-        format!("apiVersion: v1\nkind: Config\n{cluster}{context}")
+        )
     }
 
     pub fn requests(&self) -> Vec<String> {
-        self.state
-            .lock()
-            .expect("lock is not poisoned")
-            .requests
-            .clone()
+        self.state().requests.clone()
     }
 }
 
@@ -123,9 +130,7 @@ fn send_chunk(stream: &mut TcpStream, event: &Value) -> Result<()> {
 
 /// Returns the resource name if this server lists and watches that resource.
 fn served(kind: &str) -> Option<&'static str> {
-    "deployments statefulsets pods services endpointslices secrets serviceaccounts daemonsets namespaces"
-        .split(' ')
-        .find(|served| *served == kind)
+    RESOURCES.iter().copied().find(|served| *served == kind)
 }
 
 /// Applies the selectors by name and by the gateways' label, and ignores all others.
@@ -134,24 +139,31 @@ fn selects(query: &str, object: &Value) -> bool {
     let name = query
         .split('&')
         .find_map(|pair| pair.strip_prefix("fieldSelector=metadata.name%3D"));
-    name.is_none_or(|name| metadata["name"] == name)
-        && (!query.contains("slimfaas.io%2Fgateway")
-            || metadata["labels"]["slimfaas.io/gateway"] == "true")
+    if name.is_some_and(|name| metadata["name"] != name) {
+        return false;
+    }
+
+    let selects_gateways = query.contains("slimfaas.io%2Fgateway");
+    !selects_gateways || metadata["labels"]["slimfaas.io/gateway"] == "true"
 }
 
 /// A pod that runs. The last part of a ReplicaSet's name is the hash that its Deployment gives its
 /// pods.
 pub fn pod(uid: &str, namespace: &str, kind: &str, owner: &str) -> Value {
-    let hash = owner.rsplit('-').next().filter(|_| kind == "ReplicaSet");
-    let labels = hash.map(|hash| json!({"pod-template-hash": hash}));
+    let labels = match kind {
+        "ReplicaSet" => json!({"pod-template-hash": owner.rsplit('-').next()}),
+        _ => Value::Null,
+    };
+
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {
             "name": format!("{owner}-{uid}"), "namespace": namespace, "uid": uid,
             "labels": labels,
-            "ownerReferences": [
-                {"apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": owner, "controller": true}
-            ],
+            "ownerReferences": [{
+                "apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": owner,
+                "controller": true,
+            }],
         },
         "spec": {"nodeName": "n1", "containers": [{"name": "c"}]},
         "status": {"phase": "Running"},
@@ -164,41 +176,33 @@ fn serve(mut stream: TcpStream, state: &Mutex<State>) -> Result<()> {
         let request = Request::read(&mut reader)?;
         let mut state = state.lock().expect("lock is not poisoned");
         state.requests.push(request.target.clone());
-        let (path, query) = request
-            .target
-            .split_once('?')
-            .unwrap_or((&request.target, ""));
-        let (before, last) = path.rsplit_once('/').context("a path has a slash")?;
-        if last == "subjectaccessreviews" {
-            send(
-                &mut stream,
-                201,
-                &state.review(serde_json::from_slice(&request.body)?),
-            )?;
-            continue;
-        }
-        if (last == "secrets" && request.method == "POST") || before.ends_with("/secrets") {
-            let (code, answer) = state.secret(&request.method, last, &request.body)?;
-            send(&mut stream, code, &answer)?;
-            continue;
-        }
-        let Some(kind) = served(last) else {
-            send(
-                &mut stream,
-                404,
-                &json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound"}),
-            )?;
-            continue;
+
+        let target = &request.target;
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let (parent, name) = path.rsplit_once('/').context("a path has a slash")?;
+        let creates_secret = name == "secrets" && request.method == "POST";
+
+        let response = if name == "subjectaccessreviews" {
+            let review = serde_json::from_slice(&request.body)?;
+            Response::new(201, state.review(review))
+        } else if creates_secret || parent.ends_with("/secrets") {
+            state.serve_secret(&request, name)?
+        } else if let Some(kind) = served(name) {
+            if query.contains("watch=true") {
+                return watch(stream, &mut state, kind, query);
+            }
+            Response::new(200, state.list(kind, query))
+        } else {
+            Response::unknown_resource()
         };
-        if query.contains("watch=true") {
-            return watch(stream, &mut state, kind, query);
-        }
-        let list = json!({
-            "apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": state.version.to_string()},
-            "items": state.objects(kind).filter(|object| selects(query, object)).collect::<Vec<_>>(),
-        });
-        send(&mut stream, 200, &list)?;
+        response.send(&mut stream)?;
     }
+}
+
+fn read_line(reader: &mut impl BufRead) -> Result<String> {
+    let mut line = String::new();
+    ensure!(reader.read_line(&mut line)? > 0, "the client is gone");
+    Ok(line.trim_end().to_owned())
 }
 
 struct Request {
@@ -209,15 +213,14 @@ struct Request {
 
 impl Request {
     fn read(reader: &mut impl BufRead) -> Result<Self> {
-        let mut line = || -> Result<String> {
-            let mut line = String::new();
-            ensure!(reader.read_line(&mut line)? > 0, "the client is gone");
-            Ok(line.trim_end().to_owned())
-        };
-        let request = line()?;
+        let request_line = read_line(reader)?;
+        let mut words = request_line.split(' ');
+        let method = words.next().unwrap_or_default().to_owned();
+        let target = words.next().unwrap_or_default().to_owned();
+
         let mut length = 0;
         loop {
-            let header = line()?.to_ascii_lowercase();
+            let header = read_line(reader)?.to_ascii_lowercase();
             if header.is_empty() {
                 break;
             }
@@ -225,13 +228,9 @@ impl Request {
                 length = value.trim().parse()?;
             }
         }
+
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
-        let mut words = request.split(' ').map(str::to_owned);
-        let (method, target) = (
-            words.next().unwrap_or_default(),
-            words.next().unwrap_or_default(),
-        );
         Ok(Self {
             method,
             target,
@@ -246,10 +245,12 @@ impl State {
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
         let event = json!({"type": change, "object": object});
+
         let watchers = self.watchers.entry(kind).or_default();
         watchers.retain_mut(|(stream, query)| {
             !selects(query, &object) || send_chunk(stream, &event).is_ok()
         });
+
         let uid = object["metadata"]["uid"]
             .as_str()
             .expect("the object has a UID");
@@ -280,58 +281,97 @@ impl State {
         review
     }
 
-    /// Writes a Secret or reads the one named `last`, and returns the status and body of the
-    /// response.
-    fn secret(&mut self, method: &str, last: &str, body: &[u8]) -> Result<(u16, Value)> {
-        let failure = |code: u16, reason: &str, message: &str| {
-            (
-                code,
-                json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": message}),
-            )
-        };
+    fn list(&self, kind: &str, query: &str) -> Value {
+        let items: Vec<_> = self
+            .objects(kind)
+            .filter(|object| selects(query, object))
+            .collect();
+        let metadata = json!({"resourceVersion": self.version.to_string()});
+        json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})
+    }
+
+    fn find_secret(&self, name: &Value) -> Option<&Value> {
+        self.objects("secrets")
+            .find(|secret| secret["metadata"]["name"] == *name)
+    }
+
+    /// Reads the Secret `name`, or writes the one in the request's body.
+    fn serve_secret(&mut self, request: &Request, name: &str) -> Result<Response> {
         if self.forbids_secrets {
-            let verb = if method == "POST" { "create" } else { "get" };
-            let refused = format!(
-                r#"cannot {verb} resource "secrets" in API group "" in the namespace "demo""#
-            );
-            return Ok(failure(
-                403,
-                "Forbidden",
-                &format!("secrets is forbidden: User \"slimfaas\" {refused}"),
-            ));
+            return Ok(Response::secrets_forbidden(&request.method));
         }
-        let named = |secret: &&Value, name: &Value| secret["metadata"]["name"] == *name;
-        if method != "GET" {
-            let mut secret: Value = serde_json::from_slice(body)?;
-            if method == "POST" {
-                if self
-                    .objects("secrets")
-                    .any(|known| named(&known, &secret["metadata"]["name"]))
-                {
-                    return Ok(failure(409, "AlreadyExists", "there is one"));
-                }
-                secret["metadata"]["uid"] = self.version.to_string().into();
+
+        if request.method == "GET" {
+            return match self.find_secret(&name.into()) {
+                Some(secret) => Ok(Response::new(200, secret.clone())),
+                None => Ok(Response::failure(404, "NotFound", "there is none")),
+            };
+        }
+
+        let mut secret: Value = serde_json::from_slice(&request.body)?;
+        if request.method == "POST" {
+            if self.find_secret(&secret["metadata"]["name"]).is_some() {
+                return Ok(Response::failure(409, "AlreadyExists", "there is one"));
             }
-            self.publish("secrets", "ADDED", secret.clone());
-            return Ok((201, secret));
+            secret["metadata"]["uid"] = self.version.to_string().into();
         }
-        let found = self
-            .objects("secrets")
-            .find(|secret| named(secret, &last.into()));
-        Ok(found.map_or_else(
-            || failure(404, "NotFound", "there is none"),
-            |secret| (200, secret.clone()),
-        ))
+        self.publish("secrets", "ADDED", secret.clone());
+        Ok(Response::new(201, secret))
     }
 }
 
-fn send(stream: &mut TcpStream, code: u16, answer: &Value) -> Result<()> {
-    let body = answer.to_string();
-    let length = body.len();
-    let head = format!(
-        "HTTP/1.1 {code} Status\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
-    );
-    Ok(stream.write_all((head + &body).as_bytes())?)
+struct Response {
+    code: u16,
+    body: Value,
+}
+
+impl Response {
+    fn new(code: u16, body: Value) -> Self {
+        Self { code, body }
+    }
+
+    fn unknown_resource() -> Self {
+        let status =
+            json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound"});
+        Self::new(404, status)
+    }
+
+    fn failure(code: u16, reason: &str, message: &str) -> Self {
+        let status = json!({
+            "kind": "Status", "status": "Failure",
+            "code": code, "reason": reason, "message": message,
+        });
+        Self::new(code, status)
+    }
+
+    fn secrets_forbidden(method: &str) -> Self {
+        let verb = if method == "POST" { "create" } else { "get" };
+        let message = format!(
+            "secrets is forbidden: User \"slimfaas\" cannot {verb} resource \"secrets\" \
+             in API group \"\" in the namespace \"demo\""
+        );
+        Self::failure(403, "Forbidden", &message)
+    }
+
+    fn send(&self, stream: &mut TcpStream) -> Result<()> {
+        let body = self.body.to_string();
+        let message = format!(
+            "HTTP/1.1 {} Status\r\nContent-Type: application/json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            self.code,
+            body.len()
+        );
+        Ok(stream.write_all(message.as_bytes())?)
+    }
+}
+
+fn requested_version(query: &str) -> Option<u64> {
+    let (_, rest) = query.split_once("resourceVersion=")?;
+    rest.split('&').next()?.parse().ok()
+}
+
+fn resource_version(object: &Value) -> Option<u64> {
+    object["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }
 
 /// Sends the changes since the requested resource version, and registers the stream for later ones.
@@ -340,25 +380,16 @@ fn watch(mut stream: TcpStream, state: &mut State, kind: &'static str, query: &s
         stream,
         "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
     )?;
-    let since = query
-        .split("resourceVersion=")
-        .nth(1)
-        .and_then(|rest| rest.split('&').next());
-    let since: u64 = since.and_then(|version| version.parse().ok()).unwrap_or(0);
-    let version = |object: &Value| {
-        object["metadata"]["resourceVersion"]
-            .as_str()
-            .and_then(|text| text.parse().ok())
-    };
+
+    let since = requested_version(query).unwrap_or(0);
     for event in state.events(kind) {
-        if version(&event["object"]) > Some(since) && selects(query, &event["object"]) {
+        let object = &event["object"];
+        if resource_version(object) > Some(since) && selects(query, object) {
             send_chunk(&mut stream, event)?;
         }
     }
-    state
-        .watchers
-        .entry(kind)
-        .or_default()
-        .push((stream, query.to_owned()));
+
+    let watchers = state.watchers.entry(kind).or_default();
+    watchers.push((stream, query.to_owned()));
     Ok(())
 }

@@ -80,13 +80,9 @@ pub enum Reply {
 
 /// A 200 with this body.
 pub fn ok(body: &str) -> Reply {
-    Reply::Keep(
-        format!(
-            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
-        .into_bytes(),
-    )
+    let length = body.len();
+    let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}");
+    Reply::Keep(response.into_bytes())
 }
 
 pub fn keep(bytes: &str) -> Reply {
@@ -116,7 +112,7 @@ impl Backend {
     ) -> Result<Self> {
         Self::serve(address, move |stream, number, shared| {
             // A connection that breaks is the test's own doing, and shows in what was recorded.
-            let _ended = answer_all(stream, number, shared, &script);
+            let _ = answer_all(stream, number, shared, &script);
         })
     }
 
@@ -131,6 +127,7 @@ impl Backend {
                 }
                 head.push(byte[0]);
             }
+
             let head = String::from_utf8_lossy(&head).into_owned();
             shared.record(Request {
                 head: head.clone(),
@@ -150,10 +147,13 @@ impl Backend {
             TcpListener::bind(address).with_context(|| format!("cannot bind {address}"))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::default());
-        let (serve, all) = (Arc::new(serve), Arc::clone(&shared));
+
+        let serve = Arc::new(serve);
+        let listener_shared = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let (serve, shared) = (Arc::clone(&serve), Arc::clone(&all));
+                let serve = Arc::clone(&serve);
+                let shared = Arc::clone(&listener_shared);
                 let number = shared.accepted.fetch_add(1, Ordering::SeqCst) + 1;
                 std::thread::spawn(move || {
                     serve(stream, number, &shared);
@@ -161,6 +161,7 @@ impl Backend {
                 });
             }
         });
+
         Ok(Self { address, shared })
     }
 
@@ -220,8 +221,11 @@ fn answer_all(
         if request.head.is_empty() {
             return read;
         }
+
+        // Truncated requests are recorded too, but get no response.
         shared.record(request.clone());
         read?;
+
         match script(&request) {
             Reply::Keep(bytes) => stream.write_all(&bytes)?,
             Reply::Close(bytes) => {
@@ -239,9 +243,11 @@ fn read_request(reader: &mut impl BufRead, request: &mut Request) -> Result<()> 
         request.head = String::from_utf8_lossy(&head).into_owned();
         ensure!(read? > 0, "the connection ended");
     }
+
     if header(&request.head, "transfer-encoding").is_some() {
         return read_chunks(reader, &mut request.body);
     }
+
     let length = header(&request.head, "content-length").map_or(Ok(0), str::parse)?;
     reader.take(length).read_to_end(&mut request.body)?;
     ensure!(
@@ -253,26 +259,27 @@ fn read_request(reader: &mut impl BufRead, request: &mut Request) -> Result<()> 
 
 /// Reads a chunked body, including its framing and trailers.
 fn read_chunks(reader: &mut impl BufRead, body: &mut Vec<u8>) -> Result<()> {
-    let line = |body: &mut Vec<u8>, reader: &mut dyn BufRead| -> Result<String> {
-        let begin = body.len();
-        let mut bytes = Vec::new();
-        let read = reader.read_until(b'\n', &mut bytes)?;
-        ensure!(read > 0, "the connection ended within a body");
-        body.extend(bytes);
-        Ok(String::from_utf8_lossy(&body[begin..])
-            .trim_end()
-            .to_owned())
-    };
     loop {
-        let size = u64::from_str_radix(&line(body, reader)?, 16)?;
+        let size = u64::from_str_radix(&copy_line(reader, body)?, 16)?;
         if size == 0 {
-            while !line(body, reader)?.is_empty() {}
+            while !copy_line(reader, body)?.is_empty() {}
             return Ok(());
         }
+
         let read = reader.take(size + 2).read_to_end(body)?;
         ensure!(
             read as u64 == size + 2,
             "the connection ended within a chunk"
         );
     }
+}
+
+/// Appends the next line to `body`, and returns it without its line ending.
+fn copy_line(reader: &mut impl BufRead, body: &mut Vec<u8>) -> Result<String> {
+    let mut line = Vec::new();
+    let read = reader.read_until(b'\n', &mut line)?;
+    ensure!(read > 0, "the connection ended within a body");
+
+    body.extend(&line);
+    Ok(String::from_utf8_lossy(&line).trim_end().to_owned())
 }

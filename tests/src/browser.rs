@@ -4,21 +4,33 @@
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
-use crate::http1::eventually;
+use crate::http1::{eventually, wait_until};
 use crate::process::Scratch;
 
 /// Names of the browser's binary, in order of preference.
 const BINARIES: &[&str] = &["chromium", "chromium-browser", "google-chrome"];
 /// Timeout for a response of the browser, and for an element to appear, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Screens narrower than this many pixels are emulated as phones.
+const PHONE_WIDTH_LIMIT: u32 = 500;
+
+/// Starts the browser `$0` with the profile directory `$1`.
+///
+/// The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its sandbox,
+/// and it only opens our own pages. Frames stay in the process of their page, so that one session
+/// reaches them.
+const LAUNCH_SCRIPT: &str = "exec \"$0\" --headless=new --no-sandbox --disable-gpu \
+    --disable-dev-shm-usage --hide-scrollbars --no-first-run --disable-background-networking \
+    --remote-debugging-pipe --user-data-dir=\"$1\" --disable-features=IsolateSandboxedIframes \
+    about:blank 3<&0 4>&1 0</dev/null 1>&2";
 
 /// One page. Dropping it ends the browser.
 pub struct Browser {
@@ -67,35 +79,21 @@ impl Browser {
     /// When the browser cannot be started.
     pub fn start(binary: &Path) -> Result<Self> {
         let profile = Scratch::new("browser")?;
-        // The browser reads messages from descriptor 3 and writes them to 4. Root cannot use its
-        // sandbox, and it only opens our own pages. Frames stay in the process of their page, so
-        // that one session reaches them.
-        let script = "exec \"$0\" --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --hide-scrollbars \
-                      --no-first-run --disable-background-networking --remote-debugging-pipe --user-data-dir=\"$1\" \
-                      --disable-features=IsolateSandboxedIframes about:blank 3<&0 4>&1 0</dev/null 1>&2";
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", script]).arg(binary).arg(profile.path());
-        command
+        let mut process = Command::new("/bin/sh")
+            .args(["-c", LAUNCH_SCRIPT])
+            .arg(binary)
+            .arg(profile.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null());
-        let mut process = command.spawn().context("cannot start the browser")?;
+            .stderr(Stdio::null())
+            .spawn()
+            .context("cannot start the browser")?;
+
         let input = process.stdin.take().context("stdin is piped")?;
-        let mut output = BufReader::new(process.stdout.take().context("stdout is piped")?);
+        let output = process.stdout.take().context("stdout is piped")?;
         let (sender, messages) = channel();
-        std::thread::spawn(move || {
-            let mut message = Vec::new();
-            while output
-                .read_until(0, &mut message)
-                .is_ok_and(|length| length > 0)
-            {
-                let parsed = serde_json::from_slice(message.strip_suffix(&[0]).unwrap_or(&message));
-                message.clear();
-                if !parsed.is_ok_and(|message| sender.send(message).is_ok()) {
-                    break;
-                }
-            }
-        });
+        std::thread::spawn(move || forward_messages(output, &sender));
+
         let mut browser = Self {
             process,
             input,
@@ -106,16 +104,20 @@ impl Browser {
             events: Vec::new(),
             _profile: profile,
         };
-        let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }))?;
-        let attached = browser.call(
-            "Target.attachToTarget",
-            &json!({ "targetId": target["targetId"], "flatten": true }),
-        )?;
-        browser.session = attached["sessionId"].as_str().map(str::to_owned);
-        for domain in ["Page", "Runtime", "Log", "Network"] {
-            browser.call(&format!("{domain}.enable"), &json!({}))?;
-        }
+        browser.attach_to_blank_page()?;
         Ok(browser)
+    }
+
+    fn attach_to_blank_page(&mut self) -> Result<()> {
+        let target = self.call("Target.createTarget", &json!({ "url": "about:blank" }))?;
+        let parameters = json!({ "targetId": target["targetId"], "flatten": true });
+        let attached = self.call("Target.attachToTarget", &parameters)?;
+        self.session = attached["sessionId"].as_str().map(str::to_owned);
+
+        for domain in ["Page", "Runtime", "Log", "Network"] {
+            self.call(&format!("{domain}.enable"), &json!({}))?;
+        }
+        Ok(())
     }
 
     /// Calls a method of the protocol.
@@ -128,11 +130,17 @@ impl Browser {
         if let Some(session) = &self.session {
             message["sessionId"] = json!(session);
         }
+
         let mut bytes = serde_json::to_vec(&message)?;
         bytes.push(0);
         self.input
             .write_all(&bytes)
             .context("the browser has ended")?;
+        self.receive_result(method)
+    }
+
+    /// Waits for the result of the last call, and keeps the events that arrive before it.
+    fn receive_result(&mut self, method: &str) -> Result<Value> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -144,6 +152,7 @@ impl Browser {
                 self.events.push(answer);
                 continue;
             }
+
             ensure!(answer["error"].is_null(), "{method}: {}", answer["error"]);
             return Ok(answer["result"].take());
         }
@@ -161,13 +170,11 @@ impl Browser {
             "{url}: {}",
             answer["errorText"]
         );
+
         // Scripts fail while one document replaces the other.
-        let is_there = |value: Value| value == true;
-        eventually(url, TIMEOUT, || {
-            Ok(self
-                .evaluate("document.body != null")
-                .is_ok_and(is_there)
-                .then_some(()))
+        wait_until(url, TIMEOUT, || {
+            let has_body = self.evaluate("document.body != null");
+            Ok(matches!(has_body, Ok(Value::Bool(true))))
         })
     }
 
@@ -176,10 +183,13 @@ impl Browser {
     /// # Errors
     /// When the script fails.
     pub fn evaluate(&mut self, script: impl Display) -> Result<Value> {
-        let mut parameters = json!({ "expression": script.to_string(), "awaitPromise": true, "returnByValue": true });
+        let mut parameters = json!({
+            "expression": script.to_string(), "awaitPromise": true, "returnByValue": true,
+        });
         if let Some(frame) = self.frame {
             parameters["contextId"] = frame.into();
         }
+
         let mut answer = self.call("Runtime.evaluate", &parameters)?;
         ensure!(
             answer["exceptionDetails"].is_null(),
@@ -198,17 +208,13 @@ impl Browser {
         path: &str,
         steps: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let entered = eventually(path, TIMEOUT, || {
-            self.frame = self
-                .events
-                .iter()
-                .rev()
-                .find_map(|event| event["params"]["context"]["id"].as_u64());
-            Ok(self
-                .evaluate("location.pathname")
-                .is_ok_and(|found| found == path)
-                .then_some(()))
+        let entered = wait_until(path, TIMEOUT, || {
+            let mut newest_first = self.events.iter().rev();
+            self.frame = newest_first.find_map(|event| event["params"]["context"]["id"].as_u64());
+            let location = self.evaluate("location.pathname");
+            Ok(location.is_ok_and(|location| location == path))
         });
+
         let result = entered.and_then(|()| steps(self));
         self.frame = None;
         result
@@ -221,20 +227,21 @@ impl Browser {
     /// When it does not appear; the message has the text of the page.
     pub fn see(&mut self, selector: &str, text: &str) -> Result<String> {
         let script = format!(
-            "[...document.querySelectorAll({})].map((one) => one.textContent.replace(/\\s+/g, ' ')).find((one) => one.includes({}))",
+            "[...document.querySelectorAll({})]\
+             .map((node) => node.textContent.replace(/\\s+/g, ' '))\
+             .find((text) => text.includes({}))",
             json!(selector),
             json!(text)
         );
+
         // Scripts fail while one document replaces the other.
-        let found = |value: Value| value.as_str().map(str::to_owned);
-        let seen = eventually(text, TIMEOUT, || {
-            Ok(self.evaluate(&script).ok().and_then(found))
+        let seen = eventually(text, TIMEOUT, || match self.evaluate(&script) {
+            Ok(Value::String(content)) => Ok(Some(content)),
+            _ => Ok(None),
         });
         seen.or_else(|error| {
-            bail!(
-                "{error:#} in {selector}: {}",
-                self.evaluate("document.body?.innerText")?
-            )
+            let page = self.evaluate("document.body?.innerText")?;
+            bail!("{error:#} in {selector}: {page}")
         })
     }
 
@@ -243,13 +250,19 @@ impl Browser {
     /// # Errors
     /// When there is none.
     pub fn click(&mut self, selector: &str, text: &str) -> Result<()> {
-        let (selector, text) = (json!(selector), json!(text));
+        let selector = json!(selector);
+        let text = json!(text);
         let script = format!(
-            "(() => {{ const node = [...document.querySelectorAll({selector})].find((one) => \
-             [one.textContent.trim(), one.getAttribute('aria-label')].includes({text})); node?.click(); return Boolean(node); }})()"
+            "(() => {{
+                const target = [...document.querySelectorAll({selector})].find((node) =>
+                    [node.textContent.trim(), node.getAttribute('aria-label')].includes({text}));
+                target?.click();
+                return Boolean(target);
+            }})()"
         );
-        eventually(&format!("{selector} {text}"), TIMEOUT, || {
-            Ok((self.evaluate(&script)? == true).then_some(()))
+
+        wait_until(&format!("{selector} {text}"), TIMEOUT, || {
+            Ok(self.evaluate(&script)? == true)
         })
     }
 
@@ -270,19 +283,16 @@ impl Browser {
     ///
     /// # Errors
     /// When the browser refuses.
-    pub fn set_screen(
-        &mut self,
-        Screen {
-            width,
-            height,
-            is_dark,
-        }: Screen,
-    ) -> Result<()> {
-        let is_phone = width < 500;
+    pub fn set_screen(&mut self, screen: Screen) -> Result<()> {
+        let is_phone = screen.width < PHONE_WIDTH_LIMIT;
         let scale = if is_phone { 2 } else { 1 };
-        let size = json!({ "width": width, "height": height, "deviceScaleFactor": scale, "mobile": is_phone });
+        let size = json!({
+            "width": screen.width, "height": screen.height,
+            "deviceScaleFactor": scale, "mobile": is_phone,
+        });
         self.call("Emulation.setDeviceMetricsOverride", &size)?;
-        let scheme = if is_dark { "dark" } else { "light" };
+
+        let scheme = if screen.is_dark { "dark" } else { "light" };
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.call("Emulation.setEmulatedMedia", &features).map(drop)
     }
@@ -300,35 +310,45 @@ impl Browser {
     }
 
     /// Returns the problems since the last call: console messages, script errors, Content Security
-    /// Policy violations, and requests to origins other than `own`.
-    pub fn problems(&mut self, own: &str) -> Vec<String> {
-        let describe = |event: &Value| {
-            let parameters = &event["params"];
-            match event["method"].as_str()? {
-                "Runtime.exceptionThrown" => Some(parameters["exceptionDetails"].to_string()),
-                "Runtime.consoleAPICalled" => Some(parameters["args"].to_string()),
-                "Log.entryAdded" => Some(parameters["entry"].to_string()),
-                "Network.requestWillBeSent" => {
-                    let url = parameters["request"]["url"].as_str()?;
-                    let is_local = [own, "about:", "blob:", "data:"]
-                        .iter()
-                        .any(|prefix| url.starts_with(prefix));
-                    (!is_local).then(|| format!("a request to {url}"))
-                }
-                _ => None,
-            }
-        };
+    /// Policy violations, and requests to origins other than `origin`.
+    pub fn problems(&mut self, origin: &str) -> Vec<String> {
         self.events
             .drain(..)
-            .filter_map(|event| describe(&event))
+            .filter_map(|event| describe_problem(&event, origin))
             .collect()
+    }
+}
+
+/// Parses the browser's messages until its output ends or the receiver is dropped.
+fn forward_messages(output: ChildStdout, sender: &Sender<Value>) -> Result<()> {
+    for message in BufReader::new(output).split(0) {
+        sender.send(serde_json::from_slice(&message?)?)?;
+    }
+    Ok(())
+}
+
+fn describe_problem(event: &Value, origin: &str) -> Option<String> {
+    let parameters = &event["params"];
+    match event["method"].as_str()? {
+        "Runtime.exceptionThrown" => Some(parameters["exceptionDetails"].to_string()),
+        "Runtime.consoleAPICalled" => Some(parameters["args"].to_string()),
+        "Log.entryAdded" => Some(parameters["entry"].to_string()),
+        "Network.requestWillBeSent" => {
+            let url = parameters["request"]["url"].as_str()?;
+            let allowed = [origin, "about:", "blob:", "data:"];
+            if allowed.iter().any(|prefix| url.starts_with(prefix)) {
+                return None;
+            }
+            Some(format!("a request to {url}"))
+        }
+        _ => None,
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
         // The browser ends its own processes when the pipe closes; it may have ended already.
-        let _ended = self.process.kill();
-        let _reaped = self.process.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }

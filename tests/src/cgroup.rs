@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
+/// A limit in bytes that no test reaches.
+const UNREACHABLE_LIMIT: u64 = 1 << 40;
+
 /// A memory cgroup. Drop it after its processes have exited, which removes it.
 pub struct MemoryCgroup {
     path: PathBuf,
@@ -27,25 +30,31 @@ impl MemoryCgroup {
             path: root.join(format!("slimfaas-memory-{}", std::process::id())),
             is_v1,
         };
+
         fs::create_dir(&group.path)
             .with_context(|| format!("cannot create {}", group.path.display()))?;
-        let (limit, optional) = match is_v1 {
-            // Version 1 counts socket buffers separately, and only once they have a limit.
-            true => (
-                "limit_in_bytes",
-                vec![
-                    ("memsw.limit_in_bytes", bytes),
-                    ("kmem.tcp.limit_in_bytes", 1 << 40),
-                ],
-            ),
-            false => ("max", vec![("swap.max", 0)]),
-        };
-        fs::write(group.file(limit), bytes.to_string())
+        group
+            .set_limit(bytes)
             .context("the memory controller is not enabled")?;
-        for (name, value) in optional {
-            let _unsupported = fs::write(group.file(name), value.to_string());
-        }
         Ok(group)
+    }
+
+    /// Limits the memory. Swap and socket accounting are optional, since not all kernels have them.
+    fn set_limit(&self, bytes: u64) -> std::io::Result<()> {
+        if self.is_v1 {
+            self.write("limit_in_bytes", bytes)?;
+            let _ = self.write("memsw.limit_in_bytes", bytes);
+            // Version 1 counts socket buffers separately, and only once they have a limit.
+            let _ = self.write("kmem.tcp.limit_in_bytes", UNREACHABLE_LIMIT);
+        } else {
+            self.write("max", bytes)?;
+            let _ = self.write("swap.max", 0);
+        }
+        Ok(())
+    }
+
+    fn write(&self, name: &str, value: u64) -> std::io::Result<()> {
+        fs::write(self.file(name), value.to_string())
     }
 
     /// Returns the directory of the cgroup.
@@ -58,31 +67,29 @@ impl MemoryCgroup {
     /// # Errors
     /// When the kernel does not report it.
     pub fn oom_kills(&self) -> Result<u64> {
-        let events =
-            fs::read_to_string(self.file(if self.is_v1 { "oom_control" } else { "events" }))?;
-        Ok(events
+        let name = if self.is_v1 { "oom_control" } else { "events" };
+        let events = fs::read_to_string(self.file(name))?;
+        let count = events
             .lines()
             .find_map(|line| line.strip_prefix("oom_kill "))
-            .context("no oom_kill")?
-            .parse()?)
+            .context("no oom_kill")?;
+        Ok(count.parse()?)
     }
 
     /// Describes the peaks that this kernel reports. They include the reclaimable page cache.
     pub fn peaks(&self) -> String {
-        let peak = |name: &str| {
-            let bytes: u64 = fs::read_to_string(self.file(name))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()?;
-            Some(format!("memory.{name} {} MiB", bytes >> 20))
-        };
         let names = ["peak", "max_usage_in_bytes", "kmem.tcp.max_usage_in_bytes"];
         names
             .into_iter()
-            .filter_map(peak)
+            .filter_map(|name| self.describe_peak(name))
             .collect::<Vec<_>>()
             .join(", ")
+    }
+
+    fn describe_peak(&self, name: &str) -> Option<String> {
+        let text = fs::read_to_string(self.file(name)).ok()?;
+        let bytes: u64 = text.trim().parse().ok()?;
+        Some(format!("memory.{name} {} MiB", bytes >> 20))
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -92,6 +99,7 @@ impl MemoryCgroup {
 
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
-        let _still_in_use = fs::remove_dir(&self.path);
+        // Fails while the cgroup still has processes.
+        let _ = fs::remove_dir(&self.path);
     }
 }

@@ -27,10 +27,9 @@ impl Collector {
     /// When it is not installed, or does not start.
     pub fn start() -> Result<Self> {
         let first = claim_ports(2)?;
-        let (grpc, http) = (loopback(first), loopback(first + 1));
         let mut collector = Self {
-            grpc,
-            http,
+            grpc: loopback(first),
+            http: loopback(first + 1),
             server: None,
             scratch: Scratch::new("collector")?,
             starts: 0,
@@ -56,12 +55,21 @@ impl Collector {
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
         self.starts += 1;
-        let (output, file) = (
-            self.output(self.starts),
-            self.scratch.path().join("collector.yaml"),
-        );
+
+        let file = self.scratch.path().join("collector.yaml");
+        std::fs::write(&file, self.configuration().to_string())?;
+
+        let mut command = Command::new(tools::find("otelcol")?);
+        command.arg("--config").arg(file);
+        let server = Server::start("collector", &mut command, self.http, self.scratch.path())?;
+        self.server = Some(server);
+        Ok(())
+    }
+
+    fn configuration(&self) -> Value {
+        let output = self.output(self.starts);
         let pipeline = json!({"receivers": ["otlp"], "exporters": ["file"]});
-        let configuration = json!({
+        json!({
             "receivers": {"otlp": {"protocols": {
                 "grpc": {"endpoint": self.grpc.to_string()},
                 "http": {"endpoint": self.http.to_string()},
@@ -71,17 +79,7 @@ impl Collector {
                 "telemetry": {"metrics": {"level": "none"}},
                 "pipelines": {"traces": pipeline, "metrics": pipeline, "logs": pipeline},
             },
-        });
-        std::fs::write(&file, configuration.to_string())?;
-        let mut command = Command::new(tools::find("otelcol")?);
-        command.arg("--config").arg(file);
-        self.server = Some(Server::start(
-            "collector",
-            &mut command,
-            self.http,
-            self.scratch.path(),
-        )?);
-        Ok(())
+        })
     }
 
     fn output(&self, start: usize) -> std::path::PathBuf {
@@ -91,27 +89,23 @@ impl Collector {
     /// Returns all items below three nested keys, such as `resourceSpans`, `scopeSpans` and
     /// `spans`.
     fn all(&self, [resource, scope, items]: [&str; 3]) -> Vec<Value> {
-        let files =
-            (1..=self.starts).filter_map(|start| std::fs::read_to_string(self.output(start)).ok());
-        let take = |value: &mut Value, name: &str| match value[name].take() {
-            Value::Array(list) => list,
-            _ => Vec::new(),
-        };
-        let mut all = Vec::new();
-        for text in files {
+        self.messages()
+            .into_iter()
+            .flat_map(|message| take_array(message, resource))
+            .flat_map(|group| take_array(group, scope))
+            .flat_map(|group| take_array(group, items))
+            .collect()
+    }
+
+    /// Returns the messages that all processes so far have written.
+    fn messages(&self) -> Vec<Value> {
+        let mut messages = Vec::new();
+        for start in 1..=self.starts {
+            let text = std::fs::read_to_string(self.output(start)).unwrap_or_default();
             // The last line may be incomplete.
-            for mut message in text
-                .lines()
-                .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-            {
-                for mut of_resource in take(&mut message, resource) {
-                    for mut of_scope in take(&mut of_resource, scope) {
-                        all.extend(take(&mut of_scope, items));
-                    }
-                }
-            }
+            messages.extend(text.lines().filter_map(|line| line.parse::<Value>().ok()));
         }
-        all
+        messages
     }
 
     pub fn spans(&self) -> Vec<Value> {
@@ -124,6 +118,13 @@ impl Collector {
 
     pub fn logs(&self) -> Vec<Value> {
         self.all(["resourceLogs", "scopeLogs", "logRecords"])
+    }
+}
+
+fn take_array(mut object: Value, key: &str) -> Vec<Value> {
+    match object[key].take() {
+        Value::Array(items) => items,
+        _ => Vec::new(),
     }
 }
 

@@ -37,14 +37,14 @@ pub fn kernel(version: &str) -> Result<PathBuf> {
         let is_there = std::env::split_paths(&paths).any(|dir| dir.join(binary).is_file());
         ensure!(is_there, "{binary} is missing: install {package}");
     }
+
     let prefix = format!("vmlinuz-{version}.");
-    let is_wanted = |path: &PathBuf| {
-        path.file_name()
-            .is_some_and(|name| name.to_string_lossy().starts_with(&prefix))
-    };
     kernels()?
         .into_iter()
-        .find(is_wanted)
+        .find(|path| {
+            let name = path.file_name().unwrap_or_default();
+            name.to_string_lossy().starts_with(&prefix)
+        })
         .with_context(|| format!("Linux {version} is not installed"))
 }
 
@@ -64,19 +64,19 @@ impl Machine {
         for dir in ["bin", "proc", "sys", "dev"] {
             fs::create_dir_all(root.join(dir))?;
         }
+
         let machine = Self {
             scratch,
             root,
             memory_mib: 1024,
             timeout: TIMEOUT,
         };
+
         let busybox = Command::new("sh")
             .args(["-c", "command -v busybox"])
             .output()?;
-        machine.add(
-            Path::new(String::from_utf8(busybox.stdout)?.trim()),
-            "busybox",
-        )?;
+        let busybox_path = String::from_utf8(busybox.stdout)?;
+        machine.add(Path::new(busybox_path.trim()), "busybox")?;
         Ok(machine)
     }
 
@@ -99,20 +99,18 @@ impl Machine {
     /// Copies a binary into `/bin`, together with its shared libraries.
     pub fn add_binary(&self, binary: &Path, name: &str) -> Result<()> {
         let to = self.root.join("bin").join(name);
-        ensure!(
-            Command::new("strip")
-                .arg("-o")
-                .arg(to)
-                .arg(binary)
-                .status()?
-                .success(),
-            "strip failed"
-        );
+        let status = Command::new("strip")
+            .arg("-o")
+            .arg(to)
+            .arg(binary)
+            .status()?;
+        ensure!(status.success(), "strip failed");
+
         let linked = String::from_utf8(Command::new("ldd").arg(binary).output()?.stdout)?;
-        for library in linked
+        let libraries = linked
             .split_whitespace()
-            .filter(|word| word.starts_with('/'))
-        {
+            .filter(|word| word.starts_with('/'));
+        for library in libraries {
             let target = self.root.join(library.trim_start_matches('/'));
             fs::create_dir_all(target.parent().context("a library is in a directory")?)?;
             fs::copy(library, target)?;
@@ -120,14 +118,15 @@ impl Machine {
         Ok(())
     }
 
-    /// Runs a script of busybox's shell with this kernel; returns all output.
-    pub fn boot(&self, kernel: &Path, script: &str) -> Result<String> {
+    /// Packs the added files, with `script` as the init process. Returns the path of the image.
+    fn pack_initramfs(&self, script: &str) -> Result<PathBuf> {
         let init = self.root.join("init");
         fs::write(
             &init,
             format!("{MOUNTS}{script}\n/bin/busybox poweroff -f\n"),
         )?;
         fs::set_permissions(&init, fs::Permissions::from_mode(0o755))?;
+
         let image = self.scratch.path().join("initrd");
         let archive = format!("find . | cpio --quiet -o -H newc > {}", image.display());
         let packed = Command::new("sh")
@@ -135,22 +134,21 @@ impl Machine {
             .current_dir(&self.root)
             .status()?;
         ensure!(packed.success(), "cpio failed");
+        Ok(image)
+    }
+
+    /// Runs a script of busybox's shell with this kernel; returns all output.
+    pub fn boot(&self, kernel: &Path, script: &str) -> Result<String> {
+        let image = self.pack_initramfs(script)?;
+
         let mut qemu = Command::new("qemu-system-x86_64");
-        qemu.args([
-            "-accel",
-            "tcg",
-            "-cpu",
-            "Nehalem",
-            "-nographic",
-            "-no-reboot",
-            "-m",
-        ]);
-        qemu.arg(self.memory_mib.to_string())
-            .arg("-kernel")
-            .arg(kernel)
-            .arg("-initrd")
-            .arg(&image);
+        qemu.args(["-accel", "tcg", "-cpu", "Nehalem"]);
+        qemu.args(["-nographic", "-no-reboot"]);
+        qemu.arg("-m").arg(self.memory_mib.to_string());
+        qemu.arg("-kernel").arg(kernel);
+        qemu.arg("-initrd").arg(&image);
         qemu.args(["-append", "console=ttyS0 panic=-1 edd=off nokaslr quiet"]);
+
         let (_, console) = run("qemu", &mut qemu, self.timeout, self.scratch.path())
             .with_context(|| kernel.display().to_string())?;
         Ok(console)

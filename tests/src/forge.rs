@@ -12,6 +12,15 @@ const SYN: u8 = 0x02;
 const PUSH: u8 = 0x08;
 const ACK: u8 = 0x10;
 
+/// The TCP option for a maximum segment size of 1460 bytes.
+const MSS_OPTION: &[u8] = &[2, 4, 5, 180];
+const MTU: usize = 1500;
+/// Length of a TCP header without options.
+const HEADER_LEN: usize = 20;
+const CHECKSUM_FIELD: std::ops::Range<usize> = 16..18;
+/// Maximum delay in noticing that a deadline has passed.
+const READ_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// Opens a connection; its SYN has `isn` and, after the maximum segment size, `options`. Returns
 /// whether the other end responded within the timeout, which completes the handshake. The local
 /// kernel does not know the connection, so a firewall rule must drop its resets.
@@ -41,45 +50,29 @@ pub fn exchange(
     request: &[u8],
     timeout: Duration,
 ) -> Result<Option<Vec<u8>>> {
-    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))
-        .context("cannot open a raw socket")?;
-    socket.bind(&SocketAddrV4::new(*from.ip(), 0).into())?;
-    socket.set_read_timeout(Some(Duration::from_millis(50)))?;
-    let destination = SocketAddrV4::new(*to.ip(), 0).into();
-    let all_options = [&[2, 4, 5, 180][..], options].concat();
-    let syn = segment(from, to, [isn, 0], SYN, &all_options, &[]);
-    socket
-        .send_to(&syn, &destination)
-        .context("cannot send the SYN")?;
+    let connection = RawConnection::bind(from, to)?;
+    let syn_options = [MSS_OPTION, options].concat();
+    let syn = segment(from, to, [isn, 0], SYN, &syn_options, &[]);
+    connection.send(&syn).context("cannot send the SYN")?;
+
     let deadline = Instant::now() + timeout;
-    let own = isn.wrapping_add(1);
-    let mut is_open = false;
-    while Instant::now() < deadline {
-        let mut packet = [0; 1500];
-        let Ok(len) = socket.read(&mut packet) else {
-            continue;
-        };
-        let Some(answer) = answer(&packet[..len], from, to) else {
-            continue;
-        };
-        if !is_open && answer.opens && answer.ack == own {
-            is_open = true;
-            let next = [own, answer.sequence.wrapping_add(1)];
-            socket
-                .send_to(&segment(from, to, next, ACK, &[], &[]), &destination)
-                .context("cannot send the ACK")?;
-            if request.is_empty() {
-                return Ok(Some(Vec::new()));
-            }
-            let request = segment(from, to, next, PUSH | ACK, &[], request);
-            socket
-                .send_to(&request, &destination)
-                .context("cannot send the request")?;
-        } else if is_open && !answer.data.is_empty() {
-            return Ok(Some(answer.data.to_vec()));
-        }
+    let sequence = isn.wrapping_add(1);
+    let syn_ack = connection.receive(deadline, |reply| reply.is_syn_ack && reply.ack == sequence);
+    let Some(syn_ack) = syn_ack else {
+        return Ok(None);
+    };
+
+    let numbers = [sequence, syn_ack.sequence.wrapping_add(1)];
+    let ack = segment(from, to, numbers, ACK, &[], &[]);
+    connection.send(&ack).context("cannot send the ACK")?;
+    if request.is_empty() {
+        return Ok(Some(Vec::new()));
     }
-    Ok(None)
+
+    let push = segment(from, to, numbers, PUSH | ACK, &[], request);
+    connection.send(&push).context("cannot send the request")?;
+    let response = connection.receive(deadline, |reply| !reply.data.is_empty());
+    Ok(response.map(|reply| reply.data))
 }
 
 /// Sends `data` on a connection that does not exist.
@@ -87,40 +80,76 @@ pub fn exchange(
 /// # Errors
 /// Without CAP_NET_RAW, and when the packet cannot be sent.
 pub fn stray(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Result<()> {
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))
-        .context("cannot open a raw socket")?;
-    socket.bind(&SocketAddrV4::new(*from.ip(), 0).into())?;
-    socket.send_to(
-        &segment(from, to, [1, 1], PUSH | ACK, &[], data),
-        &SocketAddrV4::new(*to.ip(), 0).into(),
-    )?;
-    Ok(())
+    let push = segment(from, to, [1, 1], PUSH | ACK, &[], data);
+    RawConnection::bind(from, to)?.send(&push)
 }
 
-/// A segment that came back.
-struct ReceivedSegment<'a> {
+/// A raw socket that exchanges the segments of one connection.
+struct RawConnection {
+    socket: Socket,
+    from: SocketAddrV4,
+    to: SocketAddrV4,
+}
+
+struct ReceivedSegment {
     sequence: u32,
     ack: u32,
-    opens: bool,
-    data: &'a [u8],
+    is_syn_ack: bool,
+    data: Vec<u8>,
 }
 
-/// The segment in the packet, when it belongs to our connection.
-fn answer(packet: &[u8], from: SocketAddrV4, to: SocketAddrV4) -> Option<ReceivedSegment<'_>> {
-    let header = usize::from(packet.first()? & 0x0F) * 4;
-    let source = packet.get(12..16)?;
-    let tcp = packet.get(header..)?;
-    let ports = [to.port().to_be_bytes(), from.port().to_be_bytes()].concat();
-    let word = |at: usize| Some(u32::from_be_bytes(tcp.get(at..at + 4)?.try_into().ok()?));
-    let opens = tcp.get(13)? & (SYN | ACK) == SYN | ACK;
-    let data = tcp.get(usize::from(tcp.get(12)? >> 4) * 4..)?;
-    let ours = source == to.ip().octets() && tcp[..4] == ports;
-    ours.then_some(ReceivedSegment {
-        sequence: word(4)?,
-        ack: word(8)?,
-        opens,
-        data,
-    })
+impl RawConnection {
+    fn bind(from: SocketAddrV4, to: SocketAddrV4) -> Result<Self> {
+        let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))
+            .context("cannot open a raw socket")?;
+        socket.bind(&SocketAddrV4::new(*from.ip(), 0).into())?;
+        socket.set_read_timeout(Some(READ_TIMEOUT))?;
+        Ok(Self { socket, from, to })
+    }
+
+    fn send(&self, segment: &[u8]) -> Result<()> {
+        let destination = SocketAddrV4::new(*self.to.ip(), 0);
+        self.socket.send_to(segment, &destination.into())?;
+        Ok(())
+    }
+
+    /// Returns the first expected segment that arrives before the deadline.
+    fn receive(
+        &self,
+        deadline: Instant,
+        is_expected: impl Fn(&ReceivedSegment) -> bool,
+    ) -> Option<ReceivedSegment> {
+        let mut packet = [0; MTU];
+        while Instant::now() < deadline {
+            if let Ok(len) = (&self.socket).read(&mut packet)
+                && let Some(segment) = self.parse(&packet[..len])
+                && is_expected(&segment)
+            {
+                return Some(segment);
+            }
+        }
+        None
+    }
+
+    /// Parses an IPv4 packet, if it belongs to this connection (RFC 791 and RFC 9293, section 3.1).
+    fn parse(&self, packet: &[u8]) -> Option<ReceivedSegment> {
+        let ip_header_len = usize::from(packet.first()? & 0x0F) * 4;
+        let source = packet.get(12..16)?;
+        let tcp = packet.get(ip_header_len..)?;
+        let ports = [self.to.port().to_be_bytes(), self.from.port().to_be_bytes()].concat();
+        if source != self.to.ip().octets() || !tcp.starts_with(&ports) {
+            return None;
+        }
+
+        let data_offset = usize::from(tcp.get(12)? >> 4) * 4;
+        let flags = tcp.get(13)?;
+        Some(ReceivedSegment {
+            sequence: u32::from_be_bytes(tcp[4..8].try_into().ok()?),
+            ack: u32::from_be_bytes(tcp[8..12].try_into().ok()?),
+            is_syn_ack: flags & (SYN | ACK) == SYN | ACK,
+            data: tcp.get(data_offset..)?.to_vec(),
+        })
+    }
 }
 
 /// Builds a TCP segment with the given sequence and acknowledgment numbers.
@@ -132,21 +161,26 @@ fn segment(
     options: &[u8],
     data: &[u8],
 ) -> Vec<u8> {
-    let mut tcp = Vec::with_capacity(60);
+    let header_len = HEADER_LEN + options.len().next_multiple_of(4);
+    let header_words = u8::try_from(header_len / 4).expect("at most 40 bytes of options");
+
+    let mut tcp = Vec::new();
     tcp.extend(from.port().to_be_bytes());
     tcp.extend(to.port().to_be_bytes());
     tcp.extend(sequence.to_be_bytes());
     tcp.extend(ack.to_be_bytes());
-    let header_len = 20 + options.len().next_multiple_of(4);
-    tcp.push(u8::try_from(header_len / 4).expect("at most 40 bytes of options") << 4);
+    tcp.push(header_words << 4);
     tcp.push(flags);
-    tcp.extend([0xFF, 0xFF, 0, 0, 0, 0]);
+    tcp.extend(u16::MAX.to_be_bytes()); // window
+    tcp.extend([0; 4]); // checksum and urgent pointer
+
+    // Zero padding also ends the list of options.
     tcp.extend(options);
-    // The end of the list.
     tcp.resize(header_len, 0);
     tcp.extend(data);
+
     let checksum = checksum(from, to, &tcp);
-    tcp[16..18].copy_from_slice(&checksum.to_be_bytes());
+    tcp[CHECKSUM_FIELD].copy_from_slice(&checksum.to_be_bytes());
     tcp
 }
 
@@ -160,6 +194,7 @@ fn checksum(from: SocketAddrV4, to: SocketAddrV4, tcp: &[u8]) -> u16 {
         &len.to_be_bytes(),
     ]
     .concat();
+
     let words = pseudo.chunks(2).chain(tcp.chunks(2));
     let mut sum: u32 = words
         .map(|word| u32::from(word[0]) << 8 | word.get(1).map_or(0, |low| u32::from(*low)))
@@ -205,19 +240,14 @@ mod tests {
     /// The checksum of a segment that contains its checksum is zero.
     #[test]
     fn segments_have_a_valid_checksum() {
-        let (from, to) = (
-            "10.1.2.3:40000".parse().unwrap(),
-            "10.1.2.4:80".parse().unwrap(),
-        );
-        let tcp = segment(
-            from,
-            to,
-            [0x0102_0304, 0],
-            SYN,
-            &[254, 6, 0x5F, 0xA5, 1, 2],
-            &[],
-        );
-        assert_eq!((tcp.len(), tcp[12] >> 4), (28, 7));
+        let from = "10.1.2.3:40000".parse().unwrap();
+        let to = "10.1.2.4:80".parse().unwrap();
+        let options = [254, 6, 0x5F, 0xA5, 1, 2];
+
+        let tcp = segment(from, to, [0x0102_0304, 0], SYN, &options, &[]);
+
+        assert_eq!(tcp.len(), 28);
+        assert_eq!(tcp[12] >> 4, 7);
         assert_eq!(checksum(from, to, &tcp), 0);
     }
 }

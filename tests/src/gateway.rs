@@ -106,34 +106,71 @@ impl<'a> Fixed<'a> {
     /// Starts the gateway with additional listening ports.
     pub fn start_on(self, others: &[SocketAddr]) -> Result<Gateway> {
         let address = loopback(claim_ports(1)?);
-        let mut command = self
-            .binary
-            .map_or_else(gateway_command, |binary| Ok(clean_command(binary)))?;
-        if !self.setup.is_empty() {
-            let binary = std::mem::replace(&mut command, Command::new("/bin/sh"));
-            command.env_clear().env("NO_COLOR", "1");
-            command
-                .args(["-c", &format!("{}exec \"$@\"", self.setup), "sh"])
-                .arg(binary.get_program());
-        }
-        command.arg("gateway");
-        command.env(
-            "MOCK_KUBERNETES_FUNCTIONS",
-            json!({ "Functions": self.functions }).to_string(),
-        );
-        let ports: Vec<String> = [address]
-            .iter()
-            .chain(others)
+        let addresses = std::iter::once(&address).chain(others);
+        let ports: Vec<String> = addresses
             .map(|address| address.port().to_string())
             .collect();
+        let functions = json!({ "Functions": self.functions });
+
+        let mut command = self.command()?;
         command
+            .arg("gateway")
+            .env("MOCK_KUBERNETES_FUNCTIONS", functions.to_string())
             .env("SLIMFAAS_PORTS", ports.join(","))
-            .env("SlimFaas__Listen__Address", "127.0.0.1");
-        // Tests that need a store name its directory.
-        command
+            .env("SlimFaas__Listen__Address", "127.0.0.1")
+            // Tests that need a store name its directory.
             .env("SlimFaas__Store__Directory", "none")
             .envs(self.environment);
-        Gateway::start(&mut command, address, Scratch::new("fixed")?)
+        Gateway::start(command, address, Scratch::new("fixed")?)
+    }
+
+    /// Returns the command that runs the binary, through a shell if there are setup commands.
+    fn command(&self) -> Result<Command> {
+        let binary = match self.binary {
+            Some(binary) => binary.to_owned(),
+            None => tools::gateway_binary()?,
+        };
+        if self.setup.is_empty() {
+            return Ok(clean_command(&binary));
+        }
+
+        let script = format!("{}exec \"$@\"", self.setup);
+        let mut shell = clean_command(Path::new("/bin/sh"));
+        shell.args(["-c", &script, "sh"]).arg(binary);
+        Ok(shell)
+    }
+}
+
+/// Consecutive ports of a local gateway: the entrypoint, three HTTP ports, three Raft ports, and
+/// the rest for the functions' processes.
+struct LocalPorts {
+    entrypoint: u16,
+    http: u16,
+    raft: u16,
+    first_process: u16,
+    last_process: u16,
+}
+
+impl LocalPorts {
+    fn claim(count: u16) -> Result<Self> {
+        let first = claim_ports(count)?;
+        Ok(Self {
+            entrypoint: first,
+            http: first + 1,
+            raft: first + 4,
+            first_process: first + 7,
+            last_process: first + count - 1,
+        })
+    }
+
+    /// Returns a manifest that overrides the ports of another.
+    fn overlay(&self) -> String {
+        format!(
+            "cluster: {{ entrypointPort: {}, nodeHttpPortBase: {}, raftPortBase: {}, \
+             allowedHosts: {HOSTS} }}\n\
+             processPorts: {{ from: {}, to: {} }}\n",
+            self.entrypoint, self.http, self.raft, self.first_process, self.last_process
+        )
     }
 }
 
@@ -160,42 +197,34 @@ impl Gateway {
         environment: &[(&str, &str)],
         ports: u16,
     ) -> Result<Self> {
-        let first = claim_ports(ports)?;
+        let ports = LocalPorts::claim(ports)?;
         let scratch = Scratch::new("local")?;
-        let (base, overlay_file) = (
-            scratch.path().join("slimfaas.local.yaml"),
-            scratch.path().join("ports.yaml"),
-        );
-        std::fs::write(&base, manifest)?;
-        let (node, raft, from, to) = (first + 1, first + 4, first + 7, first + ports - 1);
-        let overlay = format!(
-            "cluster: {{ entrypointPort: {first}, nodeHttpPortBase: {node}, raftPortBase: {raft}, allowedHosts: {HOSTS} }}\n\
-             processPorts: {{ from: {from}, to: {to} }}\n"
-        );
-        std::fs::write(&overlay_file, overlay)?;
+        let manifest_file = scratch.path().join("slimfaas.local.yaml");
+        let overlay_file = scratch.path().join("ports.yaml");
+        std::fs::write(&manifest_file, manifest)?;
+        std::fs::write(&overlay_file, ports.overlay())?;
+
         let mut command = gateway_command()?;
-        command
-            .args(["local", "up", "-f"])
-            .arg(&base)
-            .arg("-f")
-            .arg(&overlay_file)
-            .current_dir(scratch.path());
+        command.args(["local", "up"]).current_dir(scratch.path());
+        command.arg("-f").arg(&manifest_file);
+        command.arg("-f").arg(&overlay_file);
         command
             .env("SlimFaas__Log__Filter", "info,openraft=off")
             .envs(environment.iter().copied());
-        let gateway = Self::start(&mut command, loopback(node), scratch)?;
+
+        let gateway = Self::start(command, loopback(ports.http), scratch)?;
         gateway.wait_until_ready()?;
         Ok(gateway)
     }
 
-    fn start(command: &mut Command, address: SocketAddr, scratch: Scratch) -> Result<Self> {
+    fn start(mut command: Command, address: SocketAddr, scratch: Scratch) -> Result<Self> {
         let dashboard = loopback(claim_ports(1)?);
         command.env("SlimFaas__Dashboard__Port", dashboard.port().to_string());
         if let Some(fast_path) = std::env::var_os(FAST_PATH) {
             command.env("SlimFaas__FastPath", fast_path);
         }
-        let server = Server::start("gateway", command, address, scratch.path())?;
-        let command = std::mem::replace(command, Command::new("nothing"));
+
+        let server = Server::start("gateway", &mut command, address, scratch.path())?;
         Ok(Self {
             address,
             dashboard,
@@ -220,49 +249,46 @@ impl Gateway {
 
     /// Waits until `/ready` succeeds. A gateway listens before its store has a leader.
     pub fn wait_until_ready(&self) -> Result<()> {
-        client::eventually("ready", TIMEOUT, || {
-            Ok((self.get("/ready")?.status == 200).then_some(()))
-        })
-        .with_context(|| self.log())
+        client::wait_until("ready", TIMEOUT, || Ok(self.get("/ready")?.status == 200))
+            .with_context(|| self.log())
     }
 
     /// Waits until `/ready` has this status and names a problem of the store, and the metrics show
     /// it too.
     pub fn wait_for_store_problem(&self, kind: &str, status: u16) -> Result<()> {
-        let is_shown =
-            |ready: client::Answer| ready.status == status && ready.text().contains(kind);
-        let awaited = format!("{status} with {kind}");
-        client::eventually(&awaited, TIMEOUT, || {
-            Ok(is_shown(self.get("/ready")?).then_some(()))
+        client::wait_until(&format!("{status} with {kind}"), TIMEOUT, || {
+            let ready = self.get("/ready")?;
+            Ok(ready.status == status && ready.text().contains(kind))
         })
         .with_context(|| self.log())?;
+
         self.wait_for_metric("slimfaas_store_problem", &[&format!("kind=\"{kind}\"")], 1)
     }
 
     /// Waits until the shutdown has begun: `/ready` fails, or the port is closed.
     pub fn wait_until_draining(&self) -> Result<()> {
-        let is_ready = || self.get("/ready").is_ok_and(|answer| answer.status == 200);
-        client::eventually("draining", TIMEOUT, || Ok((!is_ready()).then_some(())))
+        client::wait_until("draining", TIMEOUT, || {
+            let is_ready = self.get("/ready").is_ok_and(|answer| answer.status == 200);
+            Ok(!is_ready)
+        })
     }
 
     /// Waits until [`Self::metric`] returns `expected`. Metrics may be updated after the client has
     /// its response.
     pub fn wait_for_metric(&self, name: &str, labels: &[&str], expected: u64) -> Result<()> {
         let mut last = 0;
-        let reached =
-            client::eventually(&format!("{name}{labels:?} = {expected}"), TIMEOUT, || {
-                last = self.metric(name, labels)?;
-                Ok((last == expected).then_some(()))
-            });
+        let awaited = format!("{name}{labels:?} = {expected}");
+        let reached = client::wait_until(&awaited, TIMEOUT, || {
+            last = self.metric(name, labels)?;
+            Ok(last == expected)
+        });
         reached.with_context(|| format!("the last value of {name} was {last}"))
     }
 
     /// Waits until the log contains `text`.
     pub fn wait_for_log(&self, text: &str) -> Result<()> {
-        client::eventually(text, TIMEOUT, || {
-            Ok(self.log().contains(text).then_some(()))
-        })
-        .with_context(|| self.log())
+        client::wait_until(text, TIMEOUT, || Ok(self.log().contains(text)))
+            .with_context(|| self.log())
     }
 
     /// Starts a long call of an example function, which stays awake until the returned connection
@@ -306,7 +332,7 @@ impl Gateway {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> Result<ExitStatus> {
-        self.server.terminate(Duration::from_secs(60))
+        self.server.terminate(TIMEOUT)
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
@@ -315,7 +341,7 @@ impl Gateway {
 
     /// Waits for the process to end by itself.
     pub fn wait(&mut self) -> Result<ExitStatus> {
-        self.server.wait(Duration::from_secs(60))
+        self.server.wait(TIMEOUT)
     }
 
     /// The sum of the metric's series that have all these labels (`reason="call"`); 0 without any.
@@ -325,12 +351,7 @@ impl Gateway {
 
     /// Returns the peak resident memory of the process, in KiB.
     pub fn peak_memory(&self) -> Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))
-            .context("no VmHWM")?;
-        Ok(line.trim().trim_end_matches(" kB").parse()?)
+        self.server.memory_kib("VmHWM")
     }
 
     /// Fails if [`Self::peak_memory`] has grown by 32 MiB or more from `before`. The total depends
@@ -352,13 +373,13 @@ impl Gateway {
         let thread = threads
             .map(|thread| thread.path())
             .find(|thread| {
-                std::fs::read_to_string(thread.join("comm")).is_ok_and(|own| own.trim() == name)
+                std::fs::read_to_string(thread.join("comm")).is_ok_and(|comm| comm.trim() == name)
             })
             .with_context(|| format!("the gateway has no thread named {name}"))?;
+
         let times = std::fs::read_to_string(thread.join("schedstat"))?;
-        Ok(Duration::from_nanos(
-            times.split(' ').next().context("no schedstat")?.parse()?,
-        ))
+        let nanos = times.split(' ').next().context("no schedstat")?;
+        Ok(Duration::from_nanos(nanos.parse()?))
     }
 
     /// Returns the CPU time of the process, excluding threads that have exited.
@@ -381,11 +402,8 @@ impl Gateway {
                 Err(_exited) if !thread.exists() => continue,
                 fields => fields?,
             };
-            sum += fields
-                .split_whitespace()
-                .nth(field)
-                .context("no schedstat")?
-                .parse::<u64>()?;
+            let value = fields.split_whitespace().nth(field);
+            sum += value.context("no schedstat")?.parse::<u64>()?;
         }
         Ok(sum)
     }
@@ -407,15 +425,9 @@ pub fn start_example(name: &str) -> Result<(Server, Scratch)> {
     let address = loopback(claim_ports(1)?);
     let scratch = Scratch::new("example")?;
     let mut command = gateway_command()?;
-    command.args([
-        "example-function",
-        "--name",
-        name,
-        "--port",
-        &address.port().to_string(),
-    ]);
-    Ok((
-        Server::start("example", &mut command, address, scratch.path())?,
-        scratch,
-    ))
+    command.args(["example-function", "--name", name]);
+    command.args(["--port", &address.port().to_string()]);
+
+    let server = Server::start("example", &mut command, address, scratch.path())?;
+    Ok((server, scratch))
 }

@@ -17,15 +17,16 @@ impl HostileTriggers {
     /// Starts the server.
     pub fn start() -> Result<Self> {
         let rounds = AtomicUsize::new(0);
-        // The gateway closes most connections early.
-        Backend::raw(move |stream, head| {
-            drop(serve(&stream, head, rounds.fetch_add(1, Ordering::Relaxed)))
-        })
-        .map(Self)
+        let backend = Backend::raw(move |stream, head| {
+            let round = rounds.fetch_add(1, Ordering::Relaxed);
+            // The gateway closes most connections early.
+            let _ = serve(&stream, head, round);
+        })?;
+        Ok(Self(backend))
     }
 
     /// Adds one function `triggers-{attack}` for each attack.
-    pub fn add_to<'a>(&self, gateway: Fixed<'a>) -> Fixed<'a> {
+    pub fn add_to<'a>(&self, mut gateway: Fixed<'a>) -> Fixed<'a> {
         let sums = ["sum by(a,b)(m)"; 8].join("+");
         let attacks = [
             ("series", 1, 64, sums.as_str()),
@@ -35,26 +36,32 @@ impl HostileTriggers {
             ("endless", 1, 1, "m"),
             ("interim", 1, 1, "m"),
         ];
+
         let base = format!("http://{}", self.0.address);
-        attacks
-            .into_iter()
-            .fold(gateway, |gateway, (attack, sources, triggers, query)| {
-                let annotations = scaled_by(&format!("{base}/{attack}"), sources, triggers, query);
-                gateway.function(&format!("triggers-{attack}"), &base, &annotations)
-            })
+        for (attack, sources, triggers, query) in attacks {
+            let annotations = scaled_by(&format!("{base}/{attack}"), sources, triggers, query);
+            gateway = gateway.function(&format!("triggers-{attack}"), &base, &annotations);
+        }
+        gateway
     }
 }
 
 /// Returns the annotations of a function that evaluates `query` each second, in so many triggers on
 /// sources at `url`.
 pub fn scaled_by(url: &str, sources: usize, triggers: usize, query: &str) -> Value {
-    let source = |number: usize| json!({"Name": number.to_string(), "Url": url});
-    let trigger = |number: usize| json!({"Source": (number % sources).to_string(), "Query": query, "Threshold": 1e9});
+    let source_list: Vec<_> = (0..sources)
+        .map(|number| json!({"Name": number.to_string(), "Url": url}))
+        .collect();
+    let trigger_list: Vec<_> = (0..triggers)
+        .map(|number| (number % sources).to_string())
+        .map(|source| json!({"Source": source, "Query": query, "Threshold": 1e9}))
+        .collect();
+
     let scale = json!({
         "ReplicaMax": 1,
         "ScrapeIntervalMilliseconds": 1000,
-        "Sources": Vec::from_iter((0..sources).map(source)),
-        "Triggers": Vec::from_iter((0..triggers).map(trigger)),
+        "Sources": source_list,
+        "Triggers": trigger_list,
     });
     json!({"SlimFaas/Scale": scale.to_string()})
 }
@@ -68,7 +75,9 @@ fn serve(mut stream: &TcpStream, head: &str, round: usize) -> io::Result<()> {
         },
         _ => stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n")?,
     }
-    let (mut body, long) = (io::BufWriter::new(stream), "x".repeat(60_000));
+
+    let mut body = io::BufWriter::new(stream);
+    let long = "x".repeat(60_000);
     match path {
         "/series" => (0..10_000)
             .try_for_each(|number| writeln!(body, "m{{a=\"{number}\",b=\"{number}\"}} 1")),

@@ -58,14 +58,11 @@ impl Answer {
 
 /// The value of the first header `name` (lowercase) of a head.
 pub fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    let lines = head
-        .split("\r\n")
+    head.split("\r\n")
         .skip(1)
-        .filter_map(|line| line.split_once(':'));
-    lines
-        .filter(|(key, _)| key.eq_ignore_ascii_case(name))
+        .filter_map(|line| line.split_once(':'))
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
         .map(|(_, value)| value.trim())
-        .next()
 }
 
 impl Connection {
@@ -147,6 +144,7 @@ impl Connection {
             }
             return Ok(body);
         }
+
         match header(head, "content-length") {
             Some(length) => {
                 let mut body = vec![0; length.parse()?];
@@ -168,6 +166,7 @@ impl Connection {
             while !self.line()?.is_empty() {}
             return Ok(None);
         }
+
         let mut chunk = vec![0; size + 2];
         self.reader
             .read_exact(&mut chunk)
@@ -208,15 +207,10 @@ impl Connection {
         let mut rest = Vec::new();
         match self.reader.read_to_end(&mut rest) {
             Ok(_) => Ok(rest),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
-                ) =>
-            {
-                Ok(rest)
-            }
-            Err(error) => Err(error).context("the gateway does not close the connection"),
+            Err(error) => match error.kind() {
+                ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => Ok(rest),
+                _ => Err(error).context("the gateway does not close the connection"),
+            },
         }
     }
 }
@@ -259,6 +253,15 @@ pub fn request(address: SocketAddr, bytes: &str) -> Result<Answer> {
     let mut connection = Connection::open(address)?;
     connection.send(bytes)?;
     connection.answer()
+}
+
+/// Like [`eventually`], for a condition without a value.
+pub fn wait_until(
+    what: &str,
+    limit: Duration,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<()> {
+    eventually(what, limit, || Ok(condition()?.then_some(())))
 }
 
 /// Calls `poll` until it returns a value or an error, or `limit` has elapsed. `what` names the

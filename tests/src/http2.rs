@@ -30,20 +30,12 @@ pub struct Report {
 /// When h2spec does not finish.
 pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Result<Report> {
     let mut command = Command::new(h2spec);
-    command.args([
-        "generic",
-        "http2",
-        "hpack",
-        "--timeout",
-        "2",
-        "--path",
-        path,
-    ]);
     command
-        .arg("--host")
-        .arg(server.ip().to_string())
-        .arg("--port")
-        .arg(server.port().to_string());
+        .args(["generic", "http2", "hpack"])
+        .args(["--timeout", "2", "--path", path])
+        .args(["--host", &server.ip().to_string()])
+        .args(["--port", &server.port().to_string()]);
+
     let (_, text) = run("h2spec", &mut command, TIMEOUT, dir)?;
     parse(text)
 }
@@ -53,12 +45,10 @@ pub fn check(h2spec: &Path, server: SocketAddr, path: &str, dir: &Path) -> Resul
 fn parse(text: String) -> Result<Report> {
     let closing = text.lines().rev().find(|line| line.contains(" tests, "));
     let closing = closing.with_context(|| format!("h2spec did not come to its end: {text}"))?;
-    let number = |what: &str| {
-        let part = closing.split(", ").find_map(|part| part.strip_suffix(what));
-        part.and_then(|number| number.trim().parse::<u32>().ok())
-            .with_context(|| format!("no number{what} in {closing}"))
-    };
-    let (passed, skipped, count) = (number(" passed")?, number(" skipped")?, number(" failed")?);
+    let passed = parse_count(closing, " passed")?;
+    let skipped = parse_count(closing, " skipped")?;
+    let count = parse_count(closing, " failed")?;
+
     let listed = text
         .split_once("\nFailures:")
         .map_or("", |(_, failures)| failures);
@@ -71,12 +61,21 @@ fn parse(text: String) -> Result<Report> {
         failed.len() == usize::try_from(count)?,
         "{count} failed, but {failed:?} are named: {text}"
     );
+
     Ok(Report {
         passed,
         skipped,
         failed,
         text,
     })
+}
+
+fn parse_count(closing: &str, suffix: &str) -> Result<u32> {
+    closing
+        .split(", ")
+        .find_map(|part| part.strip_suffix(suffix))
+        .and_then(|number| number.trim().parse().ok())
+        .with_context(|| format!("no number{suffix} in {closing}"))
 }
 
 #[cfg(test)]
@@ -90,10 +89,10 @@ mod tests {
             "  × 9: A\nFailures: \n\n  3.5. B\n      × 2: C\n        -> D\n{closing}"
         ))
         .unwrap();
-        assert_eq!(
-            (report.passed, report.skipped, report.failed),
-            (144, 1, vec!["2: C".to_owned()])
-        );
+
+        assert_eq!(report.passed, 144);
+        assert_eq!(report.skipped, 1);
+        assert_eq!(report.failed, ["2: C"]);
         assert!(
             parse(closing.to_owned()).is_err(),
             "the failed case is not named"

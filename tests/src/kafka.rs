@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
@@ -49,36 +49,51 @@ impl Broker {
         let binary = tools::find("kafka")?;
         let first = claim_ports(3)?;
         let [address, secure, controller] = [0, 1, 2].map(|offset| loopback(first + offset));
-        let scratch = Scratch::new("kafka")?;
-        let login = "org.apache.kafka.common.security.scram.ScramLoginModule required;";
-        let properties = format!(
-            "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@{controller}\n\
-             listeners=PLAINTEXT://{address},SECURE://{secure},CONTROLLER://{controller}\n\
-             advertised.listeners=PLAINTEXT://{address},SECURE://{secure}\n\
-             listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SECURE:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT\n\
-             controller.listener.names=CONTROLLER\ninter.broker.listener.name=PLAINTEXT\n\
-             listener.name.secure.sasl.enabled.mechanisms=SCRAM-SHA-256\n\
-             listener.name.secure.scram-sha-256.sasl.jaas.config={login}\n\
-             authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
-             super.users=User:ANONYMOUS\nlog.dirs={}\nauto.create.topics.enable=false\n\
-             offsets.topic.num.partitions=3\noffsets.topic.replication.factor=1\n\
-             transaction.state.log.replication.factor=1\ntransaction.state.log.min.isr=1\n\
-             group.initial.rebalance.delay.ms=0\n",
-            scratch.path().join("data").display(),
-        );
-        std::fs::write(scratch.path().join("server.properties"), properties)?;
         let broker = Self {
             address,
             secure,
             binary,
             server: None,
-            scratch,
+            scratch: Scratch::new("kafka")?,
         };
+
+        let properties = broker.properties();
+        std::fs::write(&properties, broker.configuration(controller))?;
         broker.tool(
             "kafka.tools.StorageTool",
-            &["format", "-t", CLUSTER_ID, "-c", &broker.properties()],
+            &["format", "-t", CLUSTER_ID, "-c", &properties],
         )?;
         Ok(broker)
+    }
+
+    /// Returns the content of `server.properties`.
+    fn configuration(&self, controller: SocketAddr) -> String {
+        let listeners = format!("PLAINTEXT://{},SECURE://{}", self.address, self.secure);
+        let protocols = "PLAINTEXT:PLAINTEXT,SECURE:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT";
+        let login = "org.apache.kafka.common.security.scram.ScramLoginModule required;";
+
+        format!(
+            "process.roles=broker,controller\n\
+             node.id=1\n\
+             controller.quorum.voters=1@{controller}\n\
+             listeners={listeners},CONTROLLER://{controller}\n\
+             advertised.listeners={listeners}\n\
+             listener.security.protocol.map={protocols}\n\
+             controller.listener.names=CONTROLLER\n\
+             inter.broker.listener.name=PLAINTEXT\n\
+             listener.name.secure.sasl.enabled.mechanisms=SCRAM-SHA-256\n\
+             listener.name.secure.scram-sha-256.sasl.jaas.config={login}\n\
+             authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
+             super.users=User:ANONYMOUS\n\
+             log.dirs={}\n\
+             auto.create.topics.enable=false\n\
+             offsets.topic.num.partitions=3\n\
+             offsets.topic.replication.factor=1\n\
+             transaction.state.log.replication.factor=1\n\
+             transaction.state.log.min.isr=1\n\
+             group.initial.rebalance.delay.ms=0\n",
+            self.scratch.path().join("data").display(),
+        )
     }
 
     /// Starts a prepared broker.
@@ -90,12 +105,8 @@ impl Broker {
     fn run(&mut self) -> Result<()> {
         let mut command = self.command("-Xmx512m");
         command.args(["kafka.Kafka", &self.properties()]);
-        self.server = Some(Server::start(
-            "broker",
-            &mut command,
-            self.address,
-            self.scratch.path(),
-        )?);
+        let server = Server::start("broker", &mut command, self.address, self.scratch.path())?;
+        self.server = Some(server);
         Ok(())
     }
 
@@ -133,19 +144,19 @@ impl Broker {
         Ok(text)
     }
 
+    /// Runs a tool that connects to this broker.
+    fn admin_tool(&self, class: &str, arguments: &[&str]) -> Result<String> {
+        let server = self.address.to_string();
+        let mut all_arguments = vec!["--bootstrap-server", &server];
+        all_arguments.extend(arguments);
+        self.tool(class, &all_arguments)
+    }
+
     pub fn create_topic(&self, topic: &str, partitions: u32) -> Result<()> {
-        let (server, partitions) = (self.address.to_string(), partitions.to_string());
-        let create = [
-            "--bootstrap-server",
-            &server,
-            "--create",
-            "--topic",
-            topic,
-            "--partitions",
-            &partitions,
-        ];
-        self.tool("org.apache.kafka.tools.TopicCommand", &create)
-            .map(drop)
+        let partitions = partitions.to_string();
+        let arguments = ["--create", "--topic", topic, "--partitions", &partitions];
+        self.admin_tool("org.apache.kafka.tools.TopicCommand", &arguments)?;
+        Ok(())
     }
 
     /// Starts a console producer for a topic.
@@ -156,27 +167,20 @@ impl Broker {
     /// Starts a console producer with the additional arguments `more`.
     pub fn producer_with(&self, topic: &str, more: &[&str]) -> Result<Producer> {
         let mut command = self.command("-Xmx256m");
-        command.args([
-            "org.apache.kafka.tools.ConsoleProducer",
-            "--bootstrap-server",
-            &self.address.to_string(),
-        ]);
-        command.args([
-            "--topic",
-            topic,
-            "--property",
-            "parse.key=true",
-            "--request-required-acks",
-            "all",
-        ]);
         command
+            .arg("org.apache.kafka.tools.ConsoleProducer")
+            .args(["--bootstrap-server", &self.address.to_string()])
+            .args(["--topic", topic, "--property", "parse.key=true"])
+            .args(["--request-required-acks", "all"])
             .args(["--message-send-max-retries", "1000000", "--timeout", "20"])
             .args(more);
+
         let output = File::create(self.scratch.path().join("producer.log"))?;
         command
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)
             .stderr(output);
+
         let mut child = command.spawn().context("cannot start the producer")?;
         let records = BufWriter::new(child.stdin.take().context("it has a standard input")?);
         Ok(Producer { child, records })
@@ -189,19 +193,15 @@ impl Broker {
         records: impl IntoIterator<Item = (String, String)>,
     ) -> Result<()> {
         let mut producer = self.producer(topic)?;
-        records
-            .into_iter()
-            .try_for_each(|(key, value)| producer.write(&key, &value))?;
+        for (key, value) in records {
+            producer.write(&key, &value)?;
+        }
         producer.finish()
     }
 
     /// Returns the number of records in each partition of a topic.
     pub fn ends(&self, topic: &str) -> Result<BTreeMap<i32, i64>> {
-        let (server, class) = (
-            self.address.to_string(),
-            "org.apache.kafka.tools.GetOffsetShell",
-        );
-        let text = self.tool(class, &["--bootstrap-server", &server, "--topic", topic])?;
+        let text = self.admin_tool("org.apache.kafka.tools.GetOffsetShell", &["--topic", topic])?;
         let lines = text
             .lines()
             .filter_map(|line| line.strip_prefix(topic)?.strip_prefix(':')?.split_once(':'));
@@ -212,43 +212,27 @@ impl Broker {
 
     /// Creates the user of the secure listener, or changes its password.
     pub fn set_password(&self, user: &str, password: &str) -> Result<()> {
-        let (server, secret) = (
-            self.address.to_string(),
-            format!("SCRAM-SHA-256=[password={password}]"),
-        );
-        let alter = [
-            "--bootstrap-server",
-            &server,
-            "--alter",
-            "--add-config",
-            &secret,
-        ];
-        self.tool(
-            "kafka.admin.ConfigCommand",
-            &[
-                &alter[..],
-                &["--entity-type", "users", "--entity-name", user],
-            ]
-            .concat(),
-        )
-        .map(drop)
+        let secret = format!("SCRAM-SHA-256=[password={password}]");
+        let mut arguments = vec!["--alter", "--add-config", &secret];
+        arguments.extend(["--entity-type", "users", "--entity-name", user]);
+
+        self.admin_tool("kafka.admin.ConfigCommand", &arguments)?;
+        Ok(())
     }
 
     /// Changes a user's read ACL. `change` is `--add` or `--remove`; `resource` is `--topic` or
     /// `--group`, and a name.
     pub fn change_permissions(&self, change: &str, user: &str, resource: [&str; 2]) -> Result<()> {
-        let (server, principal) = (self.address.to_string(), format!("User:{user}"));
-        let mut arguments = vec![
-            "--bootstrap-server",
-            &server,
-            change,
-            "--allow-principal",
-            &principal,
-        ];
-        arguments.extend(["--operation", "Read"].iter().chain(&resource));
-        arguments.extend((change == "--remove").then_some("--force"));
-        self.tool("org.apache.kafka.tools.AclCommand", &arguments)
-            .map(drop)
+        let principal = format!("User:{user}");
+        let mut arguments = vec![change, "--allow-principal", &principal];
+        arguments.extend(["--operation", "Read"]);
+        arguments.extend(resource);
+        if change == "--remove" {
+            arguments.push("--force");
+        }
+
+        self.admin_tool("org.apache.kafka.tools.AclCommand", &arguments)?;
+        Ok(())
     }
 }
 
@@ -302,6 +286,7 @@ impl Connector {
                 command.env(format!("SlimFaasKafka__Bindings__{number}__{name}"), value);
             }
         }
+
         let server = Server::start("connector", &mut command, address, scratch.path())?;
         Ok(Self {
             address,
@@ -342,18 +327,6 @@ impl Connector {
 
     /// Returns the connector's memory in KiB: `field` is `VmRSS` (current) or `VmHWM` (peak).
     pub fn memory(&self, field: &str) -> Result<u64> {
-        let status = std::fs::read_to_string(
-            Path::new("/proc")
-                .join(self.server.pid().to_string())
-                .join("status"),
-        )?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        Ok(line
-            .context("no such field")?
-            .trim()
-            .trim_end_matches(" kB")
-            .parse()?)
+        self.server.memory_kib(field)
     }
 }

@@ -23,11 +23,16 @@ struct KeyedCall {
     predecessor: Option<u64>,
     ids: BTreeSet<String>,
     is_acknowledged: bool,
-    /// Sequence number and time of the first delivery.
-    delivered: Option<(u64, u64)>,
+    first_delivery: Option<Delivery>,
     /// Sequence number of the function's first success.
     processed: Option<u64>,
     results: BTreeSet<(bool, String)>,
+}
+
+#[derive(Clone, Copy)]
+struct Delivery {
+    sequence: u64,
+    at_ms: u64,
 }
 
 impl Ledger {
@@ -54,21 +59,24 @@ impl Ledger {
     pub fn delivered(&mut self, key: u64, id: &str, now_ms: u64) {
         self.observe(key, |call, sequence| {
             call.ids.insert(id.to_owned());
-            call.delivered.get_or_insert((sequence, now_ms));
+            call.first_delivery.get_or_insert(Delivery {
+                sequence,
+                at_ms: now_ms,
+            });
         });
     }
 
     /// Records that the function is about to report success.
     pub fn processed(&mut self, key: u64) {
         self.observe(key, |call, sequence| {
-            _ = call.processed.get_or_insert(sequence)
+            call.processed.get_or_insert(sequence);
         });
     }
 
     /// Records a result that a gateway has shown.
     pub fn result(&mut self, key: u64, has_succeeded: bool, content: String) {
         self.observe(key, |call, _| {
-            _ = call.results.insert((has_succeeded, content))
+            call.results.insert((has_succeeded, content));
         });
     }
 
@@ -89,50 +97,61 @@ impl Ledger {
 
     /// Returns all violations, once every call has ended and its result was read.
     pub fn violations(&self) -> Vec<Violation> {
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         for (key, call) in &self.calls {
-            let mut check = |holds: bool, guarantee, problem: &dyn Fn() -> String| {
-                found.extend((!holds).then(|| (guarantee, format!("call {key}: {}", problem()))));
-            };
-            check(call.ids.len() <= 1, "once", &|| {
-                format!("stored as {:?}", call.ids)
-            });
-            check(call.results.len() <= 1, "result", &|| {
-                format!("has the results {:?}", call.results)
-            });
-            check(
-                !call.is_acknowledged || !call.results.is_empty(),
-                "lost",
-                &|| "has no result".to_owned(),
-            );
-            check(
-                !call.has_succeeded() || call.processed.is_some(),
-                "lost",
-                &|| "was never processed".to_owned(),
-            );
-            let Some((sequence, at_ms)) = call.delivered else {
-                continue;
-            };
-            check(at_ms >= call.not_before_ms, "early", &|| {
-                format!("{} ms early", call.not_before_ms - at_ms)
-            });
-            // Later deliveries may overlap: an attempt whose gateway was given up may still be on
-            // its way.
-            let earlier = call
-                .predecessor
-                .and_then(|key| self.calls.get(&key))
-                .filter(|call| call.has_succeeded());
-            let is_in_order =
-                earlier.is_none_or(|earlier| earlier.processed.is_some_and(|at| at < sequence));
-            check(is_in_order, "order", &|| {
-                format!("started before call {:?} was processed", call.predecessor)
-            });
+            let problems = [call.outcome_violations(), self.timing_violations(call)].concat();
+            for (guarantee, problem) in problems {
+                violations.push((guarantee, format!("call {key}: {problem}")));
+            }
         }
-        found
+        violations
+    }
+
+    /// Checks the first delivery only. Later ones may overlap: an attempt whose gateway was given
+    /// up may still be on its way.
+    fn timing_violations(&self, call: &KeyedCall) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        let Some(delivery) = call.first_delivery else {
+            return violations;
+        };
+
+        if delivery.at_ms < call.not_before_ms {
+            let early_ms = call.not_before_ms - delivery.at_ms;
+            violations.push(("early", format!("{early_ms} ms early")));
+        }
+
+        let predecessor = call.predecessor.and_then(|key| self.calls.get(&key));
+        if predecessor.is_some_and(|earlier| earlier.was_overtaken_by(delivery)) {
+            let problem = format!("started before call {:?} was processed", call.predecessor);
+            violations.push(("order", problem));
+        }
+        violations
     }
 }
 
 impl KeyedCall {
+    fn outcome_violations(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        if self.ids.len() > 1 {
+            violations.push(("once", format!("stored as {:?}", self.ids)));
+        }
+        if self.results.len() > 1 {
+            violations.push(("result", format!("has the results {:?}", self.results)));
+        }
+        if self.is_acknowledged && self.results.is_empty() {
+            violations.push(("lost", "has no result".to_owned()));
+        }
+        if self.has_succeeded() && self.processed.is_none() {
+            violations.push(("lost", "was never processed".to_owned()));
+        }
+        violations
+    }
+
+    /// Whether this call succeeded, but had not been processed by the time of `delivery`.
+    fn was_overtaken_by(&self, delivery: Delivery) -> bool {
+        self.has_succeeded() && self.processed.is_none_or(|at| at >= delivery.sequence)
+    }
+
     fn has_succeeded(&self) -> bool {
         self.results.iter().any(|(has_succeeded, _)| *has_succeeded)
     }

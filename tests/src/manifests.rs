@@ -79,12 +79,12 @@ impl Renderer {
     /// # Errors
     /// Fails if Helm does.
     pub fn helm(&self, arguments: &[&str], values: &[&str]) -> Result<String> {
-        output(set(
-            Command::new(&self.helm)
-                .args(arguments)
-                .arg(chart_dir(self.chart)),
-            values,
-        ))
+        let mut helm = Command::new(&self.helm);
+        helm.args(arguments).arg(chart_dir(self.chart));
+        for value in values {
+            helm.args(["--set", value]);
+        }
+        output(&mut helm)
     }
 
     /// Installs the chart under its own name, or upgrades it, in the cluster of KUBECONFIG; waits
@@ -148,14 +148,10 @@ pub fn objects(yaml: &str) -> Result<Vec<Value>> {
 }
 
 fn binary(variable: &str, name: &str) -> Result<PathBuf> {
-    let named = std::env::var_os(variable).filter(|value| !value.is_empty());
-    named.map_or_else(|| tools::find(name), |path| Ok(path.into()))
-}
-
-fn set<'a>(command: &'a mut Command, values: &[&str]) -> &'a mut Command {
-    values
-        .iter()
-        .fold(command, |command, value| command.args(["--set", value]))
+    match std::env::var_os(variable) {
+        Some(path) if !path.is_empty() => Ok(path.into()),
+        _ => tools::find(name),
+    }
 }
 
 fn output(command: &mut Command) -> Result<String> {

@@ -32,10 +32,11 @@ impl PeerGroup {
 
     /// Makes `gateway` the member with the number `node`.
     pub fn member<'a>(&self, node: u16, gateway: Fixed<'a>) -> Fixed<'a> {
-        let peer = |node: u16| format!("slimfaas-{node}={}", loopback(self.first_port + node));
+        let peers =
+            [0, 1, 2].map(|peer| format!("slimfaas-{peer}={}", loopback(self.first_port + peer)));
         gateway
             .set("SlimFaas__Hostname", format!("slimfaas-{node}"))
-            .set("SlimFaas__Peer__Nodes", [0, 1, 2].map(peer).join(","))
+            .set("SlimFaas__Peer__Nodes", peers.join(","))
             .set("SlimFaas__Peer__Port", self.first_port + node)
             .set("SlimFaas__Peer__KeyFile", self.dir.join("key").display())
             .set("SlimFaas__Store__Directory", self.store(node).display())

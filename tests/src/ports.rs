@@ -57,13 +57,14 @@ impl PortAllocator {
             count <= BLOCK_SIZE,
             "cannot claim {count} consecutive ports; the maximum is {BLOCK_SIZE}"
         );
+
         loop {
             if self.unclaimed.len() < usize::from(count) {
                 self.lock_block()?;
             }
             let first = self.unclaimed.start;
             self.unclaimed.start += count;
-            if (first..first + count).all(is_free) {
+            if (first..first + count).all(|port| try_bind(port).is_ok()) {
                 return Ok(first);
             }
         }
@@ -92,14 +93,10 @@ impl PortAllocator {
 
 /// Checks that no unrelated server uses `port`. The probe never listens: a child that another
 /// thread is spawning would keep a listener open until its `exec`.
-fn is_free(port: u16) -> bool {
-    let bind = |socket: Socket| {
-        socket.set_reuse_address(true)?;
-        socket.bind(&loopback(port).into())
-    };
-    Socket::new(Domain::IPV4, Type::STREAM, None)
-        .and_then(bind)
-        .is_ok()
+fn try_bind(port: u16) -> std::io::Result<()> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&loopback(port).into())
 }
 
 #[cfg(test)]
@@ -110,13 +107,14 @@ mod tests {
     fn independent_allocators_never_share_a_port() -> Result<()> {
         let mut allocators = [PortAllocator::new(), PortAllocator::new()];
         let mut claimed = std::collections::BTreeSet::new();
+
         for count in [1, 24, 64, 64, BLOCK_SIZE] {
             for allocator in &mut allocators {
                 let first = allocator.claim(count)?;
-                assert!(
-                    (first..first + count)
-                        .all(|port| PORTS.contains(&port) && claimed.insert(port))
-                );
+                for port in first..first + count {
+                    assert!(PORTS.contains(&port));
+                    assert!(claimed.insert(port));
+                }
             }
         }
         Ok(())

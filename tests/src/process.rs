@@ -66,7 +66,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         // A second panic would hide the first.
-        let _left_behind = std::fs::remove_dir_all(&self.0);
+        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -92,21 +92,14 @@ impl Server {
         dir: &Path,
     ) -> Result<Self> {
         let log = dir.join(format!("{name}.log"));
-        let output =
-            File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-        command
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output);
-        let child = command
-            .spawn()
-            .with_context(|| format!("cannot start {name}"))?;
+        let child = spawn_logged(name, command, &log)?;
         let mut server = Self {
             address,
             name: name.to_owned(),
             child,
             log,
         };
+
         let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(address).is_err() {
             server.check_alive()?;
@@ -141,6 +134,16 @@ impl Server {
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Returns a size from `/proc/PID/status`, such as `VmRSS`.
+    pub(crate) fn memory_kib(&self, field: &str) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
+        let value = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
+            .with_context(|| format!("no {field}"))?;
+        Ok(value.trim().trim_end_matches(" kB").parse()?)
     }
 
     /// Asks the process to end (SIGTERM) and waits until it has.
@@ -178,19 +181,8 @@ impl Server {
     /// # Errors
     /// When it takes longer than `timeout`.
     pub fn wait(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status);
-            }
-            ensure!(
-                Instant::now() < deadline,
-                "{} does not end: {}",
-                self.name,
-                self.output()
-            );
-            std::thread::sleep(POLL);
-        }
+        wait_for_exit(&mut self.child, timeout)?
+            .with_context(|| format!("{} does not end: {}", self.name, self.output()))
     }
 
     /// Returns the process's stdout and stderr so far.
@@ -203,8 +195,8 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _ended = self.child.kill();
-        let _reaped = self.child.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -219,31 +211,39 @@ pub fn run(
     dir: &Path,
 ) -> Result<(bool, String)> {
     let log = dir.join(format!("{name}.log"));
-    let output = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-    command
-        .stdin(Stdio::null())
-        .stdout(output.try_clone()?)
-        .stderr(output);
-    let mut child = command
-        .spawn()
-        .with_context(|| format!("cannot start {name}"))?;
-    let deadline = Instant::now() + timeout;
-    let status = loop {
-        if let Some(status) = child
-            .try_wait()
-            .with_context(|| format!("cannot wait for {name}"))?
-        {
-            break Some(status);
-        }
-        if Instant::now() > deadline {
-            child.kill()?;
-            child.wait()?;
-            break None;
-        }
-        std::thread::sleep(POLL);
-    };
+    let mut child = spawn_logged(name, command, &log)?;
+    let status =
+        wait_for_exit(&mut child, timeout).with_context(|| format!("cannot wait for {name}"))?;
+    if status.is_none() {
+        child.kill()?;
+        child.wait()?;
+    }
+
     let text = String::from_utf8_lossy(&std::fs::read(&log)?).into_owned();
     let status = status
         .with_context(|| format!("{name} takes longer than {} s: {text}", timeout.as_secs()))?;
     Ok((status.success(), text))
+}
+
+/// Spawns `command` with its stdout and stderr in the file `log`.
+fn spawn_logged(name: &str, command: &mut Command, log: &Path) -> Result<Child> {
+    let output = File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
+    command
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output)
+        .spawn()
+        .with_context(|| format!("cannot start {name}"))
+}
+
+/// Returns `None` if the child is still running after `timeout`.
+fn wait_for_exit(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let status = child.try_wait()?;
+        if status.is_some() || Instant::now() >= deadline {
+            return Ok(status);
+        }
+        std::thread::sleep(POLL);
+    }
 }

@@ -6,5 +6,5 @@ use std::io::Write;
 /// Writes to stderr directly, since the test harness captures the output of passing tests.
 pub fn line(text: impl Display) {
     // A closed stderr is no reason to fail.
-    let _closed = writeln!(std::io::stderr().lock(), "{text}");
+    let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

@@ -20,9 +20,11 @@ pub fn skip_or_fail(suite: &str, name: &str, reason: impl Display) {
         !required,
         "{suite}/{name} is required, but cannot run: {reason}"
     );
+
     let line = format!("{suite}/{name}: {reason}").replace('\n', " ") + "\n";
     // A closed stderr is no reason to fail.
-    let _closed = write!(std::io::stderr().lock(), "SKIP {line}");
+    let _ = write!(std::io::stderr().lock(), "SKIP {line}");
+
     if let Some(log) = std::env::var_os(SKIP_LOG) {
         let file = std::fs::File::options().append(true).open(log);
         file.and_then(|mut file| file.write_all(line.as_bytes()))

@@ -30,17 +30,19 @@ pub fn find(name: &str) -> Result<PathBuf> {
 /// Fails with advice if any of them is missing.
 pub fn kernels() -> Result<Vec<PathBuf>> {
     let dir = dir().context("HOME is not set")?.join("kernels");
-    let image = |version| {
-        let prefix = format!("vmlinuz-{version}.");
-        let mut entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
-        let found = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
-        Ok(found
-            .with_context(|| {
-                format!("Linux {version} is not installed: run cargo xtask tools as root")
-            })?
-            .path())
-    };
-    KERNELS.iter().map(image).collect()
+    KERNELS
+        .iter()
+        .map(|version| kernel_image(&dir, version))
+        .collect()
+}
+
+fn kernel_image(dir: &Path, version: &str) -> Result<PathBuf> {
+    let prefix = format!("vmlinuz-{version}.");
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .find(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        .map(|entry| entry.path())
+        .with_context(|| format!("Linux {version} is not installed: run cargo xtask tools as root"))
 }
 
 /// Returns the gateway that `SLIMFAAS_BIN` names, or builds one.
@@ -72,10 +74,10 @@ pub fn connector_binary() -> Result<PathBuf> {
 }
 
 fn beside_gateway(name: &str, packages: &[&str]) -> Result<PathBuf> {
-    let beside = path_variable(BINARY)
-        .map(|gateway| gateway.with_file_name(name))
-        .filter(|path| path.is_file());
-    beside.map_or_else(|| build(name, packages), Ok)
+    match path_variable(BINARY).map(|gateway| gateway.with_file_name(name)) {
+        Some(path) if path.is_file() => Ok(path),
+        _ => build(name, packages),
+    }
 }
 
 fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
@@ -87,30 +89,33 @@ fn build(name: &str, packages: &[&str]) -> Result<PathBuf> {
         .args(["build", "--bin", name])
         .args(packages)
         .current_dir(root);
+
     // Cargo describes this package to the test. ring's build script would take that for a change
     // and run again.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
-            .iter()
-            .any(|prefix| name.to_string_lossy().starts_with(prefix))
-        {
-            cargo.env_remove(name);
+    for (variable, _) in std::env::vars_os() {
+        let text = variable.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(variable);
         }
     }
-    ensure!(
-        cargo.status().context("cannot run cargo")?.success(),
-        "failed to build {name}"
-    );
-    Ok(root
-        .join(path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
-        .join("debug")
-        .join(name))
+
+    let status = cargo.status().context("cannot run cargo")?;
+    ensure!(status.success(), "failed to build {name}");
+
+    let target_dir = path_variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    Ok(root.join(target_dir).join("debug").join(name))
 }
 
 fn dir() -> Option<PathBuf> {
-    let cache =
-        || path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
-    path_variable("SLIMFAAS_TOOLS").or_else(|| Some(cache()?.join("slimfaas-tools")))
+    if let Some(dir) = path_variable("SLIMFAAS_TOOLS") {
+        return Some(dir);
+    }
+
+    let cache = match path_variable("XDG_CACHE_HOME") {
+        Some(cache) => cache,
+        None => path_variable("HOME")?.join(".cache"),
+    };
+    Some(cache.join("slimfaas-tools"))
 }
 
 fn path_variable(name: &str) -> Option<PathBuf> {

@@ -25,8 +25,9 @@ impl Verdict {
     /// Whether the case passed, as Autobahn sees it.
     #[must_use]
     pub fn is_pass(&self) -> bool {
-        let pass = |verdict: &str| matches!(verdict, "OK" | "NON-STRICT" | "INFORMATIONAL");
-        pass(&self.behaviour) && pass(&self.close)
+        [&self.behaviour, &self.close]
+            .iter()
+            .all(|verdict| matches!(verdict.as_str(), "OK" | "NON-STRICT" | "INFORMATIONAL"))
     }
 }
 
@@ -55,6 +56,7 @@ pub fn check(
 ) -> Result<BTreeMap<String, Verdicts>> {
     let scratch = Scratch::new("autobahn")?;
     let reports = scratch.path().join("reports");
+
     let listed: Vec<Value> = servers
         .iter()
         .map(|(name, url)| json!({ "agent": name, "url": url }))
@@ -65,12 +67,14 @@ pub fn check(
     });
     let file = scratch.path().join("cases.json");
     std::fs::write(&file, specification.to_string())?;
+
     let mut command = Command::new(wstest);
     command
         .args(["--mode", "fuzzingclient", "--spec"])
         .arg(&file)
         .current_dir(scratch.path());
     let (_, text) = run("wstest", &mut command, TIMEOUT, scratch.path())?;
+
     let index = std::fs::read_to_string(reports.join("index.json"))
         .with_context(|| format!("Autobahn's client left no verdicts: {text}"))?;
     parse(&index)
@@ -79,25 +83,25 @@ pub fn check(
 fn parse(index: &str) -> Result<BTreeMap<String, Verdicts>> {
     let index: BTreeMap<String, BTreeMap<String, Value>> =
         serde_json::from_str(index).context("no verdicts")?;
-    let word = |case: &Value, field: &str| {
-        case[field]
-            .as_str()
-            .map(str::to_owned)
-            .with_context(|| format!("a verdict has no {field}: {case}"))
-    };
-    let servers = index.into_iter().map(|(server, cases)| {
-        let verdicts = cases.into_iter().map(|(id, case)| {
-            Ok((
-                id,
-                Verdict {
-                    behaviour: word(&case, "behavior")?,
-                    close: word(&case, "behaviorClose")?,
-                },
-            ))
-        });
-        Ok((server, verdicts.collect::<Result<Verdicts>>()?))
-    });
-    servers.collect()
+
+    let mut servers = BTreeMap::new();
+    for (server, cases) in index {
+        let mut verdicts = Verdicts::new();
+        for (id, case) in cases {
+            let behaviour = text_field(&case, "behavior")?;
+            let close = text_field(&case, "behaviorClose")?;
+            verdicts.insert(id, Verdict { behaviour, close });
+        }
+        servers.insert(server, verdicts);
+    }
+    Ok(servers)
+}
+
+fn text_field(case: &Value, field: &str) -> Result<String> {
+    case[field]
+        .as_str()
+        .map(str::to_owned)
+        .with_context(|| format!("a verdict has no {field}: {case}"))
 }
 
 #[cfg(test)]
@@ -106,11 +110,13 @@ mod tests {
 
     #[test]
     fn verdicts_are_read() {
-        let index = r#"{"direct":{"1.1.1":{"behavior":"OK","behaviorClose":"FAILED","duration":2,"reportfile":"x"}}}"#;
+        let index = r#"{"direct":{"1.1.1":
+            {"behavior":"OK","behaviorClose":"FAILED","duration":2,"reportfile":"x"}}}"#;
         let verdict = Verdict {
             behaviour: "OK".into(),
             close: "FAILED".into(),
         };
+
         assert!(!verdict.is_pass());
         assert_eq!(parse(index).unwrap()["direct"]["1.1.1"], verdict);
         assert!(parse(r#"{"direct":{"1.1.1":{}}}"#).is_err());

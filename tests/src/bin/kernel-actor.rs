@@ -6,14 +6,17 @@
 )]
 
 use std::io::{self, BufRead, Read, Write};
-use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use slimfaas_platform::net::socket_options::{keep_syns, kernel_caller};
 use slimfaas_tests::forge;
 use slimfaas_tests::http1::Connection;
+use socket2::{Domain, Protocol, Socket, Type};
 
 /// Timeout for expected connections and data.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,6 +25,17 @@ const FORGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call that may wake its function on a busy machine.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(180);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+const POST_INTERVAL: Duration = Duration::from_millis(400);
+/// Room for all connections that are measured at once: a full queue would delay one by a second.
+const BACKLOG: i32 = 4096;
+/// An uncompressed gRPC message of length zero.
+const EMPTY_GRPC_MESSAGE: &[u8] = &[0; 5];
+
+enum ListenerKind {
+    /// The kernel records the tags of callers.
+    Gateway,
+    Plain,
+}
 
 #[derive(Default)]
 struct Actor {
@@ -36,6 +50,7 @@ fn main() -> Result<()> {
         .nth(1)
         .context("name the cgroup to join")?;
     join(Path::new(&cgroup))?;
+
     let mut actor = Actor::default();
     let mut out = io::stdout().lock();
     writeln!(out, "ready")?;
@@ -52,114 +67,88 @@ impl Actor {
     fn act(&mut self, line: &str) -> Result<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         match *words.as_slice() {
-            // Like a gateway, so that the kernel records the tags of callers.
-            ["listen", address] => self.listen(address.parse()?, true),
-            // Like any other server.
-            ["listen-plainly", address] => self.listen(address.parse()?, false),
-            // Like a server in Go.
+            // Servers.
+            ["listen", address] => self.listen(address.parse()?, ListenerKind::Gateway),
+            ["listen-plainly", address] => self.listen(address.parse()?, ListenerKind::Plain),
             ["listen-multipath", address] => self.listen_multipath(address.parse()?),
             ["accept"] => self.accept(),
             ["ask"] => self.ask(),
+            ["respond", body] => self.respond(body),
+            ["echo"] => self.echo(),
+            ["serve"] => self.serve(),
+
+            // Clients that keep their connection.
             ["connect", address] => self.connect(address.parse()?),
             ["connect-anonymously", address] => self.connect_anonymously(address.parse()?),
-            ["syn", address, millis] => {
-                syn(address.parse()?, Duration::from_millis(millis.parse()?))
-            }
-            ["respond", body] => self.respond(body),
-            ["knock", address, millis] => {
-                knock(address.parse()?, Duration::from_millis(millis.parse()?))
-            }
-            ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
-            // Like a collector, on the last connection that was opened.
             ["scrape"] => self.scrape(),
-            // Calls the example function; any failure is an error.
+            ["peer"] => Ok(self.last_opened()?.peer_addr()?.to_string()),
+            ["exchange"] => self.exchange(),
+
+            // Clients with short-lived connections.
+            ["syn", address, millis] => syn(address.parse()?, parse_millis(millis)?),
+            ["knock", address, millis] => knock(address.parse()?, parse_millis(millis)?),
+            ["get", address, path, forwarded] => get(address.parse()?, path, forwarded),
             ["post", address, count] => post(address.parse()?, count.parse()?),
             ["grpc", address] => grpc(address.parse()?),
-            ["peer"] => Ok(self
-                .opened
-                .last()
-                .context("nothing was opened")?
-                .peer_addr()?
-                .to_string()),
-            // A connection, a byte and back: both ends work.
-            ["exchange"] => self.exchange(),
-            ["echo"] => self.echo(),
+
+            // Forged packets.
+            ["forge", from, to, isn, option] => forge_handshake(from, to, isn, option),
+            ["forge-get", from, to, isn, option, path] => forge_get(from, to, isn, option, path),
+            ["stray", from, to] => {
+                forge::stray(from.parse()?, to.parse()?, b"GET / HTTP/1.1\r\n\r\n")?;
+                Ok("sent".to_owned())
+            }
+
+            // Benchmarks.
+            ["pump", address, millis] => pump(address.parse()?, parse_millis(millis)?),
+            ["question", count] => self.question(count.parse()?),
+            ["measure", address, count] => measure(address.parse()?, count.parse()?),
+
             ["close"] => {
                 self.opened.clear();
                 self.accepted = None;
                 Ok("closed".to_owned())
             }
-            ["serve"] => self.serve(),
-            ["pump", address, millis] => {
-                pump(address.parse()?, Duration::from_millis(millis.parse()?))
-            }
-            ["question", count] => self.question(count.parse()?),
             ["join", cgroup] => {
                 join(Path::new(cgroup))?;
                 Ok("joined".to_owned())
-            }
-            ["measure", address, count] => measure(address.parse()?, count.parse()?),
-            ["forge", from, to, isn, option] => {
-                let (from, to): (SocketAddrV4, SocketAddrV4) = (from.parse()?, to.parse()?);
-                let option = forge::from_hex(option).context("the option is no hexadecimal")?;
-                let answered = forge::open(from, to, isn.parse()?, &option, CONNECT_TIMEOUT)?;
-                Ok(if answered { "answered" } else { "ignored" }.to_owned())
-            }
-            ["stray", from, to] => {
-                forge::stray(from.parse()?, to.parse()?, b"GET / HTTP/1.1\r\n\r\n")?;
-                Ok("sent".to_owned())
-            }
-            ["forge-get", from, to, isn, option, path] => {
-                let (from, to): (SocketAddrV4, SocketAddrV4) = (from.parse()?, to.parse()?);
-                let option = forge::from_hex(option).context("the option is no hexadecimal")?;
-                let request = request(path, "-");
-                let answer = forge::exchange(
-                    from,
-                    to,
-                    isn.parse()?,
-                    &option,
-                    request.as_bytes(),
-                    FORGE_TIMEOUT,
-                )?;
-                answer.map_or_else(|| Ok("ignored".to_owned()), |head| status(&head))
             }
             _ => bail!("unknown command {line:?}"),
         }
     }
 
-    fn listen(&mut self, address: SocketAddr, keep: bool) -> Result<String> {
+    fn last_opened(&self) -> Result<&TcpStream> {
+        self.opened.last().context("nothing was opened")
+    }
+
+    fn listen(&mut self, address: SocketAddr, kind: ListenerKind) -> Result<String> {
         let listener =
             TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-        if keep {
+        if matches!(kind, ListenerKind::Gateway) {
             keep_syns(&listener)?;
         }
-        // Room for all that is measured at once: a full queue would cost a connect a second.
-        socket2::SockRef::from(&listener).listen(4096)?;
+        socket2::SockRef::from(&listener).listen(BACKLOG)?;
+        self.keep_listener(listener)
+    }
+
+    /// Keeps the listener for later commands, and returns its port.
+    fn keep_listener(&mut self, listener: TcpListener) -> Result<String> {
         listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
         self.listener = Some(listener);
         Ok(port.to_string())
     }
 
-    /// Listens with MPTCP, or with TCP if the kernel lacks it.
+    /// Listens like a server in Go: with MPTCP, or with TCP if the kernel lacks it.
     fn listen_multipath(&mut self, address: SocketAddr) -> Result<String> {
-        let domain = socket2::Domain::for_address(address);
-        let Ok(socket) = socket2::Socket::new(
-            domain,
-            socket2::Type::STREAM,
-            Some(socket2::Protocol::MPTCP),
-        ) else {
-            return self.listen(address, false);
+        let domain = Domain::for_address(address);
+        let Ok(socket) = Socket::new(domain, Type::STREAM, Some(Protocol::MPTCP)) else {
+            return self.listen(address, ListenerKind::Plain);
         };
+
         socket.bind(&address.into())?;
         socket.listen(16)?;
-        socket.set_nonblocking(true)?;
-        Ok(self
-            .listener
-            .insert(socket.into())
-            .local_addr()?
-            .port()
-            .to_string())
+        self.keep_listener(socket.into())
     }
 
     fn accept(&mut self) -> Result<String> {
@@ -186,20 +175,14 @@ impl Actor {
     fn ask(&self) -> Result<String> {
         let stream = self.accepted.as_ref().context("nothing was accepted")?;
         let peer = stream.peer_addr()?.ip().to_canonical();
-        Ok(match kernel_caller(stream)? {
-            Some(reply) => {
-                let (identity, namespace, flags) = (
-                    reply.identity.0,
-                    reply.entry.namespace.a,
-                    reply.entry.flags.0,
-                );
-                format!(
-                    "caller {identity} {} {namespace} {flags} {peer}",
-                    reply.verdict
-                )
-            }
-            None => format!("unanswered {peer}"),
-        })
+        let Some(reply) = kernel_caller(stream)? else {
+            return Ok(format!("unanswered {peer}"));
+        };
+
+        Ok(format!(
+            "caller {} {} {} {} {peer}",
+            reply.identity.0, reply.verdict, reply.entry.namespace.a, reply.entry.flags.0
+        ))
     }
 
     /// Responds with `body` to a request on the next connection. Returns the request's body, which
@@ -208,11 +191,13 @@ impl Actor {
         self.accept()?;
         let mut stream = self.accepted.take().context("nothing was accepted")?;
         stream.set_read_timeout(Some(TIMEOUT))?;
+
         let mut reader = io::BufReader::new(&stream);
         while reader.read_line(&mut String::new())? > "\r\n".len() {}
         let request = serde_json::Deserializer::from_reader(reader)
             .into_iter::<serde_json::Value>()
             .next();
+
         write!(
             stream,
             "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -267,30 +252,24 @@ impl Actor {
         Ok("connected".to_owned())
     }
 
+    /// Requests metrics like a collector, on the last connection that was opened.
     fn scrape(&mut self) -> Result<String> {
-        let mut connection = Connection::over(
-            self.opened
-                .last()
-                .context("nothing was opened")?
-                .try_clone()?,
-            TIMEOUT,
-        )?;
+        let mut connection = Connection::over(self.last_opened()?.try_clone()?, TIMEOUT)?;
         connection.send("GET /metrics HTTP/1.1\r\nhost: identity\r\n\r\n")?;
         Ok(connection.answer()?.status.to_string())
     }
 
+    /// Sends a byte and expects it back, which shows that both ends work.
     fn exchange(&mut self) -> Result<String> {
-        let stream = self.opened.last_mut().context("nothing was opened")?;
+        let mut stream = self.last_opened()?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"x")?;
         let mut byte = [0];
         stream.read_exact(&mut byte)?;
-        Ok(if byte == *b"x" {
-            "exchanged"
-        } else {
-            "garbled"
+        match &byte {
+            b"x" => Ok("exchanged".to_owned()),
+            _ => Ok("garbled".to_owned()),
         }
-        .to_owned())
     }
 
     fn echo(&mut self) -> Result<String> {
@@ -303,13 +282,42 @@ impl Actor {
     }
 }
 
+fn parse_millis(text: &str) -> Result<Duration> {
+    Ok(Duration::from_millis(text.parse()?))
+}
+
+fn forge_handshake(from: &str, to: &str, isn: &str, option: &str) -> Result<String> {
+    let option = forge::from_hex(option).context("the option is no hexadecimal")?;
+    let is_answered = forge::open(
+        from.parse()?,
+        to.parse()?,
+        isn.parse()?,
+        &option,
+        CONNECT_TIMEOUT,
+    )?;
+    Ok(if is_answered { "answered" } else { "ignored" }.to_owned())
+}
+
+fn forge_get(from: &str, to: &str, isn: &str, option: &str, path: &str) -> Result<String> {
+    let option = forge::from_hex(option).context("the option is no hexadecimal")?;
+    let response = forge::exchange(
+        from.parse()?,
+        to.parse()?,
+        isn.parse()?,
+        &option,
+        request(path, "-").as_bytes(),
+        FORGE_TIMEOUT,
+    )?;
+
+    match response {
+        Some(head) => status(&head),
+        None => Ok("ignored".to_owned()),
+    }
+}
+
 /// Attempts one connection, and closes it.
 fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
-    let socket = socket2::Socket::new(
-        socket2::Domain::for_address(address),
-        socket2::Type::STREAM,
-        None,
-    )?;
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     match socket.connect_timeout(&address.into(), timeout) {
         // A stalled process can report a timeout for a connection that is established.
         Err(error) if socket.peer_addr().is_err() => {
@@ -323,7 +331,10 @@ fn syn(address: SocketAddr, timeout: Duration) -> Result<String> {
 /// answers.
 fn knock(address: SocketAddr, time: Duration) -> Result<String> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-    let (start, mut tried, mut answered) = (Instant::now(), 0, 0);
+
+    let start = Instant::now();
+    let mut tried = 0;
+    let mut answered = 0;
     while start.elapsed() < time {
         let next = Instant::now() + RETRY_INTERVAL;
         tried += 1;
@@ -356,63 +367,60 @@ fn get(address: SocketAddr, path: &str, forwarded: &str) -> Result<String> {
 fn post(address: SocketAddr, count: u32) -> Result<String> {
     let mut kept = None;
     for number in 0..count {
-        std::thread::sleep(Duration::from_millis(400) * number.min(1));
-        let mut connection = kept
-            .take()
-            .map_or_else(|| Connection::open_within(address, WAKE_TIMEOUT), Ok)?;
+        if number > 0 {
+            std::thread::sleep(POST_INTERVAL);
+        }
+        let mut connection = match kept.take() {
+            Some(connection) => connection,
+            None => Connection::open_within(address, WAKE_TIMEOUT)?,
+        };
+
         connection
             .send("POST /echo HTTP/1.1\r\nhost: function\r\ncontent-length: 4\r\n\r\nping")?;
         let answer = connection.answer()?;
-        ensure!(
-            (answer.status, &*answer.body) == (200, b"ping"),
-            "{} {}",
-            answer.status,
-            answer.text().trim()
-        );
-        kept = (answer.header("connection") != Some("close")).then_some(connection);
+        let is_echo = answer.status == 200 && answer.body == b"ping";
+        ensure!(is_echo, "{} {}", answer.status, answer.text().trim());
+
+        if answer.header("connection") != Some("close") {
+            kept = Some(connection);
+        }
     }
     Ok("answered".to_owned())
 }
 
 /// Makes a gRPC health check on a new HTTP/2 connection.
 fn grpc(address: SocketAddr) -> Result<String> {
-    use http_body_util::{BodyExt as _, Full};
-    use hyper_util::rt::{TokioExecutor, TokioIo};
-    let call = async {
-        let stream = TokioIo::new(tokio::net::TcpStream::connect(address).await?);
-        let (mut sender, connection) =
-            hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
-        let _driver = tokio::spawn(connection);
-        let request = http::Request::post("http://function/grpc.health.v1.Health/Check");
-        let request = request
-            .header("content-type", "application/grpc")
-            .header("te", "trailers");
-        let response = sender
-            .send_request(request.body(Full::new(&[0_u8; 5][..]))?)
-            .await?;
-        let (status, body) = (response.status(), response.into_body().collect().await?);
-        ensure!(
-            body.trailers()
-                .and_then(|all| all.get("grpc-status"))
-                .is_some_and(|code| code == "0"),
-            "{status}"
-        );
-        Ok("answered".to_owned())
-    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(async { tokio::time::timeout(WAKE_TIMEOUT, call).await })?
+    runtime.block_on(async { tokio::time::timeout(WAKE_TIMEOUT, check_health(address)).await })?
+}
+
+async fn check_health(address: SocketAddr) -> Result<String> {
+    let stream = TokioIo::new(tokio::net::TcpStream::connect(address).await?);
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
+    let _driver = tokio::spawn(connection);
+
+    let request = http::Request::post("http://function/grpc.health.v1.Health/Check")
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(EMPTY_GRPC_MESSAGE))?;
+    let response = sender.send_request(request).await?;
+
+    let status = response.status();
+    let body = response.into_body().collect().await?;
+    let grpc_status = body
+        .trailers()
+        .and_then(|trailers| trailers.get("grpc-status"));
+    ensure!(grpc_status.is_some_and(|code| code == "0"), "{status}");
+    Ok("answered".to_owned())
 }
 
 fn request(path: &str, forwarded: &str) -> String {
-    let forged = format!(
-        "x-forwarded-for: {forwarded}\r\nforwarded: for={forwarded}\r\nx-real-ip: {forwarded}\r\n"
-    );
-    let forged = if forwarded == "-" {
-        String::new()
-    } else {
-        forged
+    let forged = match forwarded {
+        "-" => String::new(),
+        ip => format!("x-forwarded-for: {ip}\r\nforwarded: for={ip}\r\nx-real-ip: {ip}\r\n"),
     };
     format!("GET {path} HTTP/1.1\r\nhost: identity\r\n{forged}connection: close\r\n\r\n")
 }
@@ -456,7 +464,8 @@ fn measure(address: SocketAddr, count: u32) -> Result<String> {
 fn pump(address: SocketAddr, time: Duration) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     let bytes = vec![0; 1 << 17];
-    let (start, mut sent) = (Instant::now(), 0.0);
+    let start = Instant::now();
+    let mut sent = 0.0;
     while start.elapsed() < time {
         stream.write_all(&bytes)?;
         sent += bytes.len() as f64;

@@ -23,27 +23,28 @@ fn main() -> Result<()> {
     }
 }
 
+/// Returns a different word for each index: zram stores same-filled pages without using memory.
+fn word(index: usize) -> u64 {
+    (index as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+}
+
 /// Fills memory, and checks it after the next line of the input.
 fn use_memory(pod: &str) -> Result<()> {
     fs::write(
         format!("{pod}/container/cgroup.procs"),
         std::process::id().to_string(),
     )?;
-    // The words differ, since zram stores same-filled pages without using memory.
-    let word = |at: usize| (at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+
     let words: Vec<u64> = (0..BYTES / 8).map(word).collect();
     // The kernel drops a block device's page cache when the device is closed.
     let mut disk = fs::File::open("/dev/zram1")?;
     std::io::copy(&mut disk, &mut std::io::sink())?;
+
     println_now("ready")?;
     std::io::stdin().lock().read_line(&mut String::new())?;
-    ensure!(
-        words
-            .iter()
-            .enumerate()
-            .all(|(at, found)| *found == word(at)),
-        "memory was lost"
-    );
+
+    let is_intact = words.into_iter().eq((0..BYTES / 8).map(word));
+    ensure!(is_intact, "memory was lost");
     println_now("the memory came back")
 }
 
@@ -53,9 +54,9 @@ fn println_now(line: &str) -> Result<()> {
     Ok(out.flush()?)
 }
 
+/// Starts the process that uses memory, and pages it out while it waits for input.
 fn page_out(pod: &Path) -> Result<()> {
-    let own = std::env::current_exe()?;
-    let mut child = Command::new(own)
+    let mut child = Command::new(std::env::current_exe()?)
         .arg(pod)
         .arg("use")
         .stdin(Stdio::piped())
@@ -63,37 +64,51 @@ fn page_out(pod: &Path) -> Result<()> {
         .spawn()?;
     let mut output = BufReader::new(child.stdout.take().context("it has an output")?).lines();
     output.next().context("it has ended")??;
-    let read = |file: &str| fs::read_to_string(pod.join("container").join(file));
-    let mebibytes = |file: &str| -> Result<u64> { Ok(read(file)?.trim().parse::<u64>()? >> 20) };
-    let files = || -> Result<u64> {
-        let stat = read("memory.stat")?;
-        let bytes = stat
-            .lines()
-            .find_map(|line| line.strip_prefix("file "))
-            .context("a kernel counts these")?;
-        Ok(bytes.parse::<u64>()? >> 20)
-    };
+
     let containers = Containers::find(pod, &["container".into()])?;
-    let (before, files_before) = (mebibytes("memory.current")?, files()?);
+    freeze_and_page_out(&containers, &pod.join("container"))?;
+    containers.thaw()?;
+
+    writeln!(child.stdin.take().context("it has an input")?, "go on")?;
+    println_now(&output.next().context("it has ended")??)
+}
+
+fn freeze_and_page_out(containers: &Containers, cgroup: &Path) -> Result<()> {
+    let before = read_mib(cgroup, "memory.current")?;
+    let files_before = page_cache_mib(cgroup)?;
+
     ensure!(containers.freeze()?, "it does not stop");
     let is_out = containers.page_out(Path::new("/proc"), &AtomicBool::new(false))?;
-    let (after, swapped) = (
-        mebibytes("memory.current")?,
-        mebibytes("memory.swap.current")?,
-    );
+
+    let after = read_mib(cgroup, "memory.current")?;
+    let swapped = read_mib(cgroup, "memory.swap.current")?;
     ensure!(
         is_out && after < before / 4,
         "still in memory: {after} of {before} MiB, {swapped} MiB are out"
     );
+    let swap_limit = fs::read_to_string(cgroup.join("memory.swap.max"))?;
     ensure!(
-        read("memory.swap.max")?.trim() == "0",
+        swap_limit.trim() == "0",
         "the container may page out on its own"
     );
+
+    let files_after = page_cache_mib(cgroup)?;
     println_now(&format!(
-        "paged out: {swapped} of {before} MiB are in swap space, {after} are left; {} of {files_before} MiB of files stay",
-        files()?
-    ))?;
-    containers.thaw()?;
-    writeln!(child.stdin.take().context("it has an input")?, "go on")?;
-    println_now(&output.next().context("it has ended")??)
+        "paged out: {swapped} of {before} MiB are in swap space, {after} are left; \
+         {files_after} of {files_before} MiB of files stay"
+    ))
+}
+
+fn read_mib(cgroup: &Path, file: &str) -> Result<u64> {
+    let bytes: u64 = fs::read_to_string(cgroup.join(file))?.trim().parse()?;
+    Ok(bytes >> 20)
+}
+
+fn page_cache_mib(cgroup: &Path) -> Result<u64> {
+    let stat = fs::read_to_string(cgroup.join("memory.stat"))?;
+    let bytes = stat
+        .lines()
+        .find_map(|line| line.strip_prefix("file "))
+        .context("a kernel counts these")?;
+    Ok(bytes.parse::<u64>()? >> 20)
 }

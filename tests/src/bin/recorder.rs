@@ -5,7 +5,7 @@
     reason = "the suites own their environment and clock"
 )]
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -20,26 +20,29 @@ fn main() -> Result<()> {
     let pause = Duration::from_millis(arguments.next().map_or(Ok(0), |text| text.parse())?);
     let port = std::env::var("PORT")?.parse()?;
     let file = Mutex::new(OpenOptions::new().create(true).append(true).open(path)?);
-    let backend = Backend::start_at(loopback(port), move |request: &Request| {
-        let names = [
-            "kafka-partition",
-            "kafka-offset",
-            "kafka-key",
-            "slimfaas-element-id",
-        ];
-        let [partition, offset, key, id] = names.map(|name| request.header(name).unwrap_or("-"));
-        if offset != "-" {
-            let line = format!("{partition} {offset} {key} {id}\n");
-            let mut file = file.lock().expect("no thread panics");
-            file.write_all(line.as_bytes())
-                .expect("the test's directory has room");
-            drop(file);
+
+    let backend = Backend::start_at(loopback(port), move |request| {
+        if let Some(offset) = request.header("kafka-offset") {
+            record(&file, request, offset);
             std::thread::sleep(pause);
         }
         ok("")
     })?;
+
+    // The backend would otherwise keep every request in memory.
     loop {
         std::thread::sleep(Duration::from_millis(100));
         backend.forget();
     }
+}
+
+fn record(file: &Mutex<File>, request: &Request, offset: &str) {
+    let partition = request.header("kafka-partition").unwrap_or("-");
+    let key = request.header("kafka-key").unwrap_or("-");
+    let id = request.header("slimfaas-element-id").unwrap_or("-");
+    let line = format!("{partition} {offset} {key} {id}\n");
+
+    let mut file = file.lock().expect("no thread panics");
+    file.write_all(line.as_bytes())
+        .expect("the test's directory has room");
 }

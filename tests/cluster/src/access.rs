@@ -40,6 +40,7 @@ pub(crate) fn create(
     nodes: impl Iterator<Item = ClusterNode> + Clone,
 ) -> Result<()> {
     create_certificate(dir, nodes.clone()).context("cannot create certificates")?;
+
     let mut tokens = String::new();
     let components = [
         ADMINISTRATOR,
@@ -50,6 +51,7 @@ pub(crate) fn create(
         AUTOSCALERS,
     ]
     .map(str::to_owned);
+
     for user in components.into_iter().chain(nodes.map(kubelet)) {
         // 122 random bits.
         let token = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
@@ -59,12 +61,12 @@ pub(crate) fn create(
             user if user.starts_with("system:node:") => "system:nodes",
             _ => "",
         };
+
         tokens.push_str(&format!("{token},{user},{user},\"{group}\"\n"));
-        write_private(
-            &dir.kubeconfig(&user),
-            &kubeconfig(&user, token, &dir.access("ca.crt")),
-        )?;
+        let config = kubeconfig(&user, token, &dir.access("ca.crt"));
+        write_private(&dir.kubeconfig(&user), &config)?;
     }
+
     write_private(&dir.access("tokens.csv"), &tokens)
 }
 
@@ -76,30 +78,24 @@ fn create_certificate(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, NAME);
     let authority_key = KeyPair::generate()?;
-    fs::write(
-        dir.access("ca.crt"),
-        authority.self_signed(&authority_key)?.pem(),
-    )?;
+    let authority_certificate = authority.self_signed(&authority_key)?;
+    fs::write(dir.access("ca.crt"), authority_certificate.pem())?;
 
-    let nodes = nodes.flat_map(|node| [node.name(), node.address().to_string()]);
-    let mut parameters = CertificateParams::new(
-        API_NAMES
-            .iter()
-            .map(|name| (*name).to_owned())
-            .chain(nodes)
-            .collect::<Vec<_>>(),
-    )?;
-    parameters
-        .distinguished_name
-        .push(DnType::CommonName, "kube-apiserver");
-    parameters
-        .distinguished_name
-        .push(DnType::OrganizationName, "system:masters");
+    let mut names: Vec<String> = API_NAMES.iter().map(ToString::to_string).collect();
+    for node in nodes {
+        names.extend([node.name(), node.address().to_string()]);
+    }
+
+    let mut parameters = CertificateParams::new(names)?;
+    let subject = &mut parameters.distinguished_name;
+    subject.push(DnType::CommonName, "kube-apiserver");
+    subject.push(DnType::OrganizationName, "system:masters");
     parameters.use_authority_key_identifier_extension = true;
     parameters.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
+
     let key = KeyPair::generate()?;
     let certificate = parameters.signed_by(&key, &Issuer::new(authority, authority_key))?;
     write_private(&dir.access("cluster.crt"), &certificate.pem())?;

@@ -8,10 +8,9 @@ use anyhow::{Context, Result};
 
 use super::access;
 use super::binaries::GoBinary;
-use super::control_plane::words;
 use super::layout::{ClusterDir, ClusterNode};
 use super::lifecycle::{kubectl, wait_for};
-use super::processes::{self, ClusterProcess};
+use super::processes::{self, ClusterProcess, words};
 
 const METRICS_SERVER: GoBinary = GoBinary {
     name: "metrics-server",
@@ -33,6 +32,8 @@ const KEDA_ADAPTER: GoBinary = GoBinary {
 
 const METRICS_SERVER_PORT: u16 = 10443;
 const KEDA_PORT: u16 = 10444;
+const KEDA_CERTIFICATES: &str = "keda";
+const KEDA_RESOLVER: &str = "keda-resolv.conf";
 
 /// Gives a process the name resolution of a pod, from the file `$0`.
 const RESOLVE_AS_POD: &str = r#"mount -n --bind "$0" /etc/resolv.conf; exec "$@""#;
@@ -51,75 +52,33 @@ pub(crate) fn start_metrics_server(dir: &ClusterDir) -> Result<()> {
         kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
         serving = serving(dir, METRICS_SERVER_PORT),
     ));
+
     let process = start(dir, METRICS_SERVER.name, &command)?;
-    serve_api(
-        dir,
-        (METRICS_SERVER.name, &process),
-        "metrics.k8s.io",
-        METRICS_SERVER_PORT,
-    )
+    let group = "metrics.k8s.io";
+    register_api(dir, group, METRICS_SERVER_PORT)?;
+    wait_for(dir, METRICS_SERVER.name, &process, || {
+        serves_api(dir, group)
+    })
 }
 
 pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
     let (operator, module) = KEDA.install()?;
     let (adapter, _) = KEDA_ADAPTER.install()?;
-    let definitions = module.join("config/crd");
+    let definitions = module.join("config/crd").display().to_string();
     kubectl(
         dir,
-        &[
-            "apply",
-            "--server-side",
-            "--kustomize",
-            &definitions.display().to_string(),
-        ],
+        &["apply", "--server-side", "--kustomize", &definitions],
     )?;
+    write_keda_files(dir)?;
 
-    // Both authenticate each other with these files.
-    let certificates = dir.access("keda");
-    fs::create_dir_all(&certificates)?;
-    for (file, name) in [
-        ("ca.crt", "ca.crt"),
-        ("cluster.crt", "tls.crt"),
-        ("cluster.key", "tls.key"),
-    ] {
-        fs::copy(dir.access(file), certificates.join(name))
-            .with_context(|| format!("cannot copy {file}"))?;
-    }
-    let resolver = dir.access("keda-resolv.conf");
-    let dns = ClusterNode::FIRST.address();
-    fs::write(
-        &resolver,
-        format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n"),
-    )?;
-    let in_cluster = |binary: &Path, options: &str| {
-        words(&format!(
-            "unshare
-            --mount
-            sh
-            -ec
-            {RESOLVE_AS_POD}
-            {resolver}
-            env
-            KUBECONFIG={kubeconfig}
-            POD_NAMESPACE=kube-system
-            KEDA_CLUSTER_OBJECT_NAMESPACE=kube-system
-            WATCH_NAMESPACE=
-            {binary}
-            --cert-dir={certificates}
-            {options}",
-            resolver = resolver.display(),
-            kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
-            binary = binary.display(),
-            certificates = certificates.display(),
-        ))
-    };
-    let operator = in_cluster(
-        &operator,
-        "--metrics-service-bind-address=127.0.0.1:10666
+    let options = "--metrics-service-bind-address=127.0.0.1:10666
         --health-probe-bind-address=0
-        --enable-prometheus-metrics=false",
-    );
-    start(dir, KEDA.name, &operator)?;
+        --enable-prometheus-metrics=false";
+    start(dir, KEDA.name, &keda_command(dir, &operator, options))?;
+    start_keda_adapter(dir, &adapter)
+}
+
+fn start_keda_adapter(dir: &ClusterDir, binary: &Path) -> Result<()> {
     let options = format!(
         "--metrics-service-address=localhost:10666
         --port=0
@@ -128,13 +87,56 @@ pub(crate) fn start_keda(dir: &ClusterDir) -> Result<()> {
         kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
         serving = serving(dir, KEDA_PORT),
     );
-    let process = start(dir, KEDA_ADAPTER.name, &in_cluster(&adapter, &options))?;
-    serve_api(
-        dir,
-        (KEDA_ADAPTER.name, &process),
-        "external.metrics.k8s.io",
-        KEDA_PORT,
-    )
+    let process = start(dir, KEDA_ADAPTER.name, &keda_command(dir, binary, &options))?;
+
+    let group = "external.metrics.k8s.io";
+    register_api(dir, group, KEDA_PORT)?;
+    wait_for(dir, KEDA_ADAPTER.name, &process, || serves_api(dir, group))
+}
+
+/// Writes the certificates with which the operator and the adapter authenticate each other, and
+/// their `resolv.conf`.
+fn write_keda_files(dir: &ClusterDir) -> Result<()> {
+    let certificates = dir.access(KEDA_CERTIFICATES);
+    fs::create_dir_all(&certificates)?;
+    let copies = [
+        ("ca.crt", "ca.crt"),
+        ("cluster.crt", "tls.crt"),
+        ("cluster.key", "tls.key"),
+    ];
+    for (file, name) in copies {
+        fs::copy(dir.access(file), certificates.join(name))
+            .with_context(|| format!("cannot copy {file}"))?;
+    }
+
+    let dns = ClusterNode::FIRST.address();
+    let config =
+        format!("nameserver {dns}\nsearch svc.cluster.local cluster.local\noptions ndots:5\n");
+    Ok(fs::write(dir.access(KEDA_RESOLVER), config)?)
+}
+
+/// Returns a command that runs one of KEDA's binaries with the environment of a pod.
+fn keda_command(dir: &ClusterDir, binary: &Path, options: &str) -> Vec<String> {
+    words(&format!(
+        "unshare
+        --mount
+        sh
+        -ec
+        {RESOLVE_AS_POD}
+        {resolver}
+        env
+        KUBECONFIG={kubeconfig}
+        POD_NAMESPACE=kube-system
+        KEDA_CLUSTER_OBJECT_NAMESPACE=kube-system
+        WATCH_NAMESPACE=
+        {binary}
+        --cert-dir={certificates}
+        {options}",
+        resolver = dir.access(KEDA_RESOLVER).display(),
+        kubeconfig = dir.kubeconfig(access::AUTOSCALERS).display(),
+        binary = binary.display(),
+        certificates = dir.access(KEDA_CERTIFICATES).display(),
+    ))
 }
 
 /// Options of servers behind the API server.
@@ -159,13 +161,8 @@ fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProc
     }
 }
 
-/// Has the API server forward the requests for a group to `process`, and waits until that works.
-fn serve_api(
-    dir: &ClusterDir,
-    process: (&str, &ClusterProcess),
-    group: &str,
-    port: u16,
-) -> Result<()> {
+/// Has the API server forward the requests for a group to a port of the first node.
+fn register_api(dir: &ClusterDir, group: &str, port: u16) -> Result<()> {
     let objects = format!(
         "apiVersion: v1
 kind: Service
@@ -185,18 +182,14 @@ spec:
 ",
         address = ClusterNode::FIRST.address()
     );
+
     let file = dir.access(&format!("{group}.yaml"));
     fs::write(&file, objects)?;
-    kubectl(
-        dir,
-        &[
-            "apply",
-            "--server-side",
-            &format!("--filename={}", file.display()),
-        ],
-    )?;
-    let path = format!("--raw=/apis/{group}/v1beta1");
-    wait_for(dir, process.0, process.1, || {
-        kubectl(dir, &["get", &path]).is_ok()
-    })
+    let filename = format!("--filename={}", file.display());
+    kubectl(dir, &["apply", "--server-side", &filename])?;
+    Ok(())
+}
+
+fn serves_api(dir: &ClusterDir, group: &str) -> bool {
+    kubectl(dir, &["get", &format!("--raw=/apis/{group}/v1beta1")]).is_ok()
 }

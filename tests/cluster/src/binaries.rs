@@ -11,6 +11,8 @@ use xtask::packages::{self, build_go, find, output};
 use xtask::terminal::progress;
 use xtask::tools;
 
+use super::network::uses_iptables;
+
 /// The Go toolchain for each [`GoBinary`]; some need a newer one than is installed.
 const GO_VERSION: &str = "go1.27.3";
 
@@ -48,29 +50,15 @@ pub(crate) struct Binaries {
 impl Binaries {
     /// Installs or builds what is missing.
     pub(crate) fn install() -> Result<Self> {
-        let cni = || {
-            CNI_DIRS
-                .iter()
-                .map(PathBuf::from)
-                .find(|dir| dir.join("host-local").is_file())
-        };
-        packages::install("the cluster", || {
-            let mut missing = packages::missing(PACKAGED);
-            if cni().is_none() {
-                missing.push("containernetworking-plugins");
-            }
-            if super::node::uses_iptables() {
-                missing.extend(packages::missing(&[("iptables", "iptables")]));
-            }
-            missing
-        })?;
+        packages::install("the cluster", missing_packages)?;
         for name in KUBERNETES {
             tools::prebuilt(name)?;
         }
+
         Ok(Self {
             etcd: find("etcd").context("etcd not found")?,
             containerd: find("containerd").context("containerd not found")?,
-            cni: cni().context("network plugins not found")?,
+            cni: cni_dir().context("network plugins not found")?,
             dns: tools::install_go("coredns", &repository().join("tests/cluster/coredns"), ".")?,
             kubernetes: tools::dir()?.join("bin"),
         })
@@ -79,6 +67,24 @@ impl Binaries {
     pub(crate) fn kubernetes(&self, name: &str) -> String {
         self.kubernetes.join(name).display().to_string()
     }
+}
+
+fn cni_dir() -> Option<PathBuf> {
+    CNI_DIRS
+        .iter()
+        .map(PathBuf::from)
+        .find(|dir| dir.join("host-local").is_file())
+}
+
+fn missing_packages() -> Vec<&'static str> {
+    let mut missing = packages::missing(PACKAGED);
+    if cni_dir().is_none() {
+        missing.push("containernetworking-plugins");
+    }
+    if uses_iptables() {
+        missing.extend(packages::missing(&[("iptables", "iptables")]));
+    }
+    missing
 }
 
 /// Returns kubectl and Helm, and installs them if necessary.
@@ -104,16 +110,8 @@ impl GoBinary {
             .split_once('@')
             .context("a module has a version")?;
         let binary = tools::dir()?.join(format!("{}-{version}", self.name));
-        let mut download = Command::new("go");
-        download
-            .args(["mod", "download", "-json", self.module])
-            .env("GOTOOLCHAIN", GO_VERSION);
-        let module: serde_json::Value = serde_json::from_str(&output(&mut download)?)?;
-        let dir = PathBuf::from(
-            module["Dir"]
-                .as_str()
-                .context("a downloaded module has a directory")?,
-        );
+        let dir = self.download()?;
+
         if !binary.is_file() {
             let _lock = lock(&tools::dir()?.join("build.lock"))?;
             progress(&format!(
@@ -123,6 +121,18 @@ impl GoBinary {
             build_go(&dir, self.package, "-s -w", &binary, Some(GO_VERSION))?;
         }
         Ok((binary, dir))
+    }
+
+    /// Downloads the module and returns its directory.
+    fn download(&self) -> Result<PathBuf> {
+        let mut go = Command::new("go");
+        go.args(["mod", "download", "-json", self.module])
+            .env("GOTOOLCHAIN", GO_VERSION);
+        let module: serde_json::Value = serde_json::from_str(&output(&mut go)?)?;
+        module["Dir"]
+            .as_str()
+            .map(PathBuf::from)
+            .context("a downloaded module has a directory")
     }
 }
 

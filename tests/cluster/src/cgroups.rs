@@ -25,14 +25,9 @@ const CPU_WEIGHT: [(&str, &str); 2] = [("cpu.shares", "2048"), ("cpu.weight", "2
 
 /// The cluster's group in each hierarchy.
 fn groups(kinds: &str) -> Vec<PathBuf> {
-    let mounts = output(Command::new("findmnt").args([
-        "--noheadings",
-        "--raw",
-        "--output=TARGET",
-        "--types",
-        kinds,
-    ]));
-    mounts
+    let mut findmnt = Command::new("findmnt");
+    findmnt.args(["--noheadings", "--raw", "--output=TARGET", "--types", kinds]);
+    output(&mut findmnt)
         .unwrap_or_default()
         .lines()
         .map(|mount| Path::new(mount).join(NAME))
@@ -81,25 +76,34 @@ pub(crate) fn create(nodes: impl Iterator<Item = ClusterNode> + Clone) -> Result
                 .with_context(|| format!("cannot create {}", group.display()))?;
         }
     }
-    system_groups()?.iter().try_for_each(fs::create_dir_all)?;
-    for group in [tracking.parent().unwrap_or(&tracking), &tracking] {
-        // The kubelet reports controllers that are missing.
-        for controller in fs::read_to_string(group.join("cgroup.controllers"))
-            .unwrap_or_default()
-            .split_whitespace()
-        {
-            let _unavailable = fs::write(
-                group.join("cgroup.subtree_control"),
-                format!("+{controller}"),
-            );
-        }
+    for group in system_groups()? {
+        fs::create_dir_all(group)?;
     }
+
+    enable_controllers(tracking.parent().unwrap_or(&tracking));
+    enable_controllers(&tracking);
+
     for group in groups("cgroup,cgroup2") {
-        for (file, weight) in CPU_WEIGHT
-            .iter()
-            .filter(|(file, _)| group.join(file).is_file())
-        {
-            fs::write(group.join(file), weight)
+        set_cpu_weight(&group)?;
+    }
+    Ok(())
+}
+
+/// Makes a group's controllers available to its children.
+fn enable_controllers(group: &Path) {
+    let controllers = fs::read_to_string(group.join("cgroup.controllers")).unwrap_or_default();
+    let subtree_control = group.join("cgroup.subtree_control");
+    for controller in controllers.split_whitespace() {
+        // The kubelet reports controllers that are missing.
+        let _ = fs::write(&subtree_control, format!("+{controller}"));
+    }
+}
+
+fn set_cpu_weight(group: &Path) -> Result<()> {
+    for (file, weight) in CPU_WEIGHT {
+        let path = group.join(file);
+        if path.is_file() {
+            fs::write(path, weight)
                 .with_context(|| format!("cannot set {file} of {}", group.display()))?;
         }
     }
@@ -115,19 +119,13 @@ pub(crate) fn has_processes() -> Result<bool> {
 /// Kills all processes of the cluster, containers before their runtime, and removes the groups.
 pub(crate) fn remove() -> Result<()> {
     let top = tracking_group()?;
-    let is_node = |path: &PathBuf| path.file_name().is_some_and(|name| name != "system");
-    for group in subgroups(&top)
-        .into_iter()
-        .filter(is_node)
-        .chain([top.clone()])
-    {
-        match fs::write(group.join("cgroup.kill"), "1") {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            done => {
-                done.with_context(|| format!("cannot kill the processes in {}", group.display()))?
-            }
+    for group in subgroups(&top) {
+        if !group.ends_with("system") {
+            kill(&group)?;
         }
     }
+    kill(&top)?;
+
     let deadline = Instant::now() + KILL_TIMEOUT;
     while has_processes()? {
         ensure!(
@@ -137,9 +135,20 @@ pub(crate) fn remove() -> Result<()> {
         );
         std::thread::sleep(POLL);
     }
-    groups("cgroup,cgroup2")
-        .iter()
-        .try_for_each(|group| remove_tree(group))
+
+    for group in groups("cgroup,cgroup2") {
+        remove_tree(&group)?;
+    }
+    Ok(())
+}
+
+fn kill(group: &Path) -> Result<()> {
+    match fs::write(group.join("cgroup.kill"), "1") {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => {
+            result.with_context(|| format!("cannot kill the processes in {}", group.display()))
+        }
+    }
 }
 
 fn subgroups(group: &Path) -> Vec<PathBuf> {
@@ -151,9 +160,10 @@ fn subgroups(group: &Path) -> Vec<PathBuf> {
 }
 
 fn remove_tree(group: &Path) -> Result<()> {
-    subgroups(group)
-        .iter()
-        .try_for_each(|group| remove_tree(group))?;
+    for child in subgroups(group) {
+        remove_tree(&child)?;
+    }
+
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         match fs::remove_dir(group) {

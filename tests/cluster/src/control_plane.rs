@@ -9,9 +9,12 @@ use anyhow::{Context, Result};
 use super::access;
 use super::binaries::Binaries;
 use super::layout::{ClusterDir, ClusterNode, NAME, NODE_DIR, SERVICE_NETWORK};
+use super::processes::words;
 
 /// The API server's process.
 pub(crate) const API_SERVER: &str = "kube-apiserver";
+pub(crate) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
+pub(crate) const SCHEDULER: &str = "kube-scheduler";
 
 /// Logs the requests of service accounts, which a test compares with the gateway's Role, and all
 /// changes of replicas.
@@ -28,11 +31,6 @@ rules:
 /// Persistent volumes of each node. Each is used once, and a run of the e2e suite claims about 70
 /// in total.
 const VOLUMES: usize = 128;
-
-/// A command line with one word per line.
-pub(crate) fn words(lines: &str) -> Vec<String> {
-    lines.lines().map(|line| line.trim().to_owned()).collect()
-}
 
 pub(crate) fn audit_log(dir: &ClusterDir) -> PathBuf {
     dir.logs().join("audit.log")
@@ -57,6 +55,7 @@ pub(crate) fn etcd(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
 
 pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> {
     fs::write(dir.access("audit-policy.yaml"), AUDIT_POLICY)?;
+
     // Privileged pods: the node agent needs capabilities.
     Ok(words(&format!(
         "{server}
@@ -96,28 +95,27 @@ pub(crate) fn api_server(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<St
     )))
 }
 
-/// Controllers and scheduler, which need a running API server.
-pub(crate) fn controllers(
-    dir: &ClusterDir,
-    binaries: &Binaries,
-) -> [(&'static str, Vec<String>); 2] {
-    let command = |name: &str, user: &str, options: &str| {
-        words(&format!(
-            "{binary}
-            --kubeconfig={kubeconfig}
-            --bind-address={address}
-            --leader-elect=false
-            --profiling=false{options}",
-            binary = binaries.kubernetes(name),
-            kubeconfig = dir.kubeconfig(user).display(),
-            address = ClusterNode::FIRST.address(),
-        ))
-    };
+/// Returns the part of the command line that the controller manager and the scheduler share.
+fn controller(dir: &ClusterDir, binary: &str, user: &str) -> String {
+    format!(
+        "{binary}
+        --kubeconfig={kubeconfig}
+        --bind-address={address}
+        --leader-elect=false
+        --profiling=false",
+        kubeconfig = dir.kubeconfig(user).display(),
+        address = ClusterNode::FIRST.address(),
+    )
+}
+
+pub(crate) fn controller_manager(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
+    let binary = binaries.kubernetes(CONTROLLER_MANAGER);
+
     // The default plugin directory would be created on the machine. At the default of 20 requests
     // per second, a test with hundreds of Deployments would stall the controllers for all other
     // tests.
-    let manager = format!(
-        "
+    words(&format!(
+        "{controller}
         --root-ca-file={access}/ca.crt
         --service-account-private-key-file={access}/cluster.key
         --use-service-account-credentials=true
@@ -125,22 +123,14 @@ pub(crate) fn controllers(
         --kube-api-burst=1000
         --allocate-node-cidrs=false
         --flex-volume-plugin-dir={access}/volume-plugins",
+        controller = controller(dir, &binary, access::CONTROLLER_MANAGER),
         access = dir.path().join("access").display()
-    );
-    [
-        (
-            "kube-controller-manager",
-            command(
-                "kube-controller-manager",
-                access::CONTROLLER_MANAGER,
-                &manager,
-            ),
-        ),
-        (
-            "kube-scheduler",
-            command("kube-scheduler", access::SCHEDULER, ""),
-        ),
-    ]
+    ))
+}
+
+pub(crate) fn scheduler(dir: &ClusterDir, binaries: &Binaries) -> Vec<String> {
+    let binary = binaries.kubernetes(SCHEDULER);
+    words(&controller(dir, &binary, access::SCHEDULER))
 }
 
 /// CoreDNS, which StatefulSets need to find their pods. It forwards other names to the machine's
@@ -156,6 +146,7 @@ pub(crate) fn dns(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> 
     } else {
         ""
     };
+
     let config = format!(
         ".:53 {{
     bind {address}
@@ -170,13 +161,11 @@ pub(crate) fn dns(dir: &ClusterDir, binaries: &Binaries) -> Result<Vec<String>> 
         address = ClusterNode::FIRST.address(),
         kubeconfig = dir.kubeconfig(access::DNS).display(),
     );
+
     let file = dir.access("Corefile");
     fs::write(&file, config).with_context(|| format!("cannot write {}", file.display()))?;
-    Ok(words(&format!(
-        "{}\n-conf\n{}",
-        binaries.dns.display(),
-        file.display()
-    )))
+    let binary = binaries.dns.display().to_string();
+    Ok(vec![binary, "-conf".to_owned(), file.display().to_string()])
 }
 
 /// Manifests of the DNS server's role, and of persistent volumes with a default storage class:
@@ -185,7 +174,17 @@ pub(crate) fn objects(
     dir: &ClusterDir,
     nodes: impl Iterator<Item = ClusterNode>,
 ) -> Result<String> {
-    let mut objects = format!(
+    let mut objects = dns_role_and_storage_class();
+    for node in nodes {
+        for number in 1..=VOLUMES {
+            objects += &create_volume(dir, node, number)?;
+        }
+    }
+    Ok(objects)
+}
+
+fn dns_role_and_storage_class() -> String {
+    format!(
         "apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {{ name: coredns }}
@@ -206,16 +205,20 @@ provisioner: kubernetes.io/no-provisioner
 volumeBindingMode: WaitForFirstConsumer
 ",
         dns = access::DNS
-    );
-    for (node, number) in nodes.flat_map(|node| (1..=VOLUMES).map(move |number| (node, number))) {
-        let (name, path) = (node.name(), format!("volumes/{number}"));
-        let volume = dir.node(node).join(&path);
-        fs::create_dir_all(&volume)
-            .with_context(|| format!("cannot create {}", volume.display()))?;
-        // For pods of any user.
-        fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
-        objects.push_str(&format!(
-            "---
+    )
+}
+
+/// Creates the directory of a persistent volume, and returns its manifest.
+fn create_volume(dir: &ClusterDir, node: ClusterNode, number: usize) -> Result<String> {
+    let path = format!("volumes/{number}");
+    let volume = dir.node(node).join(&path);
+    fs::create_dir_all(&volume).with_context(|| format!("cannot create {}", volume.display()))?;
+    // For pods of any user.
+    fs::set_permissions(&volume, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
+
+    let name = node.name();
+    Ok(format!(
+        "---
 apiVersion: v1
 kind: PersistentVolume
 metadata: {{ name: {name}-{number} }}
@@ -230,8 +233,6 @@ spec:
       nodeSelectorTerms:
       - matchExpressions: [{{ key: kubernetes.io/hostname, operator: In, values: [{name}] }}]
 ",
-            NODE_DIR
-        ));
-    }
-    Ok(objects)
+        NODE_DIR
+    ))
 }

@@ -22,34 +22,38 @@ use xtask::terminal::line;
 /// Image of the container that keeps the namespaces of a pod open.
 pub(crate) const PAUSE: &str = "slimfaas-pause:dev";
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+const EXECUTABLE: u32 = 0o755;
+const READABLE: u32 = 0o644;
+/// The UID and GID of distroless images.
+const NONROOT: &str = "65532:65532";
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
 pub(crate) enum ImageName {
     /// The gateway
     #[value(name = "slimfaas")]
+    #[strum(serialize = "slimfaas")]
     Gateway,
     /// The node agent
     #[value(name = "slimfaas-agent")]
+    #[strum(serialize = "slimfaas-agent")]
     Agent,
     /// The Kafka connector
     #[value(name = "slimfaas-kafka")]
+    #[strum(serialize = "slimfaas-kafka")]
     Kafka,
     /// The example function
     #[value(name = "slimfaas-example")]
+    #[strum(serialize = "slimfaas-example")]
     Example,
     /// The pause container of pods
     #[value(name = "slimfaas-pause")]
+    #[strum(serialize = "slimfaas-pause")]
     Pause,
 }
 
 impl ImageName {
     fn name(self) -> &'static str {
-        match self {
-            Self::Gateway => "slimfaas",
-            Self::Agent => "slimfaas-agent",
-            Self::Kafka => "slimfaas-kafka",
-            Self::Example => "slimfaas-example",
-            Self::Pause => "slimfaas-pause",
-        }
+        self.into()
     }
 
     fn title(self) -> &'static str {
@@ -62,36 +66,55 @@ impl ImageName {
         }
     }
 
-    /// Entrypoint, default arguments and user. The agent is root: it loads eBPF programs, and
-    /// Kubernetes cannot grant capabilities to processes of other users.
-    fn process(
-        self,
-    ) -> (
-        &'static [&'static str],
-        &'static [&'static str],
-        &'static str,
-    ) {
-        // The UID and GID of distroless images.
-        const NONROOT: &str = "65532:65532";
+    fn entrypoint(self) -> &'static [&'static str] {
         match self {
-            Self::Gateway => (&["/usr/bin/slimfaas"], &["gateway"], NONROOT),
-            Self::Agent => (&["/usr/bin/slimfaas-agent"], &["run"], "0:0"),
-            Self::Kafka => (&["/usr/bin/slimfaas-kafka"], &[], NONROOT),
-            Self::Example => (&["/usr/bin/slimfaas", "example-function"], &[], NONROOT),
-            Self::Pause => (&["/pause"], &[], NONROOT),
+            Self::Gateway => &["/usr/bin/slimfaas"],
+            Self::Agent => &["/usr/bin/slimfaas-agent"],
+            Self::Kafka => &["/usr/bin/slimfaas-kafka"],
+            Self::Example => &["/usr/bin/slimfaas", "example-function"],
+            Self::Pause => &["/pause"],
         }
+    }
+
+    fn default_arguments(self) -> &'static [&'static str] {
+        match self {
+            Self::Gateway => &["gateway"],
+            Self::Agent => &["run"],
+            Self::Kafka | Self::Example | Self::Pause => &[],
+        }
+    }
+
+    /// The agent is root: it loads eBPF programs, and Kubernetes cannot grant capabilities to
+    /// processes of other users.
+    fn user(self) -> &'static str {
+        if self == Self::Agent { "0:0" } else { NONROOT }
+    }
+
+    fn needs_base_layer(self) -> bool {
+        self != Self::Pause
     }
 }
 
-/// Builds the images that tests need. Without a toolchain for eBPF programs, returns the reason
-/// instead of the agent's.
-pub(crate) fn build_for_tests() -> Result<(Vec<PathBuf>, Option<String>)> {
-    let mut names = vec![ImageName::Gateway, ImageName::Example, ImageName::Kafka];
-    let no_agent = ebpf::build().err().map(|error| format!("{error:#}"));
-    if no_agent.is_none() {
-        names.push(ImageName::Agent);
+pub(crate) struct TestImages {
+    pub(crate) archives: Vec<PathBuf>,
+    /// Why the agent's image could not be built, for example without a toolchain for eBPF programs.
+    pub(crate) no_agent: Option<String>,
+}
+
+/// Builds the images that tests need. Comparisons, which use the `dist` profile, need only two.
+pub(crate) fn build_for_tests(profile: Build) -> Result<TestImages> {
+    let mut names = vec![ImageName::Gateway, ImageName::Example];
+    let mut no_agent = None;
+    if matches!(profile, Build::Release) {
+        names.push(ImageName::Kafka);
+        match ebpf::build() {
+            Ok(_) => names.push(ImageName::Agent),
+            Err(error) => no_agent = Some(format!("{error:#}")),
+        }
     }
-    Ok((build(&names, Build::Release)?, no_agent))
+
+    let archives = build(&names, profile)?;
+    Ok(TestImages { archives, no_agent })
 }
 
 /// Builds images with the tag `dev`; returns their archives.
@@ -111,68 +134,91 @@ pub(crate) fn build_into(
     fs::create_dir_all(images).with_context(|| format!("cannot create {}", images.display()))?;
     let scratch = tempfile::tempdir_in(images)?;
     let scratch = scratch.path();
-    let needs_gateway = names
-        .iter()
-        .any(|name| [ImageName::Gateway, ImageName::Example].contains(name));
-    let gateway = needs_gateway.then(|| gateway_binary(profile)).transpose()?;
-    let agent = names
-        .contains(&ImageName::Agent)
-        .then(|| agent_binary(profile))
-        .transpose()?;
-    let connector = names
-        .contains(&ImageName::Kafka)
-        .then(|| connector_binary(profile))
-        .transpose()?;
-    let mut libraries = BTreeSet::new();
-    for binary in gateway.iter().chain(&agent) {
-        libraries.extend(parse_libraries(&output(Command::new("ldd").arg(binary))?)?);
-    }
+    let contents = ImageContents::build(names, profile)?;
+
     // One layer for all images, so that a node stores it once.
-    let needs_base = names.iter().any(|name| *name != ImageName::Pause);
-    let base = needs_base
-        .then(|| base_layer(scratch, &libraries))
-        .transpose()?;
+    let mut base_layers = Vec::new();
+    if names.iter().any(|name| name.needs_base_layer()) {
+        base_layers.push(base_layer(scratch, &contents.base_libraries)?);
+    }
+
     let mut archives = Vec::new();
-    for name in names {
+    for &name in names {
         let root = scratch.join(name.name());
-        let binary = root.join(name.process().0[0].trim_start_matches('/'));
+        contents.install(name, &root)?;
+
+        let mut layers = Vec::new();
+        if name.needs_base_layer() {
+            layers.extend_from_slice(&base_layers);
+        }
+        layers.push(pack_layer(scratch, &root)?);
+        let archive = write_image(name, &reference(name.name()), scratch, &layers, images)?;
+        archives.push(archive);
+    }
+    Ok(archives)
+}
+
+/// The binaries that a set of images needs.
+#[derive(Default)]
+struct ImageContents {
+    gateway: Option<PathBuf>,
+    agent: Option<PathBuf>,
+    connector: Option<PathBuf>,
+    /// Shared libraries of the gateway and the agent.
+    base_libraries: BTreeSet<String>,
+}
+
+impl ImageContents {
+    fn build(names: &[ImageName], profile: Build) -> Result<Self> {
+        let mut contents = Self::default();
+        if names.contains(&ImageName::Gateway) || names.contains(&ImageName::Example) {
+            contents.gateway = Some(gateway_binary(profile)?);
+        }
+        if names.contains(&ImageName::Agent) {
+            contents.agent = Some(agent_binary(profile)?);
+        }
+        if names.contains(&ImageName::Kafka) {
+            contents.connector = Some(connector_binary(profile)?);
+        }
+
+        for binary in contents.gateway.iter().chain(&contents.agent) {
+            contents.base_libraries.extend(libraries_of(binary)?);
+        }
+        Ok(contents)
+    }
+
+    /// Puts the files of an image's top layer below `root`.
+    fn install(&self, name: ImageName, root: &Path) -> Result<()> {
+        let binary = below(root, name.entrypoint()[0]);
         fs::create_dir_all(binary.parent().context("a binary has a directory")?)?;
+
         match name {
             ImageName::Pause => compile_pause(&binary)?,
-            ImageName::Gateway | ImageName::Example => strip(gateway.as_ref(), &binary)?,
+            ImageName::Gateway | ImageName::Example => strip(self.gateway.as_ref(), &binary)?,
             ImageName::Kafka => {
-                strip(connector.as_ref(), &binary)?;
+                strip(self.connector.as_ref(), &binary)?;
                 // Only this binary needs OpenSSL.
-                let own = parse_libraries(&output(Command::new("ldd").arg(&binary))?)?;
-                for file in own.difference(&libraries) {
-                    copy(
-                        Path::new(file),
-                        &root.join(file.trim_start_matches('/')),
-                        0o755,
-                    )?;
+                for file in libraries_of(&binary)?.difference(&self.base_libraries) {
+                    copy(Path::new(file), &below(root, file), EXECUTABLE)?;
                 }
             }
             ImageName::Agent => {
-                strip(agent.as_ref(), &binary)?;
-                copy(&ebpf::build()?, &binary.with_file_name(ebpf::OBJECT), 0o644)?;
+                strip(self.agent.as_ref(), &binary)?;
+                let object = binary.with_file_name(ebpf::OBJECT);
+                copy(&ebpf::build()?, &object, READABLE)?;
             }
         }
-        let own = pack_layer(scratch, &root)?;
-        let layers: Vec<&str> = base
-            .iter()
-            .filter(|_| *name != ImageName::Pause)
-            .chain([&own])
-            .map(|s| &**s)
-            .collect();
-        archives.push(write_image(
-            *name,
-            &reference(name.name()),
-            scratch,
-            &layers,
-            images,
-        )?);
+        Ok(())
     }
-    Ok(archives)
+}
+
+/// Returns the location of an image's absolute `path` in the directory `root`.
+fn below(root: &Path, path: &str) -> PathBuf {
+    root.join(path.trim_start_matches('/'))
+}
+
+fn libraries_of(binary: &Path) -> Result<BTreeSet<String>> {
+    parse_libraries(&output(Command::new("ldd").arg(binary))?)
 }
 
 /// Builds the base layer: libraries, users, name resolution and certificates, without a shell or
@@ -180,25 +226,19 @@ pub(crate) fn build_into(
 fn base_layer(scratch: &Path, libraries: &BTreeSet<String>) -> Result<String> {
     let root = scratch.join("base");
     for file in libraries {
-        copy(
-            Path::new(file),
-            &root.join(file.trim_start_matches('/')),
-            0o755,
-        )?;
+        copy(Path::new(file), &below(&root, file), EXECUTABLE)?;
     }
-    let certificates = "etc/ssl/certs/ca-certificates.crt";
-    if Path::new("/").join(certificates).is_file() {
-        copy(
-            &Path::new("/").join(certificates),
-            &root.join(certificates),
-            0o644,
-        )?;
+    let bundle = "/etc/ssl/certs/ca-certificates.crt";
+    if Path::new(bundle).is_file() {
+        copy(Path::new(bundle), &below(&root, bundle), READABLE)?;
     }
+
     fs::create_dir_all(root.join("etc"))?;
     let users = "root:x:0:0:root:/:/sbin/nologin\nnonroot:x:65532:65532:nonroot:/:/sbin/nologin\n";
     fs::write(root.join("etc/passwd"), users)?;
     fs::write(root.join("etc/group"), "root:x:0:\nnonroot:x:65532:\n")?;
     fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
+
     fs::create_dir(root.join("tmp"))?;
     fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
     pack_layer(scratch, &root)
@@ -214,6 +254,7 @@ fn parse_libraries(listed: &str) -> Result<BTreeSet<String>> {
         if location == "not found" {
             bail!("a library is missing: {line}");
         }
+
         let path = location
             .rsplit_once(" (")
             .map_or(location, |(path, _)| path);
@@ -242,24 +283,16 @@ pub(crate) fn strip(binary: Option<&PathBuf>, to: &Path) -> Result<()> {
 /// Compiles the pause binary, statically linked so that its image needs no base.
 fn compile_pause(binary: &Path) -> Result<()> {
     let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
-    rustc.args([
-        "--edition=2024",
-        "-Copt-level=s",
-        "-Cpanic=abort",
-        "-Cstrip=symbols",
-        "-Ccodegen-units=1",
-    ]);
     rustc
-        .args([
-            "-Ctarget-feature=+crt-static",
-            "-Crelocation-model=static",
-            "-o",
-        ])
-        .arg(binary);
-    run(rustc
+        .args(["--edition=2024", "-Copt-level=s", "-Cpanic=abort"])
+        .args(["-Cstrip=symbols", "-Ccodegen-units=1"])
+        .args(["-Ctarget-feature=+crt-static", "-Crelocation-model=static"])
+        .arg("-o")
+        .arg(binary)
         .arg("tests/cluster/pause.rs")
-        .current_dir(repository()))
-    .context("cannot compile the pause binary: it needs a static C library (libc6-dev)")
+        .current_dir(repository());
+    run(&mut rustc)
+        .context("cannot compile the pause binary: it needs a static C library (libc6-dev)")
 }
 
 /// Archives the content of `root` as a layer in `scratch`; returns its digest.
@@ -273,21 +306,11 @@ fn pack_layer(scratch: &Path, root: &Path) -> Result<String> {
 
 pub(crate) fn pack(dir: &Path, files: &[&str], archive: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
-    tar.args([
-        "--create",
-        "--format=ustar",
-        "--sort=name",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-        "--mtime=@0",
-    ]);
-    run(tar
-        .arg("--file")
-        .arg(archive)
-        .arg("--directory")
-        .arg(dir)
-        .args(files))
+    tar.args(["--create", "--format=ustar", "--sort=name"]);
+    tar.args(["--owner=0", "--group=0", "--numeric-owner", "--mtime=@0"]);
+    tar.arg("--file").arg(archive);
+    tar.arg("--directory").arg(dir).args(files);
+    run(&mut tar)
 }
 
 fn sha256(file: &Path) -> Result<String> {
@@ -295,28 +318,26 @@ fn sha256(file: &Path) -> Result<String> {
     Ok(sum.split(' ').next().unwrap_or_default().to_owned())
 }
 
-/// Writes an image's archive to the directory `images`.
-fn write_image(
-    name: ImageName,
-    reference: &str,
-    scratch: &Path,
-    layers: &[&str],
-    images: &Path,
-) -> Result<PathBuf> {
+/// Returns the OCI configuration of an image whose layers have these digests.
+fn image_config(name: ImageName, layers: &[String]) -> serde_json::Value {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let (entrypoint, command, user) = name.process();
-    let config = json!({
+    let diff_ids: Vec<_> = layers
+        .iter()
+        .map(|digest| format!("sha256:{digest}"))
+        .collect();
+
+    json!({
         "architecture": architecture,
         "os": "linux",
         "config": {
-            "User": user,
+            "User": name.user(),
             "Env": ["PATH=/usr/bin"],
-            "Entrypoint": entrypoint,
-            "Cmd": command,
+            "Entrypoint": name.entrypoint(),
+            "Cmd": name.default_arguments(),
             "WorkingDir": "/",
             "Labels": {
                 "org.opencontainers.image.title": name.title(),
@@ -324,32 +345,36 @@ fn write_image(
                 "org.opencontainers.image.licenses": env!("CARGO_PKG_LICENSE"),
             },
         },
-        "rootfs": {
-            "type": "layers",
-            "diff_ids": layers.iter().map(|digest| format!("sha256:{digest}")).collect::<Vec<_>>(),
-        },
-    });
-    fs::write(scratch.join("config"), config.to_string())?;
-    let digest = sha256(&scratch.join("config"))?;
+        "rootfs": { "type": "layers", "diff_ids": diff_ids },
+    })
+}
+
+/// Writes an image's archive to the directory `images`.
+fn write_image(
+    name: ImageName,
+    reference: &str,
+    scratch: &Path,
+    layers: &[String],
+    images: &Path,
+) -> Result<PathBuf> {
+    // Like the layers, the configuration is named after its digest.
+    let unnamed = scratch.join("config");
+    fs::write(&unnamed, image_config(name, layers).to_string())?;
+    let digest = sha256(&unnamed)?;
     let config = format!("{digest}.json");
-    fs::rename(scratch.join("config"), scratch.join(&config))?;
-    let layers: Vec<String> = layers
-        .iter()
-        .map(|digest| format!("{digest}.tar"))
-        .collect();
-    let manifest = json!([{ "Config": config, "RepoTags": [reference], "Layers": layers }]);
+    fs::rename(&unnamed, scratch.join(&config))?;
+
+    let layer_files: Vec<_> = layers.iter().map(|layer| format!("{layer}.tar")).collect();
+    let manifest = json!([{ "Config": config, "RepoTags": [reference], "Layers": layer_files }]);
     fs::write(scratch.join("manifest.json"), manifest.to_string())?;
-    let files: Vec<&str> = layers
-        .iter()
-        .map(String::as_str)
-        .chain([&*config, "manifest.json"])
-        .collect();
-    let (partial, archive) = (
-        scratch.join("image"),
-        images.join(format!("{}.tar", name.name())),
-    );
+
+    let mut files: Vec<&str> = layer_files.iter().map(String::as_str).collect();
+    files.extend([&*config, "manifest.json"]);
+    let partial = scratch.join("image");
+    let archive = images.join(format!("{}.tar", name.name()));
     pack(scratch, &files, &partial)?;
     fs::rename(&partial, &archive)?;
+
     let mebibytes = fs::metadata(&archive)?.len() as f64 / f64::from(1 << 20);
     line(&format!(
         "{reference} {mebibytes:.1} MiB sha256:{digest} {}",
@@ -367,6 +392,7 @@ mod tests {
         let listed = "\tlinux-vdso.so.1 (0x00007fff)\n\
             \tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f02)\n\
             \t/lib64/ld-linux-x86-64.so.2 (0x00007f03)\n";
+
         let found = parse_libraries(listed).expect("all are there");
         assert_eq!(
             Vec::from_iter(found),
@@ -378,24 +404,26 @@ mod tests {
         parse_libraries("\tlibmissing.so => not found\n").expect_err("one is missing");
     }
 
+    fn build_pause_image() -> Vec<u8> {
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let root = scratch.path().join("root");
+        fs::create_dir(&root).expect("a new directory");
+        compile_pause(&root.join("pause")).expect("it compiles");
+
+        let layer = pack_layer(scratch.path(), &root).expect("a layer");
+        let image = write_image(
+            ImageName::Pause,
+            PAUSE,
+            scratch.path(),
+            &[layer],
+            scratch.path(),
+        )
+        .expect("an image");
+        fs::read(image).expect("an archive")
+    }
+
     #[test]
     fn same_sources_give_same_image() {
-        let build = || {
-            let scratch = tempfile::tempdir().expect("a temporary directory");
-            let root = scratch.path().join("root");
-            fs::create_dir(&root).expect("a new directory");
-            compile_pause(&root.join("pause")).expect("it compiles");
-            let layer = pack_layer(scratch.path(), &root).expect("a layer");
-            let image = write_image(
-                ImageName::Pause,
-                PAUSE,
-                scratch.path(),
-                &[&layer],
-                scratch.path(),
-            )
-            .expect("an image");
-            fs::read(image).expect("an archive")
-        };
-        assert!(build() == build());
+        assert!(build_pause_image() == build_pause_image());
     }
 }

@@ -107,11 +107,10 @@ impl ClusterDir {
     /// Creates the directory anew. It contains credentials, so only its owner may read it.
     pub(crate) fn create(&self, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
         remove_dir(&self.0)?;
-        let dirs = [self.logs(), self.processes(), self.access("")];
-        for dir in dirs
-            .into_iter()
-            .chain(nodes.map(|node| self.node(node).join("cni")))
-        {
+
+        let mut dirs = vec![self.logs(), self.processes(), self.access("")];
+        dirs.extend(nodes.map(|node| self.node(node).join("cni")));
+        for dir in dirs {
             fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;

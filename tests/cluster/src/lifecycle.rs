@@ -23,11 +23,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between readiness checks, each of which starts a process.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Kernel settings that a cluster changes; `down` restores them. The first two are set here if
-/// present, the others by the kubelet.
-const SETTINGS: &[&str] = &[
-    "net/ipv4/ip_forward",
-    "net/bridge/bridge-nf-call-iptables",
+/// Kernel settings that pods need enabled; `down` restores them.
+const NETWORK_SETTINGS: &[&str] = &["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"];
+/// Kernel settings that the kubelet changes; `down` restores them.
+const KUBELET_SETTINGS: &[&str] = &[
     "vm/overcommit_memory",
     "vm/panic_on_oom",
     "kernel/panic",
@@ -41,13 +40,46 @@ const SETTINGS: &[&str] = &[
 pub(crate) struct MachineRecord {
     /// The cluster's directory.
     pub(crate) owner: PathBuf,
-    /// Original values of [`SETTINGS`].
+    /// Original values of [`NETWORK_SETTINGS`] and [`KUBELET_SETTINGS`], if the kernel has them.
     settings: BTreeMap<String, String>,
     /// Directories that were created outside of the cluster's.
     dirs: Vec<PathBuf>,
 }
 
 impl MachineRecord {
+    /// Records the machine's state before the cluster in `dir` changes it.
+    fn capture(dir: &ClusterDir) -> Self {
+        let mut settings = BTreeMap::new();
+        for &name in NETWORK_SETTINGS.iter().chain(KUBELET_SETTINGS) {
+            if let Ok(value) = fs::read_to_string(setting(name)) {
+                settings.insert(name.to_owned(), value);
+            }
+        }
+
+        let mount_points = node::MOUNT_POINTS.iter().map(PathBuf::from);
+        Self {
+            owner: dir.path().to_owned(),
+            settings,
+            dirs: mount_points.filter(|path| !path.is_dir()).collect(),
+        }
+    }
+
+    fn restore(&self) -> Result<()> {
+        for (name, value) in &self.settings {
+            // Some can be read but not written, even with their own value.
+            if fs::read_to_string(setting(name)).is_ok_and(|current| current != *value) {
+                fs::write(setting(name), value)
+                    .with_context(|| format!("cannot restore {name}"))?;
+            }
+        }
+
+        for dir in &self.dirs {
+            // Fails if other processes have created files there meanwhile.
+            let _ = fs::remove_dir(dir);
+        }
+        Ok(())
+    }
+
     fn file() -> PathBuf {
         Path::new("/run").join(NAME).join("record.json")
     }
@@ -63,7 +95,8 @@ impl MachineRecord {
 
     /// Writes the record atomically. Call it before making the changes that it describes.
     fn write(&self) -> Result<()> {
-        let (file, partial) = (Self::file(), Self::file().with_extension("partial"));
+        let file = Self::file();
+        let partial = file.with_extension("partial");
         fs::create_dir_all(Path::new("/run").join(NAME))?;
         fs::write(&partial, serde_json::to_string(self)?)?;
         fs::rename(&partial, &file).with_context(|| format!("cannot write {}", file.display()))
@@ -90,15 +123,13 @@ pub(crate) fn running() -> Result<Option<MachineRecord>> {
 
 /// Fails if the running cluster belongs to another target directory.
 pub(crate) fn check_owner(dir: &ClusterDir) -> Result<()> {
-    let other = running()?
-        .map(|record| record.owner)
-        .filter(|owner| owner != dir.path());
-    let other = other.unwrap_or_default();
-    ensure!(
-        other.as_os_str().is_empty(),
-        "{} owns the running cluster: take it down from there",
-        other.display()
-    );
+    if let Some(record) = running()? {
+        ensure!(
+            record.owner == dir.path(),
+            "{} owns the running cluster: take it down from there",
+            record.owner.display()
+        );
+    }
     Ok(())
 }
 
@@ -121,12 +152,10 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> 
     network::create()?;
     access::create(dir, nodes.clone())?;
 
-    let start = |name: &str, command: &[String]| processes::start(dir, name, command);
-    start("etcd", &control_plane::etcd(dir, binaries))?;
-    let api_server = start(
-        control_plane::API_SERVER,
-        &control_plane::api_server(dir, binaries)?,
-    )?;
+    // The container runtimes start while the API server does.
+    processes::start(dir, "etcd", &control_plane::etcd(dir, binaries))?;
+    let command = control_plane::api_server(dir, binaries)?;
+    let api_server = processes::start(dir, control_plane::API_SERVER, &command)?;
     let mut anchors = Vec::new();
     for node in nodes.clone() {
         anchors.push((node, start_containerd(dir, node, binaries, pause)?));
@@ -134,62 +163,67 @@ fn try_start(dir: &ClusterDir, binaries: &Binaries, count: u8, pause: &Path) -> 
     wait_for(dir, control_plane::API_SERVER, &api_server, || {
         kubectl(dir, &["get", "--raw=/readyz"]).is_ok()
     })?;
-    for (name, command) in control_plane::controllers(dir, binaries) {
-        start(name, &command)?;
-    }
+
+    start_controllers(dir, binaries)?;
     for (node, anchor) in anchors {
-        let name = node.name();
-        start(
-            &format!("{name}-kubelet"),
-            &node::inside(anchor, node::kubelet(dir, node, binaries)),
-        )?;
-        start(
-            &format!("{name}-kube-proxy"),
-            &node::inside(anchor, node::kube_proxy(dir, node, binaries)),
-        )?;
+        start_kubelet_and_proxy(dir, node, anchor, binaries)?;
     }
-    let objects = dir.access("objects.yaml");
-    fs::write(&objects, control_plane::objects(dir, nodes)?)?;
-    kubectl(
-        dir,
-        &[
-            "create",
-            "--validate=false",
-            &format!("--filename={}", objects.display()),
-        ],
-    )?;
-    start("coredns", &control_plane::dns(dir, binaries)?)?;
-    // The API server builds this document on first use. Beside running tests, that outlasts the 32
-    // s that clients wait.
+    create_objects(dir, nodes)?;
+    processes::start(dir, "coredns", &control_plane::dns(dir, binaries)?)?;
+
+    // The API server builds this document on first use. Beside running tests, that outlasts the
+    // 32 seconds that clients wait.
     wait_for(dir, "the OpenAPI document", &api_server, || {
         kubectl(dir, &["get", "--raw=/openapi/v2"]).is_ok()
     })?;
     wait_for_nodes(dir, count.into())
 }
 
+fn start_controllers(dir: &ClusterDir, binaries: &Binaries) -> Result<()> {
+    let manager = control_plane::controller_manager(dir, binaries);
+    processes::start(dir, control_plane::CONTROLLER_MANAGER, &manager)?;
+
+    let scheduler = control_plane::scheduler(dir, binaries);
+    processes::start(dir, control_plane::SCHEDULER, &scheduler)?;
+    Ok(())
+}
+
+fn start_kubelet_and_proxy(
+    dir: &ClusterDir,
+    node: ClusterNode,
+    anchor: u32,
+    binaries: &Binaries,
+) -> Result<()> {
+    let kubelet = node::inside(anchor, node::kubelet(dir, node, binaries));
+    processes::start(dir, &format!("{}-kubelet", node.name()), &kubelet)?;
+
+    let proxy = node::inside(anchor, node::kube_proxy(dir, node, binaries));
+    processes::start(dir, &format!("{}-kube-proxy", node.name()), &proxy)?;
+    Ok(())
+}
+
+fn create_objects(dir: &ClusterDir, nodes: impl Iterator<Item = ClusterNode>) -> Result<()> {
+    let file = dir.access("objects.yaml");
+    fs::write(&file, control_plane::objects(dir, nodes)?)?;
+
+    let filename = format!("--filename={}", file.display());
+    kubectl(dir, &["create", "--validate=false", &filename])?;
+    Ok(())
+}
+
 /// Records what will change on the machine, and changes what pods need.
 fn prepare_machine(dir: &ClusterDir) -> Result<()> {
     network::check_free()?;
-    let value = |name: &&str| Some(((*name).to_owned(), fs::read_to_string(setting(name)).ok()?));
-    let missing = node::MOUNT_POINTS
-        .iter()
-        .map(PathBuf::from)
-        .filter(|dir| !dir.is_dir());
-    let record = MachineRecord {
-        owner: dir.path().to_owned(),
-        settings: SETTINGS.iter().filter_map(value).collect(),
-        dirs: missing.collect(),
-    };
+    let record = MachineRecord::capture(dir);
     record.write()?;
+
     for dir in &record.dirs {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    for name in SETTINGS
-        .iter()
-        .take(2)
-        .filter(|name| record.settings.contains_key(**name))
-    {
-        fs::write(setting(name), "1").with_context(|| format!("cannot set {name}"))?;
+    for &name in NETWORK_SETTINGS {
+        if record.settings.contains_key(name) {
+            fs::write(setting(name), "1").with_context(|| format!("cannot set {name}"))?;
+        }
     }
     Ok(())
 }
@@ -207,6 +241,7 @@ fn start_containerd(
     pause: &Path,
 ) -> Result<u32> {
     node::configure(dir, node, binaries)?;
+
     let name = node.name();
     let anchor = processes::start(dir, &name, &node::anchor(dir, node))?;
     wait_for(dir, &name, &anchor, || {
@@ -215,13 +250,14 @@ fn start_containerd(
     if node != ClusterNode::FIRST {
         network::connect(node, anchor.id)?;
     }
-    let name = format!("{name}-containerd");
-    let containerd = processes::start(
-        dir,
-        &name,
-        &node::inside(anchor.id, node::containerd(binaries)),
-    )?;
-    wait_for(dir, &name, &containerd, || node::has_containerd(anchor.id))?;
+
+    let runtime_name = format!("{name}-containerd");
+    let command = node::inside(anchor.id, node::containerd(binaries));
+    let containerd = processes::start(dir, &runtime_name, &command)?;
+    wait_for(dir, &runtime_name, &containerd, || {
+        node::has_containerd(anchor.id)
+    })?;
+
     node::import_image(anchor.id, pause)?;
     Ok(anchor.id)
 }
@@ -235,13 +271,10 @@ pub(crate) fn wait_for(
 ) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     progress(&format!("waiting for {name}"));
+
     while !is_ready() {
         interrupts::check()?;
-        ensure!(
-            process.is_alive(),
-            "{name} ended: {}",
-            processes::last_lines(dir, name)
-        );
+        process.check_alive(dir, name)?;
         ensure!(
             Instant::now() < deadline,
             "{name} is not ready in time: {}",
@@ -256,20 +289,19 @@ pub(crate) fn wait_for(
 fn wait_for_nodes(dir: &ClusterDir, count: usize) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     progress("waiting for the nodes");
+
     loop {
         interrupts::check()?;
         for (name, process) in processes::all(dir)? {
-            ensure!(
-                process.is_alive(),
-                "{name} ended: {}",
-                processes::last_lines(dir, &name)
-            );
+            process.check_alive(dir, &name)?;
         }
+
         let nodes = nodes(dir).unwrap_or_default();
         let ready = nodes.iter().filter(|node| node.is_ready).count();
         if ready == count && kubectl(dir, &["get", "serviceaccount/default"]).is_ok() {
             return Ok(());
         }
+
         let reason = nodes
             .into_iter()
             .find(|node| !node.is_ready)
@@ -293,56 +325,45 @@ pub(crate) struct NodeStatus {
 
 pub(crate) fn nodes(dir: &ClusterDir) -> Result<Vec<NodeStatus>> {
     const FORMAT: &str = "--output=jsonpath={range .items[*]}{.metadata.name}{'\\t'}\
-        {.status.conditions[?(@.type=='Ready')].status}{'\\t'}{.status.conditions[?(@.type=='Ready')].message}{'\\n'}{end}";
+        {.status.conditions[?(@.type=='Ready')].status}{'\\t'}\
+        {.status.conditions[?(@.type=='Ready')].message}{'\\n'}{end}";
     let listed = kubectl(dir, &["get", "nodes", FORMAT])?;
-    let parse = |line: &str| {
-        let mut fields = line.split('\t').map(str::to_owned);
-        let (name, status) = (fields.next()?, fields.next()?);
-        Some(NodeStatus {
-            name,
-            is_ready: status == "True",
-            message: fields.next()?,
-        })
-    };
-    Ok(listed.lines().filter_map(parse).collect())
+    Ok(listed.lines().filter_map(parse_node_status).collect())
+}
+
+fn parse_node_status(line: &str) -> Option<NodeStatus> {
+    let mut fields = line.split('\t');
+    Some(NodeStatus {
+        name: fields.next()?.to_owned(),
+        is_ready: fields.next()? == "True",
+        message: fields.next()?.to_owned(),
+    })
 }
 
 pub(crate) fn kubectl(dir: &ClusterDir, arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new(super::binaries::clients()?.0);
-    output(
-        command
-            .args(arguments)
-            .arg("--request-timeout=5s")
-            .env("KUBECONFIG", dir.kubeconfig(ADMINISTRATOR)),
-    )
+    let (kubectl, _helm) = super::binaries::clients()?;
+    let mut command = Command::new(kubectl);
+    command
+        .args(arguments)
+        .arg("--request-timeout=5s")
+        .env("KUBECONFIG", dir.kubeconfig(ADMINISTRATOR));
+    output(&mut command)
 }
 
 /// Ends and removes whatever exists of a cluster, except for its logs.
 pub(crate) fn remove(dir: &ClusterDir) -> Result<()> {
     cgroups::remove()?;
     network::remove()?;
-    let has_iptables = |(_, process): &(_, ClusterProcess)| {
-        process
-            .command
-            .iter()
-            .any(|it| it == "--proxy-mode=iptables")
-    };
-    if processes::all(dir).is_ok_and(|all| all.iter().any(has_iptables)) {
+
+    let processes = processes::all(dir).unwrap_or_default();
+    let mut arguments = processes.values().flat_map(|process| &process.command);
+    if arguments.any(|argument| argument == "--proxy-mode=iptables") {
         network::remove_iptables_rules()?;
     }
+
     dir.clear()?;
     if let Some(record) = MachineRecord::read()? {
-        for (name, value) in &record.settings {
-            // Some can be read but not written, even with their own value.
-            if fs::read_to_string(setting(name)).is_ok_and(|now| now != *value) {
-                fs::write(setting(name), value)
-                    .with_context(|| format!("cannot restore {name}"))?;
-            }
-        }
-        for dir in &record.dirs {
-            // Fails if other processes have created files there meanwhile.
-            let _in_use = fs::remove_dir(dir);
-        }
+        record.restore()?;
     }
     remove_dir(&Path::new("/run").join(NAME))
 }

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use image::ImageName;
+use image::{ImageName, TestImages};
 use layout::{ADMINISTRATOR, ClusterDir, ClusterNode, NODES_MAX};
 use xtask::binaries::Build;
 use xtask::cargo::{cargo, target_dir};
@@ -59,7 +59,8 @@ enum ClusterCommand {
     /// Start a cluster; replaces a running one
     Up {
         /// Number of nodes; each after the first is a network namespace
-        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
+        #[arg(long, default_value_t = 1)]
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
         nodes: u8,
     },
     /// Remove the cluster, except for its logs
@@ -125,6 +126,23 @@ enum Addons {
     MetricsServerAndKeda,
 }
 
+/// How tests set up the cluster of this machine.
+struct TestSetup {
+    build: Build,
+    addons: Addons,
+    nodes: u8,
+}
+
+impl Default for TestSetup {
+    fn default() -> Self {
+        Self {
+            build: Build::Release,
+            addons: Addons::None,
+            nodes: TEST_NODES,
+        }
+    }
+}
+
 fn main() -> ExitCode {
     exit_code(run(ClusterArguments::parse().command))
 }
@@ -133,29 +151,21 @@ fn main() -> ExitCode {
 fn run(action: ClusterCommand) -> Result<bool> {
     interrupts::catch()?;
     let dir = ClusterDir::below(&target_dir())?;
+
     match action {
         ClusterCommand::Up { nodes } => {
             up(&dir, nodes)?;
-            line(&format!(
-                "export KUBECONFIG={}",
-                dir.kubeconfig(ADMINISTRATOR).display()
-            ));
+            print_kubeconfig(&dir);
         }
         ClusterCommand::Down => down(&dir)?,
         ClusterCommand::Status => return status(&dir),
         ClusterCommand::LoadImage { files } => load_images(&dir, &files)?,
         ClusterCommand::Stop { name, kill } => {
-            processes::find(&dir, &name)?.end(if kill { Duration::ZERO } else { GRACE_PERIOD })?;
+            let grace = if kill { Duration::ZERO } else { GRACE_PERIOD };
+            processes::find(&dir, &name)?.end(grace)?;
         }
         ClusterCommand::Start { name } => processes::restart(&dir, &name)?,
-        ClusterCommand::Image { names } => {
-            let names = if names.is_empty() {
-                ValueEnum::value_variants()
-            } else {
-                &*names
-            };
-            image::build(names, Build::Release)?;
-        }
+        ClusterCommand::Image { names } => build_images(&names)?,
         ClusterCommand::Release(options) => release::build(&options)?,
         ClusterCommand::Compare { comparison } => return compare(&dir, comparison),
         ClusterCommand::RunTests {
@@ -164,23 +174,38 @@ fn run(action: ClusterCommand) -> Result<bool> {
         } => {
             let mut tests = Command::new(&command[0]);
             tests.args(&command[1..]);
-            let addons = if autoscalers {
-                Addons::MetricsServerAndKeda
-            } else {
-                Addons::None
-            };
-            return run_with_cluster(&dir, tests, Build::Release, addons, TEST_NODES);
+            let mut setup = TestSetup::default();
+            if autoscalers {
+                setup.addons = Addons::MetricsServerAndKeda;
+            }
+            return run_with_cluster(&dir, tests, &setup);
         }
     }
     Ok(true)
+}
+
+/// Builds the named images, or all of them.
+fn build_images(mut names: &[ImageName]) -> Result<()> {
+    if names.is_empty() {
+        names = ImageName::value_variants();
+    }
+    image::build(names, Build::Release)?;
+    Ok(())
+}
+
+fn print_kubeconfig(dir: &ClusterDir) {
+    let kubeconfig = dir.kubeconfig(ADMINISTRATOR);
+    line(&format!("export KUBECONFIG={}", kubeconfig.display()));
 }
 
 fn up(dir: &ClusterDir, nodes: u8) -> Result<()> {
     lifecycle::check_machine()?;
     let binaries = binaries::Binaries::install()?;
     let pause = image::build(&[ImageName::Pause], Build::Release)?.remove(0);
+
     let _lock = lock_machine()?;
     lifecycle::check_owner(dir)?;
+
     let start = Instant::now();
     lifecycle::remove(dir).context("cannot remove the previous cluster")?;
     lifecycle::start(dir, &binaries, nodes, &pause)?;
@@ -195,6 +220,7 @@ fn down(dir: &ClusterDir) -> Result<()> {
     lifecycle::check_machine()?;
     let _lock = lock_machine()?;
     lifecycle::check_owner(dir)?;
+
     let start = Instant::now();
     lifecycle::remove(dir)?;
     progress(&format!(
@@ -213,49 +239,56 @@ fn status(dir: &ClusterDir) -> Result<bool> {
     if let Err(error) = lifecycle::check_owner(dir) {
         line(&format!("{error:#}"));
     }
+
     let processes = processes::all(dir)?;
     if processes.is_empty() {
         line("no cluster is running; start one with `cargo xtask cluster up`");
         return Ok(false);
     }
-    let mut is_well = true;
-    let mut show = |name: &str, is_up: bool, detail: &str| {
-        let verdict = if is_up {
-            paint(Colour::Green, "ok  ")
-        } else {
-            paint(Colour::Red, "DOWN")
-        };
-        line(&format!("  {verdict} {name:<26} {detail}"));
-        is_well &= is_up;
-    };
-    for (name, process) in processes {
-        show(
-            &name,
-            process.is_alive(),
-            &format!("process {}", process.id),
-        );
+
+    for (name, process) in &processes {
+        print_component(name, process.is_alive(), &format!("process {}", process.id));
     }
+    let are_nodes_ready = print_nodes(dir);
+    print_kubeconfig(dir);
+
+    Ok(are_nodes_ready && processes.values().all(|process| process.is_alive()))
+}
+
+/// Returns whether all nodes are ready.
+fn print_nodes(dir: &ClusterDir) -> bool {
     match lifecycle::nodes(dir) {
-        Ok(nodes) => nodes
-            .iter()
-            .for_each(|node| show(&node.name, node.is_ready, &node.message)),
-        Err(error) => show("nodes", false, &format!("{error:#}")),
+        Ok(nodes) => {
+            for node in &nodes {
+                print_component(&node.name, node.is_ready, &node.message);
+            }
+            nodes.iter().all(|node| node.is_ready)
+        }
+        Err(error) => {
+            print_component("nodes", false, &format!("{error:#}"));
+            false
+        }
     }
-    line(&format!(
-        "export KUBECONFIG={}",
-        dir.kubeconfig(ADMINISTRATOR).display()
-    ));
-    Ok(is_well)
+}
+
+fn print_component(name: &str, is_up: bool, detail: &str) {
+    let verdict = if is_up {
+        paint(Colour::Green, "ok  ")
+    } else {
+        paint(Colour::Red, "DOWN")
+    };
+    line(&format!("  {verdict} {name:<26} {detail}"));
 }
 
 fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
     let names: Vec<String> = ClusterNode::all(NODES_MAX).map(ClusterNode::name).collect();
     let mut nodes = processes::all(dir)?;
-    nodes.retain(|(name, anchor)| names.contains(name) && anchor.is_alive());
+    nodes.retain(|name, anchor| names.contains(name) && anchor.is_alive());
     ensure!(
         !nodes.is_empty(),
         "no cluster is running; start one with `cargo xtask cluster up`"
     );
+
     for file in files {
         let file = std::path::absolute(file)?;
         for (name, anchor) in &nodes {
@@ -268,120 +301,126 @@ fn load_images(dir: &ClusterDir, files: &[PathBuf]) -> Result<()> {
 
 /// Runs a comparison: a part of the `cluster` benchmark, or the e2e suite's KEDA test.
 fn compare(dir: &ClusterDir, comparison: ClusterComparison) -> Result<bool> {
+    if comparison == ClusterComparison::Services {
+        packages::install("the benchmark needs it", || {
+            packages::missing(&[("wrk", "wrk")])
+        })?;
+    }
+
     // `cargo test` reuses the debug build for the benchmark, which only sends requests to the
     // optimized images.
-    let (arguments, build, addons) = match comparison {
-        ClusterComparison::Hpa => (
-            "test --bench cluster -- hpa",
-            Build::Dist,
-            Addons::MetricsServer,
-        ),
-        ClusterComparison::ColdStarts => (
-            "test --bench cluster -- cold-starts",
-            Build::Release,
-            Addons::None,
-        ),
-        ClusterComparison::Services => {
-            packages::install("the benchmark needs it", || {
-                packages::missing(&[("wrk", "wrk")])
-            })?;
-            (
-                "test --bench cluster -- services",
-                Build::Release,
-                Addons::None,
-            )
-        }
-        ClusterComparison::Keda => (
-            "test --test e2e -- keda:: --ignored",
-            Build::Dist,
-            Addons::MetricsServerAndKeda,
-        ),
+    let arguments = match comparison {
+        ClusterComparison::Hpa => "test --bench cluster -- hpa",
+        ClusterComparison::ColdStarts => "test --bench cluster -- cold-starts",
+        ClusterComparison::Services => "test --bench cluster -- services",
+        ClusterComparison::Keda => "test --test e2e -- keda:: --ignored",
     };
     let mut command = cargo(&arguments.split(' ').collect::<Vec<_>>());
     command.env("SLIMFAAS_REQUIRE", "e2e");
-    // Nodes of this machine share a kernel, which would run the eBPF programs of each for every
-    // connection.
-    let nodes = if comparison == ClusterComparison::Services {
-        1
-    } else {
-        TEST_NODES
-    };
-    run_with_cluster(dir, command, build, addons, nodes)
+    run_with_cluster(dir, command, &setup_for(comparison))
 }
 
-/// Runs `tests` with the cluster of `KUBECONFIG`, the running one, or one that is started now and
-/// removed afterwards. Without any, the tests skip or fail by themselves. The other arguments apply
-/// only to a cluster of this machine.
-fn run_with_cluster(
-    dir: &ClusterDir,
-    mut tests: Command,
-    build: Build,
-    addons: Addons,
-    nodes: u8,
-) -> Result<bool> {
-    let succeeds =
-        |tests: &mut Command| Ok(tests.status().context("cannot run the tests")?.success());
+fn setup_for(comparison: ClusterComparison) -> TestSetup {
+    match comparison {
+        ClusterComparison::ColdStarts => TestSetup::default(),
+        ClusterComparison::Hpa => TestSetup {
+            build: Build::Dist,
+            addons: Addons::MetricsServer,
+            nodes: TEST_NODES,
+        },
+        ClusterComparison::Keda => TestSetup {
+            build: Build::Dist,
+            addons: Addons::MetricsServerAndKeda,
+            nodes: TEST_NODES,
+        },
+        // Nodes of this machine share a kernel, which would run the eBPF programs of each for every
+        // connection.
+        ClusterComparison::Services => TestSetup {
+            nodes: 1,
+            ..TestSetup::default()
+        },
+    }
+}
+
+/// Runs `tests` with the cluster of `KUBECONFIG`, or else with one on this machine. Without any,
+/// the tests skip or fail by themselves.
+fn run_with_cluster(dir: &ClusterDir, mut tests: Command, setup: &TestSetup) -> Result<bool> {
     let kubeconfig = dir.kubeconfig(ADMINISTRATOR);
-    let is_foreign = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
-    if !is_foreign && let Err(error) = lifecycle::check_machine() {
-        return succeeds(tests.env("SLIMFAAS_NO_CLUSTER", format!("{error:#}")));
+    let is_external = path_variable("KUBECONFIG").is_some_and(|named| named != kubeconfig);
+    if !is_external && let Err(error) = lifecycle::check_machine() {
+        tests.env("SLIMFAAS_NO_CLUSTER", format!("{error:#}"));
+        return run_tests(tests);
     }
+
     let (kubectl, helm) = binaries::clients()?;
-    tests
-        .env("SLIMFAAS_KUBECTL", kubectl)
-        .env("SLIMFAAS_HELM", helm);
-    if is_foreign {
-        return succeeds(&mut tests);
+    tests.env("SLIMFAAS_KUBECTL", kubectl);
+    tests.env("SLIMFAAS_HELM", helm);
+    if is_external {
+        run_tests(tests)
+    } else {
+        run_on_this_machine(dir, tests, setup)
     }
+}
+
+/// Runs `tests` with the running cluster, or with one that is started now and removed afterwards.
+fn run_on_this_machine(dir: &ClusterDir, mut tests: Command, setup: &TestSetup) -> Result<bool> {
     // Checked before images are built, which takes minutes.
     lifecycle::check_owner(dir)?;
-    let (images, no_agent) = match build {
-        Build::Dist => (
-            image::build(&[ImageName::Gateway, ImageName::Example], build)?,
-            None,
-        ),
-        Build::Release => image::build_for_tests()?,
-    };
-    tests.env(
-        "SLIMFAAS_KUBELET",
-        binaries::Binaries::install()?.kubernetes("kubelet"),
-    );
-    let is_running = lifecycle::running()?.is_some();
-    if !is_running {
-        up(dir, nodes)?;
+    let TestImages { archives, no_agent } = image::build_for_tests(setup.build)?;
+    if let Some(reason) = no_agent {
+        tests.env("SLIMFAAS_NO_AGENT", reason);
     }
-    let run = || {
-        load_images(dir, &images)?;
-        if addons != Addons::None {
-            autoscalers::start_metrics_server(dir)?;
-        }
-        if addons == Addons::MetricsServerAndKeda {
-            autoscalers::start_keda(dir)?;
-        }
-        tests
-            .env("KUBECONFIG", kubeconfig)
-            .env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir));
-        tests.env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?);
-        let api_server = processes::find(dir, control_plane::API_SERVER)?;
-        tests.env("SLIMFAAS_APISERVER_PID", api_server.id.to_string());
-        let proxies = processes::all(dir)?
-            .into_iter()
-            .filter(|(name, _)| name.ends_with("-kube-proxy"));
-        tests.env(
-            "SLIMFAAS_PROXY_PIDS",
-            proxies
-                .map(|(_, it)| it.id.to_string())
-                .collect::<Vec<_>>()
-                .join(","),
-        );
-        if let Some(reason) = no_agent {
-            tests.env("SLIMFAAS_NO_AGENT", reason);
-        }
-        succeeds(&mut tests)
-    };
-    let result = run();
-    if !is_running && let Err(error) = down(dir) {
+    let kubelet = binaries::Binaries::install()?.kubernetes("kubelet");
+    tests.env("SLIMFAAS_KUBELET", kubelet);
+
+    if lifecycle::running()?.is_some() {
+        return deploy_and_test(dir, tests, &archives, setup.addons);
+    }
+
+    up(dir, setup.nodes)?;
+    let result = deploy_and_test(dir, tests, &archives, setup.addons);
+    if let Err(error) = down(dir) {
         failure(&format!("cannot remove the cluster: {error:#}"));
     }
     result
+}
+
+fn deploy_and_test(
+    dir: &ClusterDir,
+    mut tests: Command,
+    images: &[PathBuf],
+    addons: Addons,
+) -> Result<bool> {
+    load_images(dir, images)?;
+    if addons != Addons::None {
+        autoscalers::start_metrics_server(dir)?;
+    }
+    if addons == Addons::MetricsServerAndKeda {
+        autoscalers::start_keda(dir)?;
+    }
+
+    set_cluster_variables(dir, &mut tests)?;
+    run_tests(tests)
+}
+
+/// Tells the tests where the cluster's files and processes are.
+fn set_cluster_variables(dir: &ClusterDir, tests: &mut Command) -> Result<()> {
+    let api_server = processes::find(dir, control_plane::API_SERVER)?;
+    let proxy_ids: Vec<_> = processes::all(dir)?
+        .into_iter()
+        .filter(|(name, _)| name.ends_with("-kube-proxy"))
+        .map(|(_, proxy)| proxy.id.to_string())
+        .collect();
+
+    tests
+        .env("KUBECONFIG", dir.kubeconfig(ADMINISTRATOR))
+        .env("SLIMFAAS_AUDIT_LOG", control_plane::audit_log(dir))
+        .env("SLIMFAAS_CLUSTER_CGROUP", cgroups::tracking_group()?)
+        .env("SLIMFAAS_APISERVER_PID", api_server.id.to_string())
+        .env("SLIMFAAS_PROXY_PIDS", proxy_ids.join(","));
+    Ok(())
+}
+
+fn run_tests(mut tests: Command) -> Result<bool> {
+    Ok(tests.status().context("cannot run the tests")?.success())
 }

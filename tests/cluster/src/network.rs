@@ -11,13 +11,18 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use xtask::packages::{output, run};
 
 use super::layout::{ClusterNode, NAME, NODE_NETWORK, POD_NETWORK, SERVICE_NETWORK};
 
 /// nftables tables of the cluster and of kube-proxy.
 const TABLES: &[&str] = &["ip slimfaas-cluster", "ip kube-proxy", "ip6 kube-proxy"];
+
+/// Returns whether `SLIMFAAS_PROXY_MODE` asks for kube-proxy's iptables mode.
+pub(crate) fn uses_iptables() -> bool {
+    std::env::var_os("SLIMFAAS_PROXY_MODE").is_some_and(|mode| mode == "iptables")
+}
 
 /// Returns the CNI configuration of the node's pods.
 pub(crate) fn pod_network_config(node: ClusterNode) -> String {
@@ -43,14 +48,12 @@ pub(crate) fn check_free() -> Result<()> {
         for relation in ["root", "match"] {
             let arguments = ["-4", "route", "show", "table", "all", relation, network];
             let routes = output(Command::new("ip").args(arguments))?;
-            let used = routes.lines().find(|route| !route.starts_with("default"));
-            ensure!(
-                used.is_none(),
-                "the cluster needs {network}, but this machine has a route: {}",
-                used.unwrap_or("")
-            );
+            if let Some(route) = routes.lines().find(|route| !route.starts_with("default")) {
+                bail!("the cluster needs {network}, but this machine has a route: {route}");
+            }
         }
     }
+
     let tables = output(Command::new("nft").args(["list", "tables"]))?;
     let used = TABLES.iter().find(|table| {
         tables
@@ -86,12 +89,11 @@ END"
 
 /// Connects a further node, whose network namespace process `anchor` holds.
 pub(crate) fn connect(node: ClusterNode, anchor: u32) -> Result<()> {
-    let (link, pods, address) = (
-        format!("sfnode{}", node.0),
-        node.pod_network(),
-        node.address(),
-    );
+    let link = format!("sfnode{}", node.0);
+    let pods = node.pod_network();
+    let address = node.address();
     let inside = format!("nsenter --target {anchor} --net -- ip");
+
     shell(&format!(
         "ip link add {link} type veth peer name eth0 netns {anchor}
 ip link set {link} master sfnodes up

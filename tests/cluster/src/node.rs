@@ -10,7 +10,8 @@ use xtask::packages::{output, run};
 
 use super::binaries::Binaries;
 use super::layout::{ClusterDir, ClusterNode, NODE_DIR, POD_NETWORK};
-use super::{access, control_plane::words, image, network};
+use super::processes::words;
+use super::{access, image, network};
 
 /// Directories of the machine over which a node mounts its own. They must exist.
 pub(crate) const MOUNT_POINTS: &[&str] = &["/var/lib/cni", "/var/lib/kubelet"];
@@ -41,35 +42,20 @@ exec sleep infinity
 /// The command of the node's first process. When it is ready, the file `anchored` exists in the
 /// node's directory.
 pub(crate) fn anchor(dir: &ClusterDir, node: ClusterNode) -> Vec<String> {
-    let namespaces: &[&str] = if node == ClusterNode::FIRST {
-        &[]
-    } else {
-        &["--net"]
-    };
-    let start = [
-        &["unshare", "--mount", "--propagation", "private"],
-        namespaces,
-        &["--", "sh", "-euc", ANCHOR],
-    ]
-    .concat();
-    start
-        .into_iter()
-        .map(str::to_owned)
-        .chain([dir.node(node).display().to_string()])
-        .collect()
+    let mut command = vec!["unshare", "--mount", "--propagation", "private"];
+    if node != ClusterNode::FIRST {
+        command.push("--net");
+    }
+
+    let node_dir = dir.node(node).display().to_string();
+    command.extend(["--", "sh", "-euc", ANCHOR, &node_dir]);
+    command.into_iter().map(str::to_owned).collect()
 }
 
 /// Wraps `command` to run in the namespaces of process `anchor`.
 pub(crate) fn inside(anchor: u32, command: impl IntoIterator<Item = String>) -> Vec<String> {
-    let enter = [
-        "nsenter",
-        "--target",
-        &anchor.to_string(),
-        "--mount",
-        "--net",
-        "--",
-    ]
-    .map(str::to_owned);
+    let target = anchor.to_string();
+    let enter = ["nsenter", "--target", &target, "--mount", "--net", "--"].map(str::to_owned);
     enter.into_iter().chain(command).collect()
 }
 
@@ -152,7 +138,6 @@ pub(crate) fn kubelet(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) 
 }
 
 fn kubelet_config(dir: &ClusterDir, node: ClusterNode) -> String {
-    let file = |name: &str| dir.access(name).display().to_string();
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -179,28 +164,33 @@ volumePluginDir: {NODE_DIR}/volume-plugins
 clusterDNS: ['{dns}']
 clusterDomain: cluster.local
 resolvConf: {NODE_DIR}/resolv.conf
-# The disk is shared with the rest of the machine: a full one must not evict pods or remove images, which cannot be
-# pulled again.
-evictionHard: {{ memory.available: 0%, nodefs.available: 0%, nodefs.inodesFree: 0%, imagefs.available: 0% }}
+# The disk is shared with the rest of the machine: a full one must not evict pods or remove images,
+# which cannot be pulled again.
+evictionHard:
+  memory.available: 0%
+  nodefs.available: 0%
+  nodefs.inodesFree: 0%
+  imagefs.available: 0%
 imageGCHighThresholdPercent: 100
 imageGCLowThresholdPercent: 99
 ",
         address = node.address(),
-        ca = file("ca.crt"),
-        certificate = file("cluster.crt"),
-        key = file("cluster.key"),
+        ca = dir.access("ca.crt").display(),
+        certificate = dir.access("cluster.crt").display(),
+        key = dir.access("cluster.key").display(),
         cluster = super::layout::NAME,
         node = node.name(),
         dns = ClusterNode::FIRST.address(),
     )
 }
 
-/// Returns whether `SLIMFAAS_PROXY_MODE` asks for kube-proxy's iptables mode.
-pub(crate) fn uses_iptables() -> bool {
-    std::env::var_os("SLIMFAAS_PROXY_MODE").is_some_and(|mode| mode == "iptables")
-}
-
 pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binaries) -> Vec<String> {
+    let mode = if network::uses_iptables() {
+        "iptables"
+    } else {
+        "nftables"
+    };
+
     // A limit of 0 leaves the machine's connection tracking unchanged.
     words(&format!(
         "{proxy}
@@ -215,11 +205,6 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
         --conntrack-tcp-timeout-established=0
         --conntrack-tcp-timeout-close-wait=0",
         proxy = binaries.kubernetes("kube-proxy"),
-        mode = if uses_iptables() {
-            "iptables"
-        } else {
-            "nftables"
-        },
         kubeconfig = dir.kubeconfig(access::PROXY).display(),
         name = node.name(),
         address = node.address(),
@@ -228,15 +213,9 @@ pub(crate) fn kube_proxy(dir: &ClusterDir, node: ClusterNode, binaries: &Binarie
 
 /// Returns a `ctr` command for the node's namespaces and the kubelet's containerd namespace.
 fn ctr(anchor: u32, arguments: &[&str]) -> Command {
-    let words = inside(
-        anchor,
-        ["ctr", "--namespace", "k8s.io"]
-            .iter()
-            .chain(arguments)
-            .map(|word| (*word).to_owned()),
-    );
+    let words = inside(anchor, ["ctr", "--namespace", "k8s.io"].map(str::to_owned));
     let mut command = Command::new(&words[0]);
-    command.args(&words[1..]);
+    command.args(&words[1..]).args(arguments);
     command
 }
 

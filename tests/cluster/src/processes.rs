@@ -1,6 +1,7 @@
 //! The cluster's processes, which outlive the command that starts them. A record on disk identifies
 //! each by id and start time, because the kernel reuses ids.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -33,6 +34,20 @@ impl ClusterProcess {
         start_time(self.id) == Some(self.start)
     }
 
+    /// Fails with the end of the log `name` if the process has ended.
+    pub(crate) fn check_alive(&self, dir: &ClusterDir, name: &str) -> Result<()> {
+        ensure!(self.is_alive(), "{name} ended: {}", last_lines(dir, name));
+        Ok(())
+    }
+
+    /// Whether the process has joined the cluster's version 2 cgroup.
+    fn is_tracked(&self) -> bool {
+        let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.id)).unwrap_or_default();
+        groups
+            .lines()
+            .any(|line| line.starts_with("0::") && line.contains(NAME))
+    }
+
     /// Sends SIGTERM, then SIGKILL after `grace`; at once if that is zero. Waits until the process
     /// has ended.
     pub(crate) fn end(&self, grace: Duration) -> Result<()> {
@@ -40,6 +55,7 @@ impl ClusterProcess {
             .ok()
             .and_then(Pid::from_raw)
             .context("invalid process id")?;
+
         for (signal, timeout) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
             let deadline = Instant::now() + timeout;
             if self.is_alive() && !timeout.is_zero() {
@@ -50,6 +66,7 @@ impl ClusterProcess {
                 std::thread::sleep(POLL);
             }
         }
+
         ensure!(!self.is_alive(), "process {} does not end", self.id);
         Ok(())
     }
@@ -70,13 +87,19 @@ fn parse_start_time(stat: &str) -> Option<u64> {
     rest.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// Starts a process with its output in the log `name`.
-pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProcess> {
+/// Splits a command line that has one word per line.
+pub(crate) fn words(lines: &str) -> Vec<String> {
+    lines.lines().map(|line| line.trim().to_owned()).collect()
+}
+
+/// Spawns a command in a new session and in the cluster's cgroups. Returns its process id.
+fn spawn(dir: &ClusterDir, name: &str, command: &[String]) -> Result<u32> {
     let log = File::options()
         .create(true)
         .append(true)
-        .open(log_file(dir, name));
-    let log = log.with_context(|| format!("cannot open the log of {name}"))?;
+        .open(log_file(dir, name))
+        .with_context(|| format!("cannot open the log of {name}"))?;
+
     let mut shell = Command::new("setsid");
     for group in cgroups::system_groups()? {
         shell.args(["sh", "-ec", JOIN_GROUP]).arg(group);
@@ -86,8 +109,14 @@ pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        .spawn();
-    let id = child.with_context(|| format!("cannot start {name}"))?.id();
+        .spawn()
+        .with_context(|| format!("cannot start {name}"))?;
+    Ok(child.id())
+}
+
+/// Starts a process with its output in the log `name`.
+pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<ClusterProcess> {
+    let id = spawn(dir, name, command)?;
     let start =
         start_time(id).with_context(|| format!("{name} ended: {}", last_lines(dir, name)))?;
     let process = ClusterProcess {
@@ -96,18 +125,10 @@ pub(crate) fn start(dir: &ClusterDir, name: &str, command: &[String]) -> Result<
         command: command.to_vec(),
     };
     fs::write(record_file(dir, name), serde_json::to_string(&process)?)?;
-    // From then on, `down` finds it.
-    let is_tracked = |line: &str| line.starts_with("0::") && line.contains(NAME);
-    while !fs::read_to_string(format!("/proc/{id}/cgroup"))
-        .unwrap_or_default()
-        .lines()
-        .any(is_tracked)
-    {
-        ensure!(
-            process.is_alive(),
-            "{name} ended: {}",
-            last_lines(dir, name)
-        );
+
+    // `down` only finds processes that have joined the cgroup.
+    while !process.is_tracked() {
+        process.check_alive(dir, name)?;
         std::thread::sleep(POLL);
     }
     Ok(process)
@@ -122,30 +143,23 @@ pub(crate) fn restart(dir: &ClusterDir, name: &str) -> Result<()> {
 
 pub(crate) fn find(dir: &ClusterDir, name: &str) -> Result<ClusterProcess> {
     let mut all = all(dir)?;
-    let Some(index) = all.iter().position(|(known, _)| known == name) else {
-        let names: Vec<&str> = all.iter().map(|(name, _)| &**name).collect();
+    let Some(process) = all.remove(name) else {
+        let names: Vec<String> = all.into_keys().collect();
         bail!("no process {name}; available: {}", names.join(", "))
     };
-    Ok(all.swap_remove(index).1)
+    Ok(process)
 }
 
-/// All processes that were started, ordered by name.
-pub(crate) fn all(dir: &ClusterDir) -> Result<Vec<(String, ClusterProcess)>> {
-    let mut found = Vec::new();
+/// All processes that were started, by name.
+pub(crate) fn all(dir: &ClusterDir) -> Result<BTreeMap<String, ClusterProcess>> {
+    let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir.processes()).into_iter().flatten() {
         let path = entry?.path();
-        let name = path
-            .file_stem()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        let process = serde_json::from_str(&fs::read_to_string(&path)?);
-        found.push((
-            name,
-            process.with_context(|| format!("cannot parse {}", path.display()))?,
-        ));
+        let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        let process = serde_json::from_str(&fs::read_to_string(&path)?)
+            .with_context(|| format!("cannot parse {}", path.display()))?;
+        found.insert(name.into_owned(), process);
     }
-    found.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(found)
 }
 
@@ -169,13 +183,13 @@ pub(crate) fn last_lines(dir: &ClusterDir, name: &str) -> String {
 mod tests {
     use super::*;
 
+    fn stat(name: &str, state: &str) -> String {
+        let fields = "1 42 42 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1000 10 1";
+        format!("42 ({name}) {state} {fields}\n")
+    }
+
     #[test]
     fn reads_the_start_time_after_any_name() {
-        let stat = |name: &str, state: &str| {
-            format!(
-                "42 ({name}) {state} 1 42 42 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1000 10 1\n"
-            )
-        };
         assert_eq!(parse_start_time(&stat("etcd", "S")), Some(98_765));
         assert_eq!(parse_start_time(&stat("a) R 1 2 (b", "S")), Some(98_765));
         assert_eq!(parse_start_time(&stat("etcd", "Z")), None);
@@ -198,9 +212,11 @@ mod tests {
             start: start - 1,
             ..process.clone()
         };
+
         assert!(!former.is_alive());
         former.end(Duration::ZERO).expect("it has ended");
         assert!(process.is_alive());
+
         process.end(KILL_TIMEOUT).expect("it ends");
         assert!(!process.is_alive());
         child.wait().expect("a child of this test");

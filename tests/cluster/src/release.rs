@@ -1,7 +1,7 @@
 //! `cargo xtask release`: builds the files of a release. It publishes nothing.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -31,6 +31,13 @@ const MANIFESTS: [(&str, &str); 4] = [
     ("slimfaas-agent-freezing", "agent/freezing"),
 ];
 
+/// Files that accompany the binary.
+const NOTICES: [&str; 3] = [
+    "LICENSE",
+    "CHANGELOG.md",
+    "slimfaas-gateway/swagger-ui/swagger-ui-licenses.txt",
+];
+
 #[derive(Args)]
 pub(crate) struct ReleaseOptions {
     /// The prefix of the images' names, such as registry.example.com/team; charts and manifests use
@@ -43,128 +50,175 @@ pub(crate) struct ReleaseOptions {
 }
 
 pub(crate) fn build(options: &ReleaseOptions) -> Result<()> {
-    let out = target_dir().join("artifacts");
-    if out.is_dir() {
-        fs::remove_dir_all(&out)?;
-    }
-    fs::create_dir_all(&out)?;
-    let scratch = tempfile::tempdir_in(target_dir())?;
-    let profile = if options.no_pgo {
-        Build::Release
-    } else {
-        Build::Dist
-    };
-    let prefix = options
-        .registry
-        .as_ref()
-        .map(|it| format!("{}/", it.trim_end_matches('/')))
-        .unwrap_or_default();
-    let platform = format!("{VERSION}-{}-linux", std::env::consts::ARCH);
-
-    for archive in image::build_into(&IMAGES, profile, scratch.path(), |name| {
-        format!("{prefix}{name}:{VERSION}")
-    })? {
-        let name = archive
-            .file_stem()
-            .context("an archive has a name")?
-            .display();
-        fs::rename(&archive, out.join(format!("{name}-image-{platform}.tar")))?;
-    }
+    let release = ReleaseBuilder::new(options)?;
+    release.build_images()?;
 
     progress("packing the binary and the documentation");
-    let binary = scratch.path().join(format!("slimfaas-{platform}"));
-    fs::create_dir(&binary)?;
-    image::strip(Some(&gateway_binary(profile)?), &binary.join("slimfaas"))?;
-    for file in [
-        "LICENSE",
-        "CHANGELOG.md",
-        "slimfaas-gateway/swagger-ui/swagger-ui-licenses.txt",
-    ] {
-        run(in_repository(Path::new("cp")).arg(file).arg(&binary))?;
-    }
-    compress(&binary, &out)?;
-    // The pages link to files in `deploy`.
-    let book = scratch.path().join(format!("slimfaas-docs-{VERSION}"));
-    run(in_repository(&prebuilt("mdbook")?)
-        .args(["build", "docs", "--dest-dir"])
-        .arg(book.join("docs")))?;
-    run(in_repository(Path::new("cp"))
-        .args(["--recursive", "deploy"])
-        .arg(&book))?;
-    compress(&book, &out)?;
+    release.pack_binary()?;
+    release.pack_documentation()?;
 
     progress("packing charts and manifests");
-    for chart in ["slimfaas", "slimfaas-agent"] {
-        run(in_repository(Path::new("cp"))
-            .args([
-                "--recursive",
-                "--dereference",
-                &format!("deploy/helm/{chart}"),
-            ])
-            .arg(scratch.path()))?;
-        let values = scratch.path().join(chart).join("values.yaml");
-        fs::write(
-            &values,
-            fs::read_to_string(&values)?.replace(
-                "repository: slimfaas",
-                &format!("repository: {prefix}slimfaas"),
-            ),
-        )?;
-        output(
-            Command::new(prebuilt("helm")?)
-                .arg("package")
-                .arg(scratch.path().join(chart))
-                .arg("--destination")
-                .arg(&out),
-        )?;
-    }
+    release.pack_chart("slimfaas")?;
+    release.pack_chart("slimfaas-agent")?;
     for (name, dir) in MANIFESTS {
-        let yaml = output(
-            in_repository(&prebuilt("kubectl")?)
-                .arg("kustomize")
-                .arg(format!("deploy/kustomize/{dir}")),
-        )?;
-        fs::write(
-            out.join(format!("{name}-{VERSION}.yaml")),
-            yaml.replace("image: slimfaas", &format!("image: {prefix}slimfaas")),
-        )?;
+        release.render_manifest(name, dir)?;
     }
 
     progress("writing the SBOM and the checksums");
-    let mut syft = Command::new(prebuilt("syft")?);
-    syft.args([
-        "scan",
-        "--quiet",
-        "--output=cyclonedx-json",
-        "--source-name=slimfaas",
-        "--source-version",
-        VERSION,
-    ]);
-    syft.arg("file:Cargo.lock")
-        .current_dir(repository())
-        .env("SYFT_CHECK_FOR_APP_UPDATE", "false");
-    fs::write(
-        out.join(format!("slimfaas-{VERSION}.cdx.json")),
-        output(syft.env("SYFT_FILE_METADATA_SELECTION", "none"))?,
-    )?;
-    let mut files = fs::read_dir(&out)?
-        .map(|entry| Ok(entry?.file_name()))
-        .collect::<Result<Vec<_>>>()?;
+    release.write_sbom()?;
+    write_checksums(&release.out)
+}
+
+struct ReleaseBuilder {
+    /// Directory of the finished files.
+    out: PathBuf,
+    scratch: tempfile::TempDir,
+    profile: Build,
+    /// The registry with a trailing slash, or empty.
+    prefix: String,
+    platform: String,
+}
+
+impl ReleaseBuilder {
+    /// Starts with an empty output directory.
+    fn new(options: &ReleaseOptions) -> Result<Self> {
+        let out = target_dir().join("artifacts");
+        if out.is_dir() {
+            fs::remove_dir_all(&out)?;
+        }
+        fs::create_dir_all(&out)?;
+
+        let profile = if options.no_pgo {
+            Build::Release
+        } else {
+            Build::Dist
+        };
+        let prefix = match &options.registry {
+            Some(registry) => format!("{}/", registry.trim_end_matches('/')),
+            None => String::new(),
+        };
+        Ok(Self {
+            out,
+            scratch: tempfile::tempdir_in(target_dir())?,
+            profile,
+            prefix,
+            platform: format!("{VERSION}-{}-linux", std::env::consts::ARCH),
+        })
+    }
+
+    fn build_images(&self) -> Result<()> {
+        let archives = image::build_into(&IMAGES, self.profile, self.scratch.path(), |name| {
+            format!("{}{name}:{VERSION}", self.prefix)
+        })?;
+
+        for archive in archives {
+            let name = archive.file_stem().context("an archive has a name")?;
+            let file = format!("{}-image-{}.tar", name.display(), self.platform);
+            fs::rename(&archive, self.out.join(file))?;
+        }
+        Ok(())
+    }
+
+    fn pack_binary(&self) -> Result<()> {
+        let name = format!("slimfaas-{}", self.platform);
+        let dir = self.scratch.path().join(name);
+        fs::create_dir(&dir)?;
+
+        image::strip(Some(&gateway_binary(self.profile)?), &dir.join("slimfaas"))?;
+        for file in NOTICES {
+            copy_from_repository(&[file], &dir)?;
+        }
+        compress(&dir, &self.out)
+    }
+
+    fn pack_documentation(&self) -> Result<()> {
+        let book = self.scratch.path().join(format!("slimfaas-docs-{VERSION}"));
+        let mut mdbook = in_repository(&prebuilt("mdbook")?);
+        mdbook
+            .args(["build", "docs", "--dest-dir"])
+            .arg(book.join("docs"));
+        run(&mut mdbook)?;
+
+        // The pages link to files in `deploy`.
+        copy_from_repository(&["--recursive", "deploy"], &book)?;
+        compress(&book, &self.out)
+    }
+
+    fn pack_chart(&self, name: &str) -> Result<()> {
+        let source = format!("deploy/helm/{name}");
+        copy_from_repository(
+            &["--recursive", "--dereference", &source],
+            self.scratch.path(),
+        )?;
+
+        let chart = self.scratch.path().join(name);
+        let values_file = chart.join("values.yaml");
+        let values = fs::read_to_string(&values_file)?;
+        fs::write(&values_file, self.add_registry(&values, "repository"))?;
+
+        let mut helm = Command::new(prebuilt("helm")?);
+        helm.arg("package").arg(chart);
+        helm.arg("--destination").arg(&self.out);
+        output(&mut helm)?;
+        Ok(())
+    }
+
+    fn render_manifest(&self, name: &str, dir: &str) -> Result<()> {
+        let mut kubectl = in_repository(&prebuilt("kubectl")?);
+        kubectl.args(["kustomize", &format!("deploy/kustomize/{dir}")]);
+        let yaml = self.add_registry(&output(&mut kubectl)?, "image");
+        fs::write(self.out.join(format!("{name}-{VERSION}.yaml")), yaml)?;
+        Ok(())
+    }
+
+    /// Prefixes the image names that are values of `key`.
+    fn add_registry(&self, yaml: &str, key: &str) -> String {
+        yaml.replace(
+            &format!("{key}: slimfaas"),
+            &format!("{key}: {}slimfaas", self.prefix),
+        )
+    }
+
+    fn write_sbom(&self) -> Result<()> {
+        let mut syft = Command::new(prebuilt("syft")?);
+        syft.args(["scan", "--quiet", "--output=cyclonedx-json"])
+            .args(["--source-name=slimfaas", "--source-version", VERSION])
+            .arg("file:Cargo.lock")
+            .current_dir(repository())
+            .env("SYFT_CHECK_FOR_APP_UPDATE", "false")
+            .env("SYFT_FILE_METADATA_SELECTION", "none");
+
+        let file = self.out.join(format!("slimfaas-{VERSION}.cdx.json"));
+        Ok(fs::write(file, output(&mut syft)?)?)
+    }
+}
+
+fn copy_from_repository(arguments: &[&str], destination: &Path) -> Result<()> {
+    let mut cp = in_repository(Path::new("cp"));
+    run(cp.args(arguments).arg(destination))
+}
+
+fn write_checksums(out: &Path) -> Result<()> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(out)? {
+        files.push(entry?.file_name());
+    }
     files.sort();
-    fs::write(
-        out.join("SHA256SUMS"),
-        output(Command::new("sha256sum").args(&files).current_dir(&out))?,
-    )?;
+
+    let checksums = output(Command::new("sha256sum").args(&files).current_dir(out))?;
+    fs::write(out.join("SHA256SUMS"), checksums)?;
     line(&format!("{} files in {}", files.len() + 1, out.display()));
     Ok(())
 }
 
 /// Packs a directory into `out`, under its own name.
 fn compress(dir: &Path, out: &Path) -> Result<()> {
-    let (parent, name) = dir
-        .parent()
-        .zip(dir.file_name().and_then(|it| it.to_str()))
+    let parent = dir.parent().context("a named directory")?;
+    let name = dir
+        .file_name()
+        .and_then(|name| name.to_str())
         .context("a named directory")?;
+
     let archive = out.join(format!("{name}.tar"));
     image::pack(parent, &[name], &archive)?;
     run(Command::new("gzip").arg("--no-name").arg(archive))

@@ -32,74 +32,104 @@ const LOOKUPS: u32 = 20_000;
 /// One kind of connection and its measurements.
 struct Variant {
     name: &'static str,
-    /// Index of the variant to compare with.
-    base: usize,
     client: Actor,
     server: Actor,
     address: String,
     /// A server for measuring how long the lookup of the caller takes.
-    asked: Actor,
-    connects: Vec<u64>,
-    medians: Vec<u64>,
-    rates: Vec<f64>,
-    bytes: Vec<f64>,
-    lookups: Vec<f64>,
+    lookup_server: Actor,
+    /// Durations of the connects of all rounds.
+    connect_nanos: Vec<u64>,
+    rounds: Vec<Round>,
+}
+
+/// Variants on one network path. The first is the baseline of the others.
+type Group = Vec<Variant>;
+
+struct Round {
+    median_connect_nanos: f64,
+    connects_per_second: f64,
+    bytes_per_second: f64,
+    lookup_nanos: f64,
 }
 
 impl Variant {
     fn new(
         name: &'static str,
-        base: usize,
         path: NetworkPath<'_>,
         client: &TestPod,
         function: &TestPod,
     ) -> Result<Self> {
-        let (mut client, mut server) = (client.actor(path.from)?, function.actor(path.to)?);
-        let (ip, listen) = (path.ip, format!("{} {}:0", path.listen, path.ip));
-        let address = format!("{ip}:{}", server.send(&listen)?);
+        let mut client = client.actor(path.from)?;
+        let mut server = function.actor(path.to)?;
+        let address = path.listen(&mut server)?;
         server.send("serve")?;
-        let mut asked = function.actor(path.to)?;
-        let other = format!("connect {ip}:{}", asked.send(&listen)?);
-        client.send(&other)?;
-        asked.send("accept")?;
-        let empty = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (connects, medians, rates, bytes) = empty;
+
+        let mut lookup_server = function.actor(path.to)?;
+        let lookup_address = path.listen(&mut lookup_server)?;
+        client.send(&format!("connect {lookup_address}"))?;
+        lookup_server.send("accept")?;
+
         Ok(Self {
             name,
-            base,
             client,
             server,
             address,
-            asked,
-            connects,
-            medians,
-            rates,
-            bytes,
-            lookups: Vec::new(),
+            lookup_server,
+            connect_nanos: Vec::new(),
+            rounds: Vec::new(),
         })
     }
 
     fn measure(&mut self) -> Result<()> {
-        let answer = self
-            .client
-            .send(&format!("measure {} {CONNECTS}", self.address))?;
-        let mut times: Vec<u64> = answer
+        let address = &self.address;
+        let connects = self.client.send(&format!("measure {address} {CONNECTS}"))?;
+        let nanos: Vec<u64> = connects
             .split(' ')
             .map(str::parse)
             .collect::<Result<_, _>>()?;
-        self.rates
-            .push(CONNECTS as f64 * 1e9 / times.iter().sum::<u64>() as f64);
-        times.sort_unstable();
-        self.medians.push(times[times.len() / 2]);
-        self.connects.extend(times);
-        self.bytes.push(
-            self.client
-                .send(&format!("pump {} {PUMP_MILLIS}", self.address))?
-                .parse()?,
-        );
-        self.lookups
-            .push(self.asked.send(&format!("question {LOOKUPS}"))?.parse()?);
+        let throughput = self.client.send(&format!("pump {address} {PUMP_MILLIS}"))?;
+        let lookup = self.lookup_server.send(&format!("question {LOOKUPS}"))?;
+
+        self.rounds.push(Round {
+            median_connect_nanos: median(&nanos) as f64,
+            connects_per_second: CONNECTS as f64 * 1e9 / nanos.iter().sum::<u64>() as f64,
+            bytes_per_second: throughput.parse()?,
+            lookup_nanos: lookup.parse()?,
+        });
+        self.connect_nanos.extend(nanos);
         Ok(())
+    }
+
+    fn connect_micros(&self, percentile: usize) -> f64 {
+        let mut nanos = self.connect_nanos.clone();
+        nanos.sort_unstable();
+        nanos[(nanos.len() - 1) * percentile / 100] as f64 / 1000.0
+    }
+
+    fn median(&self, value: fn(&Round) -> f64) -> f64 {
+        median(&self.rounds.iter().map(value).collect::<Vec<_>>())
+    }
+
+    /// Compares each round with the same round of `baseline`, and returns the median difference.
+    fn percent_over(&self, baseline: &Self, value: fn(&Round) -> f64) -> f64 {
+        let ratios: Vec<f64> = std::iter::zip(&self.rounds, &baseline.rounds)
+            .map(|(round, base)| value(round) / value(base))
+            .collect();
+        (median(&ratios) - 1.0) * 100.0
+    }
+
+    fn print_row(&self, baseline: &Self) {
+        println!(
+            "| {} | {:.0} | {:.1} µs | {:.1} µs | {:+.1} % | {:.2} GB/s ({:+.1} %) | {:.0} ns |",
+            self.name,
+            self.median(|round| round.connects_per_second),
+            self.connect_micros(50),
+            self.connect_micros(99),
+            self.percent_over(baseline, |round| round.median_connect_nanos),
+            self.median(|round| round.bytes_per_second) / 1e9,
+            self.percent_over(baseline, |round| round.bytes_per_second),
+            self.median(|round| round.lookup_nanos)
+        );
     }
 }
 
@@ -112,6 +142,38 @@ struct NetworkPath<'a> {
     ip: &'static str,
     /// Actor command that opens the listener, with or without recording tags as a gateway does.
     listen: &'static str,
+}
+
+impl<'a> NetworkPath<'a> {
+    fn new(from: &'a Network, to: &'a Network, ip: &'static str) -> Self {
+        Self {
+            from,
+            to,
+            ip,
+            listen: "listen",
+        }
+    }
+
+    /// The same path to a server that is not a gateway.
+    fn plain(self) -> Self {
+        Self {
+            listen: "listen-plainly",
+            ..self
+        }
+    }
+
+    /// Has `server` listen, and returns its address.
+    fn listen(&self, server: &mut Actor) -> Result<String> {
+        let port = server.send(&format!("{} {}:0", self.listen, self.ip))?;
+        Ok(format!("{}:{port}", self.ip))
+    }
+}
+
+/// The variants and their nodes. Dropping a node detaches its eBPF programs.
+struct Testbed {
+    bare: Node,
+    node: Node,
+    groups: [Group; 2],
 }
 
 fn median<T: Copy + PartialOrd>(values: &[T]) -> T {
@@ -127,128 +189,96 @@ fn main() -> Result<()> {
     if let Some(pods) = arguments.next() {
         return by_address::measure(pods.parse()?);
     }
+
     measure_kernel();
     by_address::report()
 }
 
 fn measure_kernel() {
     with_fixture("bench", |fixture| {
-        let (one, two) = (fixture.network("one")?, fixture.network("two")?);
+        let one = fixture.network("one")?;
+        let two = fixture.network("two")?;
         one.connect("sfbench", &["10.77.0.1/24"], &two, &["10.77.0.2/24"])?;
-        let mut variants = variants(fixture, &one, &two)?;
-        let nodes = &variants.0;
+        let mut testbed = testbed(fixture, &one, &two)?;
+
         for _ in 0..ROUNDS {
-            variants.1.iter_mut().try_for_each(Variant::measure)?;
+            for variant in testbed.groups.iter_mut().flatten() {
+                variant.measure()?;
+            }
         }
-        let tagged: u64 = nodes[1].kernel.counters()?.counted.values().sum();
-        report(&mut variants.1);
+
+        let tagged: u64 = testbed.node.kernel.counters()?.counted.values().sum();
+        report(&testbed.groups);
         println!("\ntags written and verified: {tagged}");
         Ok(())
     });
 }
 
-/// Creates the variants. Returns their nodes too, since dropping those detaches the eBPF programs.
-fn variants(fixture: &Fixture, one: &Network, two: &Network) -> Result<(Vec<Node>, Vec<Variant>)> {
-    let loopback = NetworkPath {
-        from: one,
-        to: one,
-        ip: "127.0.0.1",
-        listen: "listen",
-    };
-    let veth = NetworkPath {
-        from: one,
-        to: two,
-        ip: "10.77.0.2",
-        listen: "listen",
-    };
-    let [plain, plain_veth] = [loopback, veth].map(|path| NetworkPath {
-        listen: "listen-plainly",
-        ..path
-    });
+fn testbed(fixture: &Fixture, one: &Network, two: &Network) -> Result<Testbed> {
     let mut bare = fixture.bare_node("bare", None)?;
     let mut node = fixture.node("node")?;
     node.know(WEB, SHOP, IdentityFlags(0))?;
-    let (bare_client, bare_server) = (bare.pod("client", WEB)?, bare.pod("server", FUNCTION)?);
+
+    let bare_client = bare.pod("client", WEB)?;
+    let bare_server = bare.pod("server", FUNCTION)?;
     let unknown = node.unknown_pod("unknown")?;
     let web = node.pod("web", WEB)?;
     let open = node.pod("open", FUNCTION)?;
     let guarded = node.pod("guarded", FUNCTION)?;
-    let all = vec![
+
+    let path = NetworkPath::new(one, one, "127.0.0.1");
+    let loopback = vec![
         // Without an agent: `getsockopt` fails, and the gateway identifies the caller by address.
-        Variant::new("nothing attached", 0, loopback, &bare_client, &bare_server)?,
-        Variant::new("attached, untagged", 0, loopback, &unknown, &open)?,
+        Variant::new("nothing attached", path, &bare_client, &bare_server)?,
+        Variant::new("attached, untagged", path, &unknown, &open)?,
         // Most connections of a node: the target is no gateway and has no guard.
-        Variant::new("tagged", 0, plain, &web, &open)?,
-        Variant::new("tagged, to a guarded function", 0, plain, &web, &guarded)?,
-        Variant::new("tagged, to a gateway", 0, loopback, &web, &open)?,
-        // As between gateways, whose connections are few and long-lived.
+        Variant::new("tagged", path.plain(), &web, &open)?,
         Variant::new(
-            "tagged, to a gateway's guarded port",
-            0,
-            loopback,
+            "tagged, to a guarded function",
+            path.plain(),
             &web,
             &guarded,
         )?,
+        Variant::new("tagged, to a gateway", path, &web, &open)?,
+        // As between gateways, whose connections are few and long-lived.
+        Variant::new("tagged, to a gateway's guarded port", path, &web, &guarded)?,
         // Repeats the baseline, to show the noise.
-        Variant::new("nothing, again", 0, loopback, &bare_client, &bare_server)?,
+        Variant::new("nothing, again", path, &bare_client, &bare_server)?,
+    ];
+
+    let veth = NetworkPath::new(one, two, "10.77.0.2");
+    let pod_to_pod = vec![
         Variant::new(
             "pod to pod, nothing attached",
-            7,
             veth,
             &bare_client,
             &bare_server,
         )?,
         Variant::new(
             "pod to pod, tagged, to a guarded function",
-            7,
-            plain_veth,
+            veth.plain(),
             &web,
             &guarded,
         )?,
-        Variant::new("pod to pod, tagged, to a gateway", 7, veth, &web, &open)?,
+        Variant::new("pod to pod, tagged, to a gateway", veth, &web, &open)?,
     ];
+
     node.guard(&guarded, GuardFlags(0))?;
-    Ok((vec![bare, node], all))
+    let groups = [loopback, pod_to_pod];
+    Ok(Testbed { bare, node, groups })
 }
 
-fn report(variants: &mut [Variant]) {
+fn report(groups: &[Group]) {
     println!(
-        "{ROUNDS} rounds of {CONNECTS} connects and {PUMP_MILLIS} ms of sending, interleaved; medians of rounds\n"
+        "{ROUNDS} rounds of {CONNECTS} connects and {PUMP_MILLIS} ms of sending, interleaved; \
+         medians of rounds\n"
     );
     println!("| | connects/s | p50 | p99 | p50 over baseline, by rounds | throughput | lookup |");
     println!("|---|---|---|---|---|---|---|");
-    let bases: Vec<_> = variants
-        .iter()
-        .map(|variant| (variant.medians.clone(), variant.bytes.clone()))
-        .collect();
-    for variant in variants {
-        let (base, base_bytes) = &bases[variant.base];
-        variant.connects.sort_unstable();
-        let at = |percent: usize| {
-            variant.connects[(variant.connects.len() - 1) * percent / 100] as f64 / 1000.0
-        };
-        let ratios: Vec<f64> = variant
-            .medians
-            .iter()
-            .zip(base)
-            .map(|(one, base)| *one as f64 / *base as f64)
-            .collect();
-        let sent: Vec<f64> = variant
-            .bytes
-            .iter()
-            .zip(base_bytes)
-            .map(|(one, base)| one / base)
-            .collect();
-        println!(
-            "| {} | {:.0} | {:.1} µs | {:.1} µs | {:+.1} % | {:.2} GB/s ({:+.1} %) | {:.0} ns |",
-            variant.name,
-            median(&variant.rates),
-            at(50),
-            at(99),
-            (median(&ratios) - 1.0) * 100.0,
-            median(&variant.bytes) / 1e9,
-            (median(&sent) - 1.0) * 100.0,
-            median(&variant.lookups),
-        );
+
+    for group in groups {
+        for variant in group {
+            variant.print_row(&group[0]);
+        }
     }
 }

@@ -1,12 +1,14 @@
 //! Compares cold starts of real applications with thawing their frozen pods. `docs/freezing.md` has
 //! the results.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
+use slimfaas_tests::http1::Connection;
 use slimfaas_tests::report;
 use slimfaas_tests::tools;
 
@@ -26,26 +28,28 @@ const MANY_PODS: u64 = 30;
 const START: Duration = Duration::from_secs(300);
 /// Maximum time to freeze a pod and page out its memory.
 const PAGE_OUT: Duration = Duration::from_secs(15);
+/// Paging out has ended when at most `SETTLED_MIB` become available within `SETTLE_TIME`.
+const SETTLED_MIB: u64 = 20;
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+fn words(command: &[&str]) -> Vec<String> {
+    command.iter().map(ToString::to_string).collect()
+}
 
 /// Returns the name and command of each application. The pods mount the binaries from this machine.
 fn applications() -> Result<Vec<(&'static str, Vec<String>)>> {
-    let words = |command: &[&str]| command.iter().map(|word| (*word).to_owned()).collect();
     let node = "require('http').createServer((_, answer) => answer.end('[]')).listen(8080)";
     let python = "from wsgiref.simple_server import make_server as make\n\
                   def app(_, start):\n start('200 OK', []); return [b'[]']\n\
                   make('', 8080, app).serve_forever()";
-    let fileserver = tools::find("fileserver")?;
+    let fileserver = tools::find("fileserver")?.display().to_string();
+    let jar = spring()?.display().to_string();
+
     Ok(vec![
-        (
-            "spring-boot",
-            words(&["/usr/bin/java", "-jar", &spring()?.display().to_string()]),
-        ),
+        ("spring-boot", words(&["/usr/bin/java", "-jar", &jar])),
         ("node", words(&["/usr/bin/node", "-e", node])),
         ("python", words(&["/usr/bin/python3", "-c", python])),
-        (
-            "go",
-            words(&[&fileserver.display().to_string(), ":8080", "/etc/ssl"]),
-        ),
+        ("go", words(&[&fileserver, ":8080", "/etc/ssl"])),
     ])
 }
 
@@ -55,17 +59,13 @@ fn spring() -> Result<PathBuf> {
     let out = root.join("../target/applications");
     std::fs::create_dir_all(&out)?;
     let out = out.canonicalize()?;
-    let mut maven = Command::new("mvn");
-    maven
+
+    let status = Command::new("mvn")
         .args(["--quiet", "--batch-mode", "package"])
-        .arg(format!("-Dout={}", out.display()));
-    ensure!(
-        maven
-            .current_dir(root.join("applications/spring"))
-            .status()?
-            .success(),
-        "Maven has failed"
-    );
+        .arg(format!("-Dout={}", out.display()))
+        .current_dir(root.join("applications/spring"))
+        .status()?;
+    ensure!(status.success(), "Maven has failed");
     Ok(out.join("spring.jar"))
 }
 
@@ -93,11 +93,10 @@ fn zram_used() -> Result<u64> {
     Ok(bytes >> 20)
 }
 
-fn percentiles(times: &mut [Duration]) -> (f64, f64) {
+fn percentile_ms(times: &mut [Duration], percent: usize) -> f64 {
     times.sort_unstable();
-    let millis =
-        |part: usize| times[(times.len() * part / 100).min(times.len() - 1)].as_secs_f64() * 1000.0;
-    (millis(50), millis(99))
+    let index = (times.len() * percent / 100).min(times.len() - 1);
+    times[index].as_secs_f64() * 1000.0
 }
 
 /// Runs all measurements, which takes about 25 minutes and 12 GiB of memory.
@@ -112,77 +111,108 @@ fn measure_paged_out() -> Result<()> {
     measure("paged out", PAGE_OUT_AT_ONCE)
 }
 
-fn measure(how: &str, page_out: &str) -> Result<()> {
+fn measure(state: &str, page_out: &str) -> Result<()> {
     let wakes = std::env::var(WAKES).map_or(Ok(50), |text| text.parse::<usize>())?;
     let applications = applications()?;
-    let Some(fixture) = install(
-        &format!("applications-{}", how.replace(' ', "-")),
-        &[QUIET, page_out],
-    )?
-    else {
+    let test = format!("applications-{}", state.replace(' ', "-"));
+    let Some(fixture) = install(&test, &[QUIET, page_out])? else {
         return Ok(());
     };
+
     report::line(
-        "| application | state | first byte, median | 99th percentile | MiB resident before → after |",
+        "| application | state | first byte, median | 99th percentile \
+         | MiB resident before → after |",
     );
     let mut measured = Vec::new();
     for (name, command) in &applications {
         if page_out == NEVER_PAGE_OUT {
-            report::line(format_args!(
-                "| {name} | cold | {} | |",
-                cold_starts(&fixture, name, command)?
-            ));
+            let columns = cold_starts(&fixture, name, command)?;
+            report::line(format_args!("| {name} | cold | {columns} | |"));
         }
-        fixture.apply(&application(name, command, 0)?.to_string())?;
-        fixture.wait_known(name)?;
-        call(&fixture, name)?;
-        let memory = memory(&fixture, name)?;
-        measured.push((*name, memory, memory, Vec::new()));
+        measured.push(Thaws::deploy(&fixture, name, command)?);
     }
+
     // Round-robin, since each application takes some seconds to be frozen again.
     for _ in 0..wakes {
-        for (name, before, after, times) in &mut measured {
-            wait_frozen(&fixture, name)?;
-            if page_out == PAGE_OUT_AT_ONCE {
-                *after = wait_paged_out(&fixture, name, before.0)?;
-            }
-            times.push(call(&fixture, name)?);
+        for thaws in &mut measured {
+            thaws.measure_one(&fixture, page_out)?;
         }
     }
-    for (name, before, after, mut times) in measured {
-        let container = &pod_of(&fixture, name)?["status"]["containerStatuses"][0];
-        ensure!(container["restartCount"] == 0, "{name} has restarted");
-        let ((median, p99), before, after) =
-            (percentiles(&mut times), before.0 / 1024, after.0 / 1024);
-        report::line(format_args!(
-            "| {name} | {how} | {median:.1} ms | {p99:.1} ms | {before} → {after} |"
-        ));
+
+    for thaws in measured {
+        thaws.report(&fixture, state)?;
     }
     Ok(())
 }
 
-/// Waits until at most half of `awake` KiB are resident, and returns the [`memory`] then.
-fn wait_paged_out(fixture: &Fixture, name: &str, awake: u64) -> Result<(u64, u64)> {
+/// The measurements of one application.
+struct Thaws {
+    name: &'static str,
+    awake_kib: u64,
+    frozen_kib: u64,
+    times: Vec<Duration>,
+}
+
+impl Thaws {
+    fn deploy(fixture: &Fixture, name: &'static str, command: &[String]) -> Result<Self> {
+        fixture.apply(&application(name, command, 0)?.to_string())?;
+        fixture.wait_known(name)?;
+        call(fixture, name)?;
+
+        let (resident, _swapped) = memory(fixture, name)?;
+        Ok(Self {
+            name,
+            awake_kib: resident,
+            frozen_kib: resident,
+            times: Vec::new(),
+        })
+    }
+
+    fn measure_one(&mut self, fixture: &Fixture, page_out: &str) -> Result<()> {
+        wait_frozen(fixture, self.name)?;
+        if page_out == PAGE_OUT_AT_ONCE {
+            self.frozen_kib = wait_paged_out(fixture, self.name, self.awake_kib)?;
+        }
+        self.times.push(call(fixture, self.name)?);
+        Ok(())
+    }
+
+    fn report(mut self, fixture: &Fixture, state: &str) -> Result<()> {
+        let name = self.name;
+        let container = &pod_of(fixture, name)?["status"]["containerStatuses"][0];
+        ensure!(container["restartCount"] == 0, "{name} has restarted");
+
+        let median = percentile_ms(&mut self.times, 50);
+        let p99 = percentile_ms(&mut self.times, 99);
+        report::line(format_args!(
+            "| {name} | {state} | {median:.1} ms | {p99:.1} ms | {} → {} |",
+            self.awake_kib / 1024,
+            self.frozen_kib / 1024
+        ));
+        Ok(())
+    }
+}
+
+/// Waits until at most half of `awake` KiB are resident, and returns how many are.
+fn wait_paged_out(fixture: &Fixture, name: &str, awake: u64) -> Result<u64> {
     let mut began = Instant::now();
-    wait(
-        &format!("the memory of {name} is paged out"),
-        TIMEOUT,
-        || {
-            let (resident, swapped) = memory(fixture, name)?;
-            if resident * 2 <= awake && swapped > 0 {
-                return Ok(Some((resident, swapped)));
-            }
-            // Pages that a probe uses stay resident until the pod is called and frozen again.
-            if began.elapsed() > PAGE_OUT {
-                report::line(format_args!(
-                    "{name}: {resident} of {awake} KiB resident, {swapped} KiB swapped; retrying"
-                ));
-                call(fixture, name)?;
-                began = Instant::now();
-            }
-            Ok(None)
-        },
-    )
+    let awaited = format!("the memory of {name} is paged out");
+    wait(&awaited, TIMEOUT, || {
+        let (resident, swapped) = memory(fixture, name)?;
+        if resident * 2 <= awake && swapped > 0 {
+            return Ok(Some(resident));
+        }
+
+        // Pages that a probe uses stay resident until the pod is called and frozen again.
+        if began.elapsed() > PAGE_OUT {
+            report::line(format_args!(
+                "{name}: {resident} of {awake} KiB resident, {swapped} KiB swapped; retrying"
+            ));
+            call(fixture, name)?;
+            began = Instant::now();
+        }
+        Ok(None)
+    })
 }
 
 /// Median and 99th percentile of starts from zero.
@@ -195,15 +225,16 @@ fn cold_starts(fixture: &Fixture, name: &str, command: &[String]) -> Result<Stri
         fixture.apply(&application(&name, command, 0)?.to_string())?;
         fixture.wait_known(&name)?;
         times.push(call(fixture, &name)?);
+
         fixture.kubectl(&["delete", "deployment", &name])?;
         wait("it has stopped", TIMEOUT, || {
-            Ok(fixture
-                .list("pods", &format!("app={name}"))?
-                .is_empty()
-                .then_some(()))
+            let pods = fixture.list("pods", &format!("app={name}"))?;
+            Ok(pods.is_empty().then_some(()))
         })?;
     }
-    let (median, slowest) = percentiles(&mut times);
+
+    let median = percentile_ms(&mut times, 50);
+    let slowest = percentile_ms(&mut times, 99);
     Ok(format!("{median:.0} ms | {slowest:.0} ms"))
 }
 
@@ -213,23 +244,37 @@ fn measure_many_pods() -> Result<()> {
     let Some(fixture) = install("crowd", &[QUIET, PAGE_OUT_AT_ONCE])? else {
         return Ok(());
     };
-    let free = || -> Result<u64> {
-        let text = std::fs::read_to_string("/proc/meminfo")?;
-        let kib = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemAvailable:"))
-            .context("MemAvailable is missing")?;
-        Ok(kib
-            .trim()
-            .split(' ')
-            .next()
-            .context("a number")?
-            .parse::<u64>()?
-            / 1024)
-    };
-    let name = "spring-boot";
-    let command = applications()?.swap_remove(0).1;
-    let mut manifests = application(name, &command, MANY_PODS)?;
+    let (name, command) = applications()?.swap_remove(0);
+    let manifests = many_pods(name, &command)?;
+
+    let before = available_mib()?;
+    fixture.apply(&manifests.to_string())?;
+    wait("all pods are ready", START * 3, || {
+        let ready = fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64();
+        Ok((ready == Some(MANY_PODS)).then_some(()))
+    })?;
+    let awake = before.saturating_sub(available_mib()?);
+
+    wait("all pods are frozen", START, || {
+        Ok(is_frozen(&fixture, name)?.then_some(()))
+    })?;
+    wait_until_memory_settles()?;
+    let asleep = before.saturating_sub(available_mib()?);
+    let compressed = zram_used()?;
+
+    let times = call_at_once(&fixture.list("pods", &format!("app={name}"))?)?;
+    let slowest = times.iter().max().context("no pod has an address")?;
+    report::line(format_args!(
+        "{} pods: {awake} MiB awake, {asleep} MiB frozen, of which {compressed} MiB are \
+         compressed memory; called at once, all have answered after {slowest:?}",
+        times.len()
+    ));
+    Ok(())
+}
+
+/// Returns the manifests of an application with [`MANY_PODS`] replicas.
+fn many_pods(name: &str, command: &[String]) -> Result<Value> {
+    let mut manifests = application(name, command, MANY_PODS)?;
     let pod = &mut manifests["items"][0]["spec"]["template"];
     // The minimum, so that all of them stay.
     pod["metadata"]["annotations"]["SlimFaas/ReplicasMin"] = json!(MANY_PODS.to_string());
@@ -238,49 +283,49 @@ fn measure_many_pods() -> Result<()> {
         .as_object_mut()
         .context("a container")?
         .remove("livenessProbe");
-    let before = free()?;
-    fixture.apply(&manifests.to_string())?;
-    wait("all pods are ready", START * 3, || {
-        let ready = fixture.get("deployment", name)?["status"]["readyReplicas"].as_u64();
-        Ok((ready == Some(MANY_PODS)).then_some(()))
-    })?;
-    let awake = before.saturating_sub(free()?);
-    wait("all pods are frozen", START, || {
-        Ok(is_frozen(&fixture, name)?.then_some(()))
-    })?;
-    let mut last = free()?;
+    Ok(manifests)
+}
+
+fn available_mib() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo")?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemAvailable:"))
+        .context("MemAvailable is missing")?;
+    let kib: u64 = value.trim().trim_end_matches(" kB").parse()?;
+    Ok(kib / 1024)
+}
+
+fn wait_until_memory_settles() -> Result<()> {
+    let mut previous = available_mib()?;
     wait("their memory is paged out", START, || {
-        std::thread::sleep(Duration::from_secs(5));
-        let now = free()?;
-        Ok((now <= std::mem::replace(&mut last, now) + 20).then_some(()))
-    })?;
-    let (asleep, compressed) = (before.saturating_sub(free()?), zram_used()?);
-    let pods = fixture.list("pods", &format!("app={name}"))?;
+        std::thread::sleep(SETTLE_TIME);
+        let current = available_mib()?;
+        let freed = current.saturating_sub(previous);
+        previous = current;
+        Ok((freed <= SETTLED_MIB).then_some(()))
+    })
+}
+
+/// Calls all pods concurrently, and returns the time until each has responded.
+fn call_at_once(pods: &[Value]) -> Result<Vec<Duration>> {
     let addresses = pods
         .iter()
         .filter_map(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
+
     let began = Instant::now();
     let calls: Vec<_> = addresses
-        .map(|address| {
-            std::thread::spawn(move || -> Result<Duration> {
-                let mut connection = slimfaas_tests::http1::Connection::open(
-                    std::net::SocketAddr::new(address, 8080),
-                )?;
-                connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
-                ensure!(connection.answer()?.status == 200);
-                Ok(began.elapsed())
-            })
-        })
+        .map(|address| std::thread::spawn(move || call_pod(address, began)))
         .collect();
-    let times = calls
+    calls
         .into_iter()
         .map(|call| call.join().expect("no caller panics"))
-        .collect::<Result<Vec<_>>>()?;
-    report::line(format_args!(
-        "{} pods: {awake} MiB awake, {asleep} MiB frozen, of which {compressed} MiB are compressed memory; called at once, \
-         all have answered after {:?}",
-        times.len(),
-        times.iter().max().context("no pod has an address")?
-    ));
-    Ok(())
+        .collect()
+}
+
+fn call_pod(address: IpAddr, began: Instant) -> Result<Duration> {
+    let mut connection = Connection::open(SocketAddr::new(address, 8080))?;
+    connection.send("GET / HTTP/1.1\r\nhost: e2e\r\nconnection: close\r\n\r\n")?;
+    ensure!(connection.answer()?.status == 200);
+    Ok(began.elapsed())
 }

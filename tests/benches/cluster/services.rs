@@ -7,7 +7,7 @@
 //! difference that remains between the two.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,12 @@ const LOADS: [(&str, &[&str]); 2] = [
     ("kept connections", &[]),
     ("a connection per request", &["--header=connection: close"]),
 ];
+const EXAMPLE_PORT: u16 = 8080;
+const CONTROL_PORT: u16 = 8081;
+const CHART_VALUES: &str = "image.tag=dev,image.pullPolicy=Never,services.enabled=true";
+
+/// The samples of each of the [`LOADS`].
+type LoadSamples = [Vec<f64>; 2];
 
 /// The client's pod, and the Services that it calls.
 struct ServiceBench {
@@ -46,6 +52,8 @@ struct ServiceBench {
     network: PathBuf,
     function: SocketAddr,
     control: SocketAddr,
+    client: PodInfo,
+    _control_server: Server,
 }
 
 pub(super) fn compare() -> Result<()> {
@@ -55,97 +63,65 @@ pub(super) fn compare() -> Result<()> {
     let Some(fixture) = Fixture::empty("throughput", ClusterAccess::Exclusive)? else {
         return Ok(());
     };
-    let web = deploy(
-        &fixture,
-        "web",
-        &[FUNCTION, ("SlimFaas/WakeOnService", "true")],
-        8080,
-    )?;
-    let (plain, client) = (
-        deploy(&fixture, "plain", &[], 8081)?,
-        deploy(&fixture, "client", &[], 8080)?,
-    );
-    for (_, id) in pod_processes(&web.cgroup(&cluster)?) {
-        ensure!(
-            Command::new("taskset")
-                .args(["-apc", CPU, &id.to_string()])
-                .output()?
-                .status
-                .success()
-        );
-    }
-    let (cgroup, network) = client.container(&cluster)?;
-    let (function, control) = (
-        fixture.service_address("web", 80)?,
-        fixture.service_address("plain", 80)?,
-    );
-    let (bench, scratch) = (
-        ServiceBench {
-            cgroup,
-            network,
-            function,
-            control,
-        },
-        Scratch::new("control")?,
-    );
-    let mut server = Command::new("nsenter");
-    server
-        .arg(format!("--net={}", plain.container(&cluster)?.1.display()))
-        .args(["taskset", "-c", CPU]);
-    server
-        .arg(tools::gateway_binary()?)
-        .args(["example-function", "--port=8081"]);
-    let _server = Server::start("control", &mut server, plain.at(8081), scratch.path())?;
-    for address in [function, control] {
-        wait("the Service works", TIMEOUT, || {
-            http1::get(address, "/health").map(Some)
-        })?;
-    }
+    let scratch = Scratch::new("control")?;
+    let bench = ServiceBench::deploy(&fixture, &cluster, &scratch)?;
 
-    let (mut with, mut without) = (<[Vec<f64>; 2]>::default(), <[Vec<f64>; 2]>::default());
+    let mut with = LoadSamples::default();
+    let mut without = LoadSamples::default();
     for round in 1..=ROUNDS {
         bench.measure(&mut without)?;
+
         let Some(agents) = Agents::install("throughput", ClusterAccess::Held, &[])? else {
             return Ok(());
         };
         let chart = Renderer::find()?;
-        chart.install(
-            &fixture.namespace,
-            &["image.tag=dev,image.pullPolicy=Never,services.enabled=true"],
-        )?;
+        chart.install(&fixture.namespace, &[CHART_VALUES])?;
         agents.wait_ready()?;
-        let gateway = fixture.service_address("slimfaas", 5000)?;
-        wait(
-            "the agents count the connections of a Service in standby",
-            TIMEOUT,
-            || {
-                bench.sample(&[])?;
-                let status = http1::get(
-                    client.at(8080),
-                    format!("/call?url=http://{gateway}/status-function/web"),
-                )?
-                .text();
-                ensure!(
-                    status.contains(r#""State":"Direct""#) && status.contains("/client"),
-                    "{status}"
-                );
-                Ok(Some(()))
-            },
-        )?;
+        bench.wait_until_counted(&fixture)?;
+
         bench.measure(&mut with)?;
         chart.uninstall(&fixture.namespace)?;
         report::line(format_args!("round {round} of {ROUNDS}"));
     }
+
+    print_table(&with, &without);
+    Ok(())
+}
+
+fn print_table(samples_with: &LoadSamples, samples_without: &LoadSamples) {
     report::line("| load | function ÷ control, without SlimFaas | with | ratio ± standard error |");
     for (load, (name, _)) in LOADS.iter().enumerate() {
-        let ((with, of_with), (without, of_without)) = (mean(&with[load]), mean(&without[load]));
-        let (ratio, error) = (with / without, (of_with / with).hypot(of_without / without));
+        let (with, error_with) = mean(&samples_with[load]);
+        let (without, error_without) = mean(&samples_without[load]);
+        let ratio = with / without;
+        // The relative errors of a quotient add in quadrature.
+        let error = ratio * (error_with / with).hypot(error_without / without);
         report::line(format_args!(
-            "| {name} | {without:.3} | {with:.3} | {ratio:.3} ± {:.3} |",
-            ratio * error
+            "| {name} | {without:.3} | {with:.3} | {ratio:.3} ± {error:.3} |"
         ));
     }
+}
+
+fn pin_to_cpu(pod: &PodInfo, cluster: &Path) -> Result<()> {
+    for (_, id) in pod_processes(&pod.cgroup(cluster)?) {
+        let taskset = Command::new("taskset")
+            .args(["-apc", CPU, &id.to_string()])
+            .output()?;
+        ensure!(taskset.status.success());
+    }
     Ok(())
+}
+
+/// Starts the example function in the pod's network namespace, but outside of its cgroup.
+fn start_control(pod: &PodInfo, cluster: &Path, scratch: &Scratch) -> Result<Server> {
+    let (_, network) = pod.container(cluster)?;
+    let mut server = Command::new("nsenter");
+    server
+        .arg(format!("--net={}", network.display()))
+        .args(["taskset", "-c", CPU])
+        .arg(tools::gateway_binary()?)
+        .args(["example-function", &format!("--port={CONTROL_PORT}")]);
+    Server::start("control", &mut server, pod.at(CONTROL_PORT), scratch.path())
 }
 
 /// Deploys the example with a Service of its name that leads to `port`, and returns its pod.
@@ -168,18 +144,56 @@ fn deploy(
     let service =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     fixture.apply(&format!("{}{service}", workload.yaml()))?;
+
     wait("the pod is ready", TIMEOUT, || {
-        Ok(fixture
-            .list("pods", &format!("app={name}"))?
-            .iter()
-            .filter_map(PodInfo::of)
-            .find(|pod| pod.ready))
+        let pods = fixture.list("pods", &format!("app={name}"))?;
+        Ok(pods.iter().filter_map(PodInfo::of).find(|pod| pod.ready))
     })
 }
 
 impl ServiceBench {
+    fn deploy(fixture: &Fixture, cluster: &Path, scratch: &Scratch) -> Result<Self> {
+        let annotations = [FUNCTION, ("SlimFaas/WakeOnService", "true")];
+        let web = deploy(fixture, "web", &annotations, EXAMPLE_PORT)?;
+        let plain = deploy(fixture, "plain", &[], CONTROL_PORT)?;
+        let client = deploy(fixture, "client", &[], EXAMPLE_PORT)?;
+        pin_to_cpu(&web, cluster)?;
+
+        let (cgroup, network) = client.container(cluster)?;
+        let bench = Self {
+            cgroup,
+            network,
+            function: fixture.service_address("web", 80)?,
+            control: fixture.service_address("plain", 80)?,
+            client,
+            _control_server: start_control(&plain, cluster, scratch)?,
+        };
+
+        for address in [bench.function, bench.control] {
+            wait("the Service works", TIMEOUT, || {
+                http1::get(address, "/health").map(Some)
+            })?;
+        }
+        Ok(bench)
+    }
+
+    /// Sends load until the gateway reports the client as a direct caller of the function.
+    fn wait_until_counted(&self, fixture: &Fixture) -> Result<()> {
+        let gateway = fixture.service_address("slimfaas", 5000)?;
+        let target = format!("/call?url=http://{gateway}/status-function/web");
+
+        let awaited = "the agents count the connections of a Service in standby";
+        wait(awaited, TIMEOUT, || {
+            self.sample(&[])?;
+            let status = http1::get(self.client.at(EXAMPLE_PORT), &target)?.text();
+            ensure!(status.contains(r#""State":"Direct""#), "{status}");
+            ensure!(status.contains("/client"), "{status}");
+            Ok(Some(()))
+        })
+    }
+
     /// Adds samples of each load.
-    fn measure(&self, samples: &mut [Vec<f64>; 2]) -> Result<()> {
+    fn measure(&self, samples: &mut LoadSamples) -> Result<()> {
         // Lets the control plane finish with the installation.
         std::thread::sleep(Duration::from_secs(3));
         for _ in 0..SAMPLES {
@@ -197,6 +211,7 @@ impl ServiceBench {
             self.wrk(&join, self.function, options)?,
             self.wrk(":", self.control, options)?,
         ];
+
         let mut times = [Duration::ZERO; 2];
         // In the order ABBA, which cancels a steady drift.
         for side in (1..=TURNS).map(|turn| turn / 2 % 2) {
@@ -206,38 +221,32 @@ impl ServiceBench {
             kill_process(Pid::from_child(&clients[side]), Signal::STOP)?;
             times[side] += began.elapsed();
         }
+
         let [function, control] = clients.map(requests);
-        Ok(function? / times[0].as_secs_f64() / (control? / times[1].as_secs_f64()))
+        let [function_seconds, control_seconds] = times.map(|time| time.as_secs_f64());
+        Ok((function? / function_seconds) / (control? / control_seconds))
     }
 
     /// Starts a client in the pod's network namespace after the shell command `before`, and stops
     /// it until its turn.
     fn wrk(&self, before: &str, address: SocketAddr, options: &[&str]) -> Result<Child> {
-        let mut command = Command::new("sh");
-        command.args([
-            "-ec",
-            &format!("{before}; kill -STOP $$; exec \"$@\""),
-            "sh",
-            "taskset",
-            "-c",
-            CPU,
-            "nsenter",
-        ]);
-        command.arg(format!("--net={}", self.network.display()));
-        // Just longer than all turns: after SIGINT, wrk stops its load but may not exit before this
-        // time.
-        command
+        let script = format!("{before}; kill -STOP $$; exec \"$@\"");
+        let child = Command::new("sh")
+            .args(["-ec", &script, "sh"])
+            .args(["taskset", "-c", CPU])
+            .args(["nsenter", &format!("--net={}", self.network.display())])
+            // Just longer than all turns: after SIGINT, wrk stops its load but may not exit before
+            // this time.
             .args(["wrk", "--threads=1", "--connections=16", "--duration=5s"])
-            .args(options);
-        let child = command
+            .args(options)
             .arg(format!("http://{address}/health"))
             .stdout(Stdio::piped())
             .spawn()?;
+
         let stat = format!("/proc/{}/stat", child.id());
         wait("the client has stopped", TIMEOUT, || {
-            Ok(std::fs::read_to_string(&stat)?
-                .contains(") T ")
-                .then_some(()))
+            let is_stopped = std::fs::read_to_string(&stat)?.contains(") T ");
+            Ok(is_stopped.then_some(()))
         })?;
         Ok(child)
     }
@@ -245,9 +254,9 @@ impl ServiceBench {
 
 /// Ends a client, and returns the number of its requests.
 fn requests(client: Child) -> Result<f64> {
-    [Signal::INT, Signal::CONT]
-        .into_iter()
-        .try_for_each(|signal| kill_process(Pid::from_child(&client), signal))?;
+    kill_process(Pid::from_child(&client), Signal::INT)?;
+    kill_process(Pid::from_child(&client), Signal::CONT)?;
+
     let output = String::from_utf8(client.wait_with_output()?.stdout)?;
     ensure!(!output.contains("Non-2xx"), "{output}");
     output
@@ -260,14 +269,7 @@ fn requests(client: Child) -> Result<f64> {
 fn mean(values: &[f64]) -> (f64, f64) {
     let count = values.len() as f64;
     let mean = values.iter().sum::<f64>() / count;
-    (
-        mean,
-        (values
-            .iter()
-            .map(|value| (value - mean).powi(2))
-            .sum::<f64>()
-            / (count - 1.0)
-            / count)
-            .sqrt(),
-    )
+    let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
+    let variance = squares / (count - 1.0);
+    (mean, (variance / count).sqrt())
 }

@@ -33,15 +33,18 @@ const LOOKUPS: u32 = 20_000;
 /// the environment.
 pub(crate) fn report() -> Result<()> {
     println!(
-        "\nlookup by address, without an agent: {ROUNDS} rounds of {LOOKUPS} lookups; medians of rounds\n"
+        "\nlookup by address, without an agent: {ROUNDS} rounds of {LOOKUPS} lookups; \
+         medians of rounds\n"
     );
     println!("| pods | address of a pod | unknown address |");
     println!("|---|---|---|");
+
     for pods in PODS {
         let api = cluster_of(pods)?;
         let dir = Scratch::new("by-address")?;
         let kubeconfig = dir.path().join("kubeconfig");
         std::fs::write(&kubeconfig, api.kubeconfig())?;
+
         let mut command = Command::new(std::env::current_exe()?);
         command
             .arg(ARGUMENT)
@@ -63,22 +66,18 @@ fn cluster_of(pods: u32) -> Result<ApiServer> {
     let api = ApiServer::start()?;
     for number in 0..pods / PODS_PER_DEPLOYMENT {
         let name = format!("web-{number}");
-        api.add_object(
-            "deployments",
-            json!({
-                "metadata": {"name": name, "namespace": NAMESPACE, "uid": name},
-                "spec": {"selector": {}, "template": {"metadata": {}, "spec": {"containers": [{"name": "c"}]}}},
-            }),
-        );
+        let template = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}]}});
+        let deployment = json!({
+            "metadata": {"name": name, "namespace": NAMESPACE, "uid": name},
+            "spec": {"selector": {}, "template": template},
+        });
+        api.add_object("deployments", deployment);
     }
+
     for number in 0..pods {
         let replica_set = format!("web-{}-5d4f8", number / PODS_PER_DEPLOYMENT);
-        let mut pod = api_server::pod(
-            &format!("pod-{number}"),
-            NAMESPACE,
-            "ReplicaSet",
-            &replica_set,
-        );
+        let uid = format!("pod-{number}");
+        let mut pod = api_server::pod(&uid, NAMESPACE, "ReplicaSet", &replica_set);
         pod["status"]["podIP"] = address(number).to_string().into();
         api.add_object("pods", pod);
     }
@@ -89,69 +88,85 @@ fn address(pod: u32) -> IpAddr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + pod).into()
 }
 
-/// Prints a line of the registry.
+/// Prints a row of the table.
 pub(crate) fn measure(pods: u32) -> Result<()> {
     // One thread follows the API server, the other asks, as one of a gateway's cores does.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()?;
+
     runtime.block_on(async {
-        let options = KubeOptions {
-            namespace: NAMESPACE.to_owned(),
-            other_namespaces: Vec::new(),
-            templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None)?,
-            pod_name: "slimfaas-0".to_owned(),
-            peer_port: 1,
-            shares_key: false,
-            service_ports: None,
-            release_percent: 0,
-        };
-        let cluster = KubeOrchestrator::connect(options, Registry::new(NAMESPACE)).await?;
+        let orchestrator = connect().await?;
         let (_trigger, end) = drain::channel();
-        let mut listed = cluster.is_listed();
-        tokio::spawn(Arc::clone(&cluster).run(Readiness::default().block("the first list"), end));
+        let mut listed = orchestrator.is_listed();
+        let first_list = Readiness::default().block("the first list");
+        tokio::spawn(Arc::clone(&orchestrator).run(first_list, end));
         listed.wait_for(|listed| *listed).await?;
-        let last = pods - 1;
-        let Caller::Pod { workload, .. } = ask(&cluster, address(last)).await else {
-            anyhow::bail!("pods are unknown")
-        };
-        let number = last / PODS_PER_DEPLOYMENT;
-        ensure!(
-            workload == FunctionId::new(NAMESPACE, &format!("web-{number}")),
-            "the caller is {workload}"
-        );
-        ensure!(
-            ask(&cluster, address(pods)).await == Caller::Outside,
-            "no pod has this address"
-        );
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
-        for _ in 0..ROUNDS {
-            known.push(round(&cluster, pods, 0).await);
-            unknown.push(round(&cluster, pods, pods).await);
-        }
-        println!(
-            "| {pods} | {:.0} ns | {:.0} ns |",
-            median(&known),
-            median(&unknown)
-        );
+
+        check_lookups(&orchestrator, pods).await?;
+        time_lookups(&orchestrator, pods).await;
         Ok(())
     })
 }
 
+async fn connect() -> Result<Arc<KubeOrchestrator>> {
+    let options = KubeOptions {
+        namespace: NAMESPACE.to_owned(),
+        other_namespaces: Vec::new(),
+        templates: UrlTemplates::parse("http://{pod_ip}:{pod_port}", None)?,
+        pod_name: "slimfaas-0".to_owned(),
+        peer_port: 1,
+        shares_key: false,
+        service_ports: None,
+        release_percent: 0,
+    };
+    Ok(KubeOrchestrator::connect(options, Registry::new(NAMESPACE)).await?)
+}
+
+/// Checks that the last pod's address is identified, and the next address is not.
+async fn check_lookups(orchestrator: &KubeOrchestrator, pods: u32) -> Result<()> {
+    let last = pods - 1;
+    let Caller::Pod { workload, .. } = identify(orchestrator, address(last)).await else {
+        anyhow::bail!("pods are unknown")
+    };
+    let expected = FunctionId::new(NAMESPACE, &format!("web-{}", last / PODS_PER_DEPLOYMENT));
+    ensure!(workload == expected, "the caller is {workload}");
+
+    let caller = identify(orchestrator, address(pods)).await;
+    ensure!(caller == Caller::Outside, "no pod has this address");
+    Ok(())
+}
+
+async fn time_lookups(orchestrator: &KubeOrchestrator, pods: u32) {
+    let mut hits = Vec::new();
+    let mut misses = Vec::new();
+    for _ in 0..ROUNDS {
+        hits.push(round(orchestrator, pods, 0).await);
+        misses.push(round(orchestrator, pods, pods).await);
+    }
+
+    println!(
+        "| {pods} | {:.0} ns | {:.0} ns |",
+        median(&hits),
+        median(&misses)
+    );
+}
+
 /// Returns the mean time of a lookup in nanoseconds, over `pods` addresses starting at `first`.
-async fn round(cluster: &KubeOrchestrator, pods: u32, first: u32) -> f64 {
+async fn round(orchestrator: &KubeOrchestrator, pods: u32, first: u32) -> f64 {
     // A prime stride visits all addresses equally often, without locality.
     const STRIDE: u32 = 7_919;
     let start = Instant::now();
     for number in 0..LOOKUPS {
-        std::hint::black_box(ask(cluster, address(first + number * STRIDE % pods)).await);
+        let ip = address(first + number * STRIDE % pods);
+        std::hint::black_box(identify(orchestrator, ip).await);
     }
     start.elapsed().as_nanos() as f64 / f64::from(LOOKUPS)
 }
 
-async fn ask(cluster: &KubeOrchestrator, ip: IpAddr) -> Caller {
-    cluster
+async fn identify(orchestrator: &KubeOrchestrator, ip: IpAddr) -> Caller {
+    orchestrator
         .identify(SocketAddr::new(ip, 40_000), SocketAddr::new(ip, 5_000))
         .await
 }

@@ -12,8 +12,11 @@ pub fn check(input: &[u8]) -> Option<()> {
         .map(|(name, value)| (format!("SlimFaas/{name}"), value.to_owned()))
         .collect();
     let (spec, problems) = annotations::parse(&annotations);
-    // Read again, what was understood does not change.
-    let (again, same) = annotations::parse_with_last_good(&annotations, Some(&spec));
-    assert_eq!((again, same.len()), (spec, problems.len()));
+
+    // Parsing again, with the result as the fallback, changes nothing.
+    let (second_spec, second_problems) =
+        annotations::parse_with_last_good(&annotations, Some(&spec));
+    assert_eq!(second_spec, spec);
+    assert_eq!(second_problems.len(), problems.len());
     Some(())
 }

@@ -15,6 +15,7 @@ pub mod triggers;
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
     use std::path::Path;
 
     use rand::rngs::StdRng;
@@ -31,6 +32,7 @@ mod tests {
             .map(|file| std::fs::read(file.unwrap().path()).unwrap())
             .collect();
         corpus.sort();
+
         let mut rng = StdRng::seed_from_u64(0);
         let inputs = corpus
             .iter()
@@ -40,6 +42,7 @@ mod tests {
             std::panic::catch_unwind(|| check(&input))
                 .unwrap_or_else(|_| panic!("input: {}", input.escape_ascii()))
         });
+
         assert!(
             accepted.count() > MUTATIONS / 100,
             "too few inputs reach the assertions: update the corpus"
@@ -49,27 +52,28 @@ mod tests {
     /// Returns an input of the corpus in which a few bytes are replaced by a random byte or a part
     /// of another input.
     fn mutate(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
-        let mut pick = |longest: usize| {
-            let input = &corpus[rng.gen_range(0..corpus.len())];
-            let start = rng.gen_range(0..=input.len());
-            (
-                input,
-                start,
-                input.len().min(start + rng.gen_range(0..=longest)),
-            )
-        };
-        let ((input, start, end), (other, from, to)) = (pick(3), pick(32));
+        let (input, removed) = pick(corpus, rng, 3);
+        let (donor, donated) = pick(corpus, rng, 32);
         let byte = [rng.gen_range(0..=u8::MAX)];
-        [
-            &input[..start],
-            if rng.gen_bool(0.5) {
-                &byte
-            } else {
-                &other[from..to]
-            },
-            &input[end..],
-        ]
-        .concat()
+
+        let inserted = if rng.gen_bool(0.5) {
+            &byte
+        } else {
+            &donor[donated]
+        };
+        [&input[..removed.start], inserted, &input[removed.end..]].concat()
+    }
+
+    /// Picks an input, and a range of at most `longest` bytes in it.
+    fn pick<'a>(
+        corpus: &'a [Vec<u8>],
+        rng: &mut StdRng,
+        longest: usize,
+    ) -> (&'a [u8], Range<usize>) {
+        let input = &corpus[rng.gen_range(0..corpus.len())];
+        let start = rng.gen_range(0..=input.len());
+        let end = input.len().min(start + rng.gen_range(0..=longest));
+        (input, start..end)
     }
 
     macro_rules! replay {

@@ -17,14 +17,12 @@ pub fn check(bytes: &[u8]) -> Option<()> {
 /// padded varint.
 fn decode(bytes: &[u8]) -> Option<(u64, Vec<Batch>)> {
     let (now_ms, mut batches) = decode_entry(Bytes::copy_from_slice(bytes)).ok()?;
-    for enqueue in batches
-        .iter_mut()
-        .flat_map(|batch| &mut batch.commands)
-        .filter_map(Command::enqueued)
-    {
-        let offset = usize::try_from(std::mem::take(&mut enqueue.position.offset))
-            .expect("within the entry");
+
+    let commands = batches.iter_mut().flat_map(|batch| &mut batch.commands);
+    for enqueue in commands.filter_map(Command::enqueued) {
+        let offset = usize::try_from(enqueue.position.offset).expect("within the entry");
         assert!(bytes[offset..].starts_with(&enqueue.request));
+        enqueue.position.offset = 0;
     }
     Some((now_ms, batches))
 }

@@ -4,41 +4,43 @@
 
 use slimfaas_model::path::{PathPrefix, RequestPath};
 
+/// The modelled servers percent-decode a path up to this many times.
+const DECODINGS_MAX: usize = 3;
+
 pub fn check(input: &[u8]) -> Option<()> {
     let text = str::from_utf8(input).ok()?;
-    // The bytes that hyper accepts in a request's target.
-    if !text
-        .bytes()
-        .all(|byte| byte.is_ascii_graphic() && !b"?#<>\"`{}^|".contains(&byte))
-    {
+    if !text.bytes().all(is_accepted_by_hyper) {
         return None;
     }
+
     let path = format!("/{text}");
-    let request = RequestPath::new(&path);
-    let (private, public) = (PathPrefix::new("/admin"), PathPrefix::new("/public"));
     let mut reading = path.clone();
-    for _ in 0..4 {
-        for resolved in [resolve(&reading, &['/']), resolve(&reading, &['/', '\\'])] {
-            if resolved
-                .first()
-                .is_some_and(|name| name.to_ascii_lowercase().starts_with("admin"))
-            {
-                assert!(
-                    request.may_be_below(&private),
-                    "{path} is {resolved:?} to some server"
-                );
-            }
-            if request.is_below(&public) {
-                assert_eq!(
-                    resolved.first().map(String::as_str),
-                    Some("public"),
-                    "{path}"
-                );
-            }
-        }
+    for _ in 0..=DECODINGS_MAX {
+        check_reading(&path, &resolve(&reading, &['/']));
+        check_reading(&path, &resolve(&reading, &['/', '\\']));
         reading = decode_once(&reading);
     }
     Some(())
+}
+
+fn is_accepted_by_hyper(byte: u8) -> bool {
+    byte.is_ascii_graphic() && !b"?#<>\"`{}^|".contains(&byte)
+}
+
+/// Compares the gateway's view of `path` with the segments that a server resolves it to.
+fn check_reading(path: &str, resolved: &[String]) {
+    let request = RequestPath::new(path);
+    let first = resolved.first().map(String::as_str);
+
+    if first.is_some_and(|name| name.to_ascii_lowercase().starts_with("admin")) {
+        assert!(
+            request.may_be_below(&PathPrefix::new("/admin")),
+            "{path} is {resolved:?} to some server"
+        );
+    }
+    if request.is_below(&PathPrefix::new("/public")) {
+        assert_eq!(first, Some("public"), "{path}");
+    }
 }
 
 fn resolve(path: &str, separators: &[char]) -> Vec<String> {
@@ -53,16 +55,18 @@ fn resolve(path: &str, separators: &[char]) -> Vec<String> {
     names
 }
 
-/// Leaves alone what is no encoding of an ASCII character.
+/// Returns the ASCII character that is percent-encoded at the start of `text`.
+fn leading_escape(text: &str) -> Option<u8> {
+    let digits = text.strip_prefix('%')?.get(..2)?;
+    u8::from_str_radix(digits, 16).ok().filter(u8::is_ascii)
+}
+
+/// Decodes percent-encoded ASCII characters, and keeps everything else.
 fn decode_once(path: &str) -> String {
     let mut decoded = String::new();
     let mut rest = path;
     while let Some(first) = rest.chars().next() {
-        let byte = rest
-            .get(1..3)
-            .filter(|_| first == '%')
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match byte.filter(u8::is_ascii) {
+        match leading_escape(rest) {
             Some(byte) => {
                 decoded.push(char::from(byte));
                 rest = &rest[3..];

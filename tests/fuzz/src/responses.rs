@@ -2,7 +2,7 @@
 //! a HEAD request.
 
 use bytes::{Buf as _, BytesMut};
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use slimfaas_proxy::fuzzing::{BodyFraming, BodyPart, read_response, write_response};
 use slimfaas_proxy::headers::prepare_response;
 
@@ -13,44 +13,70 @@ pub fn check(input: &[u8]) -> Option<()> {
     } else {
         Method::GET
     };
-    let (status, head, body) = read(&method, input)?;
-    if status == StatusCode::SWITCHING_PROTOCOLS {
+
+    let mut unread = BytesMut::from(input);
+    let head = read_final_head(&method, &mut unread)?;
+    let body = read_body(head.framing, unread)?;
+    if head.status == StatusCode::SWITCHING_PROTOCOLS {
         return None;
     }
-    let (mut parts, by_hyper) = crate::oracle::response(&method, input).expect("hyper accepts it");
-    assert_eq!((parts.status, by_hyper), (status, body));
-    prepare_response(&mut parts.headers);
-    // Both write their own, which say how the body is sent to the client.
-    let is_framing = |name: &str| matches!(name, "content-length" | "transfer-encoding");
-    let mut expected: Vec<_> = parts
-        .headers
-        .iter()
-        .map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()))
-        .collect();
-    expected.sort_by(|a, b| a.0.cmp(&b.0));
-    expected.retain(|(name, _)| !is_framing(name));
-    let mut headers = crate::oracle::headers(&head);
-    headers.retain(|(name, _)| !is_framing(name));
-    assert_eq!(headers, expected);
+
+    let (parts, by_hyper) = crate::oracle::response(&method, input).expect("hyper accepts it");
+    assert_eq!(parts.status, head.status);
+    assert_eq!(by_hyper, body);
+    check_headers(&head.for_client, parts.headers);
     Some(())
 }
 
-/// Status, head for the client, and body of a complete response.
-fn read(method: &Method, input: &[u8]) -> Option<(StatusCode, BytesMut, Vec<u8>)> {
-    let mut input = BytesMut::from(input);
-    let (status, head, mut framing) = loop {
-        let mut output = BytesMut::new();
-        let (length, (status, framing)) = read_response(&input, method, |head| {
-            write_response(head, method, |_| (), &mut output)?;
+/// Each path writes its own framing headers, which say how the body is sent to the client.
+fn is_framing(name: &str) -> bool {
+    matches!(name, "content-length" | "transfer-encoding")
+}
+
+fn check_headers(head: &[u8], mut by_hyper: HeaderMap) {
+    prepare_response(&mut by_hyper);
+    let mut expected: Vec<_> = by_hyper
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()))
+        .collect();
+    expected.sort_by(|(name, _), (other, _)| name.cmp(other));
+    expected.retain(|(name, _)| !is_framing(name));
+
+    let mut headers = crate::oracle::headers(head);
+    headers.retain(|(name, _)| !is_framing(name));
+    assert_eq!(headers, expected);
+}
+
+struct FinalHead {
+    status: StatusCode,
+    framing: BodyFraming,
+    for_client: BytesMut,
+}
+
+/// Consumes interim responses and the head that follows them.
+fn read_final_head(method: &Method, input: &mut BytesMut) -> Option<FinalHead> {
+    loop {
+        let mut for_client = BytesMut::new();
+        let parsed = read_response(input, method, |head| {
+            write_response(head, method, |_| (), &mut for_client)?;
             Ok((head.status, head.body))
-        })
-        .ok()??;
+        });
+        let (length, (status, framing)) = parsed.ok()??;
         input.advance(length);
+
         if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
-            output.extend_from_slice(b"\r\n");
-            break (status, output, framing);
+            for_client.extend_from_slice(b"\r\n");
+            return Some(FinalHead {
+                status,
+                framing,
+                for_client,
+            });
         }
-    };
+    }
+}
+
+/// Returns the body, if it is complete.
+fn read_body(mut framing: BodyFraming, mut input: BytesMut) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         match framing.next(&mut input).ok()? {
@@ -64,5 +90,5 @@ fn read(method: &Method, input: &[u8]) -> Option<(StatusCode, BytesMut, Vec<u8>)
             BodyPart::End => break,
         }
     }
-    Some((status, head, body))
+    Some(body)
 }

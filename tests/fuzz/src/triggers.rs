@@ -14,18 +14,19 @@ pub fn check(bytes: &[u8]) -> Option<()> {
         .unwrap_or(bytes.len());
     let (line, response) = bytes.split_at(end);
     let query = promql::parse(&String::from_utf8_lossy(line)).ok()?;
+
+    // The result must not depend on how the response is split into chunks.
     let whole = ScrapeParser::new(&query.metrics)
         .push(response)
         .and_then(ScrapeParser::finish);
-    let (first, second) = response.split_at(response.len() / 2);
-    let parser = ScrapeParser::new(&query.metrics)
-        .push(first)
-        .and_then(|parser| parser.push(second));
+    let (front, back) = response.split_at(response.len() / 2);
+    let chunked = ScrapeParser::new(&query.metrics)
+        .push(front)
+        .and_then(|parser| parser.push(back))
+        .and_then(ScrapeParser::finish);
     // As text, because NaN is not equal to itself.
-    assert_eq!(
-        format!("{whole:?}"),
-        format!("{:?}", parser.and_then(ScrapeParser::finish))
-    );
+    assert_eq!(format!("{whole:?}"), format!("{chunked:?}"));
+
     let readings = whole.ok()?;
     let mut samples = Samples::new(query.range.max(LOOK_BACK));
     for second in 1..4 {
@@ -33,6 +34,7 @@ pub fn check(bytes: &[u8]) -> Option<()> {
             .record(Duration::from_secs(second), Some("pod"), readings.clone())
             .expect("there is space for a few");
     }
+
     if let Ok(value) = eval::evaluate(&query, &samples, Duration::from_secs(4), LOOK_BACK) {
         assert!(value.is_finite() && value >= 0.0);
     }

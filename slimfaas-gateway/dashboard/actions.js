@@ -1,4 +1,5 @@
-// Actions on functions and their queues. An action is shown as done only once the gateway confirms it.
+// Actions on functions and their queues. An action is shown as done only once the gateway confirms
+// it.
 
 import { button } from "./dom.js";
 import { plural } from "./format.js";
@@ -6,26 +7,44 @@ import { plural } from "./format.js";
 /** The name of a function in the gateway's routes. */
 export const routeName = ({ Name, Namespace }) => encodeURIComponent(`${Name}.${Namespace}`);
 
-export const wakeButton = (context, one) =>
-  button("Wake", () => context.act("POST", `wake-function/${routeName(one)}`), { "aria-label": `Wake ${one.Name}` });
+export const queuePath = (fn) => `async-functions/${routeName(fn)}`;
 
-export function pauseButton(context, one, pause = "Pause", resume = "Resume") {
-  const [text, verb] = one.Queue.Paused ? [resume, "resume"] : [pause, "pause"];
-  const act = () => context.act("POST", `async-functions/${routeName(one)}/${verb}`);
-  return button(text, act, { "aria-label": `${text.split(" ")[0]} queue of ${one.Name}` });
+export const deadLetterPath = (fn, id) => `${queuePath(fn)}/dead-letters${id ? `/${id}` : ""}`;
+
+export function wakeButton(context, fn) {
+	if (fn.State !== "Asleep" || !context.isAdministrator) {
+		return null;
+	}
+	const path = `wake-function/${routeName(fn)}`;
+	return button("Wake", () => context.act("POST", path), { "aria-label": `Wake ${fn.Name}` });
+}
+
+export function pauseButton(context, fn, suffix = "") {
+	const verb = fn.Queue.Paused ? "Resume" : "Pause";
+	const path = `${queuePath(fn)}/${verb.toLowerCase()}`;
+	const attributes = { "aria-label": `${verb} queue of ${fn.Name}` };
+	return button(verb + suffix, () => context.act("POST", path), attributes);
 }
 
 /** Returns a button that replays the dead letter `id`, or all of them. */
-export const replayButton = (context, one, id) => button(id ? "Replay" : "Replay all", () =>
-  context.act("POST", `async-functions/${routeName(one)}/dead-letters/${id ? `${id}/` : ""}replay`));
+export const replayButton = (context, fn, id) =>
+	button(id ? "Replay" : "Replay all", () =>
+		context.act("POST", `${deadLetterPath(fn, id)}/replay`),
+	);
 
-export const deleteButton = (context, one, id) => button(id ? "Delete" : "Delete all…", async () => {
-  const [what, them] = id || one.Queue.Dead === 1 ? ["this request", "it"] : [plural(one.Queue.Dead, "request"), "them"];
-  const answer = await context.ask(`Delete ${what}?`, `${one.Name} will never get ${them}.`, `Delete ${what}`, true);
-  return answer && context.act("DELETE", `async-functions/${routeName(one)}/dead-letters${id ? `/${id}` : ""}`);
-});
+export const deleteButton = (context, fn, id) =>
+	button(id ? "Delete" : "Delete all…", async () => {
+		const isSingle = id || fn.Queue.Dead === 1;
+		const title = `Delete ${isSingle ? "this request" : plural(fn.Queue.Dead, "request")}`;
+		const warning = `${fn.Name} will never get ${isSingle ? "it" : "them"}.`;
 
-export const cancelButton = (context, one, id) => button("Cancel…", async () => {
-  const answer = await context.ask("Cancel this request?", `No further attempt reaches ${one.Name}.`, "Cancel request", true);
-  return answer && context.act("DELETE", `async-functions/${routeName(one)}/elements/${id}`);
-});
+		const answer = await context.ask(`${title}?`, warning, title, "danger");
+		return answer && context.act("DELETE", deadLetterPath(fn, id));
+	});
+
+export const cancelButton = (context, fn, id) =>
+	button("Cancel…", async () => {
+		const warning = `No further attempt reaches ${fn.Name}.`;
+		const answer = await context.ask("Cancel this request?", warning, "Cancel request", "danger");
+		return answer && context.act("DELETE", `${queuePath(fn)}/elements/${id}`);
+	});

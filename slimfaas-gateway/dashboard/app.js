@@ -1,21 +1,24 @@
-// The application shell: routing, navigation bar, search, panel, dialogs, and the connection to the gateway.
+// The application shell: routing, navigation bar, search, panel, dialogs, and the connection to the
+// gateway.
 //
-// A page is a module with `render(main, context)`. It is called when the page opens, fills `main`, and returns a function
-// that is called after each change of the state or the URL, and at least once a second. The context has
+// A page is a module with `render(main, context)`. It is called when the page opens, fills `main`,
+// and returns a function that is called after each change of the state or the URL, and at least
+// once a second. The context has
 //
-//   state                    see `apply` in stream.js
-//   path, query              the rest of the URL: ["default", "catalog"] and `URLSearchParams`
-//   href(path, query), go(path, query)     build or open the URL of a page, such as ["functions", "default", "catalog"]
-//   isAdministrator          whether the token allows actions, logs and the contents of requests
-//   request(path, options)   `fetch` with the token; fails with the gateway's reason
-//   load(path, version)      `{ value, error }` of a JSON document; loaded again when `version`, which may be a function of
-//                            the value, differs from the last one
-//   act(method, path, body)  sends a mutating request; resolves to the response, or shows the error and yields false
-//   notify(text)             shows a toast for a few seconds
-//   ask(title, content, action, isDangerous)   a dialog; resolves to its `FormData`, or null
-//   panel(options, ...children)            shows details beside the page until an update does not call it; `options` are
-//                            `id`, `title`, `symbol`, `back` (URL without the panel) and `isWide`
-//   signal, panelSignal      aborted when the page, or the panel with this `id`, closes
+// - state: see `apply` in stream.js
+// - path, query: the rest of the URL, as ["default", "catalog"] and `URLSearchParams`
+// - href(path, query), go(path, query): build or open the URL of a page, such as ["jobs", "mail"]
+// - isAdministrator: whether the token allows actions, logs and the contents of requests
+// - request(path, options): `fetch` with the token; fails with the gateway's reason
+// - load(path, version): `{ value, error }` of a JSON document; loaded again when `version`, which
+//   may be a function of the value, differs from the last one
+// - act(method, path, body): sends a mutating request; resolves to the response, or shows the
+//   error and yields false
+// - notify(text): shows a toast for a few seconds
+// - ask(title, content, action, style): a dialog; resolves to its `FormData`, or null
+// - panel(options, ...children): shows details beside the page until an update does not call it;
+//   `options` are `id`, `title`, `symbol`, `back` (URL without the panel) and `isWide`
+// - signal, panelSignal: aborted when the page, or the panel with this `id`, closes
 
 import { make, patch, symbol } from "./dom.js";
 import { plural, time } from "./format.js";
@@ -25,237 +28,378 @@ import { follow } from "./stream.js";
 
 /** Page titles, keyed by module name. */
 const PAGES = {
-  functions: "Functions", traffic: "Traffic", queues: "Queues", jobs: "Jobs", gateways: "Gateways", api: "API",
+	functions: "Functions",
+	traffic: "Traffic",
+	queues: "Queues",
+	jobs: "Jobs",
+	gateways: "Gateways",
+	api: "API",
 };
-const REFRESH = 1000;
-const NOTICE = 6000;
+const REFRESH_MS = 1000;
+const NOTICE_MS = 6000;
 const ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
-const [main, panel, dialog, search] = ["main", "panel", "dialog", "search"].map((id) => document.getElementById(id));
-let page = null;          // name of the current page
-let update = () => {};    // its update callback
+const main = document.getElementById("main");
+const panel = document.getElementById("panel");
+const dialog = document.getElementById("dialog");
+const search = document.getElementById("search");
+
+let page = null; // name of the current page
+let update = () => {}; // its update callback
 let pageEnd = new AbortController();
 let panelEnd = new AbortController();
 let documents = new Map();
-let refreshing, noticeEnd;
+let refreshTimer;
+let noticeTimer;
 
 const context = {
-  state: null,
-  path: [],
-  query: new URLSearchParams(),
-  get isAdministrator() { return context.state?.Access === "Administrator"; },
-  get signal() { return pageEnd.signal; },
-  get panelSignal() { return panelEnd.signal; },
+	state: null,
+	path: [],
+	query: new URLSearchParams(),
+	get isAdministrator() {
+		return context.state?.Access === "Administrator";
+	},
+	get signal() {
+		return pageEnd.signal;
+	},
+	get panelSignal() {
+		return panelEnd.signal;
+	},
 
-  href(path, query = "") {
-    const text = new URLSearchParams(query).toString();
-    return `#/${path.map(encodeURIComponent).join("/")}${text && `?${text}`}`;
-  },
-  go(path, query) { location.hash = context.href(path, query); },
+	href(path, query = "") {
+		const text = new URLSearchParams(query).toString();
+		return `#/${path.map(encodeURIComponent).join("/")}${text && `?${text}`}`;
+	},
+	go(path, query) {
+		location.hash = context.href(path, query);
+	},
 
-  request: (path, options) => request(path, options).catch((error) => {
-    if (error instanceof SignInRequired) showSignIn();
-    throw error;
-  }),
+	request: (path, options) =>
+		request(path, options).catch((error) => {
+			if (error instanceof SignInRequired) {
+				showSignIn();
+			}
+			throw error;
+		}),
 
-  load(path, version) {
-    const known = documents.get(path) ?? { value: undefined, error: undefined };
-    documents.set(path, known);
-    const wanted = typeof version === "function" ? version(known.value) : version;
-    if (known.version === wanted || known.isLoading) return known;
-    Object.assign(known, { version: wanted, isLoading: true });
-    const { signal } = pageEnd;
-    context.request(path, { signal }).then((response) => response.json())
-      .then((value) => Object.assign(known, { value, error: undefined }), (error) => Object.assign(known, { error }))
-      .then(() => {
-        known.isLoading = false;
-        if (!signal.aborted) refresh();
-      });
-    return known;
-  },
+	load(path, version) {
+		const entry = documents.get(path) ?? {};
+		documents.set(path, entry);
 
-  async act(method, path, body) {
-    try {
-      const json = { "Content-Type": "application/json" };
-      const response = await context.request(path, { method, ...(body && { body: JSON.stringify(body), headers: json }) });
-      return response;
-    } catch (error) {
-      context.notify(error.message);
-      return false;
-    }
-  },
+		const wanted = typeof version === "function" ? version(entry.value) : version;
+		if (entry.version !== wanted && !entry.isLoading) {
+			entry.version = wanted;
+			reload(entry, path);
+		}
+		return entry;
+	},
 
-  notify(text) {
-    const toast = document.getElementById("toast");
-    toast.textContent = text;
-    clearTimeout(noticeEnd);
-    noticeEnd = setTimeout(() => toast.replaceChildren(), NOTICE);
-  },
+	async act(method, path, body) {
+		const options = { method };
+		if (body) {
+			options.body = JSON.stringify(body);
+			options.headers = { "Content-Type": "application/json" };
+		}
 
-  ask: (title, content, action, isDangerous = false) => new Promise((resolve) => {
-    let answer = null;
-    const onsubmit = (event) => {
-      event.preventDefault();
-      answer = new FormData(event.target);
-      dialog.close();
-    };
-    dialog.replaceChildren(make("form", { onsubmit }, make("h2", { id: "dialog-title" }, title), content,
-      make("div.actions",
-        make("button.button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
-        make("button", { class: `button ${isDangerous ? "danger" : "primary"}` }, action))));
-    dialog.onclose = () => resolve(answer);
-    dialog.showModal();
-  }),
+		try {
+			return await context.request(path, options);
+		} catch (error) {
+			context.notify(error.message);
+			return false;
+		}
+	},
 
-  panel({ id, title, symbol: icon, back, isWide }, ...children) {
-    const isNew = panel.dataset.id !== id;
-    if (isNew) {
-      endPanel();
-      panel.replaceChildren();
-      panel.dataset.id = id;
-    }
-    panel.isCurrent = true;
-    panel.hidden = false;
-    panel.classList.toggle("is-wide", Boolean(isWide));
-    patch(panel, make("header", { key: "header" }, icon, make("h2", title),
-      make("a.icon", { id: "close", href: back, "aria-label": "Close" }, symbol("close"))), children);
-    if (isNew) {
-      panel.scrollTop = 0;
-      // Move the focus into the panel when it covers the page.
-      if (getComputedStyle(panel).position === "fixed") panel.focus({ preventScroll: true });
-    }
-  },
+	notify(text) {
+		const toast = document.getElementById("toast");
+		toast.textContent = text;
+		clearTimeout(noticeTimer);
+		noticeTimer = setTimeout(() => toast.replaceChildren(), NOTICE_MS);
+	},
+
+	ask: (title, content, action, style = "primary") =>
+		new Promise((resolve) => {
+			let answer = null;
+			const onsubmit = (event) => {
+				event.preventDefault();
+				answer = new FormData(event.target);
+				dialog.close();
+			};
+
+			const heading = make("h2", { id: "dialog-title" }, title);
+			const actions = make(
+				"div.actions",
+				make("button.button", { type: "button", onclick: () => dialog.close() }, "Cancel"),
+				make("button.button", { class: style }, action),
+			);
+			dialog.replaceChildren(make("form", { onsubmit }, heading, content, actions));
+			dialog.onclose = () => resolve(answer);
+			dialog.showModal();
+		}),
+
+	panel({ id, title, symbol: icon, back, isWide }, ...children) {
+		const isNew = panel.dataset.id !== id;
+		if (isNew) {
+			endPanel();
+			panel.replaceChildren();
+			panel.dataset.id = id;
+		}
+
+		panel.isCurrent = true;
+		panel.hidden = false;
+		panel.classList.toggle("is-wide", Boolean(isWide));
+		const close = make(
+			"a.icon",
+			{ id: "close", href: back, "aria-label": "Close" },
+			symbol("close"),
+		);
+		patch(panel, make("header", { key: "header" }, icon, make("h2", title), close), children);
+
+		if (isNew) {
+			panel.scrollTop = 0;
+			// Move the focus into the panel when it covers the page.
+			if (getComputedStyle(panel).position === "fixed") {
+				panel.focus({ preventScroll: true });
+			}
+		}
+	},
 };
 
+async function reload(entry, path) {
+	const { signal } = pageEnd;
+	entry.isLoading = true;
+	try {
+		const response = await context.request(path, { signal });
+		entry.value = await response.json();
+		entry.error = undefined;
+	} catch (error) {
+		entry.error = error;
+	}
+	entry.isLoading = false;
+
+	if (!signal.aborted) {
+		refresh();
+	}
+}
+
 function endPanel() {
-  panelEnd.abort();
-  panelEnd = new AbortController();
-  delete panel.dataset.id;
+	panelEnd.abort();
+	panelEnd = new AbortController();
+	delete panel.dataset.id;
 }
 
 /** Renders the current state and URL. */
 function refresh() {
-  clearTimeout(refreshing);
-  refreshing = setTimeout(refresh, REFRESH);
-  if (!context.state || document.hidden) return;
-  panel.isCurrent = false;
-  update();
-  if (panel.isCurrent || panel.hidden) return;
-  endPanel();
-  panel.hidden = true;
-  panel.replaceChildren();
+	clearTimeout(refreshTimer);
+	refreshTimer = setTimeout(refresh, REFRESH_MS);
+	if (!context.state || document.hidden) {
+		return;
+	}
+
+	// The panel closes unless the update shows it again.
+	panel.isCurrent = false;
+	update();
+	if (!panel.isCurrent && !panel.hidden) {
+		endPanel();
+		panel.hidden = true;
+		panel.replaceChildren();
+	}
 }
 
-async function navigate() {
-  const [address, query] = location.hash.replace(/^#\/?/, "").split("?");
-  const [name, ...path] = address.split("/").map((part) => { try { return decodeURIComponent(part); } catch { return part; } });
-  Object.assign(context, { path, query: new URLSearchParams(query) });
-  if (search !== document.activeElement) search.value = context.query.get("q") ?? "";
-  const wanted = name in PAGES ? name : "functions";
-  if (!context.state) return;
-  if (wanted !== page) {
-    page = wanted;
-    pageEnd.abort();
-    pageEnd = new AbortController();
-    documents = new Map();
-    update = () => {};
-    refresh();
-    showBar();
-    document.querySelector("nav [aria-current]").scrollIntoView({ block: "nearest", inline: "center" });
-    document.title = `${PAGES[page]} · SlimFaas`;
-    try {
-      const { render } = await import(`./${page}.js`);
-      if (page !== wanted) return;
-      main.className = page;
-      main.replaceChildren(make("h1.hidden", PAGES[page]));
-      scrollTo(0, 0);
-      update = render(main, context) ?? (() => {});
-    } catch (error) {
-      main.replaceChildren(make("p.empty", `This page could not be loaded: ${error.message}`));
-    }
-  }
-  refresh();
+function decodeSegment(segment) {
+	try {
+		return decodeURIComponent(segment);
+	} catch {
+		return segment;
+	}
+}
+
+function navigate() {
+	const [address, query] = location.hash.replace(/^#\/?/, "").split("?");
+	const [name, ...path] = address.split("/").map(decodeSegment);
+	context.path = path;
+	context.query = new URLSearchParams(query);
+	if (search !== document.activeElement) {
+		search.value = context.query.get("q") ?? "";
+	}
+	if (!context.state) {
+		return;
+	}
+
+	const wanted = name in PAGES ? name : "functions";
+	if (wanted === page) {
+		refresh();
+	} else {
+		openPage(wanted);
+	}
+}
+
+function closePage() {
+	pageEnd.abort();
+	pageEnd = new AbortController();
+	documents = new Map();
+	update = () => {};
+	refresh();
+}
+
+async function openPage(name) {
+	page = name;
+	closePage();
+	showBar();
+	document
+		.querySelector("nav [aria-current]")
+		.scrollIntoView({ block: "nearest", inline: "center" });
+	document.title = `${PAGES[page]} · SlimFaas`;
+
+	try {
+		const { render } = await import(`./${page}.js`);
+		if (page !== name) {
+			return; // another page was opened meanwhile
+		}
+
+		main.className = page;
+		main.replaceChildren(make("h1.hidden", PAGES[page]));
+		scrollTo(0, 0);
+		update = render(main, context);
+	} catch (error) {
+		main.replaceChildren(make("p.empty", `This page could not be loaded: ${error.message}`));
+	}
+	refresh();
 }
 
 /** Renders the navigation bar. `lostAt` and `reason` are set while disconnected. */
 function showBar(lostAt, reason) {
-  if (!context.state && !lostAt) return;
-  const { Functions, Gateways, Summary } = context.state ?? {};
-  const dead = Summary?.DeadLetters;
-  const count = dead > 0 && make("span.count", { "aria-label": plural(dead, "dead letter") }, dead > 99 ? "99+" : dead);
-  patch(document.getElementById("pages"), Object.entries(PAGES).map(([name, title]) =>
-    make("a", { href: `#/${name}`, "aria-current": name === page && "page" }, title, name === "queues" && count)));
-  const leader = [...Gateways?.values() ?? []].find((gateway) => gateway.Role === "Leader");
-  const gateways = leader && ` · ${leader.Name} leads${Gateways.size > 1 ? ` ${Gateways.size} gateways` : ""}`;
-  const state = lostAt ? "Attention" : "Awake";
-  const live = document.getElementById("live");
-  live.title = reason ?? "";
-  patch(live, symbol(state, state), make("span", lostAt ? `No connection since ${time(lostAt)}` : "Live",
-    !lostAt && gateways && make("span.wide", gateways)));
-  document.body.classList.toggle("is-stale", Boolean(lostAt && Functions));
+	if (!context.state && !lostAt) {
+		return;
+	}
+	patch(document.getElementById("pages"), Object.entries(PAGES).map(pageLink));
+
+	const state = lostAt ? "Attention" : "Awake";
+	const text = lostAt ? `No connection since ${time(lostAt)}` : ["Live", leaderNote()];
+	const live = document.getElementById("live");
+	live.title = reason ?? "";
+	patch(live, symbol(state, state), make("span", text));
+	document.body.classList.toggle("is-stale", Boolean(lostAt && context.state));
+}
+
+function pageLink([name, title]) {
+	const link = make("a", { href: `#/${name}`, "aria-current": name === page && "page" }, title);
+	const dead = context.state?.Summary?.DeadLetters;
+	if (name === "queues" && dead > 0) {
+		const label = plural(dead, "dead letter");
+		link.append(make("span.count", { "aria-label": label }, dead > 99 ? "99+" : dead));
+	}
+	return link;
+}
+
+function leaderNote() {
+	const gateways = [...context.state.Gateways.values()];
+	const leader = gateways.find(({ Role }) => Role === "Leader");
+	const total = gateways.length > 1 ? ` ${gateways.length} gateways` : "";
+	return leader && make("span.wide", ` · ${leader.Name} leads${total}`);
 }
 
 function showSignIn() {
-  context.state = null;
-  panel.hidden = true;
-  document.body.classList.add("is-signed-out");
-  document.title = "Sign in · SlimFaas";
-  main.className = "sign-in";
-  main.replaceChildren(signInForm());
-  document.getElementById("token").focus();
+	context.state = null;
+	panel.hidden = true;
+	document.body.classList.add("is-signed-out");
+	document.title = "Sign in · SlimFaas";
+	main.className = "sign-in";
+	main.replaceChildren(signInForm());
+	document.getElementById("token").focus();
 }
 
 /** Opens a request or run by its ID, or filters functions by name. */
-function find(isEntered) {
-  const text = search.value.trim();
-  if (!context.state) return;
-  if (ID.test(text)) {
-    const job = [...context.state.Jobs.values()].find((one) => one.RunningJobs?.some((run) => run.ElementId === text));
-    return job ? context.go(["jobs", job.Name, text]) : context.go(["queues", "-", text]);
-  }
-  const query = new URLSearchParams(page === "functions" ? context.query : "");
-  if (text) query.set("q", text);
-  else query.delete("q");
-  const first = isEntered && text && page === "functions" && main.querySelector("tr.row a");
-  if (first) location.hash = first.hash;
-  // Typing adds no browser history entries.
-  else if (text || page === "functions") location.replace(context.href(["functions"], query));
+function find(event) {
+	const text = search.value.trim();
+	if (!context.state) {
+		return;
+	}
+	if (ID.test(text)) {
+		openById(text);
+		return;
+	}
+
+	const firstMatch = text && page === "functions" && main.querySelector("tr.row a");
+	if (event.type === "submit" && firstMatch) {
+		location.hash = firstMatch.hash;
+	} else if (text || page === "functions") {
+		filterFunctions(text);
+	}
 }
 
-search.addEventListener("input", () => find(false));
+function openById(id) {
+	const jobs = [...context.state.Jobs.values()];
+	const owner = jobs.find((job) => job.RunningJobs?.some((run) => run.ElementId === id));
+	context.go(owner ? ["jobs", owner.Name, id] : ["queues", "-", id]);
+}
+
+function filterFunctions(text) {
+	const query = new URLSearchParams(page === "functions" ? context.query : "");
+	if (text) {
+		query.set("q", text);
+	} else {
+		query.delete("q");
+	}
+
+	// Typing adds no browser history entries.
+	location.replace(context.href(["functions"], query));
+}
+
+search.addEventListener("input", find);
 document.getElementById("find").addEventListener("submit", (event) => {
-  event.preventDefault();
-  find(true);
+	event.preventDefault();
+	find(event);
 });
+
 document.addEventListener("keydown", (event) => {
-  if (dialog.open || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.key === "/" && !event.target.matches("input, textarea, select")) {
-    event.preventDefault();
-    search.select();
-  }
-  if (event.key === "Escape" && !panel.hidden) document.getElementById("close").click();
+	if (dialog.open || event.ctrlKey || event.metaKey || event.altKey) {
+		return;
+	}
+	if (event.key === "/" && !event.target.matches("input, textarea, select")) {
+		event.preventDefault();
+		search.select();
+	}
+	if (event.key === "Escape" && !panel.hidden) {
+		document.getElementById("close").click();
+	}
 });
+
+const root = document.documentElement;
 document.getElementById("theme").addEventListener("click", () => {
-  const isDark = getComputedStyle(document.documentElement).getPropertyValue("color-scheme") === "dark"
-    || (!document.documentElement.dataset.theme && matchMedia("(prefers-color-scheme: dark)").matches);
-  localStorage.setItem("slimfaas-theme", document.documentElement.dataset.theme = isDark ? "light" : "dark");
+	const isSetDark = getComputedStyle(root).getPropertyValue("color-scheme") === "dark";
+	const inheritsDark = !root.dataset.theme && matchMedia("(prefers-color-scheme: dark)").matches;
+	root.dataset.theme = isSetDark || inheritsDark ? "light" : "dark";
+	localStorage.setItem("slimfaas-theme", root.dataset.theme);
 });
 const theme = localStorage.getItem("slimfaas-theme");
-if (theme) document.documentElement.dataset.theme = theme;
-addEventListener("hashchange", navigate);
+if (theme) {
+	root.dataset.theme = theme;
+}
 
+function onState(state) {
+	const isFirst = !context.state;
+	context.state = state;
+	showBar();
+	if (isFirst) {
+		navigate();
+	} else {
+		refresh();
+	}
+}
+
+function onLoss(lostAt, reason) {
+	showBar(lostAt, reason);
+	if (!context.state) {
+		main.replaceChildren(make("p.empty", `${reason} Trying again…`));
+	}
+}
+
+addEventListener("hashchange", navigate);
 main.replaceChildren(make("p.empty.is-late", "Connecting to the gateway…"));
 showBar();
-follow((state) => {
-  const isFirst = !context.state;
-  context.state = state;
-  showBar();
-  if (isFirst) navigate();
-  else refresh();
-}, (lostAt, reason) => {
-  showBar(lostAt, reason);
-  if (!context.state) main.replaceChildren(make("p.empty", `${reason} Trying again…`));
-}).catch((error) => {
-  if (!(error instanceof SignInRequired)) throw error;
-  showSignIn();
+follow(onState, onLoss).catch((error) => {
+	if (!(error instanceof SignInRequired)) {
+		throw error;
+	}
+	showSignIn();
 });

@@ -3,88 +3,158 @@
 import { make } from "./dom.js";
 import { age, duration } from "./format.js";
 
-const [SHORT, HOUR] = [600, 3600];
-const [WIDTH, HEIGHT] = [240, 24];
+const TEN_MINUTES = 600;
+const HOUR = 3600;
+const WIDTH = 240;
+const HEIGHT = 24;
+const BAR_WIDTH_MIN = 2;
 const STATES = {
-  none: "asleep", ready: "awake", wanted: "starting", failed: "unable to start",
+	none: "asleep",
+	ready: "awake",
+	wanted: "starting",
+	failed: "unable to start",
 };
 
 /** Height of a bar: it grows with the logarithm of the number of replicas. */
-const tall = (replicas) => Math.min(HEIGHT - 2, 8 + 4.6 * Math.log2(replicas));
+const barHeight = (replicas) => Math.min(HEIGHT - 2, 8 + 4.6 * Math.log2(replicas));
+
+const historySeconds = (fn) => (fn.Steps[0]?.[0] ?? 0) + (Date.now() - fn.receivedAt) / 1000;
 
 /** Returns the chart range in seconds: ten minutes, or an hour if any history is longer. */
-export function timeOf(functions) {
-  const known = (one) => (one.Steps[0]?.[0] ?? 0) + (Date.now() - one.receivedAt) / 1000;
-  return functions.some((one) => known(one) > SHORT) ? HOUR : SHORT;
+export function chartRange(functions) {
+	return functions.some((fn) => historySeconds(fn) > TEN_MINUTES) ? HOUR : TEN_MINUTES;
 }
 
 /**
- * Replicas in the last `time` seconds: a thin line while asleep, bars while awake, and nothing where they are unknown.
- * `steps` are `[seconds ago, requested, ready, failing]`, each until the next, as of `receivedAt`.
+ * Replicas in the last `time` seconds: a thin line while asleep, bars while awake, and nothing
+ * where they are unknown. `Steps` are `[seconds ago, requested, ready, failing]`, each until the
+ * next, as of `receivedAt`.
  */
-export function sleepChart({ Steps: steps, receivedAt }, time) {
-  const passed = (Date.now() - receivedAt) / 1000;
-  const areas = { none: "", ready: "", wanted: "", failed: "" };
-  const edges = { ready: "", wanted: "", failed: "" };
-  const seconds = { none: 0, ready: 0, wanted: 0, failed: 0 };
-  const bar = (kind, x, width, replicas) => {
-    const move = `M${x.toFixed(1)} `, right = `h${width.toFixed(1)}`, left = `h${(-width).toFixed(1)}z`;
-    if (kind === "none") areas.none += `${move}${HEIGHT - 1}${right}v1${left}`;
-    else {
-      const height = tall(replicas).toFixed(1);
-      areas[kind] += `${move}${HEIGHT}v-${height}${right}v${height}z`;
-      edges[kind] += `${move}${(HEIGHT - height).toFixed(1)}${right}v2${left}`;
-    }
-  };
-  // Draw newest first. Short steps are widened to the left so that they stay visible.
-  let [end, right] = [0, WIDTH];
-  for (const [ago, requested, ready, isFailing] of steps.toReversed()) {
-    const begin = Math.min(ago + passed, time);
-    if (begin <= end) break;
-    const kind = isFailing ? "failed" : requested > ready ? "wanted" : ready > 0 ? "ready" : "none";
-    seconds[kind] += begin - end;
-    const x = Math.max(Math.min(WIDTH * (1 - begin / time), right - (kind === "none" ? 0 : 2)), 0);
-    bar(kind, x, right - x, Math.max(requested, ready));
-    if (kind === "wanted" && ready > 0) bar("ready", x, right - x, ready);
-    [end, right] = [begin, x];
-  }
-  const parts = Object.entries(seconds).filter(([, time]) => time >= 1).map(([kind, time]) => `${STATES[kind]} for ${age(time)}`);
-  const paths = (type, all) => Object.entries(all).map(([kind, d]) => d && make("path", { class: `${kind} ${type}`, d }));
-  const label = `In the last ${age(time)} ${parts.join(", ") || "unknown"}`;
-  return make("svg.strip", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": label },
-    paths("area", areas), paths("edge", edges));
+export function sleepChart(fn, time) {
+	const { areas, edges, seconds } = plotSteps(fn, time);
+	const parts = Object.keys(STATES)
+		.filter((kind) => seconds[kind] >= 1)
+		.map((kind) => `${STATES[kind]} for ${age(seconds[kind])}`);
+
+	const attributes = {
+		viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
+		preserveAspectRatio: "none",
+		role: "img",
+		"aria-label": `In the last ${age(time)} ${parts.join(", ") || "unknown"}`,
+	};
+	return make("svg.strip", attributes, paths("area", areas), paths("edge", edges));
+}
+
+const paths = (type, byKind) =>
+	Object.entries(byKind).map(([kind, d]) => d && make("path", { class: `${kind} ${type}`, d }));
+
+function plotSteps({ Steps: steps, receivedAt }, time) {
+	const passed = (Date.now() - receivedAt) / 1000;
+	const plot = {
+		areas: { none: "", ready: "", wanted: "", failed: "" },
+		edges: { ready: "", wanted: "", failed: "" },
+		seconds: { none: 0, ready: 0, wanted: 0, failed: 0 },
+	};
+
+	// Draw newest first. Short steps are widened to the left so that they stay visible.
+	let end = 0;
+	let right = WIDTH;
+	for (const [ago, requested, ready, isFailing] of steps.toReversed()) {
+		const begin = Math.min(ago + passed, time);
+		if (begin <= end) {
+			break;
+		}
+
+		const kind = isFailing ? "failed" : stepKind(requested, ready);
+		const maxX = kind === "none" ? right : right - BAR_WIDTH_MIN;
+		const x = Math.max(Math.min(WIDTH * (1 - begin / time), maxX), 0);
+		addBar(plot, kind, x, right - x, Math.max(requested, ready));
+		if (kind === "wanted" && ready > 0) {
+			addBar(plot, "ready", x, right - x, ready);
+		}
+
+		plot.seconds[kind] += begin - end;
+		end = begin;
+		right = x;
+	}
+	return plot;
+}
+
+function stepKind(requested, ready) {
+	if (requested > ready) {
+		return "wanted";
+	}
+	return ready > 0 ? "ready" : "none";
+}
+
+function addBar({ areas, edges }, kind, x, width, replicas) {
+	const move = `M${x.toFixed(1)} `;
+	const right = `h${width.toFixed(1)}`;
+	const left = `h${(-width).toFixed(1)}z`;
+
+	if (kind === "none") {
+		areas.none += `${move}${HEIGHT - 1}${right}v1${left}`;
+	} else {
+		const height = barHeight(replicas).toFixed(1);
+		areas[kind] += `${move}${HEIGHT}v-${height}${right}v${height}z`;
+		edges[kind] += `${move}${(HEIGHT - height).toFixed(1)}${right}v2${left}`;
+	}
 }
 
 /** Label and responsible component of each phase of a cold start. */
 const PARTS = {
-  decision: ["Decision", "gateway"],
-  dependencies: ["Dependencies", "function"],
-  scale: ["Scale request", "cluster"],
-  scheduled: ["Scheduling", "cluster"],
-  started: ["Process start", "node"],
-  listening: ["Startup", "function"],
-  forwarded: ["Forwarding", "gateway"],
+	decision: ["Decision", "gateway"],
+	dependencies: ["Dependencies", "function"],
+	scale: ["Scale request", "cluster"],
+	scheduled: ["Scheduling", "cluster"],
+	started: ["Process start", "node"],
+	listening: ["Startup", "function"],
+	forwarded: ["Forwarding", "gateway"],
 };
 
 export function waterfall({ Milliseconds: total, Parts: parts }) {
-  let before = 0;
-  const rows = parts.filter((part) => part.Name !== "dependencies" || part.Milliseconds).map(({ Name: name, Milliseconds: time }) => {
-    const [title, owner] = PARTS[name] ?? [name, ""];
-    const x = Math.min(before / total * 100, 99), width = Math.max(Math.min(time / total * 100, 100 - x), 1);
-    before += time;
-    return make("tr", make("th", { scope: "row" }, title), make("td.by", owner),
-      make("td", make("svg", { viewBox: "0 0 100 10", preserveAspectRatio: "none", "aria-hidden": "true" },
-        make("rect", { class: `of-${owner}`, x: x.toFixed(2), width: width.toFixed(2), height: 10 }))),
-      make("td.num", duration(time)));
-  });
-  return make("table.waterfall", make("caption.hidden", `Parts of a cold start of ${duration(total)}`), make("tbody", rows));
+	const rows = [];
+	let elapsed = 0;
+	for (const { Name: name, Milliseconds: time } of parts) {
+		if (name !== "dependencies" || time) {
+			rows.push(phaseRow(name, elapsed, time, total));
+		}
+		elapsed += time;
+	}
+
+	const caption = make("caption.hidden", `Parts of a cold start of ${duration(total)}`);
+	return make("table.waterfall", caption, make("tbody", rows));
+}
+
+function phaseRow(name, start, time, total) {
+	const [title, owner] = PARTS[name] ?? [name, ""];
+	const x = Math.min((start / total) * 100, 99);
+	const width = Math.max(Math.min((time / total) * 100, 100 - x), 1);
+	const bar = make(
+		"svg",
+		{ viewBox: "0 0 100 10", preserveAspectRatio: "none", "aria-hidden": "true" },
+		make("rect", { class: `of-${owner}`, x: x.toFixed(2), width: width.toFixed(2), height: 10 }),
+	);
+
+	return make(
+		"tr",
+		make("th", { scope: "row" }, title),
+		make("td.by", owner),
+		make("td", bar),
+		make("td.num", duration(time)),
+	);
 }
 
 /** Draws recent values as a line without axes. */
 export function sparkline(values) {
-  const most = Math.max(...values, 1e-9);
-  const step = 72 / Math.max(values.length - 1, 1);
-  const points = values.map((value, index) => `${(index * step).toFixed(1)} ${(26 - value / most * 24).toFixed(1)}`);
-  return make("svg.spark", { viewBox: "0 0 72 28", "aria-hidden": "true" }, make("path", { d: `M${points.join("L")}` }));
+	const most = Math.max(...values, 1e-9);
+	const step = 72 / Math.max(values.length - 1, 1);
+	const points = values.map(
+		(value, index) => `${(index * step).toFixed(1)} ${(26 - (value / most) * 24).toFixed(1)}`,
+	);
+	return make(
+		"svg.spark",
+		{ viewBox: "0 0 72 28", "aria-hidden": "true" },
+		make("path", { d: `M${points.join("L")}` }),
+	);
 }
-

@@ -1,145 +1,261 @@
 // The details panel of a function: state, last cold start, history, traffic and settings.
 
 import { pauseButton, routeName, wakeButton } from "./actions.js";
-import { sleepChart, timeOf, waterfall } from "./charts.js";
+import { sleepChart, chartRange, waterfall } from "./charts.js";
 import { make, symbol } from "./dom.js";
-import { age, ago, bytes, count, duration, isKnown, number, plural, rate, resources, tidy, time } from "./format.js";
+import {
+	age,
+	ago,
+	bytes,
+	count,
+	duration,
+	isKnown,
+	number,
+	plural,
+	rate,
+	resources,
+	tidy,
+	time,
+} from "./format.js";
 import { logView } from "./logs.js";
-import { facts, plainTable, section } from "./table.js";
+import { facts, plainTable, problem, section } from "./table.js";
 
 const NEIGHBOURS = 8;
 /** Number of past lines loaded when a log is opened. */
 const LINES = 1000;
 
 /** Shows the panel. `view` is "logs" or undefined; `back` is the URL without the panel. */
-export function showDetails(context, one, view, back) {
-  const self = ["functions", one.Namespace, one.Name];
-  const icon = symbol(one.State, one.State, one.State);
-  if (view === "logs") {
-    showLogs(context, one, { title: one.Name, symbol: icon, back: context.href(self), isWide: true });
-    return;
-  }
-  const { isAdministrator } = context;
-  const time = timeOf([...context.state.Functions.values()]);
-  const start = one.LastColdStart;
-  const history = context.load(`status-function/${routeName(one)}/history`, one);
-  context.panel({ id: self.join("/"), title: one.Name, symbol: icon, back },
-    make("p.sub", `${one.PodType} in ${one.Namespace} · ${one.Visibility.toLowerCase()}`,
-      one.Image && [" · ", make("code", one.Image)]),
-    make("p.verdict", tidy(one.Reason)),
-    isAdministrator && make("div.actions",
-      one.State === "Asleep" && wakeButton(context, one),
-      make("a.button", { href: context.href([...self, "logs"]) }, "Logs"),
-      one.Queue && pauseButton(context, one, "Pause queue", "Resume queue")),
-    one.Problems.map(({ Key, Message }) => make("p.problem", make("code", Key), ` ${Message}`)),
-    sleepChart(one, time),
-    make("p.axis-row", { "aria-hidden": "true" },
-      [age(time), age(time / 2), "now"].map((text) => make("span", text))),
-    section("replicas", "Replicas", `${one.NumberReady} of ${one.NumberRequested} ready`, replicas(one)),
-    section("saved", "Requests saved", "", one.SavedRequests && make("p", `${resources(one.SavedRequests)} are free for other pods.`)),
-    section("services", "Services", "", services(one)),
-    section("start", "Last cold start", start && startNote(start), start && waterfall(start)),
-    section("queue", "Queue", one.Queue?.Paused && "paused", one.Queue && queue(context, one)),
-    section("protection", "Protection", "", protection(history.value?.Protection)),
-    section("denied", "Denied callers", "", denied(history.value?.Denied)),
-    section("why", "What happened", "", events(history)),
-    section("traffic", "Traffic", `${rate(one.RequestsPerSecond)} requests/s`, traffic(context, one)),
-    section("settings", "Settings", "", settings(one)));
+export function showDetails(context, fn, view, back) {
+	const self = ["functions", fn.Namespace, fn.Name];
+	const icon = symbol(fn.State, fn.State, fn.State);
+	if (view === "logs") {
+		showLogs(context, fn, { title: fn.Name, symbol: icon, back: context.href(self), isWide: true });
+		return;
+	}
+
+	const options = { id: self.join("/"), title: fn.Name, symbol: icon, back };
+	context.panel(options, overview(context, fn, self), sections(context, fn));
 }
 
-function showLogs(context, one, panel) {
-  const [pod, previous] = ["pod", "previous"].map((name) => context.query.get(name));
-  const parameters = new URLSearchParams({ tail: LINES, follow: !previous, ...(pod && { pod }), ...(previous && { previous }) });
-  const path = `status-function/${routeName(one)}/logs?${parameters}`;
-  const choose = ({ currentTarget: form }) =>
-    context.go(["functions", one.Namespace, one.Name, "logs"], [...new FormData(form)].filter(([, value]) => value));
-  const option = (value, text) => make("option", { value, selected: value === (pod ?? "") && "" }, text);
-  context.panel({ id: path, ...panel },
-    make("form.actions", { onchange: choose },
-      make("label", "Replica ",
-        make("select", { name: "pod" }, option("", "any"), one.Pods.map(({ Name }) => option(Name, Name)))),
-      make("label", make("input", { type: "checkbox", name: "previous", value: "true", checked: previous && "" }),
-        " before its last restart")),
-    logView(context, path));
+function overview(context, fn, self) {
+	const kind = `${fn.PodType} in ${fn.Namespace} · ${fn.Visibility.toLowerCase()}`;
+	const actions = [
+		wakeButton(context, fn),
+		make("a.button", { href: context.href([...self, "logs"]) }, "Logs"),
+		fn.Queue && pauseButton(context, fn, " queue"),
+	];
+	const range = chartRange([...context.state.Functions.values()]);
+	const ticks = [age(range), age(range / 2), "now"].map((text) => make("span", text));
+
+	return [
+		make("p.sub", kind, fn.Image && [" · ", make("code", fn.Image)]),
+		make("p.verdict", tidy(fn.Reason)),
+		context.isAdministrator && make("div.actions", actions),
+		...fn.Problems.map(problem),
+		sleepChart(fn, range),
+		make("p.axis-row", { "aria-hidden": "true" }, ticks),
+	];
 }
 
-const replicas = ({ Pods: pods }) => (pods.length ? plainTable("Replicas", pods.map((pod) =>
-  [pod.Name, make("code", pod.Name), [pod.Ready ? "ready" : pod.Status, pod.Message && make("small", pod.Message)]])) : null);
+function sections(context, fn) {
+	const start = fn.LastColdStart;
+	const history = context.load(`status-function/${routeName(fn)}/history`, fn);
+	const readiness = `${fn.NumberReady} of ${fn.NumberRequested} ready`;
+	const saved = fn.SavedRequests && `${resources(fn.SavedRequests)} are free for other pods.`;
+
+	return [
+		section("replicas", "Replicas", readiness, plainTable("Replicas", fn.Pods.map(podRow))),
+		section("saved", "Requests saved", "", saved && make("p", saved)),
+		section(
+			"services",
+			"Services",
+			"",
+			fn.Services && plainTable("Services", fn.Services.map(serviceRow)),
+		),
+		section("start", "Last cold start", start && startNote(start), start && waterfall(start)),
+		section("queue", "Queue", fn.Queue?.Paused && "paused", fn.Queue && queue(context, fn)),
+		section("protection", "Protection", "", protection(history.value?.Protection)),
+		section("denied", "Denied callers", "", denied(history.value?.Denied)),
+		section("why", "What happened", "", events(history)),
+		section("traffic", "Traffic", `${rate(fn.RequestsPerSecond)} requests/s`, traffic(context, fn)),
+		section("settings", "Settings", "", settings(fn)),
+	];
+}
+
+function showLogs(context, fn, panel) {
+	const pod = context.query.get("pod") ?? "";
+	const previous = context.query.get("previous");
+	const parameters = new URLSearchParams({ tail: LINES, follow: !previous });
+	if (pod) {
+		parameters.set("pod", pod);
+	}
+	if (previous) {
+		parameters.set("previous", previous);
+	}
+
+	const path = `status-function/${routeName(fn)}/logs?${parameters}`;
+	context.panel(
+		{ id: path, ...panel },
+		logForm(context, fn, pod, previous),
+		logView(context, path),
+	);
+}
+
+function logForm(context, fn, pod, previous) {
+	function onchange({ currentTarget: form }) {
+		const query = [...new FormData(form)].filter(([, value]) => value);
+		context.go(["functions", fn.Namespace, fn.Name, "logs"], query);
+	}
+
+	const names = ["", ...fn.Pods.map(({ Name }) => Name)];
+	const options = names.map((value) =>
+		make("option", { value, selected: value === pod && "" }, value || "any"),
+	);
+	const checkbox = { type: "checkbox", name: "previous", value: "true", checked: previous && "" };
+	return make(
+		"form.actions",
+		{ onchange },
+		make("label", "Replica ", make("select", { name: "pod" }, options)),
+		make("label", make("input", checkbox), " before its last restart"),
+	);
+}
+
+const podRow = ({ Name, Ready, Status, Message }) => [
+	Name,
+	make("code", Name),
+	[Ready ? "ready" : Status, Message && make("small", Message)],
+];
 
 const SERVICE_STATES = {
-  Direct: "connections go straight to the pods",
-  Closing: "about to sleep; a connection keeps it awake",
-  Leaving: "the pods stop; a connection wakes it again",
-  Held: "a connection wakes it",
-  Waking: "connections go through the gateway for now",
-  Proxied: "connections always go through the gateway",
+	Direct: "connections go straight to the pods",
+	Closing: "about to sleep; a connection keeps it awake",
+	Leaving: "the pods stop; a connection wakes it again",
+	Held: "a connection wakes it",
+	Waking: "connections go through the gateway for now",
+	Proxied: "connections always go through the gateway",
 };
 
-const services = ({ Services: all }) => all && plainTable("Services", all.map(({ Name, Port, State, Reason }) =>
-  [Name, [make("code", Port ? `${Name}:${Port}` : Name), make("small", Reason || SERVICE_STATES[State])],
-    State === "NotUsed" ? "unused" : State.toLowerCase()]));
+const serviceRow = ({ Name, Port, State, Reason }) => [
+	Name,
+	[make("code", Port ? `${Name}:${Port}` : Name), make("small", Reason || SERVICE_STATES[State])],
+	State === "NotUsed" ? "unused" : State.toLowerCase(),
+];
 
-const startNote = (start) => `${duration(start.Milliseconds)}, of which the gateway ${duration(start.OwnMilliseconds)}`;
+const startNote = (start) =>
+	`${duration(start.Milliseconds)}, of which the gateway ${duration(start.OwnMilliseconds)}`;
 
-function queue(context, one) {
-  const { Ready, Running, Waiting, Delayed, Blocked, Dead, OldestSeconds, Bytes, Results, IdempotencyKeys } = one.Queue;
-  const parts = [Ready && `${number(Ready)} ready`, Running && `${number(Running)} running`,
-    Waiting && `${number(Waiting)} will be retried`, Delayed && `${number(Delayed)} delayed`,
-    Blocked && `${number(Blocked)} blocked by order`, Dead && plural(Dead, "dead letter"), Results && plural(Results, "result"),
-    IdempotencyKeys && plural(IdempotencyKeys, "idempotency key")].filter(Boolean);
-  if (!parts.length) return null;
-  return make("p", make("a.link", { href: context.href(["queues", one.Namespace, one.Name]) }, parts.join(", ")),
-    isKnown(OldestSeconds) && ` · oldest: ${age(OldestSeconds)}`, ` · ${bytes(Bytes)}`);
+function queue(context, fn) {
+	const { Ready, Running, Waiting, Delayed, Blocked, Dead } = fn.Queue;
+	const { OldestSeconds, Bytes, Results, IdempotencyKeys } = fn.Queue;
+	const parts = [
+		Ready && `${number(Ready)} ready`,
+		Running && `${number(Running)} running`,
+		Waiting && `${number(Waiting)} will be retried`,
+		Delayed && `${number(Delayed)} delayed`,
+		Blocked && `${number(Blocked)} blocked by order`,
+		Dead && plural(Dead, "dead letter"),
+		Results && plural(Results, "result"),
+		IdempotencyKeys && plural(IdempotencyKeys, "idempotency key"),
+	].filter(Boolean);
+	if (!parts.length) {
+		return null;
+	}
+
+	const href = context.href(["queues", fn.Namespace, fn.Name]);
+	const oldest = isKnown(OldestSeconds) && ` · oldest: ${age(OldestSeconds)}`;
+	return make("p", make("a.link", { href }, parts.join(", ")), oldest, ` · ${bytes(Bytes)}`);
 }
 
-const protection = (status) => status && make(status.State === "Unprotected" ? "p.problem" : "p", status.Message);
+const protection = (status) =>
+	status && make(status.State === "Unprotected" ? "p.problem" : "p", status.Message);
 
-const denied = (callers) => (callers?.length ? plainTable("Denied callers", callers.map(({ Caller, Reason, Count, At }) =>
-  [`${Caller} ${Reason}`, make("code", Caller), [Reason, make("small", `${plural(Count, "attempt")}, last at ${time(At)}`)]])) : null);
+const denied = (callers) => callers && plainTable("Denied callers", callers.map(deniedRow));
+
+const deniedRow = ({ Caller, Reason, Count, At }) => [
+	`${Caller} ${Reason}`,
+	make("code", Caller),
+	[Reason, make("small", `${plural(Count, "attempt")}, last at ${time(At)}`)],
+];
 
 function events({ value, error }) {
-  if (error) return make("p.error", `The history could not be loaded: ${error.message}`);
-  if (!value?.Entries.length) return make("p.muted", value ? "Nothing yet." : "Loading…");
-  return make("ol.log", value.Entries.map(({ At, Count, Kind, Text, Details }) => make("li", { class: `is-${Kind}` },
-    make("time", { datetime: new Date(At).toISOString() }, time(At)),
-    make("div", tidy(Text), Count > 1 && ` (${number(Count)} times)`, Details && make("small", tidy(Details))))));
+	if (error) {
+		return make("p.error", `The history could not be loaded: ${error.message}`);
+	}
+	if (!value?.Entries.length) {
+		return make("p.muted", value ? "Nothing yet." : "Loading…");
+	}
+	return make("ol.log", value.Entries.map(eventItem));
 }
 
-function traffic(context, one) {
-  const name = `${one.Namespace}/${one.Name}`;
-  const edges = [...context.state.Edges.values()].sort((a, b) => b.RequestsPerSecond - a.RequestsPerSecond);
-  const neighbour = (edge, other) => {
-    const text = other.replace(`${one.Namespace}/`, "");
-    const href = context.state.Functions.has(other) && context.href(["functions", ...other.split("/")]);
-    return make("li", { key: other }, href ? make("a.link", { href }, text) : make("span", text),
-      make("span", edge.RequestsPerSecond ? `${rate(edge.RequestsPerSecond)}/s` : ago(edge.LastSeconds)));
-  };
-  const list = (title, found, end) => make("div", make("h4", title),
-    make("ul", found.length ? found.slice(0, NEIGHBOURS).map((edge) => neighbour(edge, edge[end])) : make("li.muted", "none")),
-    found.length > NEIGHBOURS && make("a.link", { href: "#/traffic" }, `${found.length - NEIGHBOURS} more`));
-  const callers = edges.filter((edge) => edge.Target === name);
-  const called = edges.filter((edge) => edge.Source === name);
-  if (!callers.length && !called.length) return null;
-  return make("div.edges", list("Called by", callers, "Source"), list("Calls", called, "Target"));
+function eventItem({ At, Count, Kind, Text, Details }) {
+	const repeats = Count > 1 && ` (${number(Count)} times)`;
+	return make(
+		"li",
+		{ class: `is-${Kind}` },
+		make("time", { datetime: new Date(At).toISOString() }, time(At)),
+		make("div", tidy(Text), repeats, Details && make("small", tidy(Details))),
+	);
 }
 
-const scheduled = ({ Schedule, TimeZone = "UTC", Method = "POST", Path = "/", ConcurrencyPolicy }) =>
-  `${Method} ${Path} at ${Schedule} ${TimeZone}${ConcurrencyPolicy === "Forbid" ? ", without overlap" : ""}`;
+function traffic(context, fn) {
+	const name = `${fn.Namespace}/${fn.Name}`;
+	const edges = [...context.state.Edges.values()].sort(
+		(a, b) => b.RequestsPerSecond - a.RequestsPerSecond,
+	);
+	const callers = edges.filter((edge) => edge.Target === name);
+	const called = edges.filter((edge) => edge.Source === name);
+	if (!callers.length && !called.length) {
+		return null;
+	}
 
-function settings(one) {
-  const most = one.Scale?.ReplicaMax;
-  const { WakeUp: wakeUps = [] } = one.Schedule?.Default ?? {};
-  const path = ({ Path, Visibility }) => `${Path} ${Visibility ? "private" : "public"}`;
-  return facts([
-    ["Replicas", `at least ${one.ReplicasMin}, ${one.ReplicasAtStart} at the start${most ? `, at most ${most}` : ""}`],
-    ["Sleeps after", age(one.TimeoutSecondBeforeSetReplicasMin)],
-    ["Asynchronous concurrency", `${count(one.NumberParallelRequest)}, ${count(one.NumberParallelRequestPerPod)} for each replica`],
-    ["Depends on", one.DependsOn.join(", ")],
-    ["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${one.Schedule.TimeZoneID}`],
-    ["Keeps results for", one.Durable?.ResultTtlSeconds > 0 && age(one.Durable.ResultTtlSeconds)],
-    ["Callbacks to", one.Durable?.CallbackTargets.join(", ")],
-    ["Scheduled calls", one.Durable?.Schedules.map(scheduled).join("; ")],
-    ["Events", one.SubscribeEvents.map((event) => event.Name).join(", ")],
-    ["Other paths", one.PathsStartWithVisibility.map(path).join(", ")],
-  ]);
+	return make(
+		"div.edges",
+		neighbours(context, fn, "Called by", callers, "Source"),
+		neighbours(context, fn, "Calls", called, "Target"),
+	);
+}
+
+function neighbours(context, fn, title, edges, end) {
+	const items = edges.slice(0, NEIGHBOURS).map((edge) => neighbour(context, fn, edge, edge[end]));
+	const omitted = edges.length - items.length;
+	return make(
+		"div",
+		make("h4", title),
+		make("ul", items.length ? items : make("li.muted", "none")),
+		omitted > 0 && make("a.link", { href: "#/traffic" }, `${omitted} more`),
+	);
+}
+
+function neighbour(context, fn, { RequestsPerSecond, LastSeconds }, name) {
+	const text = name.replace(`${fn.Namespace}/`, "");
+	const href = context.state.Functions.has(name) && context.href(["functions", ...name.split("/")]);
+	const label = href ? make("a.link", { href }, text) : make("span", text);
+	const activity = RequestsPerSecond ? `${rate(RequestsPerSecond)}/s` : ago(LastSeconds);
+	return make("li", { key: name }, label, make("span", activity));
+}
+
+function scheduled({ Schedule, TimeZone = "UTC", Method = "POST", Path = "/", ConcurrencyPolicy }) {
+	const overlap = ConcurrencyPolicy === "Forbid" ? ", without overlap" : "";
+	return `${Method} ${Path} at ${Schedule} ${TimeZone}${overlap}`;
+}
+
+const pathRule = ({ Path, Visibility }) => `${Path} ${Visibility ? "private" : "public"}`;
+
+function settings(fn) {
+	const maximum = fn.Scale?.ReplicaMax ? `, at most ${fn.Scale.ReplicaMax}` : "";
+	const perReplica = `${count(fn.NumberParallelRequestPerPod)} for each replica`;
+	const wakeUps = fn.Schedule?.Default?.WakeUp ?? [];
+
+	return facts([
+		["Replicas", `at least ${fn.ReplicasMin}, ${fn.ReplicasAtStart} at the start${maximum}`],
+		["Sleeps after", age(fn.TimeoutSecondBeforeSetReplicasMin)],
+		["Asynchronous concurrency", `${count(fn.NumberParallelRequest)}, ${perReplica}`],
+		["Depends on", fn.DependsOn.join(", ")],
+		["Woken at", wakeUps.length > 0 && `${wakeUps.join(", ")} ${fn.Schedule.TimeZoneID}`],
+		["Keeps results for", fn.Durable?.ResultTtlSeconds > 0 && age(fn.Durable.ResultTtlSeconds)],
+		["Callbacks to", fn.Durable?.CallbackTargets.join(", ")],
+		["Scheduled calls", fn.Durable?.Schedules.map(scheduled).join("; ")],
+		["Events", fn.SubscribeEvents.map((event) => event.Name).join(", ")],
+		["Other paths", fn.PathsStartWithVisibility.map(pathRule).join(", ")],
+	]);
 }

@@ -1,103 +1,186 @@
 // Creates DOM nodes and updates them in place. Text is never parsed as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
+const BUSY_TIMEOUT_MS = 10_000;
 const SVG_NAMES = new Set(["svg", "use", "g", "rect", "path", "circle", "text", "title"]);
 const HANDLERS = ["onclick", "onsubmit", "oninput", "onchange", "ontoggle"];
 
 /**
- * Makes a node: `make("p.muted", "Nothing yet.")`, or `make("a.button", { href }, "Logs")`. Attributes that are null or
- * false are omitted, `on…` are handlers, and `key` identifies the node for `patch`. `svg:a` is an SVG link.
+ * Makes a node: `make("p.muted", "Nothing yet.")`, or `make("a.button", { href }, "Logs")`.
+ * Attributes that are null or false are omitted, `on…` are handlers, and `key` identifies the node
+ * for `patch`. `svg:a` is an SVG link.
  */
 export function make(name, ...content) {
-  const { class: more, ...attributes } = content[0]?.constructor === Object ? content.shift() : {};
-  const [tag, ...classes] = name.split(".");
-  const isSvg = SVG_NAMES.has(tag) || tag.startsWith("svg:");
-  const node = isSvg ? document.createElementNS(SVG, tag.replace("svg:", "")) : document.createElement(tag);
-  if (more) classes.push(more);
-  if (classes.length) node.setAttribute("class", classes.join(" "));
-  for (const [key, value] of Object.entries(attributes)) {
-    if (key === "key" || key.startsWith("on")) node[key] = value;
-    else if (value !== null && value !== undefined && value !== false) node.setAttribute(key, value);
-  }
-  node.append(...present(content));
-  return node;
+	const hasAttributes = content[0]?.constructor === Object;
+	const { class: extraClass, ...attributes } = hasAttributes ? content.shift() : {};
+	const [tag, ...classes] = name.split(".");
+	const isSvg = SVG_NAMES.has(tag) || tag.startsWith("svg:");
+	const node = isSvg
+		? document.createElementNS(SVG, tag.replace("svg:", ""))
+		: document.createElement(tag);
+
+	if (extraClass) {
+		classes.push(extraClass);
+	}
+	if (classes.length) {
+		node.setAttribute("class", classes.join(" "));
+	}
+
+	for (const [key, value] of Object.entries(attributes)) {
+		if (key === "key" || key.startsWith("on")) {
+			node[key] = value;
+		} else if (isPresent(value)) {
+			node.setAttribute(key, value);
+		}
+	}
+
+	node.append(...present(content));
+	return node;
 }
 
-const present = (children) => children.flat(2).filter((child) => child !== null && child !== undefined && child !== false);
+const isPresent = (value) => value !== null && value !== undefined && value !== false;
+const present = (children) => children.flat(2).filter(isPresent);
 
 /** Returns a child that `patch` rebuilds only if one of `inputs` has changed. */
 export const lazy = (key, inputs, build) => ({ key, inputs, build });
 
 /**
- * Makes the children of `parent` equal to `children` (nodes, texts and `lazy` ones). Existing nodes are changed and not
- * replaced, so that focus, selection and scroll positions stay.
+ * Makes the children of `parent` equal to `children` (nodes, texts and `lazy` ones). Existing nodes
+ * are changed and not replaced, so that focus, selection and scroll positions stay.
  */
 export function patch(parent, ...children) {
-  const wanted = present(children).map((child) => (typeof child === "object" ? child : document.createTextNode(child)));
-  const keys = new Set(wanted.map((child) => child.key));
-  const known = new Map();
-  for (const old of [...parent.childNodes]) {
-    if (old.key === undefined) continue;
-    if (keys.has(old.key)) known.set(old.key, old);
-    else old.remove();
-  }
-  let cursor = parent.firstChild;
-  for (const child of wanted) {
-    const isSimilar = cursor && cursor.key === undefined && child.key === undefined && cursor.nodeName === child.nodeName;
-    const old = child.key === undefined ? isSimilar && cursor : known.get(child.key);
-    if (!old) parent.insertBefore(built(child), cursor);
-    else {
-      if (old === cursor) cursor = cursor.nextSibling;
-      else parent.insertBefore(old, cursor);
-      if (!child.build) morph(old, child);
-      else if (child.inputs.some((input, index) => input !== old.inputs?.[index])) {
-        morph(old, child.build());
-        old.inputs = child.inputs;
-      }
-    }
-  }
-  while (cursor) {
-    const next = cursor.nextSibling;
-    cursor.remove();
-    cursor = next;
-  }
+	const wanted = present(children).map((child) =>
+		typeof child === "object" ? child : document.createTextNode(child),
+	);
+	const keyed = retainKeyed(parent, wanted);
+
+	// The nodes before the cursor are final.
+	let cursor = parent.firstChild;
+	for (const child of wanted) {
+		const old = child.key === undefined ? reusable(cursor, child) : keyed.get(child.key);
+		if (!old) {
+			parent.insertBefore(built(child), cursor);
+			continue;
+		}
+
+		if (old === cursor) {
+			cursor = cursor.nextSibling;
+		} else {
+			parent.insertBefore(old, cursor);
+		}
+		update(old, child);
+	}
+
+	while (cursor) {
+		const next = cursor.nextSibling;
+		cursor.remove();
+		cursor = next;
+	}
 }
 
-const built = (child) => (child.build ? Object.assign(child.build(), { key: child.key, inputs: child.inputs }) : child);
+/** Removes the keyed children that are no longer wanted, and returns the others by key. */
+function retainKeyed(parent, wanted) {
+	const keys = new Set(wanted.map((child) => child.key));
+	const retained = new Map();
+	for (const old of [...parent.childNodes].filter((node) => node.key !== undefined)) {
+		if (keys.has(old.key)) {
+			retained.set(old.key, old);
+		} else {
+			old.remove();
+		}
+	}
+	return retained;
+}
+
+const reusable = (old, child) =>
+	old && old.key === undefined && old.nodeName === child.nodeName ? old : null;
+
+function update(old, child) {
+	if (!child.build) {
+		morph(old, child);
+	} else if (child.inputs.some((input, index) => input !== old.inputs?.[index])) {
+		morph(old, child.build());
+		old.inputs = child.inputs;
+	}
+}
+
+const built = (child) =>
+	child.build ? Object.assign(child.build(), { key: child.key, inputs: child.inputs }) : child;
 
 function morph(old, next) {
-  if (old.nodeType === Node.TEXT_NODE) {
-    if (old.data !== next.data) old.data = next.data;
-    return;
-  }
-  // A button stays busy until its label changes.
-  if (old.isBusy && old.textContent === next.textContent) return;
-  old.isBusy = false;
-  for (const { name } of [...old.attributes]) {
-    // Expanded `details` elements stay open.
-    if (!next.hasAttribute(name) && name !== "open") old.removeAttribute(name);
-  }
-  for (const { name, value } of next.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
-  for (const name of HANDLERS) if (old[name] !== next[name]) old[name] = next[name];
-  patch(old, ...next.childNodes);
+	if (old.nodeType === Node.TEXT_NODE) {
+		if (old.data !== next.data) {
+			old.data = next.data;
+		}
+		return;
+	}
+
+	// A button stays busy until its label changes.
+	if (old.isBusy && old.textContent === next.textContent) {
+		return;
+	}
+	old.isBusy = false;
+
+	copyAttributes(old, next);
+	patch(old, ...next.childNodes);
+}
+
+function copyAttributes(old, next) {
+	for (const { name } of [...old.attributes]) {
+		// Expanded `details` elements stay open.
+		if (!next.hasAttribute(name) && name !== "open") {
+			old.removeAttribute(name);
+		}
+	}
+
+	for (const { name, value } of next.attributes) {
+		if (old.getAttribute(name) !== value) {
+			old.setAttribute(name, value);
+		}
+	}
+
+	for (const name of HANDLERS) {
+		if (old[name] !== next[name]) {
+			old[name] = next[name];
+		}
+	}
 }
 
 export const symbol = (name, classes = "", label = null) =>
-  make("svg", { class: `symbol ${classes}`, role: label && "img", "aria-label": label, "aria-hidden": label ? null : "true" },
-    make("use", { href: `#s-${name}` }));
+	make(
+		"svg",
+		{
+			class: `symbol ${classes}`,
+			role: label && "img",
+			"aria-label": label,
+			"aria-hidden": label ? null : "true",
+		},
+		make("use", { href: `#s-${name}` }),
+	);
 
-/** A button for an action. It is busy until the page shows the effect, the action has failed, or 10 seconds have passed. */
+/**
+ * A button for an action. It is busy until the page shows the effect, the action has failed, or 10
+ * seconds have passed.
+ */
 export function button(text, action, attributes = {}) {
-  const onclick = async ({ currentTarget: node }) => {
-    if (node.isBusy) return;
-    const setBusy = (isBusy) => {
-      node.isBusy = isBusy;
-      node.setAttribute("aria-disabled", isBusy);
-    };
-    setBusy(true);
-    const hasEffect = await action();
-    if (hasEffect) setTimeout(setBusy, 10_000, false);
-    else setBusy(false);
-  };
-  return make("button", { class: "button", type: "button", onclick, ...attributes }, text);
+	async function onclick({ currentTarget: node }) {
+		if (node.isBusy) {
+			return;
+		}
+
+		setBusy(node, true);
+		const hasEffect = await action();
+		if (hasEffect) {
+			setTimeout(() => setBusy(node, false), BUSY_TIMEOUT_MS);
+		} else {
+			setBusy(node, false);
+		}
+	}
+
+	return make("button", { class: "button", type: "button", onclick, ...attributes }, text);
+}
+
+function setBusy(node, isBusy) {
+	node.isBusy = isBusy;
+	node.setAttribute("aria-disabled", isBusy);
 }

@@ -1,149 +1,283 @@
 // Functions by state, each with the reason for it, and the details of one.
 
 import { wakeButton } from "./actions.js";
-import { sleepChart, sparkline, timeOf } from "./charts.js";
+import { sleepChart, sparkline, chartRange } from "./charts.js";
 import { showDetails } from "./details.js";
 import { lazy, make, patch, symbol } from "./dom.js";
-import { age, count, duration, isKnown, number, percent, plural, rate, resources, tidy } from "./format.js";
+import {
+	age,
+	count,
+	duration,
+	isKnown,
+	number,
+	percent,
+	plural,
+	rate,
+	resources,
+	tidy,
+} from "./format.js";
+import { functionKey } from "./stream.js";
 
-const STATES = { Attention: "Needs attention", Starting: "Starting", Awake: "Awake", Asleep: "Asleep" };
+const STATES = {
+	Attention: "Needs attention",
+	Starting: "Starting",
+	Awake: "Awake",
+	Asleep: "Asleep",
+};
 /** Initial rows per group, and rows added by *Show more*. Every row may change each second. */
 const FIRST = 50;
 const PAGE = 200;
 /** Redraw interval of the charts, in milliseconds. */
-const CHART = 30_000;
+const REDRAW_MS = 30_000;
 const COLUMNS = 9;
 
 export function render(main, context) {
-  const summary = make("dl.summary");
-  const filters = make("div.filters", { role: "group", "aria-label": "Show only functions that are" });
-  const groups = Object.keys(STATES).map((state) => ({ state, rows: FIRST, body: make("tbody", { role: "rowgroup" }) }));
-  const time = make("span");
-  const table = make("table.table.functions", { role: "table" },
-    make("caption.hidden", "Functions by state, with the reason for it and their replicas"),
-    head(time), groups.map((group) => group.body));
-  const empty = make("div.empty");
-  main.append(summary, filters, table, legend(), empty);
+	const summary = make("dl.summary");
+	const filters = make("div.filters", {
+		role: "group",
+		"aria-label": "Show only functions that are",
+	});
+	const groups = Object.keys(STATES).map((state) => ({
+		state,
+		rows: FIRST,
+		body: make("tbody", { role: "rowgroup" }),
+	}));
+	const rangeTitle = make("span");
+	const table = make(
+		"table.table.functions",
+		{ role: "table" },
+		make("caption.hidden", "Functions by state, with the reason for it and their replicas"),
+		head(rangeTitle),
+		groups.map((group) => group.body),
+	);
+	const empty = make("div.empty");
+	main.append(summary, filters, table, legend(), empty);
 
-  return () => {
-    const { state, path, query } = context;
-    const all = [...state.Functions.values()];
-    const text = (query.get("q") ?? "").toLowerCase();
-    const found = all.filter((one) => `${one.Namespace}/${one.Name}`.toLowerCase().includes(text));
-    const only = query.get("state");
-    const shown = only in STATES ? found.filter((one) => one.State === only) : found;
-    patch(summary, all.length > 0 && state.Summary && summaryCells(state.Summary));
-    patch(filters, all.length > 0 && filterLinks(context, found, only in STATES ? only : null));
-    const selected = state.Functions.get(path.slice(0, 2).join("/"));
-    const hasNamespaces = new Set(all.map((one) => one.Namespace)).size > 1;
-    const shownTime = timeOf(all);
-    patch(time, `Replicas, last ${age(shownTime)}`);
-    for (const group of groups) {
-      showGroup(context, group, shown.filter((one) => one.State === group.state).sort(byName), selected,
-        { hasNamespaces, time: shownTime });
-    }
-    table.hidden = !shown.length;
-    patch(empty, !shown.length && nothing(all.length));
-    if (selected) showDetails(context, selected, path[2], context.href(["functions"], query));
-  };
+	return () => update(context, { summary, filters, groups, rangeTitle, table, empty });
 }
 
-const byName = (a, b) => (a.Name < b.Name ? -1 : a.Name > b.Name ? 1 : a.Namespace < b.Namespace ? -1 : 1);
+function update(context, view) {
+	const { state, path, query } = context;
+	const all = [...state.Functions.values()];
+	const text = (query.get("q") ?? "").toLowerCase();
+	const matches = all.filter((fn) => functionKey(fn).toLowerCase().includes(text));
+	const onlyState = query.get("state") in STATES ? query.get("state") : null;
+	const visible = onlyState ? inState(matches, onlyState) : matches;
 
-function head(time) {
-  const column = (title, classes) => make("th", { role: "columnheader", scope: "col", class: classes }, title);
-  const hour = [time, make("span.axis", { "aria-hidden": "true" }, "now")];
-  return make("thead", { role: "rowgroup" }, make("tr", { role: "row" },
-    column("Function and reason"), column(hour, "hour"), column("Ready", "num"), column("Req/s", "num"),
-    column("p95", "num extra"), column("Errors", "num extra"), column("Queued", "num extra"),
-    column("Cold start", "num extra"), column(make("span.hidden", "Actions"))));
+	patch(view.summary, all.length > 0 && state.Summary && summaryCells(state.Summary));
+	patch(view.filters, all.length > 0 && filterLinks(context, matches, onlyState));
+
+	const selected = state.Functions.get(path.slice(0, 2).join("/"));
+	const hasNamespaces = new Set(all.map((fn) => fn.Namespace)).size > 1;
+	const range = chartRange(all);
+	patch(view.rangeTitle, `Replicas, last ${age(range)}`);
+	for (const group of view.groups) {
+		const members = inState(visible, group.state).sort(byName);
+		showGroup(context, group, members, { selected, hasNamespaces, range });
+	}
+	view.table.hidden = !visible.length;
+	patch(view.empty, !visible.length && emptyNote(all.length));
+
+	if (selected) {
+		showDetails(context, selected, path[2], context.href(["functions"], query));
+	}
 }
 
-function showGroup(context, group, members, selected, options) {
-  const more = members.length - group.rows;
-  const title = `${STATES[group.state]} · ${number(members.length)}`;
-  const showMore = () => { group.rows += PAGE; };
-  const moment = Math.floor(Date.now() / CHART);
-  group.body.hidden = !members.length;
-  patch(group.body,
-    make("tr.group", { role: "row", key: "title" },
-      make("th", { colspan: COLUMNS, role: "rowheader", scope: "rowgroup" }, title)),
-    members.slice(0, group.rows).map((one) => {
-      const href = context.href(["functions", one.Namespace, one.Name], context.query);
-      const isSelected = one === selected;
-      return lazy(`${one.Namespace}/${one.Name}`, [one, isSelected, moment, options.time, href, context.isAdministrator],
-        () => row(context, one, href, isSelected, options));
-    }),
-    more > 0 && make("tr.rest", { role: "row", key: "more" }, make("td", { colspan: COLUMNS, role: "cell" },
-      make("button", { type: "button", onclick: showMore }, `Show ${number(Math.min(more, PAGE))} more`))));
+const inState = (functions, state) => functions.filter((fn) => fn.State === state);
+
+function byName(a, b) {
+	const field = a.Name === b.Name ? "Namespace" : "Name";
+	return a[field] < b[field] ? -1 : 1;
 }
 
-function row(context, one, href, isSelected, { hasNamespaces, time }) {
-  const cell = (classes, content) => make("td", { class: classes, role: "cell" }, content);
-  const { Ready = 0, Running = 0, Waiting = 0 } = one.Queue ?? {};
-  const hasReplicas = one.NumberRequested > 0 || one.NumberReady > 0;
-  return make("tr.row", { class: `is-${one.State}`, role: "row", "aria-selected": isSelected && "true" },
-    make("th.who-cell", { role: "rowheader", scope: "row" }, make("div.who",
-      symbol(one.State, `state ${one.State}`, STATES[one.State]),
-      make("a", { href }, make("span", one.Name), hasNamespaces && make("small", one.Namespace),
-        one.Visibility === "Private" && symbol("private", "", "private")),
-      make("span.why", { title: one.Reason }, tidy(one.Reason)))),
-    cell("hour", sleepChart(one, time)),
-    cell("num ready", hasReplicas ? `${one.NumberReady} / ${one.NumberRequested}` : make("span.zero", "0")),
-    cell("num", rate(one.RequestsPerSecond)),
-    cell("num extra", duration(one.P95Milliseconds)),
-    cell(`num extra ${one.ErrorRatio >= 0.01 ? "bad" : ""}`, one.RequestsPerSecond ? percent(one.ErrorRatio) : "–"),
-    cell("num extra", count(Ready + Running + Waiting)),
-    cell("num extra", duration(one.LastColdStart?.Milliseconds)),
-    cell("act", one.State === "Asleep" && context.isAdministrator && wakeButton(context, one)));
+const column = (title, classes) =>
+	make("th", { role: "columnheader", scope: "col", class: classes }, title);
+
+function head(rangeTitle) {
+	const hour = [rangeTitle, make("span.axis", { "aria-hidden": "true" }, "now")];
+	return make(
+		"thead",
+		{ role: "rowgroup" },
+		make(
+			"tr",
+			{ role: "row" },
+			column("Function and reason"),
+			column(hour, "hour"),
+			column("Ready", "num"),
+			column("Req/s", "num"),
+			column("p95", "num extra"),
+			column("Errors", "num extra"),
+			column("Queued", "num extra"),
+			column("Cold start", "num extra"),
+			column(make("span.hidden", "Actions")),
+		),
+	);
+}
+
+function showGroup(context, group, members, options) {
+	const title = `${STATES[group.state]} · ${number(members.length)}`;
+	const heading = make("th", { colspan: COLUMNS, role: "rowheader", scope: "rowgroup" }, title);
+	const omitted = members.length - group.rows;
+
+	group.body.hidden = !members.length;
+	patch(
+		group.body,
+		make("tr.group", { role: "row", key: "title" }, heading),
+		members.slice(0, group.rows).map((fn) => lazyRow(context, fn, options)),
+		omitted > 0 && showMoreRow(group, omitted),
+	);
+}
+
+function showMoreRow(group, omitted) {
+	function onclick() {
+		group.rows += PAGE;
+	}
+
+	const text = `Show ${number(Math.min(omitted, PAGE))} more`;
+	const button = make("button", { type: "button", onclick }, text);
+	return make(
+		"tr.rest",
+		{ role: "row", key: "more" },
+		make("td", { colspan: COLUMNS, role: "cell" }, button),
+	);
+}
+
+function lazyRow(context, fn, options) {
+	const href = context.href(["functions", fn.Namespace, fn.Name], context.query);
+	const tick = Math.floor(Date.now() / REDRAW_MS);
+	const inputs = [fn, fn === options.selected, tick, options.range, href, context.isAdministrator];
+	return lazy(functionKey(fn), inputs, () => row(context, fn, href, options));
+}
+
+function nameCell(fn, href, { hasNamespaces }) {
+	const icon = symbol(fn.State, `state ${fn.State}`, STATES[fn.State]);
+	const link = make(
+		"a",
+		{ href },
+		make("span", fn.Name),
+		hasNamespaces && make("small", fn.Namespace),
+		fn.Visibility === "Private" && symbol("private", "", "private"),
+	);
+	const reason = make("span.why", { title: fn.Reason }, tidy(fn.Reason));
+	return make(
+		"th.who-cell",
+		{ role: "rowheader", scope: "row" },
+		make("div.who", icon, link, reason),
+	);
+}
+
+const cell = (classes, content) => make("td", { class: classes, role: "cell" }, content);
+
+function row(context, fn, href, options) {
+	const { Ready = 0, Running = 0, Waiting = 0 } = fn.Queue ?? {};
+	const hasReplicas = fn.NumberRequested > 0 || fn.NumberReady > 0;
+
+	return make(
+		"tr.row",
+		{ class: `is-${fn.State}`, role: "row", "aria-selected": fn === options.selected && "true" },
+		nameCell(fn, href, options),
+		cell("hour", sleepChart(fn, options.range)),
+		cell(
+			"num ready",
+			hasReplicas ? `${fn.NumberReady} / ${fn.NumberRequested}` : make("span.zero", "0"),
+		),
+		cell("num", rate(fn.RequestsPerSecond)),
+		cell("num extra", duration(fn.P95Milliseconds)),
+		cell(
+			`num extra ${fn.ErrorRatio >= 0.01 ? "bad" : ""}`,
+			fn.RequestsPerSecond ? percent(fn.ErrorRatio) : "–",
+		),
+		cell("num extra", count(Ready + Running + Waiting)),
+		cell("num extra", duration(fn.LastColdStart?.Milliseconds)),
+		cell("act", wakeButton(context, fn)),
+	);
+}
+
+function tile(title, text, note, chart) {
+	// A value and its unit have different font sizes.
+	const [value, ...unit] = text.split(/[\s\u00a0]/);
+	return make(
+		"div",
+		make("dt", title),
+		make("dd.value", value, " ", make("small", unit.join(" "))),
+		make("dd.more", note),
+		chart,
+	);
 }
 
 function summaryCells(sum) {
-  // A value and its unit have different font sizes.
-  const cell = (title, text, more, chart) => {
-    const [value, ...unit] = text.split(/[\s\u00a0]/);
-    return make("div", make("dt", title),
-      make("dd.value", value, " ", make("small", unit.join(" "))), make("dd.more", more), chart);
-  };
-  const hasTraffic = sum.RequestsPerSecond >= 0.05;  // otherwise it is shown as 0
-  const attention = sum.Attention === 1 ? "1 needs attention" : `${number(sum.Attention)} need attention`;
-  const dead = sum.DeadLetters ? plural(sum.DeadLetters, "dead letter") : "nothing waits";
-  return [
-    cell("Functions", `${number(sum.Ready)} of ${number(sum.Functions)} ready`, sum.Attention ? attention : "all is well"),
-    cell("Requests", `${number(sum.RequestsPerSecond)} /s`, hasTraffic ? `${percent(sum.InsideRatio)} from inside` : "none now",
-      sum.Requests.some(Boolean) && sparkline(sum.Requests)),
-    cell("Duration, p95", duration(sum.P95Milliseconds), plural(sum.ColdStarts, "cold start")),
-    cell("Errors", percent(hasTraffic ? sum.ErrorRatio : 0), `${number(sum.Errors)} in the last minute`),
-    cell("Queued", number(sum.Queued), isKnown(sum.OldestSeconds) ? `oldest: ${age(sum.OldestSeconds)}` : dead),
-    cell("Saved in 24 h", `${number(sum.SavedPodHours)} pod-hours`, [`${percent(sum.AsleepRatio)} asleep`,
-      sum.SavedRequests && make("div", `now ${resources(sum.SavedRequests)}`)]),
-  ];
+	const hasTraffic = sum.RequestsPerSecond >= 0.05; // otherwise it is shown as 0
+	const attention =
+		sum.Attention === 1 ? "1 needs attention" : `${number(sum.Attention)} need attention`;
+	const dead = sum.DeadLetters ? plural(sum.DeadLetters, "dead letter") : "nothing waits";
+	const backlog = isKnown(sum.OldestSeconds) ? `oldest: ${age(sum.OldestSeconds)}` : dead;
+	const ready = `${number(sum.Ready)} of ${number(sum.Functions)} ready`;
+	const origin = hasTraffic ? `${percent(sum.InsideRatio)} from inside` : "none now";
+	const chart = sum.Requests.some(Boolean) && sparkline(sum.Requests);
+	const errors = percent(hasTraffic ? sum.ErrorRatio : 0);
+	const saved = [
+		`${percent(sum.AsleepRatio)} asleep`,
+		sum.SavedRequests && make("div", `now ${resources(sum.SavedRequests)}`),
+	];
+
+	return [
+		tile("Functions", ready, sum.Attention ? attention : "all is well"),
+		tile("Requests", `${number(sum.RequestsPerSecond)} /s`, origin, chart),
+		tile("Duration, p95", duration(sum.P95Milliseconds), plural(sum.ColdStarts, "cold start")),
+		tile("Errors", errors, `${number(sum.Errors)} in the last minute`),
+		tile("Queued", number(sum.Queued), backlog),
+		tile("Saved in 24 h", `${number(sum.SavedPodHours)} pod-hours`, saved),
+	];
 }
 
-function filterLinks(context, found, only) {
-  const link = (state, title, total) => {
-    const query = new URLSearchParams(context.query);
-    query.delete("state");
-    if (state) query.set("state", state);
-    const href = context.href(["functions", ...context.path], query);
-    return make("a", { href, "aria-current": state === only && "true" },
-      state && symbol(state, state), title, " ", make("b", number(total)));
-  };
-  const total = (state) => found.filter((one) => one.State === state).length;
-  return [link(null, "All", found.length), Object.entries(STATES).map(([state, title]) => link(state, title, total(state)))];
+const filterLinks = (context, matches, current) =>
+	[null, ...Object.keys(STATES)].map((state) => filterLink(context, matches, state, current));
+
+function filterLink(context, matches, state, current) {
+	const query = new URLSearchParams(context.query);
+	query.delete("state");
+	if (state) {
+		query.set("state", state);
+	}
+
+	const href = context.href(["functions", ...context.path], query);
+	const label = state ? [symbol(state, state), STATES[state]] : "All";
+	const members = state ? inState(matches, state) : matches;
+	const total = make("b", number(members.length));
+	return make("a", { href, "aria-current": state === current && "true" }, label, " ", total);
 }
 
 function legend() {
-  const keys = { ready: "ready", wanted: "requested, not ready", failed: "cannot start", none: "asleep" };
-  return make("p.legend", Object.entries(keys).map(([kind, title]) => make("span", make("i.key", { class: kind }), title)),
-    make("span.note", "Bars grow with the number of replicas."));
+	const keys = {
+		ready: "ready",
+		wanted: "requested, not ready",
+		failed: "cannot start",
+		none: "asleep",
+	};
+	return make(
+		"p.legend",
+		Object.entries(keys).map(([kind, title]) =>
+			make("span", make("i.key", { class: kind }), title),
+		),
+		make("span.note", "Bars grow with the number of replicas."),
+	);
 }
 
-function nothing(total) {
-  if (total) {
-    return [make("h2", "No function matches"), make("p", make("a", { href: "#/functions" }, `Show all ${number(total)}`))];
-  }
-  return [make("h2", "No functions yet"),
-    make("p", "Add this annotation to the pods of a Deployment or StatefulSet, and it appears here within a second:"),
-    make("pre", { tabindex: 0 }, "metadata:\n  annotations:\n    SlimFaas/Function: \"true\"")];
+function emptyNote(total) {
+	if (total) {
+		return [
+			make("h2", "No function matches"),
+			make("p", make("a", { href: "#/functions" }, `Show all ${number(total)}`)),
+		];
+	}
+
+	return [
+		make("h2", "No functions yet"),
+		make(
+			"p",
+			"Add this annotation to the pods of a Deployment or StatefulSet, " +
+				"and it appears here within a second:",
+		),
+		make("pre", { tabindex: 0 }, 'metadata:\n  annotations:\n    SlimFaas/Function: "true"'),
+	];
 }

@@ -1,160 +1,286 @@
 // Queued requests: the backlog of each function, dead letters, and the timeline of one request.
 
-import { cancelButton, deleteButton, pauseButton, replayButton, routeName } from "./actions.js";
+import {
+	cancelButton,
+	deadLetterPath,
+	deleteButton,
+	pauseButton,
+	queuePath,
+	replayButton,
+} from "./actions.js";
 import { lazy, make, patch, symbol } from "./dom.js";
 import { age, bytes, count, duration, number, plural, time } from "./format.js";
+import { functionKey } from "./stream.js";
 import { facts, plainTable, section, table } from "./table.js";
 
 /** Number of dead letters listed with their method and path. */
 const DESCRIBED = 20;
 
-export function render(main, context) {
-  const note = make("p.intro");
-  const queues = table("queues", "Queued requests of each function", [["Function"], ["Ready", "num"], ["Running", "num"],
-    ["Will be retried", "num extra"], ["Deferred", "num"], ["Oldest", "num"], ["Dead letters", "num"], ["Size", "num extra"], ["", "act"]]);
-  const empty = make("div.empty");
-  main.append(note, queues.node, empty);
+const COLUMNS = [
+	["Function"],
+	["Ready", "num"],
+	["Running", "num"],
+	["Will be retried", "num extra"],
+	["Deferred", "num"],
+	["Oldest", "num"],
+	["Dead letters", "num"],
+	["Size", "num extra"],
+	["", "act"],
+];
 
-  return () => {
-    const { state, path, isAdministrator } = context;
-    const all = [...state.Functions.values()].filter((one) => one.Queue).flatMap(withCallbacks);
-    const selected = all.find((one) => `${one.Namespace}/${one.Name}` === path.join("/"));
-    const used = all.filter((one) => one === selected || isUsed(one.Queue)).sort(byUrgency);
-    const others = all.length - used.length;
-    patch(note, used.length > 0 && others > 0 && `The queues of ${plural(others, "other function")} are empty.`);
-    queues.show(used.map((one) => lazy(`${one.Namespace}/${one.Name}`, [one, one === selected, isAdministrator],
-      () => row(queues, context, one, one === selected))));
-    patch(empty, !used.length && [make("h2", "All queues are empty"), make("p", "A request to ",
-      make("code", "/async-function/…"), " is stored, answered at once, and delivered as soon as the function can take it.")]);
-    if (path[0] === "-") showRequest(context, path[1]);
-    else if (selected?.Queue) showDeadLetters(context, selected);
-  };
+export function render(main, context) {
+	const note = make("p.intro");
+	const queues = table("queues", "Queued requests of each function", COLUMNS);
+	const empty = make("div.empty");
+	main.append(note, queues.node, empty);
+
+	return () => {
+		const { state, path, isAdministrator } = context;
+		const all = [...state.Functions.values()].filter((fn) => fn.Queue).flatMap(withCallbacks);
+		const selected = all.find((fn) => functionKey(fn) === path.join("/"));
+		const used = all.filter((fn) => fn === selected || isUsed(fn.Queue)).sort(byUrgency);
+
+		const others = all.length - used.length;
+		const othersNote = others > 0 && `The queues of ${plural(others, "other function")} are empty.`;
+		patch(note, used.length > 0 && othersNote);
+
+		const rows = used.map((fn) => {
+			const inputs = [fn, fn === selected, isAdministrator];
+			return lazy(functionKey(fn), inputs, () => row(queues, context, fn, selected));
+		});
+		queues.show(rows);
+		patch(empty, !used.length && emptyNote());
+
+		if (path[0] === "-") {
+			showRequest(context, path[1]);
+		} else if (selected?.Queue) {
+			showDeadLetters(context, selected);
+		}
+	};
 }
+
+const emptyNote = () => [
+	make("h2", "All queues are empty"),
+	make(
+		"p",
+		"A request to ",
+		make("code", "/async-function/…"),
+		" is stored, answered at once, and delivered as soon as the function can take it.",
+	),
+];
 
 const CALLBACKS = "~callbacks";
 
-/** A function's callbacks to other servers have a queue of their own, which is shown like that of another function. */
-const withCallbacks = (one) =>
-  (one.Queue.Callbacks ? [one, { ...one, Name: one.Name + CALLBACKS, Owner: one.Name, Queue: one.Queue.Callbacks }] : [one]);
+/**
+ * A function's callbacks to other servers have a queue of their own, which is shown like that of
+ * another function.
+ */
+const withCallbacks = (fn) =>
+	fn.Queue.Callbacks
+		? [fn, { ...fn, Name: fn.Name + CALLBACKS, Owner: fn.Name, Queue: fn.Queue.Callbacks }]
+		: [fn];
 
 const deferred = (queue) => queue.Delayed + queue.Blocked;
 
-const isUsed = (queue) => queue.Ready || queue.Running || queue.Waiting || deferred(queue) || queue.Dead || queue.Paused;
+const isUsed = (queue) =>
+	queue.Ready || queue.Running || queue.Waiting || deferred(queue) || queue.Dead || queue.Paused;
 
 const byUrgency = ({ Queue: a, Name: name }, { Queue: b, Name: other }) =>
-  b.Dead - a.Dead || b.Ready - a.Ready || (name < other ? -1 : 1);
+	b.Dead - a.Dead || b.Ready - a.Ready || (name < other ? -1 : 1);
 
-function row(queues, context, one, isSelected) {
-  const { Ready, Running, Waiting, Dead, OldestSeconds, Bytes, Paused } = one.Queue;
-  const href = context.href(["queues", one.Namespace, one.Name]);
-  return queues.row({ "aria-selected": isSelected && "true" },
-    [make("a", { href }, one.Name), Paused && make("span.tag", "paused")],
-    count(Ready), count(Running), count(Waiting), count(deferred(one.Queue)), age(OldestSeconds),
-    Dead > 0 && make("span.bad", number(Dead)), bytes(Bytes),
-    context.isAdministrator && pauseButton(context, one));
+function row(queues, context, fn, selected) {
+	const { Ready, Running, Waiting, Dead, OldestSeconds, Bytes, Paused } = fn.Queue;
+	const href = context.href(["queues", fn.Namespace, fn.Name]);
+
+	return queues.row(
+		{ "aria-selected": fn === selected && "true" },
+		[make("a", { href }, fn.Name), Paused && make("span.tag", "paused")],
+		count(Ready),
+		count(Running),
+		count(Waiting),
+		count(deferred(fn.Queue)),
+		age(OldestSeconds),
+		Dead > 0 && make("span.bad", number(Dead)),
+		bytes(Bytes),
+		context.isAdministrator && pauseButton(context, fn),
+	);
 }
 
-function showDeadLetters(context, one) {
-  const name = routeName(one);
-  const { value, error } = context.load(`async-functions/${name}/dead-letters`, one);
-  const letters = value?.DeadLetters ?? [];
-  const { Dead: dead, Paused: isPaused } = one.Queue;
-  const verdict = dead ? `${plural(dead, "request")} failed permanently.`
-    : isPaused ? "The queue is paused: requests are stored and not delivered." : "No request has failed permanently.";
-  const order = dead > letters.length ? `the oldest ${number(letters.length)}` : "oldest first";
-  const icon = symbol(one.State, one.State, one.State);
-  context.panel({ id: `queue ${name}`, title: one.Name, symbol: icon, back: context.href(["queues"]) },
-    make("p.verdict", verdict),
-    make("div.actions", functionLink(context, one, "Function"), context.isAdministrator && [
-      pauseButton(context, one, "Pause queue", "Resume queue"),
-      dead > 0 && [replayButton(context, one), deleteButton(context, one)]]),
-    error && make("p.error", error.message),
-    facts([["Results kept", count(one.Queue.Results)], ["Idempotency keys", count(one.Queue.IdempotencyKeys)]]),
-    deferred(one.Queue) > 0 && deferredSection(context, one),
-    section("letters", "Dead letters", order, letters.length > 0 &&
-      make("ul.letters", letters.map((letter, index) => letterRow(context, one, letter, index < DESCRIBED)))));
+function showDeadLetters(context, fn) {
+	const { value, error } = context.load(deadLetterPath(fn), fn);
+	const letters = value?.DeadLetters ?? [];
+	const items = letters.map((letter, index) => letterRow(context, fn, letter, index));
+	const { Dead, Results, IdempotencyKeys } = fn.Queue;
+	const order = Dead > letters.length ? `the oldest ${number(letters.length)}` : "oldest first";
+
+	const icon = symbol(fn.State, fn.State, fn.State);
+	const actions = [pauseButton(context, fn, " queue"), Dead > 0 && letterButtons(context, fn)];
+	context.panel(
+		{ id: queuePath(fn), title: fn.Name, symbol: icon, back: context.href(["queues"]) },
+		make("p.verdict", describeQueue(fn.Queue)),
+		make("div.actions", functionLink(context, fn, "Function"), context.isAdministrator && actions),
+		error && make("p.error", error.message),
+		facts([
+			["Results kept", count(Results)],
+			["Idempotency keys", count(IdempotencyKeys)],
+		]),
+		deferred(fn.Queue) > 0 && deferredSection(context, fn),
+		section("letters", "Dead letters", order, items.length > 0 && make("ul.letters", items)),
+	);
+}
+
+const letterButtons = (context, fn, id) => [
+	replayButton(context, fn, id),
+	deleteButton(context, fn, id),
+];
+
+function describeQueue({ Dead, Paused }) {
+	if (Dead) {
+		return `${plural(Dead, "request")} failed permanently.`;
+	}
+	return Paused
+		? "The queue is paused: requests are stored and not delivered."
+		: "No request has failed permanently.";
 }
 
 /** Lists the first requests that wait for their start time or their ordering key. */
-function deferredSection(context, one) {
-  const { value = [] } = context.load(`async-functions/${routeName(one)}/deferred`, one);
-  const note = deferred(one.Queue) > value.length && `the first ${number(value.length)}`;
-  return section("deferred", "Deferred requests", note, value.length > 0 && make("ul.letters", value.map(({ Id, State, NotBefore }) =>
-    make("li", { key: Id }, make("a.link", { href: context.href(["queues", "-", Id]) }, Id),
-      make("span.outcomes", State === "Blocked" ? "behind an earlier request with its ordering key" : `starts ${time(NotBefore)}`),
-      context.isAdministrator && make("div.actions", cancelButton(context, one, Id))))));
+function deferredSection(context, fn) {
+	const { value = [] } = context.load(`${queuePath(fn)}/deferred`, fn);
+	const note = deferred(fn.Queue) > value.length && `the first ${number(value.length)}`;
+	const items = value.map((request) => deferredRow(context, fn, request));
+	return section(
+		"deferred",
+		"Deferred requests",
+		note,
+		items.length > 0 && make("ul.letters", items),
+	);
 }
 
-const functionLink = (context, one, text) =>
-  make("a.button", { href: context.href(["functions", one.Namespace, one.Owner ?? one.Name]) }, text);
+function deferredRow(context, fn, { Id, State, NotBefore }) {
+	const note =
+		State === "Blocked"
+			? "behind an earlier request with its ordering key"
+			: `starts ${time(NotBefore)}`;
+	return requestRow(context, Id, Id, note, cancelButton(context, fn, Id));
+}
 
-function letterRow(context, one, letter, isDescribed) {
-  const { isAdministrator } = context;
-  const content = isDescribed && isAdministrator ? contentOf(context, one, letter.Id) : null;
-  const title = content ? `${content.Method} ${content.PathAndQuery}` : letter.Id;
-  return make("li", { key: letter.Id },
-    make("a.link", { href: context.href(["queues", "-", letter.Id]) }, title),
-    make("span.outcomes", `${time(letter.EnqueuedAt)} · ${letter.Attempts.map(outcome).join(", ")}`),
-    isAdministrator && make("div.actions", replayButton(context, one, letter.Id), deleteButton(context, one, letter.Id)));
+const requestRow = (context, id, title, note, actions) =>
+	make(
+		"li",
+		{ key: id },
+		make("a.link", { href: context.href(["queues", "-", id]) }, title),
+		make("span.outcomes", note),
+		context.isAdministrator && make("div.actions", actions),
+	);
+
+const functionLink = (context, fn, text) =>
+	make("a.button", { href: context.href(["functions", fn.Namespace, fn.Owner ?? fn.Name]) }, text);
+
+function letterRow(context, fn, { Id, EnqueuedAt, Attempts }, index) {
+	const content = index < DESCRIBED && context.isAdministrator ? contentOf(context, fn, Id) : null;
+	const title = content ? `${content.Method} ${content.PathAndQuery}` : Id;
+	const note = `${time(EnqueuedAt)} · ${Attempts.map(outcome).join(", ")}`;
+	return requestRow(context, Id, title, note, letterButtons(context, fn, Id));
 }
 
 /** Loads a dead letter's request, only once since it never changes. */
-const contentOf = (context, one, id) =>
-  context.load(`async-functions/${routeName(one)}/dead-letters/${id}`, true).value?.Request;
+const contentOf = (context, fn, id) => context.load(deadLetterPath(fn, id), true).value?.Request;
 
 const OUTCOMES = {
-  TimedOut: "timed out", Failed: "connection failed", Returned: "not delivered", GatewayLost: "gateway lost",
-  NoCallback: "no callback", CallbackFailed: "reported a failure", CalledBack: "reported success",
+	TimedOut: "timed out",
+	Failed: "connection failed",
+	Returned: "not delivered",
+	GatewayLost: "gateway lost",
+	NoCallback: "no callback",
+	CallbackFailed: "reported a failure",
+	CalledBack: "reported success",
 };
-const outcome = ({ Outcome, Status }) => (Outcome === "Status" ? String(Status) : OUTCOMES[Outcome] ?? Outcome);
+const outcome = ({ Outcome, Status }) =>
+	Outcome === "Status" ? String(Status) : (OUTCOMES[Outcome] ?? Outcome);
 
 /** Symbol and meaning of each state of a request. */
 const PHASES = {
-  Delayed: ["Asleep", "Waits for its start time."],
-  Blocked: ["Asleep", "Waits for an earlier request with its ordering key."],
-  Ready: ["Starting", "Waits for delivery."],
-  Running: ["Starting", "Is being processed."],
-  Accepted: ["Starting", "The function has accepted it, and reports the result later."],
-  Waiting: ["Starting", "The last attempt failed. Another one follows."],
-  Dead: ["Attention", "Failed permanently."],
-  Succeeded: ["Awake", "Done."],
-  Failed: ["Attention", "Failed permanently."],
-  Deleted: ["Asleep", "Deleted."],
+	Delayed: ["Asleep", "Waits for its start time."],
+	Blocked: ["Asleep", "Waits for an earlier request with its ordering key."],
+	Ready: ["Starting", "Waits for delivery."],
+	Running: ["Starting", "Is being processed."],
+	Accepted: ["Starting", "The function has accepted it, and reports the result later."],
+	Waiting: ["Starting", "The last attempt failed. Another one follows."],
+	Dead: ["Attention", "Failed permanently."],
+	Succeeded: ["Awake", "Done."],
+	Failed: ["Attention", "Failed permanently."],
+	Deleted: ["Asleep", "Deleted."],
 };
 const ENDED = ["Succeeded", "Failed", "Deleted"];
 
 /** Shows the timeline of the request with this id. */
 function showRequest(context, id) {
-  const path = `async-functions/-/elements/${encodeURIComponent(id)}`;
-  const second = Math.floor(Date.now() / 1000);
-  const { value, error } = context.load(path, (known) => (ENDED.includes(known?.State) ? known.State : second));
-  const [icon, meaning] = PHASES[value?.State] ?? ["Asleep", value?.State ?? "Loading…"];
-  const unknown = "No request with this id is known. Requests are remembered for a while after their end.";
-  const verdict = !error ? meaning : error.status === 404 ? unknown : error.message;
-  context.panel({ id: path, title: "Request", symbol: symbol(icon, icon), back: context.href(["queues"]), isWide: true },
-    make("p.sub", make("code", id)), make("p.verdict", verdict), !error && value && requestParts(context, id, value));
+	const path = `async-functions/-/elements/${encodeURIComponent(id)}`;
+	const second = Math.floor(Date.now() / 1000);
+	// Polls each second until the request has ended.
+	const { value, error } = context.load(path, (last) =>
+		ENDED.includes(last?.State) ? last.State : second,
+	);
+
+	const [icon, meaning] = PHASES[value?.State] ?? ["Asleep", value?.State ?? "Loading…"];
+	const verdict = error ? describeError(error) : meaning;
+	context.panel(
+		{
+			id: path,
+			title: "Request",
+			symbol: symbol(icon, icon),
+			back: context.href(["queues"]),
+			isWide: true,
+		},
+		make("p.sub", make("code", id)),
+		make("p.verdict", verdict),
+		!error && value && requestParts(context, id, value),
+	);
+}
+
+const describeError = ({ status, message }) =>
+	status === 404
+		? "No request with this id is known. Requests are remembered for a while after their end."
+		: message;
+
+function attemptRow(attempt, index) {
+	const { StartedAt, EndedAt, RetryAfterSeconds } = attempt;
+	const note = attempt.Error ?? (RetryAfterSeconds && `Retry-After: ${RetryAfterSeconds} s`);
+	const took = duration(new Date(EndedAt) - new Date(StartedAt));
+	return [index, time(StartedAt), [outcome(attempt), note && make("small", note)], took];
 }
 
 function requestParts(context, id, { Function: name, Namespace: namespace, ...queued }) {
-  const owner = context.state.Functions.get(`${namespace}/${name.replace(CALLBACKS, "")}`);
-  const one = owner && { ...owner, Name: name, Owner: owner.Name };
-  const canCancel = context.isAdministrator && ![...ENDED, "Dead"].includes(queued.State);
-  const canChange = one && queued.State === "Dead" && context.isAdministrator;
-  const content = canChange && contentOf(context, one, id);
-  const took = ({ StartedAt, EndedAt }) => duration(new Date(EndedAt) - new Date(StartedAt));
-  const note = (attempt) => attempt.Error ?? (attempt.RetryAfterSeconds && `Retry-After: ${attempt.RetryAfterSeconds} s`);
-  const attempts = queued.Attempts.map((attempt, index) =>
-    [index, time(attempt.StartedAt), [outcome(attempt), note(attempt) && make("small", note(attempt))], took(attempt)]);
-  return [
-    one && make("div.actions", functionLink(context, one, one.Owner), canCancel && cancelButton(context, one, id),
-      canChange && [replayButton(context, one, id), deleteButton(context, one, id)]),
-    facts([["Stored", time(queued.EnqueuedAt)], ["Not before", queued.NotBefore && time(queued.NotBefore)],
-      ["Size", bytes(queued.Bytes)], ["Attempts", count(queued.Tries)]]),
-    section("attempts", "Attempts", "", attempts.length > 0 && plainTable("Attempts", attempts)),
-    section("content", "Content", content && bytes(content.BodyBytes),
-      content && make("pre.output", { tabindex: 0 }, asText(content))),
-  ];
+	const owner = context.state.Functions.get(`${namespace}/${name.replace(CALLBACKS, "")}`);
+	const fn = owner && { ...owner, Name: name, Owner: owner.Name };
+	const canCancel = context.isAdministrator && ![...ENDED, "Dead"].includes(queued.State);
+	const canChange = fn && queued.State === "Dead" && context.isAdministrator;
+	const content = canChange && contentOf(context, fn, id);
+
+	const actions = fn && [
+		functionLink(context, fn, fn.Owner),
+		canCancel && cancelButton(context, fn, id),
+		canChange && letterButtons(context, fn, id),
+	];
+	const output = content && make("pre.output", { tabindex: 0 }, asText(content));
+
+	return [
+		actions && make("div.actions", actions),
+		facts([
+			["Stored", time(queued.EnqueuedAt)],
+			["Not before", queued.NotBefore && time(queued.NotBefore)],
+			["Size", bytes(queued.Bytes)],
+			["Attempts", count(queued.Tries)],
+		]),
+		section("attempts", "Attempts", "", plainTable("Attempts", queued.Attempts.map(attemptRow))),
+		section("content", "Content", content && bytes(content.BodyBytes), output),
+	];
 }
 
 const asText = ({ Method, PathAndQuery, Headers, Body }) =>
-  [`${Method} ${PathAndQuery}`, ...Headers.map(([name, value]) => `${name}: ${value}`), "", Body ?? "(not text)"].join("\n");
+	[
+		`${Method} ${PathAndQuery}`,
+		...Headers.map(([name, value]) => `${name}: ${value}`),
+		"",
+		Body ?? "(not text)",
+	].join("\n");

@@ -16,7 +16,7 @@ use xtask::binaries::{Build, gateway_binary};
 use xtask::interrupts;
 use xtask::terminal::progress;
 
-use crate::measure::{print_table, quantile};
+use crate::measure::{latency_row, print_table, quantile};
 use crate::process::{BenchProcess, TIMEOUT, free_port, loopback, request};
 
 /// Interval between connection attempts. A busy loop would take a core from the function.
@@ -38,53 +38,66 @@ pub(crate) struct ColdstartOptions {
 
 pub(crate) fn run(options: &ColdstartOptions) -> Result<()> {
     let binary = gateway_binary(Build::Dist)?;
-    let expand = |word: &str| word.replace("{slimfaas}", &binary.display().to_string());
-    let words: Vec<String> = options.function.split_whitespace().map(expand).collect();
+    let binary_path = binary.display().to_string();
+    let words: Vec<String> = options
+        .function
+        .split_whitespace()
+        .map(|word| word.replace("{slimfaas}", &binary_path))
+        .collect();
     ensure!(!words.is_empty(), "--function is empty");
+
     let scratch = tempfile::tempdir()?;
     let port = free_port()?;
     let mut gateway = start_gateway(scratch.path(), port, &words, &binary)?;
     // Loads the binary into the page cache.
     start_directly(&words)?;
-    let (mut calls, mut starts) = (Vec::new(), Vec::new());
+
+    let mut calls = Vec::new();
+    let mut starts = Vec::new();
     for number in 1..=options.calls {
-        gateway.wait_until(|| {
-            let status: Value =
-                serde_json::from_str(&request(port, "GET", "/status-function/cold", "")?.body)?;
-            Ok(["NumberReady", "NumberRequested"]
-                .iter()
-                .all(|field| status[*field] == 0))
-        })?;
+        gateway.wait_until(|| is_scaled_to_zero(port))?;
         starts.push(start_directly(&words)?);
-        let start = Instant::now();
-        let answer = request(port, "GET", &format!("/function/cold{}", options.path), "")?;
-        ensure!(
-            answer.status == 200,
-            "the function returned {}: {}",
-            answer.status,
-            answer.body
-        );
-        let millis = answer.first_byte.duration_since(start).as_secs_f64() * 1e3;
+
+        let millis = time_call(port, &options.path)?;
         progress(&format!("call {number}: {millis:.2} ms"));
         calls.push(millis);
     }
-    let own = quantile(starts.iter().copied(), 0.5);
-    let added: Vec<f64> = calls.iter().map(|call| call - own).collect();
-    let row = |name: &str, millis: &[f64]| {
-        let at = |part| format!("{:.2}", quantile(millis.iter().copied(), part));
-        vec![name.to_owned(), at(0.5), at(0.99), at(1.0)]
-    };
-    let rows = [
-        row("call to first byte", &calls),
-        row("function's own start", &starts),
-        row("added by the gateway (call - median start)", &added),
-    ];
-    print_table(
-        &format!("Cold start, {} calls", options.calls),
-        &["", "p50 ms", "p99 ms", "max ms"],
-        &rows,
-    );
+
+    print_results(&calls, &starts);
     Ok(())
+}
+
+fn is_scaled_to_zero(port: u16) -> Result<bool> {
+    let response = request(port, "GET", "/status-function/cold", "")?;
+    let status: Value = serde_json::from_str(&response.body)?;
+    Ok(status["NumberReady"] == 0 && status["NumberRequested"] == 0)
+}
+
+/// Returns the milliseconds until the first byte of the response.
+fn time_call(port: u16, path: &str) -> Result<f64> {
+    let start = Instant::now();
+    let answer = request(port, "GET", &format!("/function/cold{path}"), "")?;
+    ensure!(
+        answer.status == 200,
+        "the function returned {}: {}",
+        answer.status,
+        answer.body
+    );
+    Ok(answer.first_byte.duration_since(start).as_secs_f64() * 1e3)
+}
+
+fn print_results(calls: &[f64], starts: &[f64]) {
+    let median_start = quantile(starts.iter().copied(), 0.5);
+    let added: Vec<f64> = calls.iter().map(|call| call - median_start).collect();
+
+    let series = [
+        ("call to first byte", calls),
+        ("function's own start", starts),
+        ("added by the gateway (call - median start)", &added),
+    ];
+    let rows = series.map(|(name, millis)| latency_row(name, millis, &[0.5, 0.99, 1.0]));
+    let title = format!("Cold start, {} calls", calls.len());
+    print_table(&title, &["", "p50 ms", "p99 ms", "max ms"], &rows);
 }
 
 /// Starts the function without the gateway; returns the milliseconds until it accepts a connection.
@@ -100,16 +113,16 @@ fn start_directly(words: &[String]) -> Result<f64> {
         .args(&words[1..])
         .env("PORT", port.to_string())
         .stdin(Stdio::null())
-        .stdout(Stdio::null());
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+
     let start = Instant::now();
-    let mut child = command
-        .stderr(Stdio::null())
-        .spawn()
-        .context("cannot start the function")?;
+    let mut child = command.spawn().context("cannot start the function")?;
     while TcpStream::connect(loopback(port)).is_err() && start.elapsed() < TIMEOUT {
         std::thread::sleep(POLL);
     }
     let took = start.elapsed();
+
     child.kill()?;
     child.wait()?;
     ensure!(
@@ -123,7 +136,12 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
     let manifest = json!({
         "schemaVersion": 1,
         "name": "coldstart",
-        "cluster": { "nodes": 1, "entrypointPort": free_port()?, "nodeHttpPortBase": port, "raftPortBase": free_port()? },
+        "cluster": {
+            "nodes": 1,
+            "entrypointPort": free_port()?,
+            "nodeHttpPortBase": port,
+            "raftPortBase": free_port()?,
+        },
         "state": { "mode": "ephemeral" },
         "functions": { "cold": {
             "command": words,
@@ -135,8 +153,10 @@ fn start_gateway(dir: &Path, port: u16, words: &[String], binary: &Path) -> Resu
             },
         } },
     });
+
     let file = dir.join("slimfaas.local.yaml");
     std::fs::write(&file, manifest.to_string())?;
+
     let mut command = BenchProcess::command(binary);
     command
         .args(["local", "up", "-f"])

@@ -1,7 +1,7 @@
 //! `bench delays`: stores a million delayed calls, each with an idempotency key, and then measures
 //! how late further calls reach the function after their delay.
 
-use std::sync::mpsc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -12,9 +12,9 @@ use xtask::terminal::progress;
 
 use crate::function;
 use crate::gateways::{BenchGateways, function as function_at, metric};
-use crate::load::{BenchLoad, Protocol, UNIQUE};
-use crate::measure::{measure, memory, print_table, quantile};
-use crate::process::{TIMEOUT, free_port, loopback, request};
+use crate::load::{BenchLoad, HttpExchange, Protocol, UNIQUE};
+use crate::measure::{measure, print_table, quantile};
+use crate::process::{TIMEOUT, free_port, request};
 
 const PATH: &str = "/async-function/later/0";
 /// Calls of one measurement.
@@ -36,73 +36,66 @@ pub(crate) struct DelayOptions {
     calls: usize,
 }
 
-pub(crate) fn run(
-    DelayOptions {
-        nodes,
-        elements,
-        calls,
-    }: &DelayOptions,
-) -> Result<()> {
-    let (binary, scratch, port) = (
-        gateway_binary(Build::Dist)?,
-        tempfile::tempdir()?,
-        free_port()?,
-    );
-    let (sender, delivered) = mpsc::channel();
-    std::thread::spawn(move || function::serve(port, move |time| _ = sender.send(time)));
-    let gateways = BenchGateways::start(
-        &binary,
-        scratch.path(),
-        *nodes,
-        &function_at("later", port, 64),
-    )?;
+pub(crate) fn run(options: &DelayOptions) -> Result<()> {
+    let binary = gateway_binary(Build::Dist)?;
+    let scratch = tempfile::tempdir()?;
+    let port = free_port()?;
+    let deliveries = function::spawn(port);
+    let function = function_at("later", port, 64);
+    let gateways = BenchGateways::start(&binary, scratch.path(), options.nodes, &function)?;
+
+    let mut rows = Vec::new();
+    for _ in 0..options.elements / STEP {
+        rows.push(store_step(&gateways)?);
+    }
+    let head = ["delayed", "keys", "req/s", "RSS MiB of the largest node"];
+    print_table(&format!("{} node(s)", options.nodes), &head, &rows);
+
+    let due_times = send_timed_calls(&gateways, options.calls)?;
+    let lateness = lateness_ms(&due_times, &deliveries)?;
+    print_lateness(&lateness, &gateways.memory_mib()?);
+    Ok(())
+}
+
+/// Stores [`STEP`] calls that are delayed by a day, and returns a row of the table.
+fn store_step(gateways: &BenchGateways) -> Result<Vec<String>> {
     let headers = format!("slimfaas-delay: 86400\r\nidempotency-key: {UNIQUE}\r\n");
     let load = BenchLoad {
-        addresses: gateways.ports.iter().copied().map(loopback).collect(),
-        protocol: Protocol::Http {
-            path: PATH.to_owned(),
-            headers,
-            upload: 256,
-            status: 202,
-            download: 0,
-        },
+        addresses: gateways.addresses(),
+        protocol: Protocol::Http(HttpExchange::enqueue(PATH, &headers, 256)),
         connections: 256,
         window: 1,
         warmup: Duration::ZERO,
         period: Duration::from_secs(600),
         requests: STEP,
     };
-    let mut rows = Vec::new();
-    for _ in 0..elements / STEP {
-        let sample = measure(&load, &gateways.processes)?;
-        let count = |name| metric(gateways.ports[0], name, "").map(|count| count.to_string());
-        let highest = sample.memory_mib.iter().copied().fold(0.0, f64::max);
-        let stored = count("slimfaas_function_queue_delayed_items")?;
-        progress(&format!(
-            "{stored:>8} stored: {:>6.0}/s",
-            sample.requests_per_second
-        ));
-        let keys = count("slimfaas_function_idempotency_keys")?;
-        rows.push(vec![
-            stored,
-            keys,
-            format!("{:.0}", sample.requests_per_second),
-            format!("{highest:.0}"),
-        ]);
-    }
-    print_table(
-        &format!("{nodes} node(s)"),
-        &["delayed", "keys", "req/s", "RSS MiB of the largest node"],
-        &rows,
-    );
+    let sample = measure(&load, &gateways.processes)?;
 
-    let (mut due, delay) = (
-        Vec::new(),
-        format!("slimfaas-delay: {}\r\n", DELAY.as_secs()),
-    );
-    for port in gateways.ports.iter().cycle().take(*calls) {
+    let port = gateways.ports[0];
+    let stored = metric(port, "slimfaas_function_queue_delayed_items", "")?;
+    let rate = sample.requests_per_second;
+    progress(&format!("{stored:>8} stored: {rate:>6.0}/s"));
+
+    let keys = metric(port, "slimfaas_function_idempotency_keys", "")?;
+    Ok(vec![
+        stored.to_string(),
+        keys.to_string(),
+        format!("{rate:.0}"),
+        format_largest(&sample.memory_mib),
+    ])
+}
+
+fn format_largest(mebibytes: &[f64]) -> String {
+    format!("{:.0}", mebibytes.iter().copied().fold(0.0, f64::max))
+}
+
+/// Sends calls with a short delay to the gateways in turn, and returns when each is due.
+fn send_timed_calls(gateways: &BenchGateways, calls: usize) -> Result<Vec<Instant>> {
+    let delay = format!("slimfaas-delay: {}\r\n", DELAY.as_secs());
+    let mut due_times = Vec::new();
+    for port in gateways.ports.iter().cycle().take(calls) {
         interrupts::check()?;
-        due.push(Instant::now() + DELAY);
+        due_times.push(Instant::now() + DELAY);
         let answer = request(*port, "POST", PATH, &delay)?;
         ensure!(
             answer.status == 202,
@@ -112,33 +105,32 @@ pub(crate) fn run(
         );
         std::thread::sleep(INTERVAL);
     }
+    Ok(due_times)
+}
+
+fn lateness_ms(due_times: &[Instant], deliveries: &Receiver<Instant>) -> Result<Vec<f64>> {
+    let mut lateness = Vec::new();
     // The calls fall due in the order in which they were sent.
-    let late = due.into_iter().map(|due| {
-        let called = delivered
+    for due in due_times {
+        let called = deliveries
             .recv_timeout(TIMEOUT)
             .context("a call was not delivered")?;
-        Ok(called
-            .checked_duration_since(due)
-            .context("a call was delivered early")?
-            .as_secs_f64()
-            * 1e3)
-    });
-    let late = late.collect::<Result<Vec<_>>>()?;
-    let highest = gateways
-        .processes
-        .iter()
-        .map(memory)
-        .collect::<Result<Vec<_>>>()?
-        .into_iter()
-        .fold(0.0, f64::max);
+        let late_by = called
+            .checked_duration_since(*due)
+            .context("a call was delivered early")?;
+        lateness.push(late_by.as_secs_f64() * 1e3);
+    }
+    Ok(lateness)
+}
+
+fn print_lateness(millis: &[f64], memory_mib: &[f64]) {
     let mut row = [0.5, 0.99, 1.0]
-        .map(|part| format!("{:.1}", quantile(late.iter().copied(), part)))
+        .map(|part| format!("{:.1}", quantile(millis.iter().copied(), part)))
         .to_vec();
-    row.push(format!("{highest:.0}"));
+    row.push(format_largest(memory_mib));
     print_table(
         "From the end of the delay to the function",
         &["p50 ms", "p99 ms", "max ms", "RSS MiB"],
         &[row],
     );
-    Ok(())
 }

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use xtask::binaries::{Build, gateway_binary};
 use xtask::interrupts;
 use xtask::terminal::{line, progress};
 
 use crate::gateways::{BenchGateways, function, metric};
-use crate::load::{BenchLoad, Protocol};
-use crate::measure::{Sample, disk_syncs, measure, memory, print_table, quantile, write_json};
-use crate::process::{loopback, start_function};
+use crate::load::{BenchLoad, HttpExchange, Protocol};
+use crate::measure::{Sample, disk_syncs, measure, print_table, quantile, write_json};
+use crate::process::start_function;
 
 const NAME: &str = "deep";
 const BODY_BYTES: usize = 1024;
@@ -49,47 +49,84 @@ pub(crate) struct DepthOptions {
     json: Option<PathBuf>,
 }
 
+/// The measurements of one run.
+#[derive(Serialize)]
+struct DepthResults {
+    delivered: DrainProgress,
+    /// Rows with the memory and the file sizes at each stage.
+    stages: Vec<Vec<String>>,
+    steps: Vec<Sample>,
+}
+
 pub(crate) fn run(options: &DepthOptions) -> Result<()> {
-    let DepthOptions {
-        nodes,
-        elements,
-        callers,
-        slots,
-        json,
-    } = options;
     ensure!(
-        *elements > 0 && elements.is_multiple_of(STEP),
+        options.elements > 0 && options.elements.is_multiple_of(STEP),
         "--elements must be a multiple of {STEP}"
     );
+
     let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;
-    let disk = disk_syncs(scratch.path())?;
+    let disk_ms = quantile(disk_syncs(scratch.path())?, 0.5);
     let (_function, port) = start_function(scratch.path())?;
-    let gateways = BenchGateways::start(
-        &binary,
-        scratch.path(),
-        *nodes,
-        &function(NAME, port, *slots),
-    )?;
-    gateways.set_paused(NAME, true)?;
-    let mut stages = vec![stage("before the first call", &gateways, scratch.path())?];
+    let definition = function(NAME, port, options.slots);
+    let gateways = BenchGateways::start(&binary, scratch.path(), options.nodes, &definition)?;
+
+    let results = fill_and_drain(options, &gateways, scratch.path())?;
+
+    print_steps(options, &results.steps);
+    let head = ["", "RSS MiB of each", "files of all, MiB"];
+    print_table("Nodes", &head, &results.stages);
+    print_delivered(&results.delivered, options.slots);
+    line(&format!(
+        "\nthis disk, 4 KiB and fdatasync: p50 {disk_ms:.2} ms"
+    ));
+    write_json(options.json.as_deref(), &results)
+}
+
+fn fill_and_drain(
+    options: &DepthOptions,
+    gateways: &BenchGateways,
+    dir: &Path,
+) -> Result<DepthResults> {
+    gateways.pause(NAME)?;
+    let mut stages = vec![stage("before the first call", gateways, dir)?];
+
+    let steps = fill(options, gateways)?;
+    std::thread::sleep(SETTLE);
+    stages.push(stage("all stored", gateways, dir)?);
+
+    gateways.resume(NAME)?;
+    let (delivered, peaks) = drain(gateways)?;
+    stages.push(vec![
+        "highest while draining".to_owned(),
+        format_list(&peaks),
+        String::new(),
+    ]);
+
+    std::thread::sleep(SETTLE);
+    stages.push(stage("all delivered", gateways, dir)?);
+    Ok(DepthResults {
+        delivered,
+        stages,
+        steps,
+    })
+}
+
+/// Stores all calls, and returns a sample for each [`STEP`] of them.
+fn fill(options: &DepthOptions, gateways: &BenchGateways) -> Result<Vec<Sample>> {
+    let path = format!("/async-function/{NAME}/0");
     let load = BenchLoad {
-        addresses: gateways.ports.iter().copied().map(loopback).collect(),
-        protocol: Protocol::Http {
-            path: format!("/async-function/{NAME}/0"),
-            headers: String::new(),
-            upload: BODY_BYTES,
-            status: 202,
-            download: 0,
-        },
-        connections: *callers,
+        addresses: gateways.addresses(),
+        protocol: Protocol::Http(HttpExchange::enqueue(&path, "", BODY_BYTES)),
+        connections: options.callers,
         window: 1,
         warmup: Duration::ZERO,
         period: STEP_TIMEOUT,
         requests: STEP,
     };
+
     let mut samples = Vec::new();
-    for step in 1..=elements / STEP {
+    for step in 1..=options.elements / STEP {
         let sample = measure(&load, &gateways.processes)?;
         progress(&format!(
             "{:>8} stored: {:>6.0}/s",
@@ -98,49 +135,25 @@ pub(crate) fn run(options: &DepthOptions) -> Result<()> {
         ));
         samples.push(sample);
     }
-    std::thread::sleep(SETTLE);
-    stages.push(stage("all stored", &gateways, scratch.path())?);
-    gateways.set_paused(NAME, false)?;
-    let (delivered, highest) = drain(&gateways)?;
-    stages.push(vec![
-        "highest while draining".to_owned(),
-        each(&highest),
-        String::new(),
-    ]);
-    std::thread::sleep(SETTLE);
-    stages.push(stage("all delivered", &gateways, scratch.path())?);
+    Ok(samples)
+}
 
+fn print_steps(options: &DepthOptions, samples: &[Sample]) {
+    let DepthOptions { nodes, callers, .. } = options;
     let rows: Vec<_> = samples
         .iter()
         .zip(1..)
         .map(|(sample, step)| step_row(step * STEP, sample))
         .collect();
     let title = format!("{nodes} node(s), {callers} callers, {BODY_BYTES} bytes each");
-    print_table(
-        &title,
-        &[
-            "stored",
-            "req/s",
-            "p50 ms",
-            "p99 ms",
-            "RSS MiB of each node",
-        ],
-        &rows,
-    );
-    print_table(
-        "Nodes",
-        &["", "RSS MiB of each", "files of all, MiB"],
-        &stages,
-    );
-    show_delivered(&delivered, *slots);
-    line(&format!(
-        "\nthis disk, 4 KiB and fdatasync: p50 {:.2} ms",
-        quantile(disk, 0.5)
-    ));
-    write_json(
-        json.as_deref(),
-        &json!({ "steps": samples, "stages": stages, "delivered": delivered }),
-    )
+    let head = [
+        "stored",
+        "req/s",
+        "p50 ms",
+        "p99 ms",
+        "RSS MiB of each node",
+    ];
+    print_table(&title, &head, &rows);
 }
 
 fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
@@ -149,23 +162,19 @@ fn step_row(stored: u64, sample: &Sample) -> Vec<String> {
         format!("{:.0}", sample.requests_per_second),
         format!("{:.2}", sample.p50_micros / 1e3),
         format!("{:.2}", sample.p99_micros / 1e3),
-        each(&sample.memory_mib),
+        format_list(&sample.memory_mib),
     ]
 }
 
 /// Memory of each node, and the size of all files.
 fn stage(name: &str, gateways: &BenchGateways, dir: &Path) -> Result<Vec<String>> {
-    let memory = gateways
-        .processes
-        .iter()
-        .map(memory)
-        .collect::<Result<Vec<_>>>()?;
+    let memory = gateways.memory_mib()?;
     let sizes = xtask::packages::output(std::process::Command::new("du").args(["-sm"]).arg(dir))?;
     let size = sizes.split_whitespace().next().unwrap_or_default();
-    Ok(vec![name.to_owned(), each(&memory), size.to_owned()])
+    Ok(vec![name.to_owned(), format_list(&memory), size.to_owned()])
 }
 
-fn each(mebibytes: &[f64]) -> String {
+fn format_list(mebibytes: &[f64]) -> String {
     mebibytes
         .iter()
         .map(|value| format!("{value:.0}"))
@@ -176,50 +185,57 @@ fn each(mebibytes: &[f64]) -> String {
 /// Waits until all queued requests are delivered. Returns each node's highest memory too.
 fn drain(gateways: &BenchGateways) -> Result<(DrainProgress, Vec<f64>)> {
     let start = Instant::now();
-    let count = |name| metric(gateways.ports[0], name, &format!("function=\"{NAME}\""));
-    let stored = count("slimfaas_async_enqueued_total")?;
-    let (mut delivered, mut highest) = (vec![(0.0, 0)], vec![0.0; gateways.processes.len()]);
-    let (mut last, mut deadline) = (0, start + STEP_TIMEOUT);
-    while last < stored {
+    let port = gateways.ports[0];
+    let label = format!("function=\"{NAME}\"");
+    let stored = metric(port, "slimfaas_async_enqueued_total", &label)?;
+
+    let mut delivered = vec![(0.0, 0)];
+    let mut peaks = vec![0.0; gateways.processes.len()];
+    let mut reported = 0;
+    let mut deadline = start + STEP_TIMEOUT;
+    while reported < stored {
         std::thread::sleep(INTERVAL);
         interrupts::check()?;
-        let done = count("slimfaas_async_succeeded_total")?;
+
+        let done = metric(port, "slimfaas_async_succeeded_total", &label)?;
         delivered.push((start.elapsed().as_secs_f64(), done));
-        for (highest, process) in highest.iter_mut().zip(&gateways.processes) {
-            *highest = memory(process)?.max(*highest);
+        for (peak, current) in peaks.iter_mut().zip(gateways.memory_mib()?) {
+            *peak = current.max(*peak);
         }
-        if done >= last + STEP || done == stored {
+
+        if done >= reported + STEP || done == stored {
             progress(&format!("{done:>8} of {stored} delivered"));
-            (last, deadline) = (done, Instant::now() + STEP_TIMEOUT);
+            reported = done;
+            deadline = Instant::now() + STEP_TIMEOUT;
         }
         ensure!(
             Instant::now() < deadline,
             "deliveries stalled at {done} of {stored}"
         );
     }
-    Ok((delivered, highest))
+    Ok((delivered, peaks))
 }
 
 /// Prints the rate of each quarter of the calls.
-fn show_delivered(delivered: &[(f64, u64)], slots: u32) {
-    let all = delivered.last().map_or(0, |(_, count)| *count);
-    let reached = |quarter: u64| {
-        delivered
-            .iter()
-            .find(|(_, count)| *count >= all * quarter / 4)
-            .copied()
-            .unwrap_or_default()
-    };
-    let rows = (1..=4).map(|quarter| {
-        let (from, to) = (reached(quarter - 1), reached(quarter));
-        vec![
-            format!("quarter {quarter}"),
-            format!("{:.0}", (to.1 - from.1) as f64 / (to.0 - from.0)),
-        ]
-    });
-    print_table(
-        &format!("Delivered to a function with {slots} slots"),
-        &["", "calls/s"],
-        &rows.collect::<Vec<_>>(),
-    );
+fn print_delivered(delivered: &DrainProgress, slots: u32) {
+    let mut rows = Vec::new();
+    for quarter in 1..=4 {
+        let (start_seconds, start_count) = end_of_quarter(delivered, quarter - 1);
+        let (end_seconds, end_count) = end_of_quarter(delivered, quarter);
+        let rate = (end_count - start_count) as f64 / (end_seconds - start_seconds);
+        rows.push(vec![format!("quarter {quarter}"), format!("{rate:.0}")]);
+    }
+
+    let title = format!("Delivered to a function with {slots} slots");
+    print_table(&title, &["", "calls/s"], &rows);
+}
+
+/// Returns the first reading at which so many quarters of all calls were delivered.
+fn end_of_quarter(delivered: &DrainProgress, quarter: u64) -> (f64, u64) {
+    let total = delivered.last().map_or(0, |(_, count)| *count);
+    delivered
+        .iter()
+        .find(|(_, count)| *count >= total * quarter / 4)
+        .copied()
+        .unwrap_or_default()
 }

@@ -2,6 +2,7 @@
 //! responds.
 
 use std::net::TcpListener;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +12,7 @@ use xtask::binaries::{Build, gateway_binary};
 use xtask::interrupts;
 use xtask::terminal::progress;
 
-use crate::measure::{print_table, quantile};
+use crate::measure::{latency_row, print_table};
 use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 
 /// Interval between events, and the publisher's maximum wait. Both cases use the same interval,
@@ -29,53 +30,67 @@ pub(crate) struct FanOutOptions {
 }
 
 pub(crate) fn run(options: &FanOutOptions) -> Result<()> {
-    let mut command = BenchProcess::command(gateway_binary(Build::Dist)?);
+    let binary = gateway_binary(Build::Dist)?;
     let scratch = tempfile::tempdir()?;
     let responsive = (0..options.subscribers)
         .map(|_| start_function(scratch.path()))
         .collect::<Result<Vec<_>>>()?;
     // The kernel accepts its connections, and nothing reads them.
     let silent = TcpListener::bind(loopback(0))?;
+
     let mut functions = vec![subscriber(silent.local_addr()?.port(), "hanging")];
-    functions.extend(
-        responsive
-            .iter()
-            .map(|(_, port)| subscriber(*port, "baseline,hanging")),
-    );
+    for (_, port) in &responsive {
+        functions.push(subscriber(*port, "baseline,hanging"));
+    }
     let port = free_port()?;
-    command
-        .arg("gateway")
-        .env("SlimFaas__Store__Directory", "none");
-    command.env(
-        "MOCK_KUBERNETES_FUNCTIONS",
-        json!({ "Functions": functions }).to_string(),
-    );
-    command
-        .env("SLIMFAAS_PORTS", port.to_string())
-        .env("SlimFaas__DrainTimeoutSeconds", "0");
-    let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
-    gateway
-        .wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;
+    let _gateway = start_gateway(&binary, scratch.path(), port, &functions)?;
 
     let mut rows = Vec::new();
     for (event, case) in [("baseline", "all respond"), ("hanging", "one more hangs")] {
         progress(case);
-        let mut millis = Vec::new();
-        for _ in 0..options.events {
-            interrupts::check()?;
-            let start = Instant::now();
-            millis.extend(publish(port, event, options.subscribers)?);
-            std::thread::sleep(INTERVAL.saturating_sub(start.elapsed()));
-        }
-        let at = |part| format!("{:.2}", quantile(millis.iter().copied(), part));
-        rows.push(vec![case.to_owned(), at(0.5), at(0.99), at(1.0)]);
+        let millis = publish_series(options, port, event)?;
+        rows.push(latency_row(case, &millis, &[0.5, 0.99, 1.0]));
     }
+
     let title = format!(
         "Delivery of {} events to {} subscribers",
         options.events, options.subscribers
     );
     print_table(&title, &["", "p50 ms", "p99 ms", "max ms"], &rows);
     Ok(())
+}
+
+fn start_gateway(
+    binary: &Path,
+    dir: &Path,
+    port: u16,
+    functions: &[Value],
+) -> Result<BenchProcess> {
+    let definitions = json!({ "Functions": functions });
+    let mut command = BenchProcess::command(binary);
+    command
+        .arg("gateway")
+        .env("SlimFaas__Store__Directory", "none")
+        .env("MOCK_KUBERNETES_FUNCTIONS", definitions.to_string())
+        .env("SLIMFAAS_PORTS", port.to_string())
+        .env("SlimFaas__DrainTimeoutSeconds", "0");
+
+    let mut gateway = BenchProcess::start("gateway", dir, &mut command)?;
+    gateway
+        .wait_until(|| Ok(request(port, "POST", "/publish-event/baseline", "")?.status == 204))?;
+    Ok(gateway)
+}
+
+/// Publishes an event each [`INTERVAL`], and returns the latencies of all deliveries.
+fn publish_series(options: &FanOutOptions, port: u16, event: &str) -> Result<Vec<f64>> {
+    let mut millis = Vec::new();
+    for _ in 0..options.events {
+        interrupts::check()?;
+        let start = Instant::now();
+        millis.extend(publish(port, event, options.subscribers)?);
+        std::thread::sleep(INTERVAL.saturating_sub(start.elapsed()));
+    }
+    Ok(millis)
 }
 
 /// Describes a function at `port` that subscribes to the comma-separated `events`.
@@ -95,6 +110,7 @@ fn publish(port: u16, event: &str, expected: usize) -> Result<Vec<f64>> {
     );
     let response = request(port, "POST", &format!("/publish-event/{event}"), &prefer)?;
     let report: Value = serde_json::from_str(&response.body)?;
+
     let deliveries = report["Deliveries"]
         .as_array()
         .context("the report lists no deliveries")?;
@@ -104,6 +120,7 @@ fn publish(port: u16, event: &str, expected: usize) -> Result<Vec<f64>> {
     let millis: Vec<f64> = delivered
         .filter_map(|delivery| delivery["Milliseconds"].as_f64())
         .collect();
+
     ensure!(
         millis.len() == expected,
         "expected {expected} successful deliveries: {report}"

@@ -4,6 +4,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -14,11 +15,24 @@ use crate::process::{head_length, loopback};
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
 
+/// Serves on a new thread. Returns the times at which requests are complete.
+pub(crate) fn spawn(port: u16) -> mpsc::Receiver<Instant> {
+    let (sender, calls) = mpsc::channel();
+    std::thread::spawn(move || {
+        serve(port, move |time| {
+            // The receiver is dropped when the benchmark has ended.
+            let _ = sender.send(time);
+        })
+    });
+    calls
+}
+
 /// Serves until the process ends. `on_call` gets the time at which each request was complete.
 pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'static) -> Result<()> {
     let listener = TcpListener::bind(loopback(port)).context("cannot bind the function's port")?;
     for stream in listener.incoming() {
-        let (stream, on_call) = (stream?, on_call.clone());
+        let stream = stream?;
+        let on_call = on_call.clone();
         std::thread::spawn(move || {
             if let Err(error) = serve_connection(stream, on_call) {
                 failure(&format!("function: {error:#}"));
@@ -30,14 +44,19 @@ pub(crate) fn serve(port: u16, on_call: impl Fn(Instant) + Clone + Send + 'stati
 
 fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<()> {
     stream.set_nodelay(true)?;
-    let (mut buffer, mut filled) = (vec![0; BUFFER_BYTES], 0);
-    let (mut response, mut response_body) = (response(0, false), (0, false));
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut filled = 0;
+    // The response is rendered again only when a request asks for another body.
+    let mut body = RequestedBody::default();
+    let mut response = body.response();
+
     loop {
         match stream.read(&mut buffer[filled..]) {
             // Clients and proxies may reset connections when they end.
             Ok(0) | Err(_) => return Ok(()),
             Ok(read) => filled += read,
         }
+
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut request = httparse::Request::new(&mut headers);
         let httparse::Status::Complete(head) = request.parse(&buffer[..filled])? else {
@@ -49,18 +68,14 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
             buffer.resize(buffer.len().max(end), 0);
             continue;
         }
-        let path = request.path.unwrap_or_default();
-        let bytes = path
-            .rsplit('/')
-            .next()
-            .unwrap_or_default()
-            .parse()
-            .unwrap_or(0);
-        let is_chunked = path.starts_with("/chunked/");
+
+        let requested = RequestedBody::from_path(request.path.unwrap_or_default());
         on_call(Instant::now());
         filled = 0;
-        if (bytes, is_chunked) != response_body {
-            (response, response_body) = (self::response(bytes, is_chunked), (bytes, is_chunked));
+
+        if requested != body {
+            body = requested;
+            response = body.response();
         }
         if stream.write_all(&response).is_err() {
             return Ok(());
@@ -68,14 +83,29 @@ fn serve_connection(mut stream: TcpStream, on_call: impl Fn(Instant)) -> Result<
     }
 }
 
-fn response(bytes: usize, is_chunked: bool) -> Vec<u8> {
-    const START: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n";
-    let body = "x".repeat(bytes);
-    match is_chunked {
-        true => {
-            format!("{START}transfer-encoding: chunked\r\n\r\n{bytes:x}\r\n{body}\r\n0\r\n\r\n")
-                .into_bytes()
+#[derive(Clone, Copy, Default, PartialEq)]
+struct RequestedBody {
+    bytes: usize,
+    is_chunked: bool,
+}
+
+impl RequestedBody {
+    fn from_path(path: &str) -> Self {
+        let last_segment = path.rsplit('/').next().unwrap_or_default();
+        Self {
+            bytes: last_segment.parse().unwrap_or(0),
+            is_chunked: path.starts_with("/chunked/"),
         }
-        false => format!("{START}content-length: {bytes}\r\n\r\n{body}").into_bytes(),
+    }
+
+    fn response(self) -> Vec<u8> {
+        let bytes = self.bytes;
+        let body = "x".repeat(bytes);
+        let framed = if self.is_chunked {
+            format!("transfer-encoding: chunked\r\n\r\n{bytes:x}\r\n{body}\r\n0\r\n\r\n")
+        } else {
+            format!("content-length: {bytes}\r\n\r\n{body}")
+        };
+        format!("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n{framed}").into_bytes()
     }
 }

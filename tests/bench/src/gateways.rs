@@ -1,24 +1,28 @@
 //! Gateway nodes on loopback that store asynchronous calls together.
 
+use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::process::{BenchProcess, free_port, request};
+use crate::measure::memory;
+use crate::process::{BenchProcess, free_ports, loopback, request};
 
 /// Admin token and peer key of the benchmark's nodes.
 const SECRET: &str = "the secret of a benchmark's gateways";
 
 /// A function at `port` with `slots` asynchronous calls at once, each of up to an hour.
 pub(crate) fn function(name: &str, port: u16, slots: u32) -> Value {
+    let configuration = json!({ "DefaultAsync": { "HttpTimeout": 3600 } });
     json!({
         "Name": name,
         "Url": format!("http://127.0.0.1:{port}"),
         "Annotations": {
             "SlimFaas/NumberParallelRequest": slots.to_string(),
             "SlimFaas/NumberParallelRequestPerPod": slots.to_string(),
-            "SlimFaas/Configuration": json!({ "DefaultAsync": { "HttpTimeout": 3600 } }).to_string(),
+            "SlimFaas/Configuration": configuration.to_string(),
         },
     })
 }
@@ -33,62 +37,56 @@ impl BenchGateways {
     pub(crate) fn start(binary: &Path, dir: &Path, count: usize, function: &Value) -> Result<Self> {
         let secret = dir.join("secret");
         std::fs::write(&secret, SECRET)?;
-        let ports = || (0..count).map(|_| free_port()).collect::<Result<Vec<_>>>();
-        let (ports, peers) = (ports()?, ports()?);
-        let nodes = peers
-            .iter()
-            .enumerate()
-            .map(|(node, port)| format!("slimfaas-{node}=127.0.0.1:{port}"));
-        let nodes = nodes.collect::<Vec<_>>().join(",");
+        let ports = free_ports(count)?;
+        let peer_ports = free_ports(count)?;
         let functions = json!({ "Functions": [function] }).to_string();
+
         let mut processes = Vec::new();
-        for (node, (port, peer)) in ports.iter().zip(&peers).enumerate() {
+        for (node, port) in ports.iter().enumerate() {
             let name = format!("slimfaas-{node}");
             let mut command = BenchProcess::command(binary);
             command
                 .arg("gateway")
-                .env("MOCK_KUBERNETES_FUNCTIONS", &functions);
-            command
+                .env("MOCK_KUBERNETES_FUNCTIONS", &functions)
                 .env("SLIMFAAS_PORTS", port.to_string())
-                .env("SlimFaas__Listen__Address", "127.0.0.1");
-            command
+                .env("SlimFaas__Listen__Address", "127.0.0.1")
                 .env("SlimFaas__Store__Directory", dir.join(&name))
-                .env("SlimFaas__Hostname", &name);
-            command.env("SlimFaas__AdminTokenFile", &secret);
-            // More than any benchmark stores.
-            for (limit, value) in [("Elements", "100000000"), ("Bytes", "64GiB")] {
-                command.env(format!("SlimFaas__Queue__{limit}"), value);
-                command.env(format!("SlimFaas__Queue__{limit}PerFunction"), value);
-            }
+                .env("SlimFaas__Hostname", &name)
+                .env("SlimFaas__AdminTokenFile", &secret);
+            lift_queue_limits(&mut command);
             if count > 1 {
-                command
-                    .env("SlimFaas__Peer__Port", peer.to_string())
-                    .env("SlimFaas__Peer__KeyFile", &secret);
-                command.env("SlimFaas__Peer__Nodes", &nodes);
+                configure_peers(&mut command, node, &peer_ports, &secret);
             }
             processes.push(BenchProcess::start(&name, dir, &mut command)?);
         }
+
         for (process, port) in processes.iter_mut().zip(&ports) {
-            process.wait_until(|| {
-                let is_ready = request(*port, "GET", "/ready", "")?.status == 200;
-                Ok(is_ready && metric(*port, "slimfaas_store_voters", "")? == count as u64)
-            })?;
+            process.wait_until(|| is_ready(*port, count))?;
         }
         Ok(Self { processes, ports })
     }
 
-    /// Pauses or resumes deliveries to a function.
-    pub(crate) fn set_paused(&self, function: &str, paused: bool) -> Result<()> {
-        let path = format!(
-            "/async-functions/{function}/{}",
-            if paused { "pause" } else { "resume" }
-        );
-        let answer = request(
-            self.ports[0],
-            "POST",
-            &path,
-            &format!("authorization: Bearer {SECRET}\r\n"),
-        )?;
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.ports.iter().copied().map(loopback).collect()
+    }
+
+    /// Returns the resident memory of each node.
+    pub(crate) fn memory_mib(&self) -> Result<Vec<f64>> {
+        self.processes.iter().map(memory).collect()
+    }
+
+    /// Pauses deliveries to a function.
+    pub(crate) fn pause(&self, function: &str) -> Result<()> {
+        self.post_as_admin(&format!("/async-functions/{function}/pause"))
+    }
+
+    pub(crate) fn resume(&self, function: &str) -> Result<()> {
+        self.post_as_admin(&format!("/async-functions/{function}/resume"))
+    }
+
+    fn post_as_admin(&self, path: &str) -> Result<()> {
+        let authorization = format!("authorization: Bearer {SECRET}\r\n");
+        let answer = request(self.ports[0], "POST", path, &authorization)?;
         ensure!(
             answer.status == 204,
             "POST {path}: status {}: {}",
@@ -97,6 +95,33 @@ impl BenchGateways {
         );
         Ok(())
     }
+}
+
+/// Allows more than any benchmark stores.
+fn lift_queue_limits(command: &mut Command) {
+    for (limit, value) in [("Elements", "100000000"), ("Bytes", "64GiB")] {
+        command.env(format!("SlimFaas__Queue__{limit}"), value);
+        command.env(format!("SlimFaas__Queue__{limit}PerFunction"), value);
+    }
+}
+
+fn configure_peers(command: &mut Command, node: usize, peer_ports: &[u16], key_file: &Path) {
+    let peers: Vec<_> = peer_ports
+        .iter()
+        .enumerate()
+        .map(|(peer, port)| format!("slimfaas-{peer}=127.0.0.1:{port}"))
+        .collect();
+    command
+        .env("SlimFaas__Peer__Port", peer_ports[node].to_string())
+        .env("SlimFaas__Peer__KeyFile", key_file)
+        .env("SlimFaas__Peer__Nodes", peers.join(","));
+}
+
+fn is_ready(port: u16, voters: usize) -> Result<bool> {
+    if request(port, "GET", "/ready", "")?.status != 200 {
+        return Ok(false);
+    }
+    Ok(metric(port, "slimfaas_store_voters", "")? == voters as u64)
 }
 
 /// The sum of a metric's series with this label, as the node at `port` reports them.

@@ -47,13 +47,6 @@ pub(crate) fn settings_ack() -> Vec<u8> {
 /// Returns a request that needs [`next_stream`] before each use. Both texts must be shorter than
 /// 127 bytes.
 pub(crate) fn request(authority: &str, path: &str) -> Vec<u8> {
-    let literal = |name, value: &str| {
-        [
-            &[name, u8::try_from(value.len()).expect("it is short")],
-            value.as_bytes(),
-        ]
-        .concat()
-    };
     let block = [
         vec![METHOD_GET, SCHEME_HTTP],
         literal(PATH, path),
@@ -61,6 +54,12 @@ pub(crate) fn request(authority: &str, path: &str) -> Vec<u8> {
     ]
     .concat();
     frame(HEADERS, END_STREAM | END_HEADERS, &block)
+}
+
+/// Encodes a header whose name is in the static table, without indexing or Huffman coding.
+fn literal(name: u8, value: &str) -> Vec<u8> {
+    let length = u8::try_from(value.len()).expect("it is short");
+    [&[name, length], value.as_bytes()].concat()
 }
 
 /// Gives a request the next odd stream id.
@@ -75,24 +74,31 @@ pub(crate) fn next_stream(request: &mut [u8]) {
 pub(crate) enum ServerFrame {
     Settings,
     /// Bytes of a response's body, and whether they are its last.
-    Data(usize, bool),
+    Data {
+        bytes: usize,
+        is_last: bool,
+    },
     Other,
 }
 
 /// Returns the first frame with its length, or `None` while it is incomplete. Fails for an
 /// unsuccessful response.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(usize, ServerFrame)>> {
-    let Some((&[high, middle, low, kind, flags, ..], rest)) =
-        bytes.split_first_chunk::<HEADER_BYTES>()
-    else {
+    let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
-    let Some(payload) = rest.get(..u32::from_be_bytes([0, high, middle, low]) as usize) else {
+    let [high, middle, low, kind, flags, ..] = *header;
+    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+    let Some(payload) = rest.get(..length) else {
         return Ok(None);
     };
+
     let frame = match kind {
         SETTINGS if flags & ACK == 0 => ServerFrame::Settings,
-        DATA => ServerFrame::Data(payload.len(), flags & END_STREAM != 0),
+        DATA => ServerFrame::Data {
+            bytes: length,
+            is_last: flags & END_STREAM != 0,
+        },
         HEADERS => {
             ensure!(
                 payload.first() == Some(&STATUS_200),

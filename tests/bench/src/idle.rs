@@ -30,26 +30,30 @@ pub(crate) fn run(options: &IdleOptions) -> Result<()> {
     gateway_settings(&mut command, port, function_port, 2);
     let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", PATH, "")?.status == 200))?;
+
     let before = memory(&gateway)?;
     let mut connections = Vec::with_capacity(options.connections);
     for _ in 0..options.connections {
-        let mut connection = TcpStream::connect(loopback(port))?;
-        write!(connection, "GET {PATH} HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
-        let mut response = [0; 1024];
-        let length = connection.read(&mut response)?;
-        ensure!(
-            response[..length].starts_with(b"HTTP/1.1 200"),
-            "{}",
-            String::from_utf8_lossy(&response[..length])
-        );
-        connections.push(connection);
+        connections.push(connect_and_call(port)?);
     }
     std::thread::sleep(Duration::from_secs(1));
     let after = memory(&gateway)?;
+
     let each = (after - before) * 1024.0 / options.connections as f64;
     line(&format!(
         "{} idle connections: {after:.0} MiB, {before:.0} without, {each:.1} KiB each",
         connections.len()
     ));
     Ok(())
+}
+
+fn connect_and_call(port: u16) -> Result<TcpStream> {
+    let mut connection = TcpStream::connect(loopback(port))?;
+    write!(connection, "GET {PATH} HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
+
+    let mut buffer = [0; 1024];
+    let length = connection.read(&mut buffer)?;
+    let response = String::from_utf8_lossy(&buffer[..length]);
+    ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+    Ok(connection)
 }

@@ -2,6 +2,7 @@
 //! is stable within 1 % on any machine of an architecture, so it reveals regressions that timings
 //! would hide.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use xtask::binaries::{Build, gateway_binary};
 use xtask::packages;
 use xtask::terminal::line;
 
-use crate::load::{BenchLoad, Protocol};
+use crate::load::{BenchLoad, HttpExchange, Protocol};
 use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 use crate::sync::gateway_settings;
 
@@ -32,9 +33,26 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
         packages::find("valgrind").is_some(),
         "valgrind is not installed"
     );
+
     let scratch = tempfile::tempdir()?;
     let (_function, function_port) = start_function(scratch.path())?;
     let port = free_port()?;
+    let gateway = start_gateway(scratch.path(), port, function_port)?;
+    let calls = send_instrumented_calls(&gateway, port)?;
+
+    // Valgrind reports its count when the process exits.
+    drop(gateway);
+    let per_call = read_count(&scratch.path().join("gateway.log"))? / calls;
+    line(&format!("a call takes {per_call} instructions"));
+    ensure!(
+        options.at_most.is_none_or(|limit| per_call <= limit),
+        "more than {:?}: see docs/benchmarks.md",
+        options.at_most
+    );
+    Ok(())
+}
+
+fn start_gateway(dir: &Path, port: u16, function_port: u16) -> Result<BenchProcess> {
     let mut command = BenchProcess::command("valgrind");
     command.args([
         "--tool=callgrind",
@@ -43,50 +61,43 @@ pub(crate) fn run(options: &InstructionOptions) -> Result<()> {
     ]);
     command.arg(gateway_binary(Build::Release)?);
     gateway_settings(&mut command, port, function_port, 1);
-    let mut gateway = BenchProcess::start("gateway", scratch.path(), &mut command)?;
+
+    let mut gateway = BenchProcess::start("gateway", dir, &mut command)?;
     gateway.wait_until(|| Ok(request(port, "GET", PATH, "")?.status == 200))?;
+    Ok(gateway)
+}
+
+/// Returns the number of calls during which instructions were counted.
+fn send_instrumented_calls(gateway: &BenchProcess, port: u16) -> Result<u64> {
     let load = BenchLoad {
         addresses: vec![loopback(port)],
-        protocol: Protocol::Http {
-            path: PATH.to_owned(),
-            headers: String::new(),
-            upload: 0,
-            status: 200,
-            download: 64,
-        },
+        protocol: Protocol::Http(HttpExchange::get(PATH, 64)),
         connections: 1,
         window: 1,
         warmup: Duration::from_secs(1),
         period: PERIOD,
         requests: CALLS,
     };
-    let count = |state: &str| -> Result<()> {
-        let done = Command::new("callgrind_control")
-            .args(["-i", state, &gateway.id().to_string()])
-            .output()?;
-        ensure!(
-            done.status.success(),
-            "callgrind_control: {}",
-            String::from_utf8_lossy(&done.stderr)
-        );
-        Ok(())
-    };
-    let calls = load.run(|| count("on"))?.histogram.len();
-    count("off")?;
-    drop(gateway);
-    let log = std::fs::read_to_string(scratch.path().join("gateway.log"))?;
-    let collected = log.lines().find_map(|line| line.split_once("Collected : "));
-    let instructions: u64 = collected
-        .context("valgrind has counted nothing")?
-        .1
-        .trim()
-        .parse()?;
-    let each = instructions / calls;
-    line(&format!("a call takes {each} instructions"));
-    ensure!(
-        options.at_most.is_none_or(|most| each <= most),
-        "more than {:?}: see docs/benchmarks.md",
-        options.at_most
-    );
+
+    let latencies = load.run(|| set_instrumentation(gateway, "on"))?;
+    set_instrumentation(gateway, "off")?;
+    Ok(latencies.histogram.len())
+}
+
+fn set_instrumentation(gateway: &BenchProcess, state: &str) -> Result<()> {
+    let output = Command::new("callgrind_control")
+        .args(["-i", state, &gateway.id().to_string()])
+        .output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "callgrind_control: {stderr}");
     Ok(())
+}
+
+fn read_count(log: &Path) -> Result<u64> {
+    let text = std::fs::read_to_string(log)?;
+    let (_, count) = text
+        .lines()
+        .find_map(|line| line.split_once("Collected : "))
+        .context("valgrind has counted nothing")?;
+    Ok(count.trim().parse()?)
 }

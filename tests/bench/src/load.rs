@@ -20,6 +20,11 @@ use crate::process::{TIMEOUT, head_length};
 
 /// Buffer size in bytes; it fits a 64 KiB body with its head.
 const BUFFER_BYTES: usize = 80 * 1024;
+/// Range and precision of the recorded latencies.
+const LATENCY_MAX_NANOS: u64 = 60_000_000_000;
+const SIGNIFICANT_DIGITS: u8 = 3;
+const EVENTS_PER_WAIT: usize = 128;
+const CRLF: &[u8] = b"\r\n";
 
 /// The header with which each request gets a connection of its own.
 pub(crate) const CONNECTION_CLOSE: &str = "connection: close\r\n";
@@ -31,17 +36,12 @@ pub(crate) const UNIQUE: &str = "################################";
 /// The request to send and the response to expect.
 #[derive(Clone)]
 pub(crate) enum Protocol {
-    /// Sends `GET`, or `POST` with `upload` bytes; expects `status` and `download` bytes.
-    /// `headers` are complete lines; without `Host`, the server's address is sent.
-    Http {
+    Http(HttpExchange),
+    /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download` bytes.
+    Http2 {
         path: String,
-        headers: String,
-        upload: usize,
-        status: u16,
         download: usize,
     },
-    /// Sends `GET` over HTTP/2 with prior knowledge; expects status 200 and `download` bytes.
-    Http2 { path: String, download: usize },
     /// Publishes to a subject of JetStream, which acknowledges on the reply subject.
     Nats {
         subject: &'static str,
@@ -54,6 +54,95 @@ pub(crate) enum Protocol {
         upload: usize,
         replicated: bool,
     },
+}
+
+/// Sends `GET`, or `POST` with `upload` bytes; expects `status` and `download` bytes.
+#[derive(Clone)]
+pub(crate) struct HttpExchange {
+    pub(crate) path: String,
+    /// Complete lines; without `Host`, the server's address is sent.
+    pub(crate) headers: String,
+    pub(crate) upload: usize,
+    status: u16,
+    download: usize,
+}
+
+impl HttpExchange {
+    pub(crate) fn get(path: &str, download: usize) -> Self {
+        Self {
+            path: path.to_owned(),
+            headers: String::new(),
+            upload: 0,
+            status: 200,
+            download,
+        }
+    }
+
+    /// An asynchronous call.
+    pub(crate) fn enqueue(path: &str, headers: &str, upload: usize) -> Self {
+        Self {
+            path: path.to_owned(),
+            headers: headers.to_owned(),
+            upload,
+            status: 202,
+            download: 0,
+        }
+    }
+
+    fn request(&self, address: SocketAddr) -> Vec<u8> {
+        let Self { path, headers, .. } = self;
+        let host = if headers.starts_with("host:") {
+            String::new()
+        } else {
+            format!("host: {address}\r\n")
+        };
+
+        let head = match self.upload {
+            0 => format!("GET {path} HTTP/1.1\r\n{host}{headers}\r\n"),
+            size => {
+                format!("POST {path} HTTP/1.1\r\n{host}{headers}content-length: {size}\r\n\r\n")
+            }
+        };
+        [head.into_bytes(), filler(self.upload)].concat()
+    }
+
+    fn parse(&self, bytes: &[u8]) -> ParseResult {
+        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut response = httparse::Response::new(&mut headers);
+        let httparse::Status::Complete(head) = response.parse(bytes)? else {
+            return Ok(None);
+        };
+
+        let (body_bytes, end) = if let Some(length) = head_length(response.headers)? {
+            (length, head + length)
+        } else if let Some(length) = chunked_length(&bytes[head..]) {
+            (length, bytes.len())
+        } else {
+            return Ok(None);
+        };
+
+        ensure!(
+            response.code == Some(self.status) && body_bytes == self.download,
+            "expected status {} and {} bytes, received {}",
+            self.status,
+            self.download,
+            String::from_utf8_lossy(&bytes[..head])
+        );
+        if bytes.len() < end {
+            return Ok(None);
+        }
+        Ok(Some((end, LoadMessage::Answer)))
+    }
+}
+
+/// Returns the length of a complete chunked body. The benchmark's function only sends `x`.
+fn chunked_length(body: &[u8]) -> Option<usize> {
+    let chunks = body.strip_suffix(b"\r\n0\r\n\r\n")?;
+    Some(chunks.iter().filter(|byte| **byte == b'x').count())
+}
+
+fn filler(bytes: usize) -> Vec<u8> {
+    vec![b'u'; bytes]
 }
 
 pub(crate) struct BenchLoad {
@@ -83,9 +172,12 @@ impl BenchLoad {
         for (number, address) in (0..self.connections).zip(self.addresses.iter().cycle()) {
             let mut connection = LoadConnection::open(&self.protocol, *address, number)?;
             connection.register(&epoll, number as u64)?;
-            (0..self.window).for_each(|_| connection.begin());
+            for _ in 0..self.window {
+                connection.begin();
+            }
             connections.push(connection);
         }
+
         run_for(&epoll, &mut connections, self.warmup, u64::MAX)?;
         on_start()?;
         run_for(&epoll, &mut connections, self.period, self.requests)
@@ -98,41 +190,43 @@ fn run_for(
     period: Duration,
     requests: u64,
 ) -> Result<Latencies> {
-    // Three digits, up to a minute.
-    let mut histogram = Histogram::<u64>::new_with_bounds(1, 60_000_000_000, 3)?;
-    let timeout = Timespec::try_from(TIMEOUT)?;
-    let mut events = Vec::with_capacity(128);
+    let mut histogram =
+        Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_NANOS, SIGNIFICANT_DIGITS)?;
+    let mut events = Vec::with_capacity(EVENTS_PER_WAIT);
+
     let start = Instant::now();
     while start.elapsed() < period && histogram.len() < requests {
-        events.clear();
-        match epoll::wait(
-            epoll,
-            rustix::buffer::spare_capacity(&mut events),
-            Some(&timeout),
-        ) {
-            Err(rustix::io::Errno::INTR) => {}
-            waited => ensure!(waited? > 0, "no answer for {} s", TIMEOUT.as_secs()),
-        }
-        interrupts::check()?;
+        wait_for_events(epoll, &mut events)?;
         for event in &events {
-            let connection = &mut connections[usize::try_from(event.data.u64())?];
-            connection.advance(|latency| {
-                if histogram.len() < requests {
-                    histogram
-                        .saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
-                }
-            })?;
-            if connection.closes && connection.started.is_empty() {
-                connection.begin();
-                connection.stream = connect(connection.address)?;
-                connection.register(epoll, event.data.u64())?;
-            }
+            let number = event.data.u64();
+            let connection = &mut connections[usize::try_from(number)?];
+            connection.advance(|latency| record(&mut histogram, latency, requests))?;
+            connection.reconnect_if_closed(epoll, number)?;
         }
     }
+
     Ok(Latencies {
         histogram,
         elapsed: start.elapsed(),
     })
+}
+
+fn wait_for_events(epoll: &OwnedFd, events: &mut Vec<epoll::Event>) -> Result<()> {
+    events.clear();
+    let timeout = Timespec::try_from(TIMEOUT)?;
+    let buffer = rustix::buffer::spare_capacity(events);
+    match epoll::wait(epoll, buffer, Some(&timeout)) {
+        Err(rustix::io::Errno::INTR) => {}
+        count => ensure!(count? > 0, "no answer for {} s", TIMEOUT.as_secs()),
+    }
+    interrupts::check()
+}
+
+/// Records a latency, unless the histogram already has `limit` of them.
+fn record(histogram: &mut Histogram<u64>, latency: Duration, limit: u64) {
+    if histogram.len() < limit {
+        histogram.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
+    }
 }
 
 fn connect(address: SocketAddr) -> Result<TcpStream> {
@@ -159,7 +253,7 @@ struct LoadConnection {
     sent: usize,
     /// The answer to a `PING` of NATS or to the settings of HTTP/2, which is sent between two
     /// requests.
-    owed: Vec<u8>,
+    pending_ack: Vec<u8>,
     /// Bytes of HTTP/2 bodies that have arrived and belong to no complete response yet.
     body_bytes: usize,
     received: Vec<u8>,
@@ -172,22 +266,27 @@ impl LoadConnection {
         match protocol {
             Protocol::Nats { .. } => nats_subscribe(&mut stream, &nats_inbox(number))?,
             Protocol::Http2 { .. } => stream.write_all(&http2::preface())?,
-            Protocol::Http { .. } | Protocol::Redis { .. } => {}
+            Protocol::Http(_) | Protocol::Redis { .. } => {}
         }
+
         let request = protocol.request(address, number);
+        let unique = request
+            .windows(UNIQUE.len())
+            .position(|bytes| bytes == UNIQUE.as_bytes());
+        let closes =
+            matches!(protocol, Protocol::Http(http) if http.headers.contains(CONNECTION_CLOSE));
+
         Ok(Self {
-            unique: request
-                .windows(UNIQUE.len())
-                .position(|bytes| bytes == UNIQUE.as_bytes()),
+            unique,
             stream,
             address,
-            closes: matches!(protocol, Protocol::Http { headers, .. } if headers.contains(CONNECTION_CLOSE)),
+            closes,
             protocol: protocol.clone(),
             request,
             started: VecDeque::new(),
             unsent: 0,
             sent: 0,
-            owed: Vec::new(),
+            pending_ack: Vec::new(),
             body_bytes: 0,
             received: vec![0; BUFFER_BYTES],
             filled: 0,
@@ -198,12 +297,18 @@ impl LoadConnection {
         self.stream.set_nonblocking(true)?;
         // Edge-triggered: no further system calls to change what is watched.
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
-        Ok(epoll::add(
-            epoll,
-            &self.stream,
-            EventData::new_u64(number),
-            flags,
-        )?)
+        epoll::add(epoll, &self.stream, EventData::new_u64(number), flags)?;
+        Ok(())
+    }
+
+    fn reconnect_if_closed(&mut self, epoll: &OwnedFd, number: u64) -> Result<()> {
+        if self.closes && self.started.is_empty() {
+            // The handshake counts towards the request's latency.
+            self.begin();
+            self.stream = connect(self.address)?;
+            self.register(epoll, number)?;
+        }
+        Ok(())
     }
 
     fn begin(&mut self) {
@@ -222,92 +327,119 @@ impl LoadConnection {
                 read => read.context("cannot read an answer")?,
             };
             self.filled += read;
-            let mut start = 0;
-            while let Some((length, message)) =
-                self.protocol.parse(&self.received[start..self.filled])?
-            {
-                start += length;
-                match message {
-                    LoadMessage::Answer => {}
-                    LoadMessage::Body { bytes, of_complete } => {
-                        self.body_bytes += bytes;
-                        let Some(expected) = of_complete else {
-                            continue;
-                        };
-                        self.body_bytes = self
-                            .body_bytes
-                            .checked_sub(expected)
-                            .context("a body is too short")?;
-                    }
-                    LoadMessage::Ping => {
-                        let is_nats = matches!(self.protocol, Protocol::Nats { .. });
-                        self.owed = if is_nats {
-                            b"PONG\r\n".to_vec()
-                        } else {
-                            http2::settings_ack()
-                        };
-                        continue;
-                    }
-                    LoadMessage::Other => continue,
-                }
-                on_answer(
-                    self.started
-                        .pop_front()
-                        .context("an answer without a request")?
-                        .elapsed(),
-                );
-                if self.closes {
-                    self.filled = 0;
-                    return Ok(());
-                }
-                self.begin();
+
+            self.consume_messages(&mut on_answer)?;
+            if self.closes && self.started.is_empty() {
+                return Ok(());
             }
-            self.received.copy_within(start..self.filled, 0);
-            self.filled -= start;
+
             self.send()?;
+            // A short read has emptied the socket, which saves the read that would block.
             if read < free {
                 return Ok(());
             }
         }
     }
 
+    /// Handles the complete messages in the buffer, and begins a new request for each answer.
+    fn consume_messages(&mut self, on_answer: &mut impl FnMut(Duration)) -> Result<()> {
+        let mut start = 0;
+        while let Some((length, message)) =
+            self.protocol.parse(&self.received[start..self.filled])?
+        {
+            start += length;
+            let is_answered = self.handle(message)?;
+            if !is_answered {
+                continue;
+            }
+
+            let began = self.started.pop_front();
+            on_answer(began.context("an answer without a request")?.elapsed());
+            if self.closes {
+                self.filled = 0;
+                return Ok(());
+            }
+            self.begin();
+        }
+
+        self.received.copy_within(start..self.filled, 0);
+        self.filled -= start;
+        Ok(())
+    }
+
+    /// Returns whether the message completes an answer.
+    fn handle(&mut self, message: LoadMessage) -> Result<bool> {
+        match message {
+            LoadMessage::Answer => Ok(true),
+            LoadMessage::BodyPart { bytes } => {
+                self.body_bytes += bytes;
+                Ok(false)
+            }
+            LoadMessage::BodyEnd { bytes, total } => {
+                let received = self.body_bytes + bytes;
+                self.body_bytes = received.checked_sub(total).context("a body is too short")?;
+                Ok(true)
+            }
+            LoadMessage::Ping => {
+                self.pending_ack = match self.protocol {
+                    Protocol::Nats { .. } => b"PONG\r\n".to_vec(),
+                    _ => http2::settings_ack(),
+                };
+                Ok(false)
+            }
+            LoadMessage::Other => Ok(false),
+        }
+    }
+
+    /// Sends a pending acknowledgement, and fills in the parts that differ for each request.
+    fn prepare_request(&mut self) -> Result<()> {
+        self.stream.write_all(&self.pending_ack)?;
+        self.pending_ack.clear();
+
+        if matches!(self.protocol, Protocol::Http2 { .. }) {
+            http2::next_stream(&mut self.request);
+        }
+        if let Some(at) = self.unique {
+            let high = RandomState::new().hash_one(0);
+            let low = RandomState::new().hash_one(0);
+            write!(&mut self.request[at..], "{high:016x}{low:016x}")?;
+        }
+        Ok(())
+    }
+
     fn send(&mut self) -> Result<()> {
         while self.unsent > 0 {
             if self.sent == 0 {
-                self.stream.write_all(&std::mem::take(&mut self.owed))?;
-                if matches!(self.protocol, Protocol::Http2 { .. }) {
-                    http2::next_stream(&mut self.request);
-                }
-                if let Some(at) = self.unique {
-                    let random = || RandomState::new().hash_one(0);
-                    write!(
-                        &mut self.request[at..],
-                        "{:016x}{:016x}",
-                        random(),
-                        random()
-                    )?;
-                }
+                self.prepare_request()?;
             }
             match self.stream.write(&self.request[self.sent..]) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 written => self.sent += written.context("cannot send a request")?,
             }
+
             if self.sent == self.request.len() {
-                (self.sent, self.unsent) = (0, self.unsent - 1);
+                self.sent = 0;
+                self.unsent -= 1;
             }
         }
         Ok(())
     }
 }
 
+/// The length of the first message and what it is; `None` while it is not complete.
+type ParseResult = Result<Option<(usize, LoadMessage)>>;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LoadMessage {
     Answer,
-    /// A part of an HTTP/2 body. If it is the last, `of_complete` is the length that the body must
-    /// have.
-    Body {
+    /// A part of an HTTP/2 body.
+    BodyPart {
         bytes: usize,
-        of_complete: Option<usize>,
+    },
+    /// The last part of an HTTP/2 body, which must have `total` bytes in all.
+    BodyEnd {
+        bytes: usize,
+        total: usize,
     },
     /// A message that the client must acknowledge.
     Ping,
@@ -319,127 +451,91 @@ impl Protocol {
     /// The request of the connection with this number.
     fn request(&self, address: SocketAddr, connection: usize) -> Vec<u8> {
         match self {
-            Self::Http {
-                path,
-                headers,
-                upload,
-                ..
-            } => {
-                let host = if headers.starts_with("host:") {
-                    String::new()
-                } else {
-                    format!("host: {address}\r\n")
-                };
-                let head = match upload {
-                    0 => format!("GET {path} HTTP/1.1\r\n{host}{headers}\r\n"),
-                    _ => format!(
-                        "POST {path} HTTP/1.1\r\n{host}{headers}content-length: {upload}\r\n\r\n"
-                    ),
-                };
-                [head.as_bytes(), &vec![b'u'; *upload]].concat()
-            }
+            Self::Http(exchange) => exchange.request(address),
             Self::Http2 { path, .. } => http2::request(&address.to_string(), path),
             Self::Nats {
                 subject,
                 upload,
-                is_keyed: true,
+                is_keyed,
             } => {
-                let (headers, inbox) = (
-                    format!("NATS/1.0\r\nNats-Msg-Id: {UNIQUE}\r\n\r\n"),
-                    nats_inbox(connection),
-                );
-                let head = format!(
-                    "HPUB {subject} {inbox} {} {}\r\n{headers}",
-                    headers.len(),
-                    headers.len() + upload
-                );
-                [head.as_bytes(), &vec![b'u'; *upload], b"\r\n"].concat()
+                let inbox = nats_inbox(connection);
+                if *is_keyed {
+                    nats_publish_keyed(subject, &inbox, &filler(*upload))
+                } else {
+                    nats_publish(subject, &inbox, &filler(*upload))
+                }
             }
-            Self::Nats {
-                subject, upload, ..
-            } => nats_publish(subject, &nats_inbox(connection), &vec![b'u'; *upload]),
             Self::Redis {
                 key,
                 upload,
                 replicated,
             } => {
-                let mut add =
-                    redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &vec![b'u'; *upload]]);
+                let body = filler(*upload);
+                let mut commands = redis_command(&[b"XADD", key.as_bytes(), b"*", b"body", &body]);
                 if *replicated {
-                    add.extend(redis_command(&[b"WAIT", b"1", b"5000"]));
+                    commands.extend(redis_command(&[b"WAIT", b"1", b"5000"]));
                 }
-                add
+                commands
             }
         }
     }
 
-    /// The length of the first message and what it is; `None` while it is not complete.
-    fn parse(&self, bytes: &[u8]) -> Result<Option<(usize, LoadMessage)>> {
-        let length = match self {
-            Self::Nats { .. } => return nats_parse(bytes),
-            Self::Http2 { download, .. } => {
-                let message = |frame| match frame {
-                    ServerFrame::Data(bytes, is_last) => LoadMessage::Body {
-                        bytes,
-                        of_complete: is_last.then_some(*download),
-                    },
-                    ServerFrame::Settings => LoadMessage::Ping,
-                    ServerFrame::Other => LoadMessage::Other,
-                };
-                return Ok(http2::parse(bytes)?.map(|(length, frame)| (length, message(frame))));
-            }
-            Self::Http {
-                status, download, ..
-            } => {
-                let mut headers = [httparse::EMPTY_HEADER; 32];
-                let mut response = httparse::Response::new(&mut headers);
-                let httparse::Status::Complete(head) = response.parse(bytes)? else {
-                    return Ok(None);
-                };
-                let (mut length, mut end) = (head_length(response.headers)?, head + download);
-                if length.is_none() {
-                    // The chunks of the benchmark's function consist of `x`.
-                    let Some(chunks) = bytes[head..].strip_suffix(b"\r\n0\r\n\r\n") else {
-                        return Ok(None);
-                    };
-                    (length, end) = (
-                        Some(chunks.iter().filter(|byte| **byte == b'x').count()),
-                        bytes.len(),
-                    );
-                }
-                ensure!(
-                    response.code == Some(*status) && length == Some(*download),
-                    "expected status {status} and {download} bytes, received {}",
-                    String::from_utf8_lossy(&bytes[..head])
-                );
-                end
-            }
-            Self::Redis { replicated, .. } => {
-                let Some((line, end)) = first_line(bytes)? else {
-                    return Ok(None);
-                };
-                let id = line
-                    .strip_prefix('$')
-                    .with_context(|| format!("expected an id, received {line}"))?;
-                let end = end + id.parse::<usize>()? + 2;
-                match (
-                    replicated,
-                    bytes.get(end..).map(first_line).transpose()?.flatten(),
-                ) {
-                    (false, _) => end,
-                    (true, None) => return Ok(None),
-                    (true, Some((line, next))) => {
-                        ensure!(
-                            line.starts_with(':') && line != ":0",
-                            "no replica has it: {line}"
-                        );
-                        end + next
-                    }
-                }
-            }
-        };
-        Ok((bytes.len() >= length).then_some((length, LoadMessage::Answer)))
+    fn parse(&self, bytes: &[u8]) -> ParseResult {
+        match self {
+            Self::Http(exchange) => exchange.parse(bytes),
+            Self::Http2 { download, .. } => http2_parse(bytes, *download),
+            Self::Nats { .. } => nats_parse(bytes),
+            Self::Redis { replicated, .. } if *replicated => redis_parse_replicated(bytes),
+            Self::Redis { .. } => redis_parse(bytes),
+        }
     }
+}
+
+fn http2_parse(input: &[u8], total: usize) -> ParseResult {
+    let Some((length, frame)) = http2::parse(input)? else {
+        return Ok(None);
+    };
+
+    let message = match frame {
+        ServerFrame::Data { bytes, is_last } if is_last => LoadMessage::BodyEnd { bytes, total },
+        ServerFrame::Data { bytes, .. } => LoadMessage::BodyPart { bytes },
+        ServerFrame::Settings => LoadMessage::Ping,
+        ServerFrame::Other => LoadMessage::Other,
+    };
+    Ok(Some((length, message)))
+}
+
+/// Parses the reply to `XADD`: the entry's id as a bulk string.
+fn redis_parse(bytes: &[u8]) -> ParseResult {
+    let Some((line, id_start)) = first_line(bytes)? else {
+        return Ok(None);
+    };
+    let id_length: usize = line
+        .strip_prefix('$')
+        .with_context(|| format!("expected an id, received {line}"))?
+        .parse()?;
+
+    let end = id_start + id_length + CRLF.len();
+    if bytes.len() < end {
+        return Ok(None);
+    }
+    Ok(Some((end, LoadMessage::Answer)))
+}
+
+/// Parses the replies to `XADD` and `WAIT`; the second is the number of replicas with the entry.
+fn redis_parse_replicated(bytes: &[u8]) -> ParseResult {
+    let Some((id_end, _)) = redis_parse(bytes)? else {
+        return Ok(None);
+    };
+    let Some((line, length)) = first_line(&bytes[id_end..])? else {
+        return Ok(None);
+    };
+
+    ensure!(
+        line.starts_with(':') && line != ":0",
+        "no replica has it: {line}"
+    );
+    Ok(Some((id_end + length, LoadMessage::Answer)))
 }
 
 /// The first line without its end, and where the next one starts.
@@ -465,10 +561,9 @@ fn nats_inbox(connection: usize) -> String {
 
 /// Subscribes a new connection to `inbox`.
 pub(crate) fn nats_subscribe(stream: &mut TcpStream, inbox: &str) -> Result<()> {
-    stream.write_all(
-        format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB {inbox} 1\r\nPING\r\n")
-            .as_bytes(),
-    )?;
+    let connect = r#"CONNECT {"verbose":false,"headers":true}"#;
+    stream.write_all(format!("{connect}\r\nSUB {inbox} 1\r\nPING\r\n").as_bytes())?;
+
     let mut answer = Vec::new();
     while !answer.ends_with(b"PONG\r\n") {
         let mut byte = [0];
@@ -482,25 +577,31 @@ pub(crate) fn nats_subscribe(stream: &mut TcpStream, inbox: &str) -> Result<()> 
 
 /// A message whose acknowledgement comes to `inbox`.
 pub(crate) fn nats_publish(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8> {
-    [
-        format!("PUB {subject} {inbox} {}\r\n", payload.len()).as_bytes(),
-        payload,
-        b"\r\n",
-    ]
-    .concat()
+    let head = format!("PUB {subject} {inbox} {}\r\n", payload.len());
+    [head.as_bytes(), payload, CRLF].concat()
 }
 
-fn nats_parse(bytes: &[u8]) -> Result<Option<(usize, LoadMessage)>> {
+/// Like [`nats_publish`], with a [`UNIQUE`] message id.
+fn nats_publish_keyed(subject: &str, inbox: &str, payload: &[u8]) -> Vec<u8> {
+    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {UNIQUE}\r\n\r\n");
+    let total = headers.len() + payload.len();
+    let head = format!("HPUB {subject} {inbox} {} {total}\r\n", headers.len());
+    [head.as_bytes(), headers.as_bytes(), payload, CRLF].concat()
+}
+
+fn nats_parse(bytes: &[u8]) -> ParseResult {
     let Some((line, payload)) = first_line(bytes)? else {
         return Ok(None);
     };
+
     match line.split(' ').next() {
         Some("MSG") => {
             let length: usize = line.rsplit(' ').next().unwrap_or_default().parse()?;
-            let end = payload + length;
-            let Some(message) = bytes.get(payload..end + 2) else {
+            let end = payload + length + CRLF.len();
+            let Some(message) = bytes.get(payload..end) else {
                 return Ok(None);
             };
+
             let answer: serde_json::Value = serde_json::from_slice(message).unwrap_or_default();
             let is_stored = answer["error"].is_null() && answer["seq"].is_u64();
             ensure!(
@@ -508,7 +609,7 @@ fn nats_parse(bytes: &[u8]) -> Result<Option<(usize, LoadMessage)>> {
                 "not stored: {}",
                 String::from_utf8_lossy(message)
             );
-            Ok(Some((end + 2, LoadMessage::Answer)))
+            Ok(Some((end, LoadMessage::Answer)))
         }
         Some("PING") => Ok(Some((payload, LoadMessage::Ping))),
         Some("INFO" | "PONG" | "+OK") => Ok(Some((payload, LoadMessage::Other))),
@@ -531,27 +632,26 @@ mod tests {
             expected.ok().map(|message| (bytes.len(), message)).as_ref(),
             "{bytes}"
         );
+
         if parsed.is_ok() {
             for end in 0..bytes.len() {
-                assert_eq!(
-                    protocol
-                        .parse(&bytes.as_bytes()[..end])
-                        .expect("an incomplete answer"),
-                    None
-                );
+                let partial = protocol.parse(&bytes.as_bytes()[..end]);
+                assert_eq!(partial.expect("an incomplete answer"), None);
             }
+        }
+    }
+
+    fn redis(replicated: bool) -> Protocol {
+        Protocol::Redis {
+            key: "",
+            upload: 0,
+            replicated,
         }
     }
 
     #[test]
     fn verifies_every_answer() {
-        let http = Protocol::Http {
-            path: String::new(),
-            headers: String::new(),
-            upload: 0,
-            status: 200,
-            download: 5,
-        };
+        let http = Protocol::Http(HttpExchange::get("", 5));
         check(
             &http,
             "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello",
@@ -567,6 +667,7 @@ mod tests {
             "HTTP/1.1 503 No\r\ncontent-length: 5\r\n\r\nhello",
             Err(()),
         );
+
         let nats = Protocol::Nats {
             subject: "",
             upload: 0,
@@ -581,11 +682,7 @@ mod tests {
         check(&nats, "PING\r\n", Ok(LoadMessage::Ping));
         check(&nats, "INFO {}\r\n", Ok(LoadMessage::Other));
         check(&nats, "-ERR 'No'\r\n", Err(()));
-        let redis = |replicated| Protocol::Redis {
-            key: "",
-            upload: 0,
-            replicated,
-        };
+
         check(&redis(false), "$3\r\n1-0\r\n", Ok(LoadMessage::Answer));
         check(&redis(false), "-MISCONF no\r\n", Err(()));
         check(&redis(true), "$3\r\n1-0\r\n:1\r\n", Ok(LoadMessage::Answer));

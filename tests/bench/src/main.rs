@@ -77,6 +77,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
     if let Benchmark::Function { port } = benchmark {
         return function::serve(port, |_| ());
     }
+
     xtask::interrupts::catch()?;
     match benchmark {
         Benchmark::Sync(options) => sync::run(&options),
@@ -97,6 +98,7 @@ fn identity() -> Result<()> {
         rustix::process::geteuid().is_root(),
         "the eBPF programs need root"
     );
+
     let object = ebpf::build()?;
     let mut bench = cargo(&[
         "bench",
@@ -105,9 +107,8 @@ fn identity() -> Result<()> {
         "--bench",
         "identity",
     ]);
-    run_command(
-        bench
-            .env(ebpf::OBJECT_VARIABLE, object)
-            .env("SLIMFAAS_REQUIRE", "all"),
-    )
+    bench
+        .env(ebpf::OBJECT_VARIABLE, object)
+        .env("SLIMFAAS_REQUIRE", "all");
+    run_command(&mut bench)
 }

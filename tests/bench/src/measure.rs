@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use xtask::terminal::{Colour, line, paint, progress};
 
-use crate::load::BenchLoad;
+use crate::load::{BenchLoad, Latencies};
 use crate::process::BenchProcess;
 
 /// Interval of the memory readings under load.
@@ -33,106 +33,121 @@ pub(crate) struct Sample {
 
 /// Runs the load and watches `processes`, each with its child processes.
 pub(crate) fn measure(load: &BenchLoad, processes: &[BenchProcess]) -> Result<Sample> {
-    let cpu = || {
-        processes
-            .iter()
-            .map(|process| Ok(usage(process)?.0))
-            .sum::<Result<f64>>()
-    };
     let mut cpu_before = 0.0;
     let done = AtomicBool::new(false);
     let (latencies, memory_mib) = std::thread::scope(|scope| {
-        let sampler = scope.spawn(|| {
-            let mut highest = vec![0.0; processes.len()];
-            while !done.load(Ordering::Relaxed) {
-                for (highest, process) in highest.iter_mut().zip(processes) {
-                    // If the process has ended, the load fails.
-                    let (_, memory) = usage(process).unwrap_or_default();
-                    *highest = memory.max(*highest);
-                }
-                std::thread::sleep(SAMPLING_INTERVAL);
-            }
-            highest
-        });
+        let sampler = scope.spawn(|| sample_peak_memory(processes, &done));
         let latencies = load.run(|| {
-            cpu_before = cpu()?;
+            cpu_before = cpu_micros(processes)?;
             Ok(())
         });
         done.store(true, Ordering::Relaxed);
-        (
-            latencies,
-            sampler.join().expect("the sampler does not panic"),
-        )
+        let peaks = sampler.join().expect("the sampler does not panic");
+        (latencies, peaks)
     });
-    let latencies = latencies?;
-    let requests = latencies.histogram.len() as f64;
-    let micros = |quantile| latencies.histogram.value_at_quantile(quantile) as f64 / 1e3;
+
+    let Latencies { histogram, elapsed } = latencies?;
+    let requests = histogram.len() as f64;
     Ok(Sample {
-        requests_per_second: requests / latencies.elapsed.as_secs_f64(),
-        p50_micros: micros(0.5),
-        p99_micros: micros(0.99),
-        p999_micros: micros(0.999),
-        cpu_micros: (cpu()? - cpu_before) / requests,
+        requests_per_second: requests / elapsed.as_secs_f64(),
+        p50_micros: histogram.value_at_quantile(0.5) as f64 / 1e3,
+        p99_micros: histogram.value_at_quantile(0.99) as f64 / 1e3,
+        p999_micros: histogram.value_at_quantile(0.999) as f64 / 1e3,
+        cpu_micros: (cpu_micros(processes)? - cpu_before) / requests,
         memory_mib,
     })
 }
 
-/// Resident memory in MiB.
-pub(crate) fn memory(process: &BenchProcess) -> Result<f64> {
-    Ok(usage(process)?.1)
+/// Returns the highest [`memory`] of each process until `done` is set.
+fn sample_peak_memory(processes: &[BenchProcess], done: &AtomicBool) -> Vec<f64> {
+    let mut peaks = vec![0.0; processes.len()];
+    while !done.load(Ordering::Relaxed) {
+        for (peak, process) in peaks.iter_mut().zip(processes) {
+            // If the process has ended, the load fails.
+            *peak = memory(process).unwrap_or_default().max(*peak);
+        }
+        std::thread::sleep(SAMPLING_INTERVAL);
+    }
+    peaks
 }
 
-/// CPU time in microseconds and resident memory in MiB of a process with its child processes.
-fn usage(process: &BenchProcess) -> Result<(f64, f64)> {
-    let mut stats = BTreeMap::new();
-    for entry in fs::read_dir("/proc")
-        .context("cannot list processes")?
-        .flatten()
-    {
-        let Some(id) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse::<u32>().ok())
-        else {
-            continue;
-        };
-        let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-        stats.extend(parse_stat(&stat).map(|stat| (id, stat)));
+/// Resident memory in MiB of a process and its descendants.
+pub(crate) fn memory(process: &BenchProcess) -> Result<f64> {
+    let tree = process_tree(process)?;
+    let pages: u64 = tree.iter().map(|stat| stat.resident_pages).sum();
+    Ok(pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20))
+}
+
+/// CPU time of the processes and their descendants.
+fn cpu_micros(processes: &[BenchProcess]) -> Result<f64> {
+    let mut ticks = 0;
+    for process in processes {
+        for stat in process_tree(process)? {
+            ticks += stat.user_ticks + stat.system_ticks;
+        }
     }
+    Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64 * 1e6)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct ProcessStat {
+    parent: u32,
+    user_ticks: u64,
+    system_ticks: u64,
+    resident_pages: u64,
+}
+
+fn process_tree(root: &BenchProcess) -> Result<Vec<ProcessStat>> {
+    let stats = all_processes()?;
     ensure!(
-        stats.contains_key(&process.id()),
+        stats.contains_key(&root.id()),
         "a measured process has ended"
     );
-    let (mut ticks, mut pages) = (0, 0);
-    let mut open = vec![process.id()];
-    while let Some(id) = open.pop() {
-        ticks += stats[&id][1] + stats[&id][2];
-        pages += stats[&id][3];
-        open.extend(
-            stats
-                .iter()
-                .filter(|(_, child)| child[0] == u64::from(id))
-                .map(|(child, _)| *child),
-        );
+
+    let mut tree = Vec::new();
+    let mut unvisited = vec![root.id()];
+    while let Some(id) = unvisited.pop() {
+        tree.push(stats[&id]);
+        let children = stats.iter().filter(|(_, stat)| stat.parent == id);
+        unvisited.extend(children.map(|(child, _)| *child));
     }
-    let seconds = ticks as f64 / rustix::param::clock_ticks_per_second() as f64;
-    Ok((
-        seconds * 1e6,
-        pages as f64 * rustix::param::page_size() as f64 / f64::from(1 << 20),
-    ))
+    Ok(tree)
 }
 
-/// Parent, user ticks, system ticks and resident pages in `/proc/<id>/stat`. The name before them
-/// may contain blanks and parentheses.
-fn parse_stat(text: &str) -> Option<[u64; 4]> {
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse().ok();
-    Some([field(4)?, field(14)?, field(15)?, field(24)?])
+fn all_processes() -> Result<BTreeMap<u32, ProcessStat>> {
+    let entries = fs::read_dir("/proc").context("cannot list processes")?;
+    let mut stats = BTreeMap::new();
+    for entry in entries.flatten() {
+        let Ok(id) = entry.file_name().to_string_lossy().parse() else {
+            continue;
+        };
+        let text = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
+        if let Some(stat) = parse_stat(&text) {
+            stats.insert(id, stat);
+        }
+    }
+    Ok(stats)
+}
+
+/// Parses `/proc/<id>/stat`, whose fields are numbered as in proc(5). The name in field 2 may
+/// contain blanks and parentheses.
+fn parse_stat(text: &str) -> Option<ProcessStat> {
+    const FIRST: usize = 3;
+
+    let (_, after_name) = text.rsplit_once(')')?;
+    let fields: Vec<&str> = after_name.split_ascii_whitespace().collect();
+    Some(ProcessStat {
+        parent: fields.get(4 - FIRST)?.parse().ok()?,
+        user_ticks: fields.get(14 - FIRST)?.parse().ok()?,
+        system_ticks: fields.get(15 - FIRST)?.parse().ok()?,
+        resident_pages: fields.get(24 - FIRST)?.parse().ok()?,
+    })
 }
 
 /// Running processes that are compared with others.
-pub(crate) struct BenchTarget {
-    pub(crate) name: &'static str,
+pub(crate) struct BenchTarget<Kind> {
+    /// Converts into the target's name in tables.
+    pub(crate) kind: Kind,
     pub(crate) processes: Vec<BenchProcess>,
     pub(crate) addresses: Vec<SocketAddr>,
 }
@@ -145,72 +160,94 @@ pub(crate) struct BenchCase {
     samples: Vec<Sample>,
 }
 
+impl BenchCase {
+    fn new(table: &str, target: &'static str) -> Self {
+        Self {
+            table: table.to_owned(),
+            target,
+            samples: Vec::new(),
+        }
+    }
+
+    fn add_sample(&mut self, load: &BenchLoad, processes: &[BenchProcess]) -> Result<()> {
+        let Self { table, target, .. } = self;
+        let sample = measure(load, processes).with_context(|| format!("{table}: {target}"))?;
+        let rate = sample.requests_per_second;
+        progress(&format!("{table}: {target:<12} {rate:>7.0}/s"));
+        self.samples.push(sample);
+        Ok(())
+    }
+
+    fn median(&self, value: fn(&Sample) -> f64) -> f64 {
+        quantile(self.samples.iter().map(value), 0.5)
+    }
+
+    /// Returns the median of each round's own ratio of throughputs.
+    fn throughput_relative_to(&self, other: &Self) -> f64 {
+        let ratios = std::iter::zip(&self.samples, &other.samples)
+            .map(|(sample, base)| sample.requests_per_second / base.requests_per_second);
+        quantile(ratios, 0.5)
+    }
+
+    fn row(&self, gateway: Option<&Self>) -> Vec<String> {
+        let ratio = match gateway {
+            Some(gateway) => format!("{:.2}", self.throughput_relative_to(gateway)),
+            None => String::new(),
+        };
+        vec![
+            self.target.to_owned(),
+            format!("{:.0}", self.median(|sample| sample.requests_per_second)),
+            format!("{:.0}", self.median(|sample| sample.p50_micros)),
+            format!("{:.0}", self.median(|sample| sample.p99_micros)),
+            format!("{:.0}", self.median(|sample| sample.p999_micros)),
+            format!("{:.1}", self.median(|sample| sample.cpu_micros)),
+            format!(
+                "{:.1}",
+                self.median(|sample| sample.memory_mib.iter().sum())
+            ),
+            ratio,
+        ]
+    }
+}
+
 /// Measures the targets in alternation, so that other activity on the machine affects all alike.
 /// `load` returns the load for a target, or `None` to skip it.
-pub(crate) fn compare(
+pub(crate) fn compare<Kind: Copy + Into<&'static str>>(
     table: &str,
     rounds: usize,
-    targets: &mut [BenchTarget],
-    load: impl Fn(&BenchTarget) -> Result<Option<BenchLoad>>,
+    targets: &mut [BenchTarget<Kind>],
+    load: impl Fn(&BenchTarget<Kind>) -> Result<Option<BenchLoad>>,
 ) -> Result<Vec<BenchCase>> {
-    let case = |target: &BenchTarget| BenchCase {
-        table: table.to_owned(),
-        target: target.name,
-        samples: Vec::new(),
-    };
-    let mut cases: Vec<BenchCase> = targets.iter().map(case).collect();
+    let mut cases: Vec<_> = targets
+        .iter()
+        .map(|target| BenchCase::new(table, target.kind.into()))
+        .collect();
+
     for round in 0..rounds {
         for position in 0..targets.len() {
             // Each round starts with another target: the first finds the machine in another state.
             let index = (position + round) % targets.len();
             let target = &mut targets[index];
-            target
-                .processes
-                .iter_mut()
-                .try_for_each(BenchProcess::check_alive)?;
-            let Some(load) = load(target)? else { continue };
-            let sample = measure(&load, &target.processes)
-                .with_context(|| format!("{table}: {}", target.name))?;
-            progress(&format!(
-                "{table}: {:<12} {:>7.0}/s",
-                target.name, sample.requests_per_second
-            ));
-            cases[index].samples.push(sample);
+            for process in &mut target.processes {
+                process.check_alive()?;
+            }
+            if let Some(load) = load(target)? {
+                cases[index].add_sample(&load, &target.processes)?;
+            }
         }
     }
+
     cases.retain(|case| !case.samples.is_empty());
-    show(&cases);
+    print_cases(&cases);
     Ok(cases)
 }
 
-/// Prints medians over the rounds. The last column is the median of each round's own ratio.
-fn show(cases: &[BenchCase]) {
+/// Prints medians over the rounds.
+fn print_cases(cases: &[BenchCase]) {
     let Some(first) = cases.first() else { return };
     let gateway = cases.iter().find(|case| case.target == "gateway");
-    let rows = cases.iter().map(|case| {
-        let median = |value: fn(&Sample) -> f64| quantile(case.samples.iter().map(value), 0.5);
-        let pairs = gateway
-            .into_iter()
-            .flat_map(|gateway| case.samples.iter().zip(&gateway.samples));
-        let ratio = quantile(
-            pairs.map(|(own, gateway)| own.requests_per_second / gateway.requests_per_second),
-            0.5,
-        );
-        vec![
-            case.target.to_owned(),
-            format!("{:.0}", median(|sample| sample.requests_per_second)),
-            format!("{:.0}", median(|sample| sample.p50_micros)),
-            format!("{:.0}", median(|sample| sample.p99_micros)),
-            format!("{:.0}", median(|sample| sample.p999_micros)),
-            format!("{:.1}", median(|sample| sample.cpu_micros)),
-            format!("{:.1}", median(|sample| sample.memory_mib.iter().sum())),
-            if ratio.is_nan() {
-                String::new()
-            } else {
-                format!("{ratio:.2}")
-            },
-        ]
-    });
+    let rows = cases.iter().map(|case| case.row(gateway));
+
     let head = [
         "target",
         "req/s",
@@ -228,27 +265,31 @@ fn show(cases: &[BenchCase]) {
 pub(crate) fn print_table(title: &str, head: &[&str], rows: &[Vec<String>]) {
     line(&format!("\n{}", paint(Colour::Bold, title)));
     let head: Vec<String> = head.iter().map(|text| (*text).to_owned()).collect();
-    let width = |column: usize| {
-        rows.iter()
-            .chain([&head])
-            .map(|row| row[column].chars().count())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    for row in [&head].into_iter().chain(rows) {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .skip(1)
-            .map(|(text, width)| format!("  {text:>width$}"));
-        line(&format!(
-            "{:<width$}{}",
-            row[0],
-            cells.collect::<String>(),
-            width = widths[0]
-        ));
+    let all_rows: Vec<_> = std::iter::once(&head).chain(rows).collect();
+
+    let mut widths = vec![0; head.len()];
+    for row in &all_rows {
+        for (width, cell) in widths.iter_mut().zip(*row) {
+            *width = cell.chars().count().max(*width);
+        }
     }
+
+    for row in all_rows {
+        let mut text = format!("{:<width$}", row[0], width = widths[0]);
+        for (cell, width) in row.iter().zip(&widths).skip(1) {
+            text += &format!("  {cell:>width$}");
+        }
+        line(&text);
+    }
+}
+
+/// Returns a table row with `name` and these quantiles of the latencies.
+pub(crate) fn latency_row(name: &str, millis: &[f64], quantiles: &[f64]) -> Vec<String> {
+    let mut row = vec![name.to_owned()];
+    for &part in quantiles {
+        row.push(format!("{:.2}", quantile(millis.iter().copied(), part)));
+    }
+    row
 }
 
 /// Returns the nearest-rank quantile, or NaN without values.
@@ -272,23 +313,28 @@ pub(crate) fn quantile(values: impl IntoIterator<Item = f64>, quantile: f64) -> 
 pub(crate) fn disk_syncs(dir: &Path) -> Result<Vec<f64>> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     const FILE_BYTES: u64 = 1 << 20;
+    const WRITE_BYTES: usize = 4096;
+
     let kind = rustix::fs::statfs(dir)?.f_type;
     ensure!(
         u64::try_from(kind) != Ok(TMPFS_MAGIC),
         "{} is in memory: set TMPDIR to a disk",
         dir.display()
     );
+
     let file = File::create(dir.join("disk"))?;
     // Allocated before, so that only data is synced.
     file.write_all_at(&vec![0; usize::try_from(FILE_BYTES)?], 0)?;
     file.sync_all()?;
-    let sync = |offset| {
+
+    let mut millis = Vec::new();
+    for offset in (0..FILE_BYTES).step_by(WRITE_BYTES) {
         let start = Instant::now();
-        file.write_all_at(&[b'd'; 4096], offset)?;
+        file.write_all_at(&[b'd'; WRITE_BYTES], offset)?;
         file.sync_data()?;
-        Ok(start.elapsed().as_secs_f64() * 1e3)
-    };
-    (0..FILE_BYTES).step_by(4096).map(sync).collect()
+        millis.push(start.elapsed().as_secs_f64() * 1e3);
+    }
+    Ok(millis)
 }
 
 /// Writes all measurements, if a file is given.
@@ -304,8 +350,16 @@ mod tests {
 
     #[test]
     fn parses_process_statistics_after_any_name() {
-        let line = "1234 (a ) b) S 7 1234 1234 0 -1 4194560 100 200 0 0 31 11 5 6 20 0 1 0 100 1000000 345 18446744073";
-        assert_eq!(parse_stat(line), Some([7, 31, 11, 345]));
+        let line = "1234 (a ) b) S 7 1234 1234 0 -1 4194560 100 200 0 0 31 11 5 6 20 0 1 0 100 \
+                    1000000 345 18446744073";
+        let expected = ProcessStat {
+            parent: 7,
+            user_ticks: 31,
+            system_ticks: 11,
+            resident_pages: 345,
+        };
+
+        assert_eq!(parse_stat(line), Some(expected));
         assert_eq!(parse_stat("1234 (short) S 7"), None);
     }
 

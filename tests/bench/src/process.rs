@@ -73,20 +73,18 @@ impl BenchProcess {
         loop {
             interrupts::check()?;
             self.check_alive()?;
-            let ready = is_ready();
-            if matches!(ready, Ok(true)) {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                let reason = ready
-                    .err()
-                    .map_or(String::new(), |error| format!(": {error:#}"));
-                anyhow::bail!(
-                    "{} is not ready in time{reason}: {}",
-                    self.name,
-                    std::fs::read_to_string(&self.log)?
-                );
-            }
+
+            let reason = match is_ready() {
+                Ok(true) => return Ok(()),
+                Ok(false) => String::new(),
+                Err(error) => format!(": {error:#}"),
+            };
+            ensure!(
+                Instant::now() <= deadline,
+                "{} is not ready in time{reason}: {}",
+                self.name,
+                std::fs::read_to_string(&self.log)?
+            );
             std::thread::sleep(POLL);
         }
     }
@@ -95,13 +93,13 @@ impl BenchProcess {
 impl Drop for BenchProcess {
     fn drop(&mut self) {
         let deadline = Instant::now() + GRACE_PERIOD;
-        // Both fail only if the process has ended already.
-        let _ended = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        // Signals fail only if the process has ended already.
+        let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
-        let _ended = self.child.kill();
-        let _reaped = self.child.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -109,11 +107,8 @@ impl Drop for BenchProcess {
 pub(crate) fn start_function(dir: &Path) -> Result<(BenchProcess, u16)> {
     let port = free_port()?;
     let mut command = BenchProcess::command(std::env::current_exe()?);
-    let mut function = BenchProcess::start(
-        "function",
-        dir,
-        command.args(["function", &port.to_string()]),
-    )?;
+    command.args(["function", &port.to_string()]);
+    let mut function = BenchProcess::start("function", dir, &mut command)?;
     function.wait_until(|| Ok(TcpStream::connect(loopback(port)).is_ok()))?;
     Ok((function, port))
 }
@@ -124,10 +119,12 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
 
 /// A port on loopback that no socket uses at the moment.
 pub(crate) fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind(loopback(0))
-        .context("cannot bind a loopback port")?
-        .local_addr()?
-        .port())
+    let listener = TcpListener::bind(loopback(0)).context("cannot bind a loopback port")?;
+    Ok(listener.local_addr()?.port())
+}
+
+pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
+    (0..count).map(|_| free_port()).collect()
 }
 
 pub(crate) struct BenchResponse {
@@ -145,6 +142,7 @@ pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Res
         "{method} {path} HTTP/1.1\r\nhost: localhost\r\n{headers}connection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes())?;
+
     let mut bytes = vec![0];
     stream
         .read_exact(&mut bytes)
@@ -153,7 +151,10 @@ pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Res
     stream
         .read_to_end(&mut bytes)
         .context("connection closed before the response was complete")?;
-    let text = String::from_utf8(bytes)?;
+    parse_response(&String::from_utf8(bytes)?, first_byte)
+}
+
+fn parse_response(text: &str, first_byte: Instant) -> Result<BenchResponse> {
     let (head, body) = text
         .split_once("\r\n\r\n")
         .context("the response has no complete head")?;

@@ -4,7 +4,6 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -17,15 +16,23 @@ use xtask::{interrupts, packages, tools};
 
 use crate::function;
 use crate::gateways::{BenchGateways, function as function_at};
-use crate::load::{BenchLoad, Protocol, UNIQUE, nats_publish, nats_subscribe, redis_command};
-use crate::measure::{BenchTarget, compare, disk_syncs, print_table, quantile, write_json};
-use crate::process::{BenchProcess, TIMEOUT, free_port, loopback};
+use crate::load::{
+    BenchLoad, HttpExchange, Protocol, UNIQUE, nats_publish, nats_subscribe, redis_command,
+};
+use crate::measure::{BenchTarget, compare, disk_syncs, latency_row, print_table, write_json};
+use crate::process::{BenchProcess, TIMEOUT, free_port, free_ports, loopback};
 
 const BODY_BYTES: usize = 1024;
 /// Duration of the warm-up, which opens connections and lets group commits reach their size.
 const WARMUP: Duration = Duration::from_millis(300);
 /// Subject of the NATS stream, and key of the Redis stream.
 const QUEUE: &str = "queue";
+/// Calls to each node that are not timed, since they open connections to the function.
+const WARMUP_CALLS: usize = 10;
+/// Pause after a timed call, in which the gateways finish it.
+const CALL_INTERVAL: Duration = Duration::from_millis(5);
+
+type RunningQueue = BenchTarget<QueueTarget>;
 
 #[derive(Args)]
 pub(crate) struct QueueOptions {
@@ -60,173 +67,210 @@ pub(crate) struct QueueOptions {
     json: Option<PathBuf>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 enum QueueTarget {
     Gateway,
     /// The gateway, with a random `Idempotency-Key` on each call
+    #[strum(serialize = "gateway, keyed")]
     GatewayKeyed,
     /// JetStream with `sync_interval: always`
     Nats,
     /// JetStream with one shared connection per node, as NATS clients use it
+    #[strum(serialize = "nats, shared")]
     NatsShared,
     /// JetStream with a random `Nats-Msg-Id` on each message
+    #[strum(serialize = "nats, keyed")]
     NatsKeyed,
     /// Streams with `appendfsync always`
     Redis,
 }
 
-pub(crate) fn run(options: &QueueOptions) -> Result<()> {
-    let wants = |stores: &[QueueTarget]| stores.iter().any(|store| options.only.contains(store));
-    let skip = |reason: &str| line(&paint(Colour::Yellow, &format!("skipped: {reason}")));
-    let gateway = wants(&[QueueTarget::Gateway, QueueTarget::GatewayKeyed])
-        .then(|| gateway_binary(Build::Dist))
-        .transpose()?;
-    let module = repository().join("tests/bench/nats-server");
-    let nats = wants(&[
-        QueueTarget::Nats,
-        QueueTarget::NatsShared,
-        QueueTarget::NatsKeyed,
-    ])
-    .then(|| tools::install_go("nats-server", &module, "github.com/nats-io/nats-server/v2"));
-    let nats = nats.and_then(|installed| {
-        installed
-            .inspect_err(|error| skip(&format!("NATS: {error:#}")))
-            .ok()
-    });
-    let redis = packages::find("redis-server").filter(|_| wants(&[QueueTarget::Redis]));
-    if wants(&[QueueTarget::Redis]) && redis.is_none() {
-        skip("Redis: redis-server is not installed");
+#[derive(Clone, Copy, PartialEq)]
+enum QueueServer {
+    Gateway,
+    Nats,
+    Redis,
+}
+
+impl QueueTarget {
+    fn server(self) -> QueueServer {
+        match self {
+            Self::Gateway | Self::GatewayKeyed => QueueServer::Gateway,
+            Self::Nats | Self::NatsShared | Self::NatsKeyed => QueueServer::Nats,
+            Self::Redis => QueueServer::Redis,
+        }
     }
+
+    fn protocol(self, nodes: usize) -> Protocol {
+        let path = "/async-function/silent/0";
+        match self {
+            Self::Gateway => Protocol::Http(HttpExchange::enqueue(path, "", BODY_BYTES)),
+            Self::GatewayKeyed => {
+                let headers = format!("idempotency-key: {UNIQUE}\r\n");
+                Protocol::Http(HttpExchange::enqueue(path, &headers, BODY_BYTES))
+            }
+            Self::Nats | Self::NatsShared | Self::NatsKeyed => Protocol::Nats {
+                subject: QUEUE,
+                upload: BODY_BYTES,
+                is_keyed: self == Self::NatsKeyed,
+            },
+            Self::Redis => Protocol::Redis {
+                key: QUEUE,
+                upload: BODY_BYTES,
+                replicated: nodes > 1,
+            },
+        }
+    }
+}
+
+/// The binaries that are needed and available.
+#[derive(Default)]
+struct QueueBinaries {
+    gateway: Option<PathBuf>,
+    nats: Option<PathBuf>,
+    redis: Option<PathBuf>,
+}
+
+impl QueueBinaries {
+    fn install(targets: &[QueueTarget]) -> Result<Self> {
+        let servers: Vec<_> = targets.iter().map(|target| target.server()).collect();
+        let mut binaries = Self::default();
+        if servers.contains(&QueueServer::Gateway) {
+            binaries.gateway = Some(gateway_binary(Build::Dist)?);
+        }
+
+        if servers.contains(&QueueServer::Nats) {
+            let module = repository().join("tests/bench/nats-server");
+            match tools::install_go("nats-server", &module, "github.com/nats-io/nats-server/v2") {
+                Ok(binary) => binaries.nats = Some(binary),
+                Err(error) => print_skipped(&format!("NATS: {error:#}")),
+            }
+        }
+
+        if servers.contains(&QueueServer::Redis) {
+            binaries.redis = packages::find("redis-server");
+            if binaries.redis.is_none() {
+                print_skipped("Redis: redis-server is not installed");
+            }
+        }
+        Ok(binaries)
+    }
+
+    fn get(&self, server: QueueServer) -> Option<&Path> {
+        match server {
+            QueueServer::Gateway => self.gateway.as_deref(),
+            QueueServer::Nats => self.nats.as_deref(),
+            QueueServer::Redis => self.redis.as_deref(),
+        }
+    }
+}
+
+fn print_skipped(reason: &str) {
+    line(&paint(Colour::Yellow, &format!("skipped: {reason}")));
+}
+
+pub(crate) fn run(options: &QueueOptions) -> Result<()> {
+    let binaries = QueueBinaries::install(&options.only)?;
+    let rounds = if options.quick { 1 } else { options.rounds };
+    let period = Duration::from_secs_f64(options.seconds);
+
     let mut cases = Vec::new();
-    for nodes in &options.nodes {
+    for &nodes in &options.nodes {
         // Removed after each number of nodes: a full disk is slower.
         let scratch = tempfile::tempdir()?;
         let disk = disk_syncs(scratch.path())?;
         // Accepts connections and never answers, so queued requests stay stored.
         let silent = TcpListener::bind(loopback(0))?;
-        let mut targets = Vec::new();
-        for store in &options.only {
-            let binary = match store {
-                QueueTarget::Gateway | QueueTarget::GatewayKeyed => &gateway,
-                QueueTarget::Nats | QueueTarget::NatsShared | QueueTarget::NatsKeyed => &nats,
-                QueueTarget::Redis => &redis,
-            };
-            let Some(binary) = binary else { continue };
-            let dir = tempfile::tempdir_in(&scratch)?.keep();
-            targets.push(match store {
-                QueueTarget::Gateway | QueueTarget::GatewayKeyed => {
-                    let name = if *store == QueueTarget::Gateway {
-                        "gateway"
-                    } else {
-                        "gateway, keyed"
-                    };
-                    let function = function_at("silent", silent.local_addr()?.port(), 1);
-                    let BenchGateways { processes, ports } =
-                        BenchGateways::start(binary, &dir, *nodes, &function)?;
-                    BenchTarget {
-                        name,
-                        processes,
-                        addresses: ports.into_iter().map(loopback).collect(),
-                    }
-                }
-                QueueTarget::Nats => start_nats("nats", binary, &dir, *nodes)?,
-                QueueTarget::NatsShared => start_nats("nats, shared", binary, &dir, *nodes)?,
-                QueueTarget::NatsKeyed => start_nats("nats, keyed", binary, &dir, *nodes)?,
-                QueueTarget::Redis => start_redis(binary, &dir, *nodes)?,
-            });
-        }
-        for callers in &options.callers {
-            let rounds = if options.quick { 1 } else { options.rounds };
-            cases.extend(compare(
-                &format!("{nodes} node(s), {callers} caller(s)"),
-                rounds,
-                &mut targets,
-                |target| {
-                    load(
-                        target,
-                        *callers,
-                        *nodes,
-                        Duration::from_secs_f64(options.seconds),
-                    )
-                },
-            )?);
+        let port = silent.local_addr()?.port();
+
+        let mut targets = start_targets(options, &binaries, scratch.path(), nodes, port)?;
+        for &callers in &options.callers {
+            let table = format!("{nodes} node(s), {callers} caller(s)");
+            let compared = compare(&table, rounds, &mut targets, |target| {
+                prepare_load(target, callers, nodes, period)
+            })?;
+            cases.extend(compared);
         }
         drop(targets);
-        let mut rows = vec![row("this disk, 4 KiB and fdatasync", &disk)];
-        if let Some(gateway) = gateway.as_ref().filter(|_| options.calls > 0) {
-            progress(&format!("{nodes} node(s): time to the function"));
-            let (accepted, called) = time_calls(gateway, scratch.path(), *nodes, options.calls)?;
-            rows.extend([
-                row("response 202", &accepted),
-                row("call of the function", &called),
-            ]);
-        }
-        print_table(
-            &format!("{nodes} node(s), one call at a time, from the first byte to"),
-            &["", "p50 ms", "p99 ms"],
-            &rows,
-        );
+
+        report_single_calls(options, &binaries, scratch.path(), nodes, &disk)?;
     }
     write_json(options.json.as_deref(), &cases)
 }
 
-fn row(name: &str, millis: &[f64]) -> Vec<String> {
-    let at = |part| format!("{:.2}", quantile(millis.iter().copied(), part));
-    vec![name.to_owned(), at(0.5), at(0.99)]
+fn start_targets(
+    options: &QueueOptions,
+    binaries: &QueueBinaries,
+    scratch: &Path,
+    nodes: usize,
+    function_port: u16,
+) -> Result<Vec<RunningQueue>> {
+    let mut targets = Vec::new();
+    for &kind in &options.only {
+        let Some(binary) = binaries.get(kind.server()) else {
+            continue;
+        };
+
+        let dir = tempfile::tempdir_in(scratch)?.keep();
+        let target = match kind.server() {
+            QueueServer::Gateway => start_gateways(kind, binary, &dir, nodes, function_port)?,
+            QueueServer::Nats => start_nats(kind, binary, &dir, nodes)?,
+            QueueServer::Redis => start_redis(binary, &dir, nodes)?,
+        };
+        targets.push(target);
+    }
+    Ok(targets)
 }
 
-fn load(
-    target: &BenchTarget,
+/// Measures the gateway's latency without concurrency, and prints it beside the disk's.
+fn report_single_calls(
+    options: &QueueOptions,
+    binaries: &QueueBinaries,
+    dir: &Path,
+    nodes: usize,
+    disk: &[f64],
+) -> Result<()> {
+    let mut rows = vec![row("this disk, 4 KiB and fdatasync", disk)];
+    if let Some(gateway) = &binaries.gateway
+        && options.calls > 0
+    {
+        progress(&format!("{nodes} node(s): time to the function"));
+        let times = time_calls(gateway, dir, nodes, options.calls)?;
+        rows.push(row("response 202", &times.accepted));
+        rows.push(row("call of the function", &times.called));
+    }
+
+    let title = format!("{nodes} node(s), one call at a time, from the first byte to");
+    print_table(&title, &["", "p50 ms", "p99 ms"], &rows);
+    Ok(())
+}
+
+fn row(name: &str, millis: &[f64]) -> Vec<String> {
+    latency_row(name, millis, &[0.5, 0.99])
+}
+
+/// Readies a target for a measurement. Returns its load, or `None` to skip it.
+fn prepare_load(
+    target: &RunningQueue,
     callers: usize,
     nodes: usize,
     period: Duration,
 ) -> Result<Option<BenchLoad>> {
-    let (mut connections, mut window) = (callers, 1);
-    let is_keyed = target.name.ends_with("keyed");
-    let protocol = match target.name {
-        "gateway" | "gateway, keyed" => {
-            let headers = if is_keyed {
-                format!("idempotency-key: {UNIQUE}\r\n")
-            } else {
-                String::new()
-            };
-            let path = "/async-function/silent/0".to_owned();
-            Protocol::Http {
-                path,
-                headers,
-                upload: BODY_BYTES,
-                status: 202,
-                download: 0,
-            }
-        }
-        "redis" => {
-            // It keeps everything in memory.
-            redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
-            Protocol::Redis {
-                key: QUEUE,
-                upload: BODY_BYTES,
-                replicated: nodes > 1,
-            }
-        }
-        name => {
-            if name == "nats, shared" {
-                connections = nodes;
-                window = callers.div_ceil(nodes);
-                if callers <= nodes {
-                    return Ok(None);
-                }
-            }
-            Protocol::Nats {
-                subject: QUEUE,
-                upload: BODY_BYTES,
-                is_keyed,
-            }
-        }
+    if target.kind == QueueTarget::Redis {
+        // Redis keeps the whole stream in memory.
+        redis(target.addresses[0].port(), &[b"DEL", QUEUE.as_bytes()])?;
+    }
+
+    let (connections, window) = match target.kind {
+        // No connection would be shared.
+        QueueTarget::NatsShared if callers <= nodes => return Ok(None),
+        QueueTarget::NatsShared => (nodes, callers.div_ceil(nodes)),
+        _ => (callers, 1),
     };
-    let addresses = target.addresses.clone();
     Ok(Some(BenchLoad {
-        addresses,
-        protocol,
+        addresses: target.addresses.clone(),
+        protocol: target.kind.protocol(nodes),
         connections,
         window,
         warmup: WARMUP,
@@ -235,103 +279,122 @@ fn load(
     }))
 }
 
-/// NATS nodes with a stream that has a replica on each and syncs every message.
-fn start_nats(name: &'static str, binary: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
-    let ports = (0..2 * nodes)
-        .map(|_| free_port())
-        .collect::<Result<Vec<_>>>()?;
-    let (ports, routes) = ports.split_at(nodes);
-    let mut processes = Vec::new();
-    for (node, (port, route)) in ports.iter().zip(routes).enumerate() {
-        let mut settings = json!({
-            "server_name": format!("nats-{node}"),
-            "listen": format!("127.0.0.1:{port}"),
-            "jetstream": { "store_dir": dir.join(node.to_string()), "sync_interval": "always" },
-        });
-        if nodes > 1 {
-            let routes: Vec<String> = routes
-                .iter()
-                .map(|port| format!("nats://127.0.0.1:{port}"))
-                .collect();
-            settings["cluster"] = json!({ "name": "bench", "listen": format!("127.0.0.1:{route}"), "routes": routes });
-        }
-        let file = dir.join(format!("{node}.conf"));
-        std::fs::write(&file, settings.to_string())?;
-        let mut command = BenchProcess::command(binary);
-        processes.push(BenchProcess::start(
-            &format!("nats-{node}"),
-            dir,
-            command.arg("--config").arg(&file),
-        )?);
-    }
-    let stream = json!({ "name": "QUEUE", "subjects": [QUEUE], "storage": "file", "num_replicas": nodes, "discard": "new" });
-    processes[0].wait_until(|| {
-        let mut connection = TcpStream::connect(loopback(ports[0]))?;
-        // There is no answer while the nodes have no leader.
-        connection.set_read_timeout(Some(Duration::from_secs(2)))?;
-        nats_subscribe(&mut connection, "_INBOX.bench")?;
-        let request = nats_publish(
-            "$JS.API.STREAM.CREATE.QUEUE",
-            "_INBOX.bench",
-            stream.to_string().as_bytes(),
-        );
-        connection.write_all(&request)?;
-        let mut answer = String::new();
-        while !answer.contains("}\r\n") {
-            let mut buffer = [0; 4096];
-            let read = connection.read(&mut buffer)?;
-            ensure!(read > 0, "connection closed");
-            answer.push_str(std::str::from_utf8(&buffer[..read])?);
-        }
-        ensure!(
-            answer.contains(&format!("\"num_replicas\":{nodes}")),
-            "cannot create the stream: {answer}"
-        );
-        Ok(true)
-    })?;
+fn start_gateways(
+    kind: QueueTarget,
+    binary: &Path,
+    dir: &Path,
+    nodes: usize,
+    function_port: u16,
+) -> Result<RunningQueue> {
+    let function = function_at("silent", function_port, 1);
+    let gateways = BenchGateways::start(binary, dir, nodes, &function)?;
     Ok(BenchTarget {
-        name,
-        processes,
-        addresses: ports.iter().copied().map(loopback).collect(),
+        kind,
+        addresses: gateways.addresses(),
+        processes: gateways.processes,
     })
 }
 
+/// NATS nodes with a stream that has a replica on each and syncs every message.
+fn start_nats(kind: QueueTarget, binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> {
+    let ports = free_ports(nodes)?;
+    let route_ports = free_ports(nodes)?;
+
+    let mut processes = Vec::new();
+    for (node, port) in ports.iter().enumerate() {
+        let file = dir.join(format!("{node}.conf"));
+        std::fs::write(&file, nats_settings(dir, node, *port, &route_ports))?;
+
+        let name = format!("nats-{node}");
+        let mut command = BenchProcess::command(binary);
+        command.arg("--config").arg(&file);
+        processes.push(BenchProcess::start(&name, dir, &mut command)?);
+    }
+
+    processes[0].wait_until(|| create_nats_stream(ports[0], nodes).map(|()| true))?;
+    Ok(BenchTarget {
+        kind,
+        processes,
+        addresses: ports.into_iter().map(loopback).collect(),
+    })
+}
+
+fn nats_settings(dir: &Path, node: usize, port: u16, route_ports: &[u16]) -> String {
+    let mut settings = json!({
+        "server_name": format!("nats-{node}"),
+        "listen": format!("127.0.0.1:{port}"),
+        "jetstream": { "store_dir": dir.join(node.to_string()), "sync_interval": "always" },
+    });
+
+    if route_ports.len() > 1 {
+        let listen = format!("127.0.0.1:{}", route_ports[node]);
+        let routes: Vec<String> = route_ports
+            .iter()
+            .map(|port| format!("nats://127.0.0.1:{port}"))
+            .collect();
+        settings["cluster"] = json!({ "name": "bench", "listen": listen, "routes": routes });
+    }
+    settings.to_string()
+}
+
+fn create_nats_stream(port: u16, nodes: usize) -> Result<()> {
+    let mut connection = TcpStream::connect(loopback(port))?;
+    // There is no answer while the nodes have no leader.
+    connection.set_read_timeout(Some(Duration::from_secs(2)))?;
+    nats_subscribe(&mut connection, "_INBOX.bench")?;
+
+    let stream = json!({
+        "name": "QUEUE", "subjects": [QUEUE], "storage": "file", "num_replicas": nodes,
+        "discard": "new",
+    });
+    let request = nats_publish(
+        "$JS.API.STREAM.CREATE.QUEUE",
+        "_INBOX.bench",
+        stream.to_string().as_bytes(),
+    );
+    connection.write_all(&request)?;
+
+    let mut answer = String::new();
+    while !answer.contains("}\r\n") {
+        let mut buffer = [0; 4096];
+        let read = connection.read(&mut buffer)?;
+        ensure!(read > 0, "connection closed");
+        answer.push_str(std::str::from_utf8(&buffer[..read])?);
+    }
+    ensure!(
+        answer.contains(&format!("\"num_replicas\":{nodes}")),
+        "cannot create the stream: {answer}"
+    );
+    Ok(())
+}
+
 /// A Redis server and its replicas, which all sync every entry.
-fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<BenchTarget> {
-    let ports = (0..nodes)
-        .map(|_| free_port())
-        .collect::<Result<Vec<_>>>()?;
+fn start_redis(binary: &Path, dir: &Path, nodes: usize) -> Result<RunningQueue> {
+    let ports = free_ports(nodes)?;
     let mut processes = Vec::new();
     for (node, port) in ports.iter().enumerate() {
         let data = dir.join(node.to_string());
         std::fs::create_dir(&data)?;
+
         let mut command = BenchProcess::command(binary);
         command
             .args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"])
             .arg(&data);
-        command.args([
-            "--appendonly",
-            "yes",
-            "--appendfsync",
-            "always",
-            "--save",
-            "",
-        ]);
+        command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+        command.args(["--save", ""]);
         // A rewrite of the file would distort a measurement.
         command.args(["--auto-aof-rewrite-percentage", "0"]);
         if node > 0 {
             command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
         }
-        processes.push(BenchProcess::start(
-            &format!("redis-{node}"),
-            dir,
-            &mut command,
-        )?);
+        let name = format!("redis-{node}");
+        processes.push(BenchProcess::start(&name, dir, &mut command)?);
     }
+
     let replicas = format!(":{}", nodes - 1);
     processes[0].wait_until(|| Ok(redis(ports[0], &[b"WAIT", b"0", b"1"])? == replicas))?;
     Ok(BenchTarget {
-        name: "redis",
+        kind: QueueTarget::Redis,
         processes,
         addresses: vec![loopback(ports[0])],
     })
@@ -342,6 +405,7 @@ fn redis(port: u16, words: &[&[u8]]) -> Result<String> {
     let mut stream = TcpStream::connect(loopback(port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&redis_command(words))?;
+
     let mut answer = [0; 256];
     let read = stream.read(&mut answer)?;
     let answer = std::str::from_utf8(&answer[..read])?
@@ -353,58 +417,69 @@ fn redis(port: u16, words: &[&[u8]]) -> Result<String> {
 }
 
 /// Milliseconds from the first byte of each call to its response, and to the call of the function.
-fn time_calls(
-    gateway: &Path,
-    dir: &Path,
-    nodes: usize,
-    calls: usize,
-) -> Result<(Vec<f64>, Vec<f64>)> {
+#[derive(Default)]
+struct CallTimes {
+    accepted: Vec<f64>,
+    called: Vec<f64>,
+}
+
+fn time_calls(gateway: &Path, dir: &Path, nodes: usize, calls: usize) -> Result<CallTimes> {
     let dir = tempfile::tempdir_in(dir)?.keep();
     let port = free_port()?;
-    let (sender, receiver) = mpsc::channel();
-    std::thread::spawn(move || {
-        function::serve(port, move |time| {
-            let _finished = sender.send(time);
-        })
-    });
+    let deliveries = function::spawn(port);
     let gateways = BenchGateways::start(gateway, &dir, nodes, &function_at("called", port, 10))?;
-    let mut callers = Vec::new();
-    for port in &gateways.ports {
-        let stream = TcpStream::connect(loopback(*port))?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        callers.push(stream);
-    }
-    let head = format!(
-        "POST /async-function/called/0 HTTP/1.1\r\nhost: localhost\r\ncontent-length: {BODY_BYTES}\r\n\r\n"
-    );
-    let request = [head.as_bytes(), &[b'u'; BODY_BYTES]].concat();
-    let (mut accepted, mut called) = (Vec::new(), Vec::new());
-    // The first calls open connections to the function.
-    let warmup = callers.len() * 10;
+    let mut callers = connect_to_each(&gateways)?;
+    let request = timed_request();
+
+    let mut times = CallTimes::default();
+    let warmup = nodes * WARMUP_CALLS;
     for number in 0..warmup + calls {
         interrupts::check()?;
-        let caller = &mut callers[number % gateways.ports.len()];
         let start = Instant::now();
-        caller.write_all(&request)?;
-        let mut answer = [0; 4096];
-        let read = caller.read(&mut answer)?;
-        let answered = start.elapsed();
-        let answer = &answer[..read];
-        ensure!(
-            answer.starts_with(b"HTTP/1.1 202 "),
-            "expected 202, received {}",
-            String::from_utf8_lossy(answer)
-        );
-        let call = receiver
+        let accepted = enqueue(&mut callers[number % nodes], &request)?;
+        let called = deliveries
             .recv_timeout(TIMEOUT)
             .context("the function was not called")?;
+
         if number >= warmup {
-            accepted.push(answered.as_secs_f64() * 1e3);
-            called.push(call.duration_since(start).as_secs_f64() * 1e3);
+            times.accepted.push((accepted - start).as_secs_f64() * 1e3);
+            times.called.push((called - start).as_secs_f64() * 1e3);
         }
-        // Lets the gateways finish the call.
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(CALL_INTERVAL);
     }
-    Ok((accepted, called))
+    Ok(times)
+}
+
+fn connect_to_each(gateways: &BenchGateways) -> Result<Vec<TcpStream>> {
+    let mut streams = Vec::new();
+    for address in gateways.addresses() {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        streams.push(stream);
+    }
+    Ok(streams)
+}
+
+fn timed_request() -> Vec<u8> {
+    let head = format!(
+        "POST /async-function/called/0 HTTP/1.1\r\n\
+         host: localhost\r\ncontent-length: {BODY_BYTES}\r\n\r\n"
+    );
+    [head.as_bytes(), &[b'u'; BODY_BYTES]].concat()
+}
+
+/// Sends an asynchronous call, and returns the time of its response.
+fn enqueue(stream: &mut TcpStream, request: &[u8]) -> Result<Instant> {
+    stream.write_all(request)?;
+    let mut buffer = [0; 4096];
+    let read = stream.read(&mut buffer)?;
+    let answered = Instant::now();
+
+    let answer = String::from_utf8_lossy(&buffer[..read]);
+    ensure!(
+        answer.starts_with("HTTP/1.1 202 "),
+        "expected 202, received {answer}"
+    );
+    Ok(answered)
 }

@@ -1,5 +1,6 @@
 //! `bench sync`: synchronous calls to one function, directly and through proxies.
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use clap::{Args, ValueEnum};
 use xtask::binaries::{Build, gateway_binary};
 use xtask::packages;
 
-use crate::load::{BenchLoad, CONNECTION_CLOSE, Protocol};
-use crate::measure::{BenchTarget, compare, memory, print_table, write_json};
+use crate::load::{BenchLoad, CONNECTION_CLOSE, HttpExchange, Protocol};
+use crate::measure::{BenchCase, BenchTarget, compare, memory, print_table, write_json};
 use crate::process::{BenchProcess, free_port, loopback, request, start_function};
 
 /// Duration of the warm-up, which opens connections and fills the proxies' pools.
@@ -18,17 +19,31 @@ const WARMUP: Duration = Duration::from_millis(700);
 /// Delay before idle memory is read.
 const SETTLE: Duration = Duration::from_secs(1);
 const LARGE: usize = 64 * 1024;
+/// Concurrent streams on each connection of [`Shape::Multiplexed`].
+const STREAMS: usize = 8;
+/// The function with a concurrency limit that is never reached.
+const LIMITED_FUNCTION: &str = r#"{"Functions":[{"Name":"bench","NumberParallelRequest":100000,
+    "Annotations":{"SlimFaas/LimitSynchronousCalls":"true"}}]}"#;
 /// The gateway's domain for functions.
 const DOMAIN: &str = "apps.example";
 
 /// Chromium's headers for a page with a session, without the cookie's value.
 const BROWSER_HEADERS: &str = "connection: keep-alive\r\n\
-    sec-ch-ua: \"Chromium\";v=\"140\", \"Not=A?Brand\";v=\"24\"\r\nsec-ch-ua-mobile: ?0\r\nsec-ch-ua-platform: \"Linux\"\r\n\
+    sec-ch-ua: \"Chromium\";v=\"140\", \"Not=A?Brand\";v=\"24\"\r\n\
+    sec-ch-ua-mobile: ?0\r\n\
+    sec-ch-ua-platform: \"Linux\"\r\n\
     upgrade-insecure-requests: 1\r\n\
-    user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36\r\n\
-    accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,image/apng,*/*;q=0.8\r\n\
-    sec-fetch-site: same-origin\r\nsec-fetch-mode: navigate\r\nsec-fetch-user: ?1\r\nsec-fetch-dest: document\r\n\
-    referer: https://shop.example/catalog\r\naccept-encoding: gzip, deflate, br, zstd\r\naccept-language: en-US,en;q=0.9\r\n\
+    user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) \
+        Chrome/140.0.0.0 Safari/537.36\r\n\
+    accept: text/html,application/xhtml+xml,application/xml;q=0.9,\
+        image/avif,image/webp,image/apng,*/*;q=0.8\r\n\
+    sec-fetch-site: same-origin\r\n\
+    sec-fetch-mode: navigate\r\n\
+    sec-fetch-user: ?1\r\n\
+    sec-fetch-dest: document\r\n\
+    referer: https://shop.example/catalog\r\n\
+    accept-encoding: gzip, deflate, br, zstd\r\n\
+    accept-language: en-US,en;q=0.9\r\n\
     cookie: session=";
 /// Size in bytes of these headers with the cookie's value.
 const BROWSER_BYTES: usize = 2048;
@@ -68,29 +83,33 @@ impl Shape {
             .unwrap_or_default()
     }
 
-    fn protocol(self, target: &str) -> Protocol {
+    fn window(self) -> usize {
+        match self {
+            Self::Multiplexed => STREAMS,
+            _ => 1,
+        }
+    }
+
+    fn protocol(self, proxy: Proxy) -> Protocol {
         let download = if self == Self::Download { LARGE } else { 64 };
-        let (mut path, mut headers, mut upload) = (path(target, "", download), String::new(), 0);
+        let path = proxy.path("", download);
+
+        let mut http = HttpExchange::get(&path, download);
         match self {
             Self::Small | Self::Download => {}
-            Self::Upload => upload = LARGE,
-            Self::Post => upload = 1024,
-            Self::Chunked => path = self::path(target, "/chunked", download),
-            Self::Encoded => path = self::path(target, "/annual%20report", download),
+            Self::Upload => http.upload = LARGE,
+            Self::Post => http.upload = 1024,
+            Self::Chunked => http.path = proxy.path("/chunked", download),
+            Self::Encoded => http.path = proxy.path("/annual%20report", download),
             Self::Host => {
-                (path, headers) = (format!("/{download}"), format!("host: bench.{DOMAIN}\r\n"))
+                http.path = format!("/{download}");
+                http.headers = format!("host: bench.{DOMAIN}\r\n");
             }
-            Self::Browser => headers = format!("{BROWSER_HEADERS:c<BROWSER_BYTES$}\r\n"),
-            Self::Connect => CONNECTION_CLOSE.clone_into(&mut headers),
+            Self::Browser => http.headers = format!("{BROWSER_HEADERS:c<BROWSER_BYTES$}\r\n"),
+            Self::Connect => http.headers = CONNECTION_CLOSE.to_owned(),
             Self::Http2 | Self::Multiplexed => return Protocol::Http2 { path, download },
         }
-        Protocol::Http {
-            path,
-            headers,
-            upload,
-            status: 200,
-            download,
-        }
+        Protocol::Http(http)
     }
 }
 
@@ -98,7 +117,7 @@ impl Shape {
 pub(crate) struct SyncOptions {
     /// Workers of each proxy; one per core by default
     #[arg(long)]
-    cores: Option<usize>,
+    cores: Option<NonZeroUsize>,
     /// Duration of one measurement
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
@@ -124,7 +143,8 @@ pub(crate) struct SyncOptions {
     json: Option<PathBuf>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 enum Proxy {
     /// The function without a proxy
     Direct,
@@ -132,154 +152,210 @@ enum Proxy {
     Haproxy,
     Gateway,
     /// The gateway, with a concurrency limit that is never reached
+    #[strum(serialize = "gateway, limited")]
     GatewayLimited,
     /// The gateway, which exports 1 % of all traces to the function
+    #[strum(serialize = "gateway, 1 % traces")]
     GatewayTraces1,
     /// The gateway, which exports all traces to the function
+    #[strum(serialize = "gateway, all traces")]
     GatewayTraces100,
     /// The gateway, which records all traces while its collector is down
+    #[strum(serialize = "gateway, collector down")]
     GatewayCollectorDown,
 }
 
-pub(crate) fn run(options: &SyncOptions) -> Result<()> {
-    let cores = options
-        .cores
-        .map_or_else(std::thread::available_parallelism, |cores| {
-            cores.try_into().map_err(std::io::Error::other)
-        });
-    let cores = cores.context("cannot determine the number of cores")?.get();
-    let scratch = tempfile::tempdir()?;
-    let (function, port) = start_function(scratch.path())?;
-    let mut function = Some(function);
-    let mut targets = Vec::new();
-    // Before version 1.25, nginx serves HTTP/2 without TLS on a port of its own only.
-    let nginx_http2 = free_port()?;
-    for proxy in &options.only {
-        let (name, process, own_port) = match proxy {
-            // Its CPU time and memory are the function's.
-            Proxy::Direct => (
-                "direct",
-                function.take().context("`direct` is listed twice")?,
-                port,
-            ),
-            Proxy::Nginx => start_proxy("nginx", scratch.path(), |own| {
-                nginx(scratch.path(), [own, nginx_http2], port, cores)
-            })?,
-            Proxy::Haproxy => start_proxy("haproxy", scratch.path(), |own| {
-                haproxy(scratch.path(), own, port, cores)
-            })?,
-            Proxy::Gateway => start_gateway("gateway", scratch.path(), port, cores, &[])?,
-            Proxy::GatewayLimited => {
-                let functions = r#"{"Functions":[{"Name":"bench","NumberParallelRequest":100000,
-                    "Annotations":{"SlimFaas/LimitSynchronousCalls":"true"}}]}"#;
-                let limited = [("MOCK_KUBERNETES_FUNCTIONS", functions.to_owned())];
-                start_gateway("gateway, limited", scratch.path(), port, cores, &limited)?
-            }
-            Proxy::GatewayTraces1 => start_gateway(
-                "gateway, 1 % traces",
-                scratch.path(),
-                port,
-                cores,
-                &traces("0.01", port),
-            )?,
-            Proxy::GatewayCollectorDown => start_gateway(
-                "gateway, collector down",
-                scratch.path(),
-                port,
-                cores,
-                &traces("1", free_port()?),
-            )?,
-            Proxy::GatewayTraces100 => start_gateway(
-                "gateway, all traces",
-                scratch.path(),
-                port,
-                cores,
-                &traces("1", port),
-            )?,
-        };
-        targets.push(BenchTarget {
-            name,
-            processes: vec![process],
-            addresses: vec![loopback(own_port)],
-        });
+impl Proxy {
+    fn name(self) -> &'static str {
+        self.into()
     }
-    std::thread::sleep(SETTLE);
-    let idle = |target: &BenchTarget| {
-        Ok(vec![
-            target.name.to_owned(),
-            format!("{:.1}", memory(&target.processes[0])?),
-        ])
-    };
-    let idle = targets.iter().map(idle).collect::<Result<Vec<_>>>()?;
-    let mut cases = Vec::new();
-    for shape in if options.shapes.is_empty() {
-        Shape::value_variants()
-    } else {
-        &options.shapes
-    } {
-        for &connections in &options.connections {
-            let load = |target: &BenchTarget| {
-                let protocol = shape.protocol(target.name);
-                let addresses = match (&protocol, target.name) {
-                    (Protocol::Http2 { .. }, "direct") => return Ok(None),
-                    (Protocol::Http2 { .. }, "nginx") => vec![loopback(nginx_http2)],
-                    _ => target.addresses.clone(),
-                };
-                let window = if *shape == Shape::Multiplexed { 8 } else { 1 };
-                let period = Duration::from_secs_f64(options.seconds);
-                Ok(Some(BenchLoad {
-                    addresses,
-                    protocol,
-                    connections,
-                    window,
-                    warmup: WARMUP,
-                    period,
-                    requests: u64::MAX,
-                }))
-            };
-            let table = format!("{}, {connections} connection(s)", shape.description());
-            cases.extend(compare(&table, options.rounds, &mut targets, load)?);
+
+    /// Returns the path below `directory` whose response has `bytes` bytes.
+    fn path(self, directory: &str, bytes: usize) -> String {
+        match self {
+            Self::Direct | Self::Nginx | Self::Haproxy => format!("{directory}/{bytes}"),
+            _ => format!("/function/bench{directory}/{bytes}"),
         }
     }
-    print_table("Memory when idle", &["target", "RSS MiB"], &idle);
+
+    fn target(self, process: BenchProcess, port: u16) -> BenchTarget<Self> {
+        BenchTarget {
+            kind: self,
+            processes: vec![process],
+            addresses: vec![loopback(port)],
+        }
+    }
+}
+
+pub(crate) fn run(options: &SyncOptions) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut bench = SyncBench::new(options, scratch.path())?;
+    let mut targets = Vec::new();
+    for &proxy in &options.only {
+        targets.push(bench.start(proxy)?);
+    }
+
+    std::thread::sleep(SETTLE);
+    let mut idle_rows = Vec::new();
+    for target in &targets {
+        let mib = memory(&target.processes[0])?;
+        idle_rows.push(vec![target.kind.name().to_owned(), format!("{mib:.1}")]);
+    }
+
+    let cases = bench.compare_all(&mut targets)?;
+    print_table("Memory when idle", &["target", "RSS MiB"], &idle_rows);
     write_json(options.json.as_deref(), &cases)
 }
 
-/// Returns the path below `directory` whose response has `bytes` bytes.
-fn path(target: &str, directory: &str, bytes: usize) -> String {
-    let prefix = if target.starts_with("gateway") {
-        "/function/bench"
-    } else {
-        ""
-    };
-    format!("{prefix}{directory}/{bytes}")
+/// The function, and the settings that all proxies in front of it share.
+struct SyncBench<'a> {
+    options: &'a SyncOptions,
+    dir: &'a Path,
+    cores: usize,
+    /// Moves to the target [`Proxy::Direct`], whose CPU time and memory are the function's.
+    function: Option<BenchProcess>,
+    function_port: u16,
+    /// Before version 1.25, nginx serves HTTP/2 without TLS on a port of its own only.
+    nginx_http2_port: u16,
 }
 
-/// Starts a proxy and waits for its first response. `command` gets the port to listen on.
-fn start_proxy(
-    name: &'static str,
-    dir: &Path,
-    command: impl FnOnce(u16) -> Result<Command>,
-) -> Result<(&'static str, BenchProcess, u16)> {
-    let port = free_port()?;
-    let mut process = BenchProcess::start(name, dir, &mut command(port)?)?;
-    process.wait_until(|| Ok(request(port, "GET", &path(name, "", 64), "")?.status == 200))?;
-    Ok((name, process, port))
+impl<'a> SyncBench<'a> {
+    fn new(options: &'a SyncOptions, dir: &'a Path) -> Result<Self> {
+        let cores = match options.cores {
+            Some(cores) => cores,
+            None => std::thread::available_parallelism()
+                .context("cannot determine the number of cores")?,
+        };
+
+        let (function, function_port) = start_function(dir)?;
+        Ok(Self {
+            options,
+            dir,
+            cores: cores.get(),
+            function: Some(function),
+            function_port,
+            nginx_http2_port: free_port()?,
+        })
+    }
+
+    fn start(&mut self, proxy: Proxy) -> Result<BenchTarget<Proxy>> {
+        let function = self.function_port;
+        match proxy {
+            Proxy::Direct => {
+                let process = self.function.take().context("`direct` is listed twice")?;
+                Ok(proxy.target(process, function))
+            }
+            Proxy::Nginx => self.start_proxy(proxy, |port| nginx(self, port)),
+            Proxy::Haproxy => {
+                self.start_proxy(proxy, |port| haproxy(self.dir, port, function, self.cores))
+            }
+            Proxy::Gateway => self.start_gateway(proxy, &[]),
+            Proxy::GatewayLimited => {
+                let settings = [("MOCK_KUBERNETES_FUNCTIONS", LIMITED_FUNCTION.to_owned())];
+                self.start_gateway(proxy, &settings)
+            }
+            Proxy::GatewayTraces1 => self.start_gateway(proxy, &traces("0.01", function)),
+            Proxy::GatewayTraces100 => self.start_gateway(proxy, &traces("1", function)),
+            Proxy::GatewayCollectorDown => self.start_gateway(proxy, &traces("1", free_port()?)),
+        }
+    }
+
+    /// Starts a proxy and waits for its first response. `command` gets the port to listen on.
+    fn start_proxy(
+        &self,
+        proxy: Proxy,
+        command: impl FnOnce(u16) -> Result<Command>,
+    ) -> Result<BenchTarget<Proxy>> {
+        let port = free_port()?;
+        let mut process = BenchProcess::start(proxy.name(), self.dir, &mut command(port)?)?;
+        process.wait_until(|| Ok(request(port, "GET", &proxy.path("", 64), "")?.status == 200))?;
+        Ok(proxy.target(process, port))
+    }
+
+    fn start_gateway(
+        &self,
+        proxy: Proxy,
+        settings: &[(&str, String)],
+    ) -> Result<BenchTarget<Proxy>> {
+        let binary = gateway_binary(Build::Dist)?;
+        self.start_proxy(proxy, |port| {
+            let mut command = BenchProcess::command(binary);
+            gateway_settings(&mut command, port, self.function_port, self.cores);
+            command.envs(settings.iter().cloned());
+            Ok(command)
+        })
+    }
+
+    /// Compares the targets for each kind of request and number of connections.
+    fn compare_all(&self, targets: &mut [BenchTarget<Proxy>]) -> Result<Vec<BenchCase>> {
+        let shapes = match self.options.shapes.as_slice() {
+            [] => Shape::value_variants(),
+            selected => selected,
+        };
+
+        let mut cases = Vec::new();
+        for &shape in shapes {
+            for &connections in &self.options.connections {
+                let table = format!("{}, {connections} connection(s)", shape.description());
+                let compared = compare(&table, self.options.rounds, targets, |target| {
+                    Ok(self.load(target, shape, connections))
+                })?;
+                cases.extend(compared);
+            }
+        }
+        Ok(cases)
+    }
+
+    fn load(
+        &self,
+        target: &BenchTarget<Proxy>,
+        shape: Shape,
+        connections: usize,
+    ) -> Option<BenchLoad> {
+        let protocol = shape.protocol(target.kind);
+        let addresses = match (&protocol, target.kind) {
+            // The function only speaks HTTP/1.1.
+            (Protocol::Http2 { .. }, Proxy::Direct) => return None,
+            (Protocol::Http2 { .. }, Proxy::Nginx) => vec![loopback(self.nginx_http2_port)],
+            _ => target.addresses.clone(),
+        };
+
+        Some(BenchLoad {
+            addresses,
+            protocol,
+            connections,
+            window: shape.window(),
+            warmup: WARMUP,
+            period: Duration::from_secs_f64(self.options.seconds),
+            requests: u64::MAX,
+        })
+    }
 }
 
-fn nginx(dir: &Path, [port, http2]: [u16; 2], function: u16, cores: usize) -> Result<Command> {
+fn nginx(bench: &SyncBench<'_>, port: u16) -> Result<Command> {
     ensure!(
         packages::find("nginx").is_some(),
         "nginx is not installed; install it or use --only"
     );
-    let at = dir.display();
+
+    let file = bench.dir.join("nginx.conf");
+    std::fs::write(&file, nginx_config(bench, port))?;
+
+    let mut command = BenchProcess::command("nginx");
+    command.arg("-p").arg(bench.dir);
+    command.args(["-e", "stderr", "-c"]).arg(file);
+    Ok(command)
+}
+
+fn nginx_config(bench: &SyncBench<'_>, port: u16) -> String {
     // As root, nginx would run its workers as a user that cannot read the directory.
     let user = if rustix::process::geteuid().is_root() {
         "user root;"
     } else {
         ""
     };
-    let config = format!(
+
+    format!(
         "{user}
 daemon off;
 worker_processes {cores};
@@ -315,19 +391,12 @@ http {{
         }}
     }}
 }}
-"
-    );
-    let file = dir.join("nginx.conf");
-    std::fs::write(&file, config)?;
-    let mut command = BenchProcess::command("nginx");
-    command
-        .arg("-p")
-        .arg(dir)
-        .arg("-e")
-        .arg("stderr")
-        .arg("-c")
-        .arg(file);
-    Ok(command)
+",
+        at = bench.dir.display(),
+        cores = bench.cores,
+        function = bench.function_port,
+        http2 = bench.nginx_http2_port
+    )
 }
 
 fn haproxy(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command> {
@@ -335,6 +404,7 @@ fn haproxy(dir: &Path, port: u16, function: u16, cores: usize) -> Result<Command
         packages::find("haproxy").is_some(),
         "haproxy is not installed; install it or use --only"
     );
+
     let config = format!(
         "global
     nbthread {cores}
@@ -355,6 +425,7 @@ backend function
     );
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, config)?;
+
     let mut command = BenchProcess::command("haproxy");
     command.arg("-db").arg("-f").arg(file);
     Ok(command)
@@ -377,28 +448,10 @@ pub(crate) fn gateway_settings(command: &mut Command, port: u16, function: u16, 
     let functions = r#"{"Functions":[{"Name":"bench"}],"Slimfaas":[{"Name":"slimfaas-1"}]}"#;
     command
         .arg("gateway")
-        .env("SlimFaas__Store__Directory", "none");
-    command
+        .env("SlimFaas__Store__Directory", "none")
         .env("MOCK_KUBERNETES_FUNCTIONS", functions)
-        .env("SlimFaas__FunctionDomains", DOMAIN);
-    command.env("BASE_FUNCTION_URL", format!("http://127.0.0.1:{function}"));
-    command
+        .env("SlimFaas__FunctionDomains", DOMAIN)
+        .env("BASE_FUNCTION_URL", format!("http://127.0.0.1:{function}"))
         .env("SLIMFAAS_PORTS", port.to_string())
         .env("SlimFaas__TrafficThreads", cores.to_string());
-}
-
-fn start_gateway(
-    name: &'static str,
-    dir: &Path,
-    function: u16,
-    cores: usize,
-    settings: &[(&str, String)],
-) -> Result<(&'static str, BenchProcess, u16)> {
-    let binary = gateway_binary(Build::Dist)?;
-    start_proxy(name, dir, |port| {
-        let mut command = BenchProcess::command(binary);
-        gateway_settings(&mut command, port, function, cores);
-        command.envs(settings.iter().map(|(name, value)| (name, value)));
-        Ok(command)
-    })
 }

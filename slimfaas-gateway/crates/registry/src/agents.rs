@@ -43,19 +43,31 @@ struct LastReport {
     agents: u32,
 }
 
+impl LastReport {
+    fn is_recent(&self, now: Tick) -> bool {
+        self.at.until(now) < AGENT_TIMEOUT
+    }
+}
+
 impl NodeAgents {
     /// Records an authenticated report.
     pub fn record_report(&self, report: &NodeReport, at: Tick) {
         self.have_reported.store(true, Ordering::Relaxed);
         let mut nodes = self.nodes.lock();
+        if report.is_leaving {
+            nodes.remove(&report.node);
+            return;
+        }
+
         let last = LastReport {
             at,
             closings: report.closings.clone(),
             agents: report.agents,
         };
-        if report.is_leaving {
-            nodes.remove(&report.node);
-        } else if nodes.insert(report.node.clone(), last).is_none() {
+        let previous = nodes.insert(report.node.clone(), last);
+
+        // Only a new node makes the map grow, so expired ones are removed then.
+        if previous.is_none() {
             nodes.retain(|_, last| last.at.until(at) < NODE_TTL);
         }
     }
@@ -63,15 +75,9 @@ impl NodeAgents {
     /// Returns the number of agents that report, and of those that should.
     pub fn coverage(&self, now: Tick) -> (usize, usize) {
         let nodes = self.nodes.lock();
-        let recent = || {
-            nodes
-                .values()
-                .filter(|last| last.at.until(now) < AGENT_TIMEOUT)
-        };
-        (
-            recent().count(),
-            recent().map(|last| last.agents as usize).max().unwrap_or(0),
-        )
+        let recent = nodes.values().filter(|last| last.is_recent(now));
+        let expected = recent.clone().map(|last| last.agents).max().unwrap_or(0);
+        (recent.count(), expected as usize)
     }
 
     /// Checks that all reporting agents confirm a closing for this many slices, and returns the
@@ -82,17 +88,15 @@ impl NodeAgents {
     /// Returns the name of a node whose agent does not.
     pub fn confirmation(&self, closing: u64, slices: usize, now: Tick) -> Result<Tick, String> {
         let nodes = self.nodes.lock();
-        nodes
-            .iter()
-            .filter(|(_, last)| last.at.until(now) < AGENT_TIMEOUT)
-            .try_fold(now, |oldest, (node, last)| {
-                let confirms = last.closings.iter().filter(|id| **id == closing).count() >= slices;
-                if confirms {
-                    Ok(oldest.min(last.at))
-                } else {
-                    Err(node.clone())
-                }
-            })
+        let mut oldest = now;
+        for (node, last) in nodes.iter().filter(|(_, last)| last.is_recent(now)) {
+            let confirmed_slices = last.closings.iter().filter(|id| **id == closing).count();
+            if confirmed_slices < slices {
+                return Err(node.clone());
+            }
+            oldest = oldest.min(last.at);
+        }
+        Ok(oldest)
     }
 
     /// Records an unauthenticated report. Any client can send one, so it only raises the severity
@@ -123,11 +127,14 @@ impl NodeAgents {
 
     /// Returns whether agents serve this gateway.
     pub fn presence(&self, now: Tick) -> AgentPresence {
-        let is_recent = |at: &Tick| at.until(now) < AGENT_TIMEOUT;
-        let has_report = self.nodes.lock().values().any(|last| is_recent(&last.at));
-        if !has_report && is_recent(&Tick(self.rejected_at.load(Ordering::Relaxed))) {
+        if self.nodes.lock().values().any(|last| last.is_recent(now)) {
+            return AgentPresence::Present;
+        }
+
+        let rejected_at = Tick(self.rejected_at.load(Ordering::Relaxed));
+        if rejected_at.until(now) < AGENT_TIMEOUT {
             AgentPresence::Unauthenticated
-        } else if has_report || self.kernel_identifies_callers() == Some(true) {
+        } else if self.kernel_identifies_callers() == Some(true) {
             AgentPresence::Present
         } else {
             AgentPresence::Absent
@@ -150,40 +157,39 @@ mod tests {
 
     #[test]
     fn a_closing_needs_every_slice_confirmed_by_every_agent() {
-        let (agents, now) = (NodeAgents::default(), Tick(1_000_000));
+        let agents = NodeAgents::default();
+        let now = Tick(1_000_000);
+
         agents.record_report(&report("a", &[7, 7, 8]), now);
         assert_eq!(agents.coverage(now), (1, 2));
+
         agents.record_report(&report("b", &[7]), Tick(1_000_500));
         assert_eq!(agents.confirmation(7, 1, Tick(1_001_000)), Ok(now));
-        assert_eq!(
-            (
-                agents.confirmation(7, 2, now),
-                agents.confirmation(8, 1, now)
-            ),
-            (Err("b".into()), Err("b".into()))
-        );
+        assert_eq!(agents.confirmation(7, 2, now), Err("b".into()));
+        assert_eq!(agents.confirmation(8, 1, now), Err("b".into()));
     }
 
     #[test]
     fn only_authenticated_reports_make_a_node_tagging() {
-        let (agents, now) = (NodeAgents::default(), Tick(1_000_000));
+        let agents = NodeAgents::default();
+        let now = Tick(1_000_000);
         assert_eq!(agents.presence(now), AgentPresence::Absent);
+
         agents.record_rejection(now);
-        assert_eq!(
-            (agents.presence(now), agents.have_reported()),
-            (AgentPresence::Unauthenticated, false)
-        );
+        assert_eq!(agents.presence(now), AgentPresence::Unauthenticated);
+        assert!(!agents.have_reported());
         assert_eq!(agents.presence(now + AGENT_TIMEOUT), AgentPresence::Absent);
+
         agents.record_report(&report("a", &[]), now);
         assert_eq!(agents.presence(now), AgentPresence::Present);
-        assert!(agents.is_tagging("a", now + AGENT_TIMEOUT) && !agents.is_tagging("b", now));
-        agents.record_report(
-            &NodeReport {
-                is_leaving: true,
-                ..report("a", &[])
-            },
-            now,
-        );
+        assert!(agents.is_tagging("a", now + AGENT_TIMEOUT));
+        assert!(!agents.is_tagging("b", now));
+
+        let leaving = NodeReport {
+            is_leaving: true,
+            ..report("a", &[])
+        };
+        agents.record_report(&leaving, now);
         assert!(!agents.is_tagging("a", now));
     }
 }

@@ -93,9 +93,10 @@ impl<'a> WaitGuard<'a> {
     }
 
     fn enter(count: &'a AtomicU32, limit: u32) -> Result<Self, DeliveryQueueFull> {
-        let below = |current| (current < limit).then_some(current + 1);
         count
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, below)
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |current| {
+                (current < limit).then_some(current + 1)
+            })
             .map_err(|_full| DeliveryQueueFull)?;
         Ok(Self(count))
     }
@@ -109,7 +110,7 @@ impl Drop for WaitGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -120,25 +121,20 @@ mod tests {
         for _ in 0..CONCURRENCY_MAX {
             held.push(deliveries.acquire().await.expect("free"));
         }
+
         let mut waiting: Vec<_> = (0..WAITING_MAX)
             .map(|_| Box::pin(deliveries.acquire()))
             .collect();
         for waiter in &mut waiting {
-            assert!(
-                tokio::time::timeout(Duration::ZERO, waiter.as_mut())
-                    .await
-                    .is_err()
-            );
+            assert!(waiter.now_or_never().is_none());
         }
         assert_eq!(deliveries.acquire().await.err(), Some(DeliveryQueueFull));
+
+        // A released permit goes to the first waiter only.
         held.pop();
-        // In order of arrival.
         let first = waiting.remove(0).await.expect("a permit was released");
-        assert!(
-            tokio::time::timeout(Duration::ZERO, waiting[0].as_mut())
-                .await
-                .is_err()
-        );
+        assert!(waiting[0].as_mut().now_or_never().is_none());
+
         let _last = Box::pin(deliveries.acquire());
         drop((first, held, waiting));
         assert_eq!(deliveries.waiting.load(Ordering::SeqCst), 0);
@@ -149,14 +145,12 @@ mod tests {
     async fn notifies_when_a_slot_is_released() {
         let deliveries = DeliveryLimiter::default();
         deliveries.slot_freed();
+
         let (freed, _count) = deliveries.await_slot();
         let mut freed = std::pin::pin!(freed);
         freed.as_mut().enable();
-        assert!(
-            tokio::time::timeout(Duration::ZERO, freed.as_mut())
-                .await
-                .is_err()
-        );
+        assert!(freed.as_mut().now_or_never().is_none());
+
         deliveries.slot_freed();
         freed.await;
     }

@@ -67,40 +67,50 @@ impl DirectTraffic {
     /// Records a report on one of `pods`, and returns the time of the pod's latest use if that is
     /// new.
     pub fn report(&self, report: PodConnections, pods: &[Pod], now: Tick) -> Option<Tick> {
-        let exists = |name: &str| pods.iter().any(|pod| *pod.name == *name);
-        if !exists(&report.pod) {
+        if !has_pod(pods, &report.pod) {
             return None;
         }
+
+        // Reports on deleted pods are removed in batches, since that takes quadratic time.
         let mut reports = self.pods.lock();
         if reports.len() >= 2 * pods.len() {
-            reports.retain(|name, _| exists(name));
+            reports.retain(|name, _| has_pod(pods, name));
         }
-        let is_new = report.version
-            != reports
-                .get(&report.pod)
-                .map_or(0, |(_, former)| former.version);
-        let used_at = used_at(now, &report).filter(|_| is_new || report.open > 0);
+
+        let previous = reports.get(&report.pod);
+        let previous_version = previous.map_or(0, |(_, previous)| previous.version);
+        let new_use = if report.version != previous_version || report.open > 0 {
+            used_at(now, &report)
+        } else {
+            None
+        };
+
         reports.insert(report.pod.clone(), (now, report));
-        used_at
+        new_use
     }
 
     /// Summarizes the reports on `pods`.
     pub fn read(&self, pods: &[Pod], now: Tick) -> DirectConnections {
-        let (reports, mut read) = (self.pods.lock(), DirectConnections::default());
-        let used = pods
-            .iter()
-            .filter_map(|pod| reports.get(&*pod.name))
-            .filter(|(_, report)| report.version > 0);
-        for (at, report) in used.filter(|(at, _)| at.until(now) < NODE_TTL) {
-            read.open = read.open.saturating_add(report.open);
-            read.is_unknown |= at.until(now) >= STALE_AFTER;
+        let reports = self.pods.lock();
+        let mut summary = DirectConnections::default();
+
+        for (at, report) in pods.iter().filter_map(|pod| reports.get(&*pod.name)) {
+            let age = at.until(now);
+            if !was_ever_used(report) || age >= NODE_TTL {
+                continue;
+            }
+
+            summary.open = summary.open.saturating_add(report.open);
+            if age >= STALE_AFTER {
+                summary.is_unknown = true;
+            }
             for caller in &report.callers {
-                if read.callers.len() < CALLERS_MAX && !read.callers.contains(caller) {
-                    read.callers.push(caller.clone());
+                if summary.callers.len() < CALLERS_MAX && !summary.callers.contains(caller) {
+                    summary.callers.push(caller.clone());
                 }
             }
         }
-        read
+        summary
     }
 
     /// Returns whether a report that arrived after `since` shows the pod without any connection,
@@ -129,121 +139,112 @@ impl DirectTraffic {
     /// Returns the first ready pod that no agent has reported.
     pub fn counted_until<'a>(&self, pods: &'a [Pod], now: Tick) -> Result<Tick, &'a Pod> {
         let reports = self.pods.lock();
-        let mut ready = pods.iter().filter(|pod| pod.state == PodState::Ready);
-        ready.try_fold(now, |oldest, pod| {
-            reports
-                .get(&*pod.name)
-                .map(|(at, _)| oldest.min(*at))
-                .ok_or(pod)
-        })
+        let mut oldest = now;
+        for pod in pods.iter().filter(|pod| pod.state == PodState::Ready) {
+            let (at, _) = reports.get(&*pod.name).ok_or(pod)?;
+            oldest = oldest.min(*at);
+        }
+        Ok(oldest)
     }
+}
+
+fn has_pod(pods: &[Pod], name: &str) -> bool {
+    pods.iter().any(|pod| *pod.name == *name)
+}
+
+fn was_ever_used(report: &PodConnections) -> bool {
+    report.version > 0
 }
 
 /// Returns the time of the latest use in a report that arrived `at`.
 fn used_at(at: Tick, report: &PodConnections) -> Option<Tick> {
+    if !was_ever_used(report) {
+        return None;
+    }
     let idle_ms = if report.open > 0 { 0 } else { report.idle_ms };
-    (report.version > 0).then_some(Tick(at.0.saturating_sub(idle_ms)))
+    Some(Tick(at.0.saturating_sub(idle_ms)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn connections_count_until_they_close_and_while_their_agent_is_silent() {
-        let pods = [Pod {
+    fn pods() -> [Pod; 1] {
+        [Pod {
             name: "a".into(),
             url: None,
             direct_url: None,
             state: PodState::Ready,
             message: None,
-        }];
-        let (direct, at) = (DirectTraffic::default(), Tick(1_000_000));
-        let report = |pod: &str, open, version, idle_ms| {
-            let callers = vec!["shop/web".to_owned()];
-            direct.report(
-                PodConnections {
-                    pod: pod.into(),
-                    open,
-                    version,
-                    idle_ms,
-                    callers,
-                    ..PodConnections::default()
-                },
-                &pods,
-                at,
-            )
-        };
-        assert_eq!(report("another", 1, 1, 0), None);
+        }]
+    }
+
+    fn connections(pod: &str, open: u32, version: u64, idle_ms: u64) -> PodConnections {
+        PodConnections {
+            pod: pod.into(),
+            open,
+            version,
+            idle_ms,
+            callers: vec!["shop/web".to_owned()],
+            ..PodConnections::default()
+        }
+    }
+
+    #[test]
+    fn connections_count_until_they_close_and_while_their_agent_is_silent() {
+        let pods = pods();
+        let direct = DirectTraffic::default();
+        let at = Tick(1_000_000);
+
+        let foreign = connections("another", 1, 1, 0);
+        assert_eq!(direct.report(foreign, &pods, at), None);
         assert!(direct.counted_until(&pods, at).is_err());
+
+        let never_used = connections("a", 0, 0, 5);
+        assert_eq!(direct.report(never_used, &pods, at), None);
+        assert_eq!(direct.counted_until(&pods, at + STALE_AFTER), Ok(at));
+        assert!(!direct.read(&pods, at + STALE_AFTER).is_in_use());
+
+        let open = connections("a", 2, 1, 9000);
+        assert_eq!(direct.report(open.clone(), &pods, at), Some(at));
+        assert_eq!(direct.report(open, &pods, at), Some(at));
+        let expected = DirectConnections {
+            open: 2,
+            is_unknown: false,
+            callers: vec!["shop/web".into()],
+        };
+        assert_eq!(direct.read(&pods, at), expected);
+
+        let closed = connections("a", 0, 2, 300);
         assert_eq!(
-            (
-                report("a", 0, 0, 5),
-                direct.counted_until(&pods, at + STALE_AFTER).ok()
-            ),
-            (None, Some(at))
+            direct.report(closed.clone(), &pods, at),
+            Some(Tick(999_700))
         );
-        assert!(
-            !direct.read(&pods, at + STALE_AFTER).is_in_use(),
-            "it has never had a direct connection"
-        );
-        assert_eq!(
-            (report("a", 2, 1, 9000), report("a", 2, 1, 9000)),
-            (Some(at), Some(at))
-        );
-        assert_eq!(
-            direct.read(&pods, at),
-            DirectConnections {
-                open: 2,
-                is_unknown: false,
-                callers: vec!["shop/web".into()]
-            }
-        );
-        assert_eq!(
-            (report("a", 0, 2, 300), report("a", 0, 2, 300)),
-            (Some(Tick(999_700)), None)
-        );
-        let is_in_use = [Duration::ZERO, STALE_AFTER, NODE_TTL]
-            .map(|age| direct.read(&pods, at + age).is_in_use());
-        assert_eq!(is_in_use, [false, true, false]);
+        assert_eq!(direct.report(closed, &pods, at), None);
+        assert!(!direct.read(&pods, at).is_in_use());
+        assert!(direct.read(&pods, at + STALE_AFTER).is_in_use());
+        assert!(!direct.read(&pods, at + NODE_TTL).is_in_use());
+    }
+
+    fn is_drained(open: u32, passive: Option<u32>, idle_ms: u64, since: Tick) -> bool {
+        let direct = DirectTraffic::default();
+        let report = PodConnections {
+            passive,
+            ..connections("a", open, 1, idle_ms)
+        };
+        direct.report(report, &pods(), Tick(60_000));
+        direct.is_drained("a", since, Duration::from_secs(5))
     }
 
     #[test]
     fn a_pod_is_drained_by_a_later_report_without_connections() {
-        let pods = [Pod {
-            name: "a".into(),
-            url: None,
-            direct_url: None,
-            state: PodState::Ready,
-            message: None,
-        }];
-        let is_drained = |open, passive, idle_ms, since| {
-            let direct = DirectTraffic::default();
-            let report = PodConnections {
-                pod: "a".into(),
-                open,
-                passive,
-                version: 1,
-                idle_ms,
-                ..Default::default()
-            };
-            direct.report(report, &pods, Tick(60_000));
-            direct.is_drained("a", Tick(since), Duration::from_secs(5))
-        };
-        assert!(is_drained(0, Some(0), 5000, 59_000));
-        assert!(!is_drained(0, Some(0), 5000, 61_000), "an earlier report");
-        assert!(
-            !is_drained(0, Some(0), 4000, 59_000),
-            "a recent direct connection"
-        );
-        assert!(
-            !is_drained(1, Some(0), 5000, 59_000),
-            "an open direct connection"
-        );
-        assert!(
-            !is_drained(0, Some(1), 5000, 59_000),
-            "a connection of a gateway"
-        );
-        assert!(!is_drained(0, None, 5000, 59_000), "an older agent");
+        let since = Tick(59_000);
+        assert!(is_drained(0, Some(0), 5000, since));
+
+        assert!(!is_drained(0, Some(0), 5000, Tick(61_000)), "an old report");
+        assert!(!is_drained(0, Some(0), 4000, since), "a recent connection");
+        assert!(!is_drained(1, Some(0), 5000, since), "an open connection");
+        assert!(!is_drained(0, Some(1), 5000, since), "one of a gateway");
+        assert!(!is_drained(0, None, 5000, since), "an older agent");
     }
 }

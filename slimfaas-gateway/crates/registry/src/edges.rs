@@ -72,16 +72,21 @@ impl CallCounts {
     }
 
     fn read(&self, source: CallSource) -> Option<Calls> {
-        let (calls, errors) = (
-            self.calls.load(Ordering::Relaxed),
-            self.errors.load(Ordering::Relaxed),
-        );
-        (calls > 0).then(|| Calls {
+        let calls = self.calls.load(Ordering::Relaxed);
+        if calls == 0 {
+            return None;
+        }
+        Some(Calls {
             source,
             calls,
-            errors,
+            errors: self.errors.load(Ordering::Relaxed),
             last: self.last(),
         })
+    }
+
+    fn is_evictable(self: &Arc<Self>, now: Tick) -> bool {
+        let is_held_by_connection = Arc::strong_count(self) > 1;
+        !is_held_by_connection && self.last().until(now) >= EVICT_AFTER
     }
 }
 
@@ -98,7 +103,7 @@ pub struct Callers {
 
 impl Callers {
     /// Creates an empty set. `pairs` counts the tracked callers of all functions.
-    pub fn new(pairs: &Arc<AtomicU32>) -> Self {
+    pub(crate) fn new(pairs: &Arc<AtomicU32>) -> Self {
         let mut callers = Self::default();
         callers.pairs = Arc::clone(pairs);
         callers
@@ -111,19 +116,19 @@ impl Callers {
         if let Some(counts) = workloads.get(caller) {
             return Arc::clone(counts);
         }
+
         if workloads.len() >= CALLERS_MAX || self.pairs.load(Ordering::Relaxed) >= PAIRS_MAX {
-            // Counts that a connection holds are in use.
-            let is_free = |counts: &Arc<CallCounts>| Arc::strong_count(counts) == 1;
-            let is_old = |counts: &Arc<CallCounts>| counts.last().until(now) >= EVICT_AFTER;
-            let old = workloads
+            let idle = workloads
                 .iter()
-                .find(|(_, counts)| is_free(counts) && is_old(counts));
-            let Some(old) = old.map(|(caller, _)| caller.clone()) else {
+                .find(|(_, counts)| counts.is_evictable(now))
+                .map(|(caller, _)| caller.clone());
+            let Some(evicted) = idle else {
                 return Arc::clone(&self.others);
             };
-            workloads.remove(&old);
+            workloads.remove(&evicted);
             self.pairs.fetch_sub(1, Ordering::Relaxed);
         }
+
         self.pairs.fetch_add(1, Ordering::Relaxed);
         let counts = Arc::<CallCounts>::default();
         workloads.insert(caller.clone(), Arc::clone(&counts));
@@ -180,6 +185,7 @@ mod tests {
         counts.count(200, Tick(6));
         counts.count(503, Tick(9));
         callers.workload(&id(2), Tick(9));
+
         let expected = [
             Calls {
                 source: CallSource::Outside,
@@ -195,10 +201,9 @@ mod tests {
             },
         ];
         assert_eq!(callers.read(), expected);
-        assert_eq!(
-            (callers.caller_at(Tick(9)), callers.caller_at(Tick(8))),
-            (Some(id(1)), None)
-        );
+        assert_eq!(callers.caller_at(Tick(9)), Some(id(1)));
+        assert_eq!(callers.caller_at(Tick(8)), None);
+
         callers.outside.count(200, Tick(9));
         assert_eq!(
             callers.caller_at(Tick(9)),
@@ -214,6 +219,7 @@ mod tests {
         for number in 0..CALLERS_MAX + 10 {
             callers.workload(&id(number), Tick(1)).count(200, Tick(1));
         }
+
         let read = callers.read();
         let others = Calls {
             source: CallSource::Others,
@@ -221,14 +227,18 @@ mod tests {
             errors: 0,
             last: Tick(1),
         };
-        assert_eq!((read.len(), read.last()), (CALLERS_MAX + 1, Some(&others)));
+        assert_eq!(read.len(), CALLERS_MAX + 1);
+        assert_eq!(read.last(), Some(&others));
 
         // Other functions get what remains of the common limit.
         let more: Vec<Callers> = (0..20).map(|_| Callers::new(&pairs)).collect();
         for callers in &more {
-            (0..CALLERS_MAX).for_each(|number| drop(callers.workload(&id(number), Tick(1))));
+            for number in 0..CALLERS_MAX {
+                callers.workload(&id(number), Tick(1));
+            }
         }
         assert_eq!(pairs.load(Ordering::Relaxed), PAIRS_MAX);
+
         drop(more);
         assert_eq!(
             pairs.load(Ordering::Relaxed),
@@ -240,21 +250,22 @@ mod tests {
     fn evicts_an_idle_caller_for_a_new_one() {
         let callers = Callers::default();
         let in_use = callers.workload(&id(0), Tick(1));
-        (1..CALLERS_MAX)
-            .for_each(|number| callers.workload(&id(number), Tick(1)).count(200, Tick(1)));
+        for number in 1..CALLERS_MAX {
+            callers.workload(&id(number), Tick(1)).count(200, Tick(1));
+        }
+
         let later = Tick(1) + EVICT_AFTER;
         callers.workload(&id(9999), later).count(200, later);
         in_use.count(200, later);
+
         let sources: Vec<CallSource> = callers
             .read()
             .into_iter()
             .map(|calls| calls.source)
             .collect();
         assert_eq!(sources.len(), CALLERS_MAX);
-        assert!(
-            sources.contains(&CallSource::Workload(id(9999)))
-                && sources.contains(&CallSource::Workload(id(0)))
-        );
+        assert!(sources.contains(&CallSource::Workload(id(9999))));
+        assert!(sources.contains(&CallSource::Workload(id(0))));
         assert!(!sources.contains(&CallSource::Workload(id(1))));
     }
 }

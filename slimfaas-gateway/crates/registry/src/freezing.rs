@@ -141,30 +141,33 @@ impl Freezing {
 
     /// Summarizes the reports on the ready pods among `pods`.
     pub fn read(&self, pods: &[Pod], now: Tick) -> FrozenPods {
-        let (reports, mut silent) = (self.pods.lock(), self.silent.lock());
-        let mut read = FrozenPods::default();
+        let reports = self.pods.lock();
+        let mut silent = self.silent.lock();
         silent.retain(|name, _| pods.iter().any(|pod| pod.name == *name));
+
+        let mut summary = FrozenPods::default();
         for pod in pods.iter().filter(|pod| pod.is_ready()) {
-            match reports
-                .get(&pod.name)
-                .filter(|reported| reported.at.until(now) < REPORT_TTL)
+            if let Some(report) = reports.get(&pod.name)
+                && report.is_current(now)
             {
-                Some(FreezeReport {
-                    state: FreezeState::Unfit(reason),
-                    ..
-                }) => read.obstacle = Some(reason.clone()),
-                Some(FreezeReport { state, .. }) => read.frozen += u32::from(state.is_frozen()),
-                None => {
-                    let since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
-                    let is_new = since.until(now) < REPORT_GRACE;
-                    read.awaited += u32::from(is_new);
-                    read.unreported += u32::from(!is_new);
-                    continue;
+                silent.remove(&pod.name);
+                match &report.state {
+                    FreezeState::Unfit(reason) => summary.obstacle = Some(reason.clone()),
+                    state if state.is_frozen() => summary.frozen += 1,
+                    _ => {}
                 }
+                continue;
             }
-            silent.remove(&pod.name);
+
+            // The agent's grace period starts when a report is first missed.
+            let silent_since = *silent.entry(Arc::clone(&pod.name)).or_insert(now);
+            if silent_since.until(now) < REPORT_GRACE {
+                summary.awaited += 1;
+            } else {
+                summary.unreported += 1;
+            }
         }
-        read
+        summary
     }
 }
 
@@ -185,64 +188,65 @@ mod tests {
 
     #[test]
     fn a_call_finds_its_pod_frozen_although_the_scaler_reacts_first() {
-        let (freezing, arrived) = (Freezing::default(), Tick::of(clock::now()));
+        let freezing = Freezing::default();
+        let arrived = Tick::of(clock::now());
         freezing.permission_changed(MayFreeze::Yes);
         freezing.report("a", FreezeState::Frozen, arrived);
+
         freezing.permission_changed(MayFreeze::No);
         assert!(freezing.is_frozen("a", arrived));
-        assert!(
-            !freezing.is_frozen("a", Tick::of(clock::now()) + Duration::from_millis(1)),
-            "a later call"
-        );
+        let later = Tick::of(clock::now()) + Duration::from_millis(1);
+        assert!(!freezing.is_frozen("a", later));
+
         freezing.thawed("a");
         assert!(!freezing.is_frozen("a", arrived));
     }
 
     #[test]
     fn reports_of_all_ready_pods_count_for_a_minute() {
-        let (freezing, pods) = (Freezing::default(), [pod("a"), pod("b")]);
-        let report = |pod, state, at| freezing.report(pod, state, Tick(at));
-        assert!(report("a", FreezeState::Frozen, 1000));
-        assert_eq!(
-            freezing.read(&pods, Tick(1000)),
-            FrozenPods {
-                frozen: 1,
-                awaited: 1,
-                ..FrozenPods::default()
-            }
-        );
-        // Its agent had the time to report it.
-        assert_eq!(
-            freezing.read(&pods, Tick(11_000)),
-            FrozenPods {
-                frozen: 1,
-                unreported: 1,
-                ..FrozenPods::default()
-            }
-        );
-        report("b", FreezeState::Awake, 1000);
-        assert_eq!(
-            freezing.read(&pods, Tick(1000)),
-            FrozenPods {
-                frozen: 1,
-                ..FrozenPods::default()
-            }
-        );
-        assert!(report("b", FreezeState::PagedOut, 2000));
-        assert!(!report("b", FreezeState::PagedOut, 3000));
+        let freezing = Freezing::default();
+        let pods = [pod("a"), pod("b")];
+        let one_frozen = FrozenPods {
+            frozen: 1,
+            ..FrozenPods::default()
+        };
+
+        assert!(freezing.report("a", FreezeState::Frozen, Tick(1000)));
+        let awaited = FrozenPods {
+            awaited: 1,
+            ..one_frozen.clone()
+        };
+        assert_eq!(freezing.read(&pods, Tick(1000)), awaited);
+
+        // The agent of b has had the time to report it.
+        let unreported = FrozenPods {
+            unreported: 1,
+            ..one_frozen.clone()
+        };
+        assert_eq!(freezing.read(&pods, Tick(11_000)), unreported);
+
+        freezing.report("b", FreezeState::Awake, Tick(1000));
+        assert_eq!(freezing.read(&pods, Tick(1000)), one_frozen);
+
+        assert!(freezing.report("b", FreezeState::PagedOut, Tick(2000)));
+        assert!(!freezing.report("b", FreezeState::PagedOut, Tick(3000)));
         assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 2);
+
         freezing.permission_changed(MayFreeze::Yes);
-        assert!(freezing.is_frozen("a", Tick(3000)) && !freezing.is_frozen("a", Tick(70_000)));
+        assert!(freezing.is_frozen("a", Tick(3000)));
+        assert!(!freezing.is_frozen("a", Tick(70_000)));
+
         freezing.thawed("b");
         assert!(!freezing.is_frozen("b", Tick(3000)));
         assert_eq!(freezing.read(&pods, Tick(3000)).frozen, 1);
-        report("b", FreezeState::Unfit("x".to_owned()), 5000);
+
+        freezing.report("b", FreezeState::Unfit("x".to_owned()), Tick(5000));
         let unfit = FrozenPods {
-            frozen: 1,
             obstacle: Some("x".to_owned()),
-            ..FrozenPods::default()
+            ..one_frozen
         };
         assert_eq!(freezing.read(&pods, Tick(5000)), unfit);
+
         assert_eq!(freezing.read(&pods, Tick(70_000)).awaited, 2);
         assert_eq!(freezing.read(&pods, Tick(80_000)).unreported, 2);
     }

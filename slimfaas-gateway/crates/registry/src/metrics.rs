@@ -125,7 +125,7 @@ fn register_triggers(instruments: &Instruments, registry: &Arc<Registry>) {
         );
 }
 
-/// Declares the gauges of in-kernel enforcement; call it if the cluster can have node agents.
+/// Declares the gauges of in-kernel enforcement; call it if the orchestrator can have node agents.
 pub fn register_identity(instruments: &Instruments, registry: &Arc<Registry>) {
     instruments.observe(Arc::clone(registry)).value(
         "slimfaas_caller_kernel",

@@ -1,10 +1,10 @@
-//! The pods of a function, as a cluster reports them. Pure.
+//! The pods of a function, as an orchestrator reports them. Pure.
 
 use std::sync::Arc;
 
 use slimfaas_model::address::BaseUrl;
 
-/// A pod of a function; in a local cluster, a process.
+/// A pod of a function; in local mode, a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// Name of the pod.
@@ -15,7 +15,7 @@ pub struct Pod {
     pub direct_url: Option<BaseUrl>,
     /// Current lifecycle state.
     pub state: PodState,
-    /// The cluster's explanation of a failed or pending state.
+    /// The orchestrator's explanation of a failed or pending state.
     pub message: Option<Arc<str>>,
 }
 

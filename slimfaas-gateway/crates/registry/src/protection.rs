@@ -210,90 +210,89 @@ mod tests {
     use crate::agents::AgentPresence::{Absent, Present, Unauthenticated};
     use crate::pod::PodState;
 
+    fn second(second: u64) -> Tick {
+        Tick(second * 1000)
+    }
+
+    fn denied(caller: &str, count: u64) -> DeniedCaller {
+        DeniedCaller {
+            caller: caller.into(),
+            reason: String::new(),
+            count,
+            at: 0,
+        }
+    }
+
+    #[track_caller]
+    fn check_status(protection: &Protection, state: ProtectionState, text: &str) {
+        let status = protection.status().unwrap();
+        assert_eq!(status.state, state);
+        assert!(status.message.contains(text), "{status:?}");
+    }
+
     #[test]
     fn announces_only_lost_and_restored_protection() {
-        let pods = [Pod {
+        let ready = [Pod {
             name: "a".into(),
             url: None,
             direct_url: None,
             state: PodState::Ready,
             message: None,
         }];
+        let pods = Some(ready.as_slice());
         let protection = Protection::default();
-        for (second, agents, report, state, is_announced, text) in [
-            (0, Absent, None, GatewayOnly, false, "Install"),
-            (100, Unauthenticated, None, Pending, false, "confirm"),
-            (101, Present, Some(None), Guarded, false, "guards all"),
-            (
-                131,
-                Present,
-                None,
-                Unprotected,
-                true,
-                "Pod a may be unguarded",
-            ),
-            (
-                132,
-                Unauthenticated,
-                None,
-                Unprotected,
-                false,
-                "cannot authenticate",
-            ),
-            (133, Present, Some(None), Guarded, true, "guards all"),
-            (
-                134,
-                Present,
-                Some(Some("no cgroup")),
-                Unprotected,
-                true,
-                "no cgroup",
-            ),
-            (135, Present, Some(None), Guarded, true, "guards all"),
-            (136, Absent, None, GatewayOnly, true, "Install"),
-            (999, Absent, None, GatewayOnly, false, "Install"),
-        ] {
-            let now = Tick(second * 1000);
-            if let Some(problem) = report {
-                protection.report("a", problem.map(str::to_owned), now);
-            }
-            assert_eq!(
-                protection.update(Some(&pods), agents, now).is_some(),
-                is_announced,
-                "{second}"
-            );
-            let status = protection.status().unwrap();
-            assert!(
-                status.state == state && status.message.contains(text),
-                "{second}: {status:?}"
-            );
-        }
-        assert_eq!(
-            (
-                protection.update(None, Present, Tick(0)),
-                protection.status()
-            ),
-            (None, None)
-        );
+
+        assert_eq!(protection.update(pods, Absent, second(0)), None);
+        check_status(&protection, GatewayOnly, "Install");
+
+        assert_eq!(protection.update(pods, Unauthenticated, second(100)), None);
+        check_status(&protection, Pending, "confirm");
+
+        protection.report("a", None, second(101));
+        assert_eq!(protection.update(pods, Present, second(101)), None);
+        check_status(&protection, Guarded, "guards all");
+
+        // The agent stops reporting, and comes back.
+        assert!(protection.update(pods, Present, second(131)).is_some());
+        check_status(&protection, Unprotected, "Pod a may be unguarded");
+        assert_eq!(protection.update(pods, Unauthenticated, second(132)), None);
+        check_status(&protection, Unprotected, "cannot authenticate");
+        protection.report("a", None, second(133));
+        assert!(protection.update(pods, Present, second(133)).is_some());
+        check_status(&protection, Guarded, "guards all");
+
+        // The guard fails, and is restored.
+        protection.report("a", Some("no cgroup".to_owned()), second(134));
+        assert!(protection.update(pods, Present, second(134)).is_some());
+        check_status(&protection, Unprotected, "no cgroup");
+        protection.report("a", None, second(135));
+        assert!(protection.update(pods, Present, second(135)).is_some());
+        check_status(&protection, Guarded, "guards all");
+
+        // The agents are uninstalled.
+        assert!(protection.update(pods, Absent, second(136)).is_some());
+        check_status(&protection, GatewayOnly, "Install");
+        assert_eq!(protection.update(pods, Absent, second(999)), None);
+        check_status(&protection, GatewayOnly, "Install");
+
+        // The function no longer wants a guard.
+        assert_eq!(protection.update(None, Present, second(0)), None);
+        assert_eq!(protection.status(), None);
     }
 
     #[test]
     fn addresses_do_not_evict_denied_workloads() {
-        let denied = |caller: &str, count| DeniedCaller {
-            caller: caller.into(),
-            reason: String::new(),
-            count,
-            at: 0,
-        };
         let protection = Protection::default();
         protection.deny(denied("bank/web", 1));
         protection.deny(denied("bank/web", 2));
-        (0..100).for_each(|host| protection.deny(denied(&format!("192.0.2.{host}"), 1)));
+
+        for host in 0..100 {
+            protection.deny(denied(&format!("192.0.2.{host}"), 1));
+        }
+
         let kept = protection.denied(0);
-        assert_eq!(
-            (kept.len(), kept.last()),
-            (DENIED_MAX, Some(&denied("bank/web", 3)))
-        );
+        assert_eq!(kept.len(), DENIED_MAX);
+        assert_eq!(kept.last(), Some(&denied("bank/web", 3)));
         assert!(protection.denied(DENIED_TTL_MS).is_empty());
     }
 }

@@ -406,6 +406,32 @@ mod tests {
         }
     }
 
+    const HOST: &str = "www.apps.example";
+
+    fn id(name: &str) -> FunctionId {
+        FunctionId::new("own", name)
+    }
+
+    /// Reports a function that lists `hosts`, and returns those whose host problems change.
+    fn claim(registry: &Registry, name: &str, created: i64, hosts: &[&str]) -> Vec<FunctionId> {
+        let mut spec = FunctionSpec::default();
+        spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let report = FunctionReport {
+            created,
+            spec: Arc::new(spec),
+            ..report(id(name), 0)
+        };
+        registry.update(vec![report], &[])
+    }
+
+    fn owner(registry: &Registry) -> Option<FunctionId> {
+        Some(registry.view().route_host(HOST)?.id.clone())
+    }
+
+    fn problems(registry: &Registry, name: &str) -> usize {
+        registry.view().route(name).unwrap().problems.len()
+    }
+
     #[test]
     fn a_listed_host_goes_to_the_oldest_function_unless_one_has_its_name() {
         let rules = HostRules {
@@ -413,53 +439,27 @@ mod tests {
             ..HostRules::default()
         };
         let registry = Registry::with_hosts("own", rules);
-        let id = |name: &str| FunctionId::new("own", name);
-        let put = |name: &str, created: i64, hosts: &[&str]| {
-            let mut spec = FunctionSpec::default();
-            spec.web.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-            registry.update(
-                vec![FunctionReport {
-                    created,
-                    spec: Arc::new(spec),
-                    ..report(id(name), 0)
-                }],
-                &[],
-            )
-        };
-        let owner = || {
-            registry
-                .view()
-                .route_host("www.apps.example")
-                .map(|function| function.id.clone())
-        };
-        let problems = |name: &str| {
-            registry
-                .view()
-                .route(name)
-                .expect("it exists")
-                .problems
-                .len()
-        };
 
-        assert_eq!(
-            (put("blog", 2, &["www.apps.example"]), owner()),
-            (vec![], Some(id("blog")))
-        );
-        assert_eq!(
-            (put("shop", 1, &["www.apps.example"]), owner()),
-            (vec![id("blog")], Some(id("shop")))
-        );
-        assert_eq!((problems("blog"), problems("shop")), (1, 0));
-        put("www", 3, &[]);
-        assert_eq!((owner(), problems("shop")), (Some(id("www")), 1));
+        assert_eq!(claim(&registry, "blog", 2, &[HOST]), []);
+        assert_eq!(owner(&registry), Some(id("blog")));
+
+        assert_eq!(claim(&registry, "shop", 1, &[HOST]), [id("blog")]);
+        assert_eq!(owner(&registry), Some(id("shop")));
+        assert_eq!(problems(&registry, "blog"), 1);
+        assert_eq!(problems(&registry, "shop"), 0);
+
+        claim(&registry, "www", 3, &[]);
+        assert_eq!(owner(&registry), Some(id("www")));
+        assert_eq!(problems(&registry, "shop"), 1);
+
         registry.remove(&id("www"));
-        put("shop", 1, &[]);
-        assert_eq!(
-            (owner(), problems("blog"), problems("shop")),
-            (Some(id("blog")), 0, 0)
-        );
+        claim(&registry, "shop", 1, &[]);
+        assert_eq!(owner(&registry), Some(id("blog")));
+        assert_eq!(problems(&registry, "blog"), 0);
+        assert_eq!(problems(&registry, "shop"), 0);
+
         registry.remove(&id("blog"));
-        assert_eq!(owner(), None);
+        assert_eq!(owner(&registry), None);
     }
 
     #[test]
@@ -469,7 +469,7 @@ mod tests {
             registry.put(report(FunctionId::new(namespace, name), 0));
         }
         let view = registry.view();
-        let route = |name: &str| view.route(name).map(|function| function.id.to_string());
+
         for (name, expected) in [
             ("a", Some("own/a")),
             ("a.own", Some("own/a")),
@@ -482,39 +482,49 @@ mod tests {
             ("", None),
             (".", None),
         ] {
-            assert_eq!(route(name).as_deref(), expected, "{name}");
+            let routed = view.route(name).map(|function| function.id.to_string());
+            assert_eq!(routed.as_deref(), expected, "{name}");
         }
     }
 
     proptest! {
         /// A view that is updated change by change holds what a map of all functions holds.
         #[test]
-        fn views_follow_all_changes(changes in proptest::collection::vec((0..600_usize, 0..4_u32), 0..1500)) {
+        fn views_follow_all_changes(
+            changes in proptest::collection::vec((0..600_usize, 0..4_u32), 0..1500),
+        ) {
             let registry = Registry::new("own");
-            let id = |number: usize| FunctionId::new(["own", "other"][number % 2], &format!("f{number}"));
-            let (mut model, mut changed, mut generation) = (BTreeMap::new(), BTreeSet::new(), 0);
+            let mut model = BTreeMap::new();
+            let mut changed = BTreeSet::new();
+            let mut generation = 0;
+
             for (step, (number, replicas)) in changes.into_iter().enumerate() {
-                let id = id(number);
-                // Zero stands for its removal.
-                let former = if replicas == 0 {
+                let id = FunctionId::new(["own", "other"][number % 2], &format!("f{number}"));
+
+                // Zero replicas stand for the function's removal.
+                let previous = if replicas == 0 {
                     registry.remove(&id);
                     model.remove(&id)
                 } else {
                     registry.put(report(id.clone(), replicas));
                     model.insert(id.clone(), replicas)
                 };
-                if former != (replicas > 0).then_some(replicas) {
+                if previous.unwrap_or(0) != replicas {
                     changed.insert(id);
                 }
+
                 if step % 3 == 0 {
-                    prop_assert_eq!(registry.changed_since(&mut generation), Some(std::mem::take(&mut changed)));
+                    let expected = std::mem::take(&mut changed);
+                    prop_assert_eq!(registry.changed_since(&mut generation), Some(expected));
                 }
             }
+
             let view = registry.view();
-            let shown = view.functions().iter().map(|function| (function.id.clone(), function.replicas_requested));
-            prop_assert!(shown.eq(model.clone()));
-            for (id, replicas) in &model {
-                prop_assert_eq!(view.function(id).map(|function| function.replicas_requested), Some(*replicas));
+            prop_assert_eq!(view.functions().len(), model.len());
+            for (listed, (id, replicas)) in view.functions().iter().zip(model) {
+                prop_assert_eq!(&listed.id, &id);
+                prop_assert_eq!(listed.replicas_requested, replicas);
+                prop_assert_eq!(view.function(&id).unwrap().replicas_requested, replicas);
             }
         }
     }
@@ -522,23 +532,16 @@ mod tests {
     #[test]
     fn reader_that_is_far_behind_reads_everything() {
         let registry = Registry::new("own");
-        let (mut early, mut late) = (0, 0);
-        registry.put(report(FunctionId::new("own", "first"), 1));
-        assert_eq!(
-            registry
-                .changed_since(&mut early)
-                .map(|changed| changed.len()),
-            Some(1)
-        );
-        let reports =
-            (0..CHANGES_KEPT).map(|number| report(FunctionId::new("own", &number.to_string()), 1));
+        let mut early = 0;
+        let mut late = 0;
+
+        registry.put(report(id("first"), 1));
+        assert_eq!(registry.changed_since(&mut early).unwrap().len(), 1);
+
+        let reports = (0..CHANGES_KEPT).map(|number| report(id(&number.to_string()), 1));
         registry.update(reports.collect(), &[]);
-        assert_eq!(
-            registry
-                .changed_since(&mut early)
-                .map(|changed| changed.len()),
-            Some(CHANGES_KEPT)
-        );
+        let changed = registry.changed_since(&mut early).unwrap();
+        assert_eq!(changed.len(), CHANGES_KEPT);
         assert_eq!(registry.changed_since(&mut late), None);
         assert_eq!(registry.changed_since(&mut late), Some(BTreeSet::new()));
     }

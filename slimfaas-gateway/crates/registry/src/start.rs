@@ -12,9 +12,9 @@ use strum::VariantArray;
 /// The phases from a scaling decision to a serving replica, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum StartPhase {
-    /// The cluster is asked for replicas.
+    /// The orchestrator is asked for replicas.
     Requested,
-    /// The cluster has accepted the request.
+    /// The orchestrator has accepted the request.
     Accepted,
     /// A replica is assigned to a node.
     Scheduled,
@@ -231,8 +231,8 @@ impl From<Vec<Duration>> for ColdStart {
 
 impl ColdStart {
     /// Names of the phases. They end when, in turn, the scaler has decided, dependencies are ready,
-    /// the cluster accepts, a replica is scheduled, its process runs, it passes a probe, and the
-    /// request is forwarded.
+    /// the orchestrator accepts, a replica is scheduled, its process runs, it passes a probe, and
+    /// the request is forwarded.
     pub const PARTS: [&'static str; PHASES + 2] = [
         "decision",
         "dependencies",
@@ -253,7 +253,7 @@ impl ColdStart {
         self.0.iter().sum()
     }
 
-    /// Returns the gateway's overhead: the time spent waiting for neither the cluster nor the
+    /// Returns the gateway's overhead: the time spent waiting for neither the orchestrator nor the
     /// function.
     pub fn own(&self) -> Duration {
         let [decision, .., forwarded] = self.0;
@@ -262,15 +262,12 @@ impl ColdStart {
 
     /// Formats the phases as a `Server-Timing` header value (W3C Server Timing), in milliseconds.
     pub fn server_timing(&self) -> String {
-        let mut text = String::with_capacity(160);
-        for (name, time) in self.parts().chain([("gateway", self.own())]) {
-            if !text.is_empty() {
-                text.push_str(", ");
-            }
-            text.push_str(name);
-            text.push_str(&format!(";dur={:.3}", time.as_secs_f64() * 1000.0));
-        }
-        text
+        let entries: Vec<String> = self
+            .parts()
+            .chain([("gateway", self.own())])
+            .map(|(name, time)| format!("{name};dur={:.3}", time.as_secs_f64() * 1000.0))
+            .collect();
+        entries.join(", ")
     }
 }
 
@@ -298,6 +295,7 @@ mod tests {
         ] {
             trace.reach(phase, began + ms(at));
         }
+
         let receipt = trace.receipt(began, began + ms(531));
         assert_eq!(
             receipt.0,
@@ -306,12 +304,15 @@ mod tests {
         assert_eq!(receipt.own(), ms(3));
         assert_eq!(
             receipt.server_timing(),
-            "decision;dur=2.000, dependencies;dur=0.000, scale;dur=3.000, scheduled;dur=15.000, started;dur=480.000, \
-             listening;dur=30.000, forwarded;dur=1.000, gateway;dur=3.000"
+            "decision;dur=2.000, dependencies;dur=0.000, scale;dur=3.000, \
+             scheduled;dur=15.000, started;dur=480.000, listening;dur=30.000, \
+             forwarded;dur=1.000, gateway;dur=3.000"
         );
+
         // A call that came when the process had just started.
         let late = trace.receipt(began + ms(510), began + ms(531));
         assert_eq!(late.0, [ms(0), ms(0), ms(0), ms(0), ms(0), ms(20), ms(1)]);
+
         // A call that needed nothing of this start.
         assert_eq!(
             trace.receipt(began + ms(900), began + ms(901)).0,
@@ -321,10 +322,13 @@ mod tests {
 
     #[test]
     fn the_wait_for_a_dependency_is_not_the_gateways() {
-        let (began, trace) = (clock::now(), StartTrace::default());
+        let began = clock::now();
+        let trace = StartTrace::default();
+
         trace.set_blocked(true, began + ms(1));
         // A running function whose requests are held.
         assert_eq!(trace.receipt(began, began + ms(50)).own(), ms(1));
+
         trace.set_blocked(true, began + ms(70));
         trace.set_blocked(false, began + ms(800));
         trace.reach(StartPhase::Requested, began + ms(802));
@@ -351,6 +355,7 @@ mod tests {
             trace.receipt(began, began + ms(7)).0,
             [ms(0), ms(0), ms(0), ms(7), ms(0), ms(0), ms(0)]
         );
+
         trace.clear();
         assert_eq!(
             trace.receipt(began, began + ms(9)).0,

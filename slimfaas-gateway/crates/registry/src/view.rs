@@ -31,7 +31,7 @@ use crate::usage::Usage;
 /// depends on the number of functions.
 const SHARDS: usize = 256;
 
-/// All functions at one moment. A request reads it once, so every stage sees the same cluster.
+/// All functions at one moment. A request reads it once, so every stage sees the same functions.
 pub struct View {
     own_namespace: Arc<str>,
     host_rules: Arc<HostRules>,
@@ -285,9 +285,9 @@ pub struct Endpoint {
     pub permits: Permits,
     /// Limiter for event deliveries to this endpoint.
     pub deliveries: DeliveryLimiter,
-    /// The endpoint has left the view. Set before a cluster reads `in_flight` to stop the pod, and
-    /// read after a request has incremented `in_flight`: both are sequentially consistent, so one
-    /// of the two always sees the other.
+    /// The endpoint has left the view. Set before an orchestrator reads `in_flight` to stop the
+    /// pod, and read after a request has incremented `in_flight`: both are sequentially consistent,
+    /// so one of the two always sees the other.
     retired: AtomicBool,
     /// Tick until which other endpoints are preferred, after a failed connect.
     avoided_until: AtomicU64,

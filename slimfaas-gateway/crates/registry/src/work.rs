@@ -50,12 +50,26 @@ mod tests {
 
     use super::*;
 
+    async fn pass(millis: u64) {
+        tokio::time::advance(Duration::from_millis(millis)).await;
+    }
+
+    fn work(ended: u64, busy_millis: u64) -> Work {
+        Work { ended, busy_millis }
+    }
+
+    fn serve(counter: &WorkCounter) {
+        for _ in 0..20_000 {
+            counter.begin();
+            counter.end();
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn counts_calls_in_flight_with_their_time_so_far() {
         let counter = WorkCounter::default();
-        let pass = |millis| tokio::time::advance(Duration::from_millis(millis));
-        let work = |ended, busy_millis| Work { ended, busy_millis };
         assert_eq!(counter.read(), work(0, 0));
+
         // Another test may have set the origin of ticks after this clock was paused.
         pass(3_600_000).await;
         counter.begin();
@@ -63,9 +77,11 @@ mod tests {
         counter.begin();
         pass(50).await;
         assert_eq!(counter.read(), work(0, 200));
+
         counter.end();
         pass(10).await;
         assert_eq!(counter.read(), work(1, 210));
+
         counter.end();
         pass(1000).await;
         assert_eq!(counter.read(), work(2, 210));
@@ -75,23 +91,20 @@ mod tests {
     fn readers_see_no_call_half_counted() {
         let counter = WorkCounter::default();
         let began = clock::now();
-        let serve = || {
-            for _ in 0..20_000 {
-                counter.begin();
-                counter.end();
-            }
-        };
+
         std::thread::scope(|scope| {
-            let servers = [scope.spawn(serve), scope.spawn(serve)];
+            let servers = [
+                scope.spawn(|| serve(&counter)),
+                scope.spawn(|| serve(&counter)),
+            ];
             while !servers.iter().all(|server| server.is_finished()) {
                 let busy = u128::from(counter.read().busy_millis);
+                let elapsed = clock::now().duration_since(began).as_millis() + 1;
                 // Two slots, each of which may be a millisecond off.
-                assert!(
-                    busy <= 2 * (clock::now().duration_since(began).as_millis() + 1) + 2,
-                    "{busy}"
-                );
+                assert!(busy <= 2 * elapsed + 2, "{busy}");
             }
         });
+
         assert_eq!(counter.read().ended, 40_000);
     }
 }

@@ -1,4 +1,4 @@
-//! Job runners: the part of a cluster that defines jobs and executes their runs.
+//! Job runners: the part of an orchestrator that defines jobs and executes their runs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use slimfaas_model::job::{JobSpec, RunSpec};
 use slimfaas_model::problem::Problem;
 use tokio::sync::watch;
 
-use crate::OrchestratorFuture;
 use crate::logs::{LogError, LogStream};
+use crate::scaling::OrchestratorFuture;
 use crate::seen_runs::SeenRuns;
 
 /// Executes runs. All requests are idempotent, since another gateway may repeat them.
 pub trait JobRunner: Send + Sync + 'static {
-    /// Subscribes to the jobs that are defined in the cluster.
+    /// Subscribes to the jobs that are defined in the orchestrator.
     fn jobs(&self) -> watch::Receiver<Arc<ClusterJobs>>;
 
     /// Subscribes to the existing runs, which are `None` until they are known.
@@ -40,7 +40,7 @@ pub trait JobRunner: Send + Sync + 'static {
         held: &'a str,
     ) -> OrchestratorFuture<'a, Result<(), JobError>>;
 
-    /// Asks the cluster, not a cache, whether a run exists.
+    /// Asks the orchestrator, not a cache, whether a run exists.
     fn exists<'a>(&'a self, run: &'a RunName) -> OrchestratorFuture<'a, Result<bool, JobError>>;
 
     /// Ends a run and removes it; returns once the deletion has started.
@@ -53,16 +53,17 @@ pub trait JobRunner: Send + Sync + 'static {
         follow: bool,
     ) -> OrchestratorFuture<'a, Result<LogStream, JobError>>;
 
-    /// Returns why the cluster last denied the creation of a run, to any gateway. Sends no request.
+    /// Returns why the orchestrator last denied the creation of a run, to any gateway. Sends no
+    /// request.
     fn creation_failure(&self, _run: RunId) -> Option<String> {
         None
     }
 
-    /// Reports why a run cannot start or has failed, if the cluster supports such reports.
+    /// Reports why a run cannot start or has failed, if the orchestrator supports such reports.
     fn report_failure(&self, _run: &RunName, _reason: &str) {}
 }
 
-/// The job definitions found in a cluster.
+/// The job definitions found in an orchestrator.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterJobs {
     /// The list is complete.
@@ -71,7 +72,7 @@ pub struct ClusterJobs {
     pub jobs: BTreeMap<FunctionId, ClusterJob>,
 }
 
-/// A job definition found in a cluster.
+/// A job definition found in an orchestrator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterJob {
     /// Parsed definition.
@@ -80,7 +81,7 @@ pub struct ClusterJob {
     pub problems: Vec<Problem>,
 }
 
-/// The identity of a run, from which its name in the cluster is derived.
+/// The identity of a run, from which its name in the orchestrator is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunName {
     /// Unique id of the run.
@@ -89,7 +90,7 @@ pub struct RunName {
     pub job: FunctionId,
 }
 
-/// A run to create in the cluster.
+/// A run to create in the orchestrator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunToStart {
     /// Identity of the run.
@@ -108,10 +109,10 @@ pub enum JobError {
     /// The run does not exist.
     #[error("no such run in the cluster")]
     Unknown,
-    /// The cluster rejected the operation; a retry cannot succeed.
+    /// The orchestrator rejected the operation; a retry cannot succeed.
     #[error("rejected by the cluster: {0}")]
     Refused(String),
-    /// The cluster is unavailable; a retry may succeed.
+    /// The orchestrator is unavailable; a retry may succeed.
     #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
@@ -128,6 +129,8 @@ impl From<JobError> for LogError {
 
 /// Characters in the unique part of a run's name: 62 bits of its id.
 const SUFFIX_CHARACTERS: u32 = 12;
+/// Digits and lowercase letters.
+const SUFFIX_RADIX: u32 = 36;
 
 impl RunName {
     /// Returns `{job}-slimfaas-job-{12 letters and digits}`: the same on every gateway, and unique
@@ -143,15 +146,17 @@ impl RunName {
     }
 
     fn suffix(&self) -> String {
-        // Two runs may share the first half, which is time.
-        let mut bits =
-            u64::from_be_bytes(self.id.0[8..].try_into().expect("half of sixteen bytes"))
-                ^ u64::from_be_bytes(self.id.0[..8].try_into().expect("half of sixteen bytes"))
-                    .rotate_left(52);
+        // Two runs may share the first half of their ids, which is time, so both halves are mixed.
+        let id = u128::from_be_bytes(self.id.0);
+        let time = (id >> u64::BITS) as u64;
+        let random = id as u64;
+        let mut bits = random ^ time.rotate_left(52);
+
         let mut text = String::new();
         for _ in 0..SUFFIX_CHARACTERS {
-            text.push(char::from_digit((bits % 36) as u32, 36).expect("a digit of base 36"));
-            bits /= 36;
+            let digit = (bits % u64::from(SUFFIX_RADIX)) as u32;
+            text.push(char::from_digit(digit, SUFFIX_RADIX).expect("less than the radix"));
+            bits /= u64::from(SUFFIX_RADIX);
         }
         text
     }
@@ -163,15 +168,19 @@ mod tests {
 
     use super::*;
 
+    fn name(job: &str, id: RunId) -> String {
+        let job = FunctionId::new("demo", job);
+        RunName { id, job }.text()
+    }
+
+    fn entropy(number: u32) -> [u8; 10] {
+        let mut entropy = [0; 10];
+        entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
+        entropy
+    }
+
     #[test]
     fn names_are_stable_and_unique() {
-        let name = |job: &str, id| {
-            RunName {
-                id,
-                job: FunctionId::new("demo", job),
-            }
-            .text()
-        };
         let id = RunId::parse("0190a6b0-0000-7000-8000-000000000001").unwrap();
         assert_eq!(name("fib_1", id), name("fib-1", id));
         assert!(
@@ -181,11 +190,7 @@ mod tests {
         );
         assert!(name("_a_", id).starts_with("a--slimfaas-job-"));
         assert_eq!(name(&"x".repeat(30), id).len(), 56);
-        let entropy = |number: u32| {
-            let mut entropy = [0; 10];
-            entropy[6..].copy_from_slice(&number.wrapping_mul(0x9e37_79b1).to_be_bytes());
-            entropy
-        };
+
         let names: BTreeSet<String> = (0..10_000)
             .map(|n| name("job", RunId::new(1, entropy(n))))
             .collect();

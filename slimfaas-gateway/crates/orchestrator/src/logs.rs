@@ -1,18 +1,17 @@
 //! Streams the logs of replicas and job runs. The control runtime reads them, so that traffic
-//! threads never wait for the cluster.
+//! threads never wait for the orchestrator.
 
 use std::pin::Pin;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use slimfaas_platform::drain;
+use slimfaas_registry::pod::{Pod, PodState};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::OrchestratorFuture;
-use slimfaas_registry::pod::{Pod, PodState};
-
-/// Maximum concurrent streams; each holds a connection to the cluster and a few chunks.
+/// Maximum concurrent streams; each holds a connection to the orchestrator and a few chunks.
 pub const STREAMS_MAX: usize = 64;
 
 /// Chunks that are buffered for a slow reader.
@@ -42,10 +41,10 @@ pub enum LogError {
     /// The requested log does not exist.
     #[error("log not found")]
     Unknown,
-    /// The cluster rejected the request, or does not provide logs.
+    /// The orchestrator rejected the request, or does not provide logs.
     #[error("rejected by the cluster: {0}")]
     Refused(String),
-    /// The cluster is unavailable, or too many streams are open.
+    /// The orchestrator is unavailable, or too many streams are open.
     #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
 }
@@ -65,11 +64,9 @@ pub fn most_relevant_pod(pods: &[Pod]) -> Option<&Pod> {
 #[derive(Clone)]
 pub struct LogReader(mpsc::Sender<LogRequest>);
 
-type Opening = OrchestratorFuture<'static, Result<LogStream, LogError>>;
-
 struct LogRequest {
-    opening: Opening,
-    stream: oneshot::Sender<Result<mpsc::Receiver<Bytes>, LogError>>,
+    opening: BoxFuture<'static, Result<LogStream, LogError>>,
+    reply: oneshot::Sender<Result<mpsc::Receiver<Bytes>, LogError>>,
 }
 
 /// Reads the streams that [`LogReader`] requests.
@@ -77,8 +74,8 @@ pub struct LogStreamer(mpsc::Receiver<LogRequest>);
 
 /// Creates a reader and the worker that serves it.
 pub fn channel() -> (LogReader, LogStreamer) {
-    let (sender, wanted) = mpsc::channel(STREAMS_MAX);
-    (LogReader(sender), LogStreamer(wanted))
+    let (sender, requests) = mpsc::channel(STREAMS_MAX);
+    (LogReader(sender), LogStreamer(requests))
 }
 
 impl LogReader {
@@ -92,16 +89,21 @@ impl LogReader {
         &self,
         opening: impl Future<Output = Result<LogStream, LogError>> + Send + 'static,
     ) -> Result<mpsc::Receiver<Bytes>, LogError> {
-        let busy = || LogError::Unavailable(format!("{STREAMS_MAX} logs are being read already"));
-        let (stream, answer) = oneshot::channel();
+        let (reply, answer) = oneshot::channel();
+        let request = LogRequest {
+            opening: Box::pin(opening),
+            reply,
+        };
+
         self.0
-            .try_send(LogRequest {
-                opening: Box::pin(opening),
-                stream,
-            })
-            .map_err(|_full| busy())?;
-        answer.await.unwrap_or_else(|_refused| Err(busy()))
+            .try_send(request)
+            .map_err(|_full| too_many_streams())?;
+        answer.await.map_err(|_dropped| too_many_streams())?
     }
+}
+
+fn too_many_streams() -> LogError {
+    LogError::Unavailable(format!("{STREAMS_MAX} logs are being read already"))
 }
 
 impl LogStreamer {
@@ -113,10 +115,10 @@ impl LogStreamer {
                 biased; // the end first
                 () = end.signaled() => break,
                 Some(_ended) = streams.join_next() => {}
-                Some(wanted) = self.0.recv() => {
+                Some(request) = self.0.recv() => {
                     // A dropped request reports to its caller that there are too many streams.
                     if streams.len() < STREAMS_MAX {
-                        streams.spawn(stream(wanted));
+                        streams.spawn(serve(request));
                     }
                 }
                 else => break,
@@ -126,35 +128,40 @@ impl LogStreamer {
     }
 }
 
-async fn stream(
-    LogRequest {
-        opening,
-        mut stream,
-    }: LogRequest,
-) {
-    let found = tokio::select! {
+async fn serve(request: LogRequest) {
+    let LogRequest { opening, mut reply } = request;
+    let opened = tokio::select! {
         biased; // a caller that has left must not keep a stream
-        () = stream.closed() => return,
-        found = opening => found,
+        () = reply.closed() => return,
+        opened = opening => opened,
     };
-    let mut chunks = match found {
-        Ok(chunks) => chunks,
-        Err(error) => {
-            let _gone = stream.send(Err(error)).is_err();
-            return;
+
+    match opened {
+        Ok(chunks) => {
+            let (sender, receiver) = mpsc::channel(CHUNKS);
+            if reply.send(Ok(receiver)).is_ok() {
+                forward(chunks, sender).await;
+            }
         }
-    };
-    let (sender, receiver) = mpsc::channel(CHUNKS);
-    if stream.send(Ok(receiver)).is_err() {
-        return;
+        Err(error) => {
+            // The caller may have left meanwhile.
+            let _ = reply.send(Err(error));
+        }
     }
+}
+
+/// Copies chunks until the log ends or its reader leaves.
+async fn forward(mut chunks: LogStream, sender: mpsc::Sender<Bytes>) {
     loop {
-        tokio::select! {
+        let next = tokio::select! {
             () = sender.closed() => return,
-            chunk = chunks.next() => match chunk {
-                Some(chunk) => if sender.send(chunk).await.is_err() { return },
-                None => return,
-            },
+            next = chunks.next() => next,
+        };
+        let Some(chunk) = next else {
+            return;
+        };
+        if sender.send(chunk).await.is_err() {
+            return;
         }
     }
 }

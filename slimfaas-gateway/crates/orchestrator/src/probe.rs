@@ -4,15 +4,15 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
+use slimfaas_model::address::Address;
 use slimfaas_model::spec::UpstreamProtocol;
 use slimfaas_platform::clock;
 use slimfaas_platform::net::{self, TcpStream, client};
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
-
-use slimfaas_model::address::Address;
 
 /// A readiness or health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +29,15 @@ pub enum Probe {
     HttpSuccess(String),
     /// Succeeds if a TCP connection is accepted.
     Tcp,
+}
+
+impl Probe {
+    fn accepts(&self, status: StatusCode) -> bool {
+        match self {
+            Self::Http { .. } => status.is_success() || status.is_redirection(),
+            Self::HttpSuccess(_) | Self::Tcp => status.is_success(),
+        }
+    }
 }
 
 /// The timeouts for probing a starting pod.
@@ -71,7 +80,7 @@ const KUBELET_HEADERS: &[(&str, &str)] = &[
 ];
 
 /// Request headers of probes outside Kubernetes.
-const OWN_HEADERS: &[(&str, &str)] = &[("user-agent", "slimfaas-probe")];
+const LOCAL_HEADERS: &[(&str, &str)] = &[("user-agent", "slimfaas-probe")];
 
 /// The reason why a probe failed.
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +104,10 @@ pub enum Unhealthy {
 
 /// A pod did not become ready within its startup timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("not ready within {} s of its start, check its health path and its log: {last}", startup_timeout.as_secs_f32())]
+#[error(
+    "not ready within {} s of its start, check its health path and its log: {last}",
+    startup_timeout.as_secs_f32()
+)]
 pub struct NeverReady {
     /// Timeout that expired.
     pub startup_timeout: Duration,
@@ -115,10 +127,11 @@ pub async fn wait_ready(
     policy: StartPolicy,
 ) -> Result<(), NeverReady> {
     let begin = clock::now();
+    let connect_timeout = START_CONNECT_TIMEOUT.min(policy.answer_timeout);
+
     let mut last = Unhealthy::Timeout;
     let attempts = async {
         loop {
-            let connect_timeout = START_CONNECT_TIMEOUT.min(policy.answer_timeout);
             match attempt(address, probe, connect_timeout, policy.answer_timeout).await {
                 Ok(()) => return,
                 Err(error) => last = error,
@@ -126,6 +139,7 @@ pub async fn wait_ready(
             sleep(probe_interval(begin.elapsed())).await;
         }
     };
+
     match timeout(policy.startup_timeout, attempts).await {
         Ok(()) => Ok(()),
         Err(_elapsed) => Err(NeverReady {
@@ -159,6 +173,7 @@ pub async fn watch_health(
     let mut failures = 0_u32;
     loop {
         sleep(policy.period).await;
+
         match check(address, probe, policy.timeout).await {
             Ok(()) => {
                 if failures >= FAILURES_MAX {
@@ -197,52 +212,61 @@ async fn attempt(
     let stream = net::connect(address, connect_timeout)
         .await
         .map_err(Unhealthy::Connect)?;
-    let (path, protocol, headers, accepts_redirect) = match probe {
-        Probe::Http { path, protocol } => (path, *protocol, OWN_HEADERS, true),
-        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS, false),
+
+    let (path, protocol, headers) = match probe {
+        Probe::Http { path, protocol } => (path, *protocol, LOCAL_HEADERS),
+        Probe::HttpSuccess(path) => (path, UpstreamProtocol::Http1, KUBELET_HEADERS),
         Probe::Tcp => return Ok(()),
     };
-    let status = timeout(
-        answer_timeout,
-        get(stream, address, path, protocol, headers),
-    )
-    .await;
-    match status.unwrap_or(Err(Unhealthy::Timeout))? {
-        status if status.is_success() || (accepts_redirect && status.is_redirection()) => Ok(()),
-        status => Err(Unhealthy::Status(status)),
+    let request = get_request(address, path, protocol, headers)?;
+    let status = timeout(answer_timeout, send(stream, protocol, request))
+        .await
+        .unwrap_or(Err(Unhealthy::Timeout))?;
+
+    if probe.accepts(status) {
+        Ok(())
+    } else {
+        Err(Unhealthy::Status(status))
     }
 }
 
-/// Returns the status of a GET on a connection of its own. The body is not read: the connection
-/// ends with the answer.
-async fn get(
-    stream: TcpStream,
+fn get_request(
     address: &Address,
     path: &str,
     protocol: UpstreamProtocol,
     headers: &[(&str, &str)],
-) -> Result<StatusCode, Unhealthy> {
-    let request = match protocol {
+) -> Result<Request<Full<Bytes>>, Unhealthy> {
+    let mut request = match protocol {
         UpstreamProtocol::Http1 => Request::get(path).header(header::HOST, address.to_string()),
         UpstreamProtocol::H2c => Request::get(format!("http://{address}{path}")),
     };
-    let request = headers.iter().fold(request, |request, (name, value)| {
-        request.header(*name, *value)
-    });
-    let request = request
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+
+    request
         .body(Full::default())
-        .map_err(|_not_a_uri| Unhealthy::Path)?;
+        .map_err(|_not_a_uri| Unhealthy::Path)
+}
+
+/// Sends a request and returns its status. The body is not read: the connection ends with the
+/// response head.
+async fn send(
+    stream: TcpStream,
+    protocol: UpstreamProtocol,
+    request: Request<Full<Bytes>>,
+) -> Result<StatusCode, Unhealthy> {
     let (reader, writer) = stream.into_split();
-    let stream = tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer);
-    let buffer_bytes = if protocol == UpstreamProtocol::H2c {
-        STREAM_WINDOW
-    } else {
-        client::BUFFER_BYTES
+    let limited = tokio::io::join(reader.take(RESPONSE_BYTES_MAX), writer);
+    let buffer_bytes = match protocol {
+        UpstreamProtocol::Http1 => client::BUFFER_BYTES,
+        UpstreamProtocol::H2c => STREAM_WINDOW,
     };
-    Ok(client::open(stream, protocol, buffer_bytes, request)
+
+    let response = client::open(limited, protocol, buffer_bytes, request)
         .await
-        .map_err(Unhealthy::Protocol)?
-        .status)
+        .map_err(Unhealthy::Protocol)?;
+    Ok(response.status)
 }
 
 #[cfg(test)]
@@ -285,30 +309,33 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Address::Socket(listener.local_addr().unwrap());
         let count = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&count);
+
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut open = Vec::new();
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let n = counted.fetch_add(1, Ordering::SeqCst);
-                let mut head = [0; 1024];
-                let read = stream.read(&mut head).await.unwrap();
-                assert!(
-                    read == 0 || head.starts_with(b"GET /health HTTP/1.1\r\n"),
-                    "{:?}",
-                    &head[..read]
-                );
-                match answers[n.min(answers.len() - 1)] {
-                    Some(status) => {
-                        let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
-                        stream.write_all(answer.as_bytes()).await.unwrap();
-                    }
-                    None => open.push(stream),
-                }
-            }
-        });
+        tasks.spawn(serve(listener, answers, Arc::clone(&count)));
         (address, tasks, count)
+    }
+
+    async fn serve(listener: TcpListener, answers: Vec<Option<&str>>, count: Arc<AtomicUsize>) {
+        let mut unanswered = Vec::new();
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let index = count.fetch_add(1, Ordering::SeqCst);
+
+            let mut buffer = [0; 1024];
+            let length = stream.read(&mut buffer).await.unwrap();
+            let head = &buffer[..length];
+            if !head.is_empty() {
+                assert!(head.starts_with(b"GET /health HTTP/1.1\r\n"), "{head:?}");
+            }
+
+            match answers[index.min(answers.len() - 1)] {
+                Some(status) => {
+                    let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+                    stream.write_all(answer.as_bytes()).await.unwrap();
+                }
+                None => unanswered.push(stream),
+            }
+        }
     }
 
     #[tokio::test]
@@ -358,8 +385,10 @@ mod tests {
                 .unwrap();
             head
         };
+
         let probe = Probe::HttpSuccess("/health".into());
         let (head, result) = tokio::join!(serve, check(&address, &probe, DEADLINE));
+
         result.unwrap();
         assert!(head.contains("user-agent: kube-probe/"), "{head}");
     }
@@ -380,18 +409,12 @@ mod tests {
     async fn last_error(address: &Address, probe: &Probe) -> Unhealthy {
         let mut startup_timeout = Duration::from_millis(100);
         loop {
-            match wait_ready(
-                address,
-                probe,
-                StartPolicy {
-                    startup_timeout,
-                    ..START
-                },
-            )
-            .await
-            .unwrap_err()
-            .last
-            {
+            let policy = StartPolicy {
+                startup_timeout,
+                ..START
+            };
+            let error = wait_ready(address, probe, policy).await.unwrap_err();
+            match error.last {
                 Unhealthy::Timeout if startup_timeout < DEADLINE => startup_timeout *= 2,
                 last => return last,
             }
@@ -406,6 +429,7 @@ mod tests {
             matches!(error, Unhealthy::Status(StatusCode::INTERNAL_SERVER_ERROR)),
             "{error}"
         );
+
         let (address, _socket) = closed_port();
         let error = last_error(&address, &Probe::Tcp).await;
         assert!(matches!(error, Unhealthy::Connect(_)), "{error}");
@@ -416,11 +440,13 @@ mod tests {
         let (address, socket) = closed_port();
         let probe = Probe::Tcp;
         let mut ready = std::pin::pin!(wait_ready(&address, &probe, START));
+
         assert!(
             timeout(Duration::from_millis(20), &mut ready)
                 .await
                 .is_err()
         );
+
         let _listener = socket.listen(8).unwrap();
         ready.await.unwrap();
     }
@@ -434,25 +460,38 @@ mod tests {
 
     #[tokio::test]
     async fn unready_after_three_failures_and_ready_after_one_success() {
-        let (bad, good) = (Some("500 Oops"), Some("200 OK"));
+        let bad = Some("500 Oops");
+        let good = Some("200 OK");
         let (address, _server, count) =
             server(vec![good, bad, bad, good, bad, bad, bad, bad, good]).await;
         let policy = HealthPolicy {
             period: Duration::from_millis(5),
             timeout: DEADLINE,
         };
-        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-        let changed = |ready| sender.send((ready, count.load(Ordering::SeqCst))).unwrap();
         let probe = http();
-        let watching = watch_health(&address, &probe, policy, changed);
-        let seen = async {
-            (
-                receiver.recv().await.unwrap(),
-                receiver.recv().await.unwrap(),
-            )
+
+        let (sender, mut changes) = tokio::sync::mpsc::unbounded_channel();
+        let watching = watch_health(&address, &probe, policy, |is_ready| {
+            let probes = count.load(Ordering::SeqCst);
+            sender.send((is_ready, probes)).unwrap();
+        });
+
+        let expectations = async {
+            assert_eq!(changes.recv().await, Some((false, 7)));
+            assert_eq!(changes.recv().await, Some((true, 9)));
         };
-        let seen = tokio::select! { seen = seen => seen, never = watching => match never {} };
-        assert_eq!(seen, ((false, 7), (true, 9)));
+        tokio::select! {
+            () = expectations => {}
+            never = watching => match never {},
+        }
+    }
+
+    async fn answer_http2(
+        request: Request<hyper::body::Incoming>,
+    ) -> Result<http::Response<Full<Bytes>>, Infallible> {
+        assert_eq!(request.version(), http::Version::HTTP_2);
+        assert_eq!(request.uri().path(), "/health");
+        Ok(http::Response::default())
     }
 
     #[tokio::test]
@@ -462,20 +501,14 @@ mod tests {
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            let service =
-                hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-                    assert_eq!(
-                        (request.version(), request.uri().path()),
-                        (http::Version::HTTP_2, "/health")
-                    );
-                    Ok::<_, Infallible>(http::Response::new(Full::<bytes::Bytes>::default()))
-                });
+            let service = hyper::service::service_fn(answer_http2);
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             builder
                 .serve_connection(TokioIo::new(stream), service)
                 .await
                 .ok();
         });
+
         let probe = Probe::Http {
             path: "/health".into(),
             protocol: UpstreamProtocol::H2c,

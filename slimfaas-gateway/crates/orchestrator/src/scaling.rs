@@ -1,0 +1,130 @@
+//! The [`Orchestrator`] trait, with the requests and errors of scaling.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use slimfaas_model::failure::StartFailure;
+use slimfaas_model::function::FunctionId;
+
+use crate::logs::{LogError, LogStream, ReplicaLog};
+
+/// A boxed future of an [`Orchestrator`]'s method; none of them is on a request's path.
+pub type OrchestratorFuture<'a, T> = BoxFuture<'a, T>;
+
+/// A source of functions that can also scale them.
+pub trait Orchestrator: Send + Sync + 'static {
+    /// Requests a number of replicas. Returns once the orchestrator has accepted it and the
+    /// registry shows it, not once they run.
+    fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>>;
+
+    /// Returns whether a dependency that is not a function (a helper process, a plain workload) is
+    /// up. `None`: it does not exist.
+    fn dependency_ready(
+        &self,
+        function: &FunctionId,
+        name: &slimfaas_model::spec::Dependency,
+    ) -> Option<bool>;
+
+    /// Returns why a workload, function or not, lacks ready replicas, if the orchestrator knows.
+    /// Sends no request.
+    fn start_failure(&self, _workload: &FunctionId) -> Option<StartFailure> {
+        None
+    }
+
+    /// Returns why a helper process is not ready, if it has exited.
+    fn process_failure(&self, _name: &str) -> Option<StartFailure> {
+        None
+    }
+
+    /// Returns the field manager that has set a function to `replicas`, if it is known and is not a
+    /// gateway.
+    fn replicas_manager(&self, _function: &FunctionId, _replicas: u32) -> Option<Arc<str>> {
+        None
+    }
+
+    /// Opens the log of one of a function's replicas.
+    fn logs<'a>(
+        &'a self,
+        _function: &'a FunctionId,
+        _wanted: &'a ReplicaLog,
+    ) -> OrchestratorFuture<'a, Result<LogStream, LogError>> {
+        let error = LogError::Refused(
+            "this gateway does not run the functions: see their own output".to_owned(),
+        );
+        Box::pin(std::future::ready(Err(error)))
+    }
+
+    /// Reports a problem that the function's owner must fix, if the orchestrator supports such
+    /// reports.
+    fn report_attention(&self, _function: &FunctionId, _text: &str) {}
+
+    /// Returns whether node agents can guard the pods of this orchestrator.
+    fn supports_guards(&self) -> bool {
+        false
+    }
+
+    /// Reports that the guard of a function's pods was restored (`is_guarded`) or lost.
+    fn report_protection(&self, _function: &FunctionId, _is_guarded: bool, _text: &str) {}
+}
+
+/// A change of a function's replicas.
+#[derive(Clone, Debug)]
+pub struct Scaling {
+    /// Function to scale.
+    pub function: FunctionId,
+    /// The requested replicas that the decision was based on.
+    pub from: u32,
+    /// New replica count.
+    pub to: u32,
+    /// Human-readable reason for the change.
+    pub reason: String,
+}
+
+/// The reason why a function was not scaled.
+#[derive(Debug, thiserror::Error)]
+pub enum ScaleError {
+    /// The orchestrator does not support scaling.
+    #[error("this cluster cannot scale: its functions are a fixed list")]
+    Unsupported,
+    /// The function does not exist.
+    #[error("no function {0} in this cluster")]
+    Unknown(FunctionId),
+    /// Another client changed the replicas after the decision; the registry will reflect that.
+    #[error("the replica count changed after the scaling decision")]
+    ReplicasChanged,
+    /// This gateway stopped leading before the last replica could stop.
+    #[error("this gateway is no longer the leader")]
+    NotLeader,
+    /// The function was removed before its last replica could stop.
+    #[error("the function was removed after the scaling decision")]
+    FunctionRemoved,
+    /// The function was called before its last replica could stop.
+    #[error("the function was called after the scaling decision")]
+    CalledMeanwhile,
+    /// The function's Services could not wake it, for example because a node agent is missing. The
+    /// registry will reflect that.
+    #[error("the function's Services cannot be switched to the gateways")]
+    CannotSwitchServices,
+    /// The scale request failed, for this reason.
+    #[error("scaling refused: {0}")]
+    Refused(String),
+    /// Authorization or admission control denied the scale request with this message, so retries
+    /// will fail too.
+    #[error("{0}")]
+    Denied(String),
+}
+
+impl ScaleError {
+    /// Returns whether later events have overtaken the decision. That is no failure: the scaler
+    /// decides again.
+    pub fn is_superseded(&self) -> bool {
+        match self {
+            Self::ReplicasChanged
+            | Self::NotLeader
+            | Self::FunctionRemoved
+            | Self::CalledMeanwhile
+            | Self::CannotSwitchServices => true,
+            Self::Unsupported | Self::Unknown(_) | Self::Refused(_) | Self::Denied(_) => false,
+        }
+    }
+}

@@ -1,9 +1,9 @@
 //! Cost of many functions: CPU time of the control thread per changed workload, time to decide a
 //! cold start, and the size of `/metrics`.
 //!
-//! `cargo bench --bench functions`, or `-- 1000 20000` for other numbers of functions. The cluster
-//! is scripted: nothing runs, so what remains is the gateway's own work. Linux only: CPU times come
-//! from `/proc`.
+//! `cargo bench --bench functions`, or `-- 1000 20000` for other numbers of functions. The
+//! orchestrator is scripted: nothing runs, so what remains is the gateway's own work. Linux only:
+//! CPU times come from `/proc`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -47,7 +47,7 @@ const ACTIVE_FUNCTIONS: usize = 100;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A fake cluster that accepts every scale request but never starts pods.
+/// A fake orchestrator that accepts every scale request but never starts pods.
 struct FakeOrchestrator {
     registry: Arc<Registry>,
     scaled: mpsc::UnboundedSender<()>,
@@ -58,8 +58,9 @@ impl Orchestrator for FakeOrchestrator {
         &'a self,
         scaling: &'a Scaling,
     ) -> OrchestratorFuture<'a, std::result::Result<(), ScaleError>> {
-        let closed = self.scaled.send(()).is_err();
-        assert!(!closed, "the benchmark waits for scalings");
+        self.scaled
+            .send(())
+            .expect("the benchmark waits for scalings");
         self.registry
             .put(report(&scaling.function.name, scaling.to, &Arc::default()));
         Box::pin(std::future::ready(Ok(())))
@@ -107,6 +108,7 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
         Store::new(StoreOptions::alone(&name, Storage::Volume(Volume::at(dir))))?;
     tokio::spawn(running.run(std::future::pending()));
     store.role().wait_for(|role| role.leads).await?;
+
     let options = bodies::BodiesOptions {
         name,
         dir: dir.join("bodies"),
@@ -115,7 +117,8 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
         client: None,
         peers,
     };
-    let bodies = Bodies::new(options).0;
+    let (bodies, _) = Bodies::new(options);
+
     let stats = Arc::new(AsyncStats::new(&Instruments::default()));
     let worker = QueueWorker::new(
         store,
@@ -126,9 +129,11 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
         Vec::new(),
         stats,
     );
+
     tokio::spawn(async move {
         // The triggers must live as long as the worker.
-        let ((_leaving, leaving), (_end, end)) = (drain::channel(), drain::channel());
+        let (_leaving_trigger, leaving) = drain::channel();
+        let (_end_trigger, end) = drain::channel();
         worker.run(effects, leaving, end).await;
     });
     Ok(())
@@ -137,9 +142,8 @@ async fn spawn_queue_worker(dir: &Path, registry: &Arc<Registry>) -> Result<()> 
 /// Returns the CPU time used by this thread.
 fn cpu_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(Duration::from_nanos(
-        stat.split(' ').next().ok_or("no schedstat")?.parse()?,
-    ))
+    let nanos = stat.split(' ').next().ok_or("no schedstat")?.parse()?;
+    Ok(Duration::from_nanos(nanos))
 }
 
 /// Returns this thread's mean CPU time per call of `change`.
@@ -152,91 +156,111 @@ async fn cpu_per(mut change: impl FnMut(u32)) -> Result<Duration> {
     Ok((cpu_time()? - began) / CHANGES)
 }
 
-async fn measure(functions: usize) -> Result<()> {
-    let registry = Registry::new(NAMESPACE);
-    registry.update(
-        (0..functions)
-            .map(|number| report(&name(number), 0, &Arc::default()))
-            .collect(),
-        &[],
-    );
-    let (scaled, mut scalings) = mpsc::unbounded_channel();
-    let cluster = Arc::new(FakeOrchestrator {
-        registry: Arc::clone(&registry),
+/// Starts the scaler, and returns a channel with one message for each scale request.
+fn spawn_scaler(registry: &Arc<Registry>, wake: &WakeHandle) -> mpsc::UnboundedReceiver<()> {
+    let (scaled, scalings) = mpsc::unbounded_channel();
+    let orchestrator = Arc::new(FakeOrchestrator {
+        registry: Arc::clone(registry),
         scaled,
     });
-    let wake = WakeHandle::default();
+
     let scaler = Scaler::new(
-        Arc::clone(&registry),
-        cluster,
+        Arc::clone(registry),
+        orchestrator,
         Arc::new(Noop),
         Authority::sole(),
         wake.clone(),
         false,
     );
     tokio::spawn(scaler.run(std::future::pending()));
-    let dir = tempfile::tempdir()?;
-    spawn_queue_worker(dir.path(), &registry).await?;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    scalings
+}
+
+/// Returns the CPU time that the workers spend on a changed annotation.
+async fn measure_change(registry: &Registry, functions: usize) -> Result<Duration> {
+    /// Spreads the changes over the functions.
+    const STRIDE: usize = 7;
 
     let idle = cpu_per(|_| {}).await?;
-    let change = cpu_per(|number| {
-        let spec = FunctionSpec {
+    let busy = cpu_per(|number| {
+        let spec = Arc::new(FunctionSpec {
             idle_timeout: Duration::from_secs(u64::from(number) + 1),
             ..FunctionSpec::default()
-        };
-        registry.put(report(
-            &name(number as usize * 7 % functions),
-            0,
-            &Arc::new(spec),
-        ));
-    });
-    let change = change.await?.saturating_sub(idle);
+        });
+        let function = name(number as usize * STRIDE % functions);
+        registry.put(report(&function, 0, &spec));
+    })
+    .await?;
+    Ok(busy.saturating_sub(idle))
+}
 
-    let mut decisions = Vec::new();
+/// Returns the sorted times from a wake to its scale request.
+async fn measure_cold_starts(
+    registry: &Registry,
+    wake: &WakeHandle,
+    scalings: &mut mpsc::UnboundedReceiver<()>,
+) -> Result<Vec<Duration>> {
+    let mut times = Vec::new();
     for number in 0..COLD_STARTS {
-        let function = Arc::clone(
-            registry
-                .view()
-                .route(&name(number))
-                .ok_or("the function is in the registry")?,
-        );
+        let function = registry
+            .view()
+            .route(&name(number))
+            .cloned()
+            .ok_or("the function is not in the registry")?;
+
         let began = clock::now();
         wake.wake(&function, Tick::of(began));
         scalings.recv().await.ok_or("the scaler has ended")?;
-        decisions.push(clock::now().duration_since(began));
+        times.push(clock::now().duration_since(began));
+
         tokio::time::sleep(CHANGE_INTERVAL).await;
     }
-    decisions.sort();
+    times.sort();
+    Ok(times)
+}
 
+/// Records one call with a cold start for each active function.
+fn record_calls(registry: &Registry, stats: &TrafficStats) {
     let view = registry.view();
+    let took = Duration::from_millis(3);
+    for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
+        let cold_start = function.live.start.receipt(clock::now(), clock::now());
+        stats.ended(Some(function), &http::Method::GET, 200, took);
+        stats.started_cold(function, &cold_start);
+    }
+}
+
+#[expect(clippy::print_stdout, reason = "a benchmark's result")]
+async fn measure(functions: usize) -> Result<()> {
+    let registry = Registry::new(NAMESPACE);
+    let reports = (0..functions).map(|number| report(&name(number), 0, &Arc::default()));
+    registry.update(reports.collect(), &[]);
+
+    let wake = WakeHandle::default();
+    let mut scalings = spawn_scaler(&registry, &wake);
+    let dir = tempfile::tempdir()?;
+    spawn_queue_worker(dir.path(), &registry).await?;
+    // The workers' first pass over all functions is not measured.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let change = measure_change(&registry, functions).await?;
+    let decisions = measure_cold_starts(&registry, &wake, &mut scalings).await?;
+
     let metrics = Metrics::new(None, |_| true);
     let stats = TrafficStats::register(&metrics.instruments());
     slimfaas_registry::metrics::register(&metrics.instruments(), &registry);
-    for function in (0..ACTIVE_FUNCTIONS).filter_map(|number| view.route(&name(number))) {
-        stats.ended(
-            Some(function),
-            &http::Method::GET,
-            200,
-            Duration::from_millis(3),
-        );
-        stats.started_cold(
-            function,
-            &function.live.start.receipt(clock::now(), clock::now()),
-        );
-    }
+    record_calls(&registry, &stats);
+
     let began = clock::now();
     let text = metrics.render();
     let rendered = clock::now().duration_since(began);
-    #[expect(clippy::print_stdout, reason = "a benchmark's result")]
-    {
-        println!(
-            "{functions:>9} {change:>12.1?} {:>12.1?} {:>12.1?} {:>9} KiB {rendered:>10.1?}",
-            decisions[COLD_STARTS / 2],
-            decisions[COLD_STARTS - 1],
-            text.len() >> 10,
-        );
-    }
+
+    println!(
+        "{functions:>9} {change:>12.1?} {:>12.1?} {:>12.1?} {:>9} KiB {rendered:>10.1?}",
+        decisions[COLD_STARTS / 2],
+        decisions[COLD_STARTS - 1],
+        text.len() >> 10,
+    );
     Ok(())
 }
 
@@ -250,6 +274,7 @@ fn main() -> Result<()> {
     } else {
         numbers
     };
+
     #[expect(clippy::print_stdout, reason = "a benchmark's result")]
     {
         println!("functions   CPU/change   cold start      slowest      /metrics    rendered");

@@ -25,6 +25,10 @@ const VERSION: u8 = 2;
 /// The previous format version, which is still decoded.
 const VERSION_WITHOUT_WORK: u8 = 1;
 
+/// Typical sizes in bytes, for the capacity of a buffer.
+const HEADER_BYTES: usize = 32;
+const FUNCTION_BYTES: usize = 40;
+
 /// Maximum number of functions in one digest; keeps it well below the size limit of a call.
 pub(crate) const FUNCTIONS_MAX: usize = 1500;
 
@@ -60,53 +64,25 @@ pub(crate) struct FunctionActivity {
 impl Digest {
     /// Leaves out names of more than 255 bytes, which Kubernetes does not allow.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let fits = |id: &FunctionId| {
-            [&id.namespace, &id.name]
-                .iter()
-                .all(|text| (1..=255).contains(&text.len()))
-        };
         let functions: Vec<_> = self
             .functions
             .iter()
-            .filter(|function| fits(&function.id))
+            .filter(|function| fits(&function.id.namespace) && fits(&function.id.name))
             .collect();
-        let mut out = Writer::with_capacity(32 + 40 * functions.len());
+
+        let mut out = Writer::with_capacity(HEADER_BYTES + FUNCTION_BYTES * functions.len());
         out.byte(VERSION);
         out.fixed(self.run);
         out.number(self.sequence);
         out.number(self.now.0);
-        out.byte(match self.scope {
-            Scope::Changes => 0,
-            Scope::Everything { first, last } => 1 | u8::from(first) << 1 | u8::from(last) << 2,
-        });
-        let mut previous = "";
-        out.list(
-            functions.into_iter(),
-            |out,
-             FunctionActivity {
-                 id,
-                 called,
-                 in_flight,
-                 waiting,
-                 work,
-             }| {
-                write_text(
-                    out,
-                    if *id.namespace == *previous {
-                        ""
-                    } else {
-                        &id.namespace
-                    },
-                );
-                previous = &id.namespace;
-                write_text(out, &id.name);
-                out.number(called.0);
-                out.number((*in_flight).into());
-                out.number((*waiting).into());
-                out.number(work.ended);
-                out.number(work.busy_millis);
-            },
-        );
+        out.byte(self.scope.to_bits());
+
+        out.number(functions.len() as u64);
+        let mut previous = None;
+        for function in functions {
+            function.encode(&mut out, previous);
+            previous = Some(function);
+        }
         out.0
     }
 
@@ -118,49 +94,105 @@ impl Digest {
                 "has an unknown version; update the older gateway",
             ));
         }
-        let (run, sequence, now) = (reader.fixed()?, reader.number()?, Tick(reader.number()?));
-        let scope = match reader.byte()? {
-            0 => Scope::Changes,
-            bits if bits & 1 == 1 && bits < 8 => Scope::Everything {
-                first: bits & 2 != 0,
-                last: bits & 4 != 0,
-            },
-            _ => return Err(DecodeError("has an unknown scope")),
+
+        let mut digest = Self {
+            run: reader.fixed()?,
+            sequence: reader.number()?,
+            now: Tick(reader.number()?),
+            scope: Scope::from_bits(reader.byte()?)?,
+            functions: Vec::new(),
         };
+
         let count: usize = reader.narrow()?;
         if count > FUNCTIONS_MAX {
             return Err(DecodeError("has more than 1500 functions"));
         }
-        let mut functions: Vec<FunctionActivity> = Vec::with_capacity(count);
+        digest.functions.reserve(count);
         for _ in 0..count {
-            let previous = functions.last().map(|function| &function.id.namespace);
-            let namespace = read_text(&mut reader)?.or_else(|| previous.cloned());
-            let (Some(namespace), Some(name)) = (namespace, read_text(&mut reader)?) else {
-                return Err(DecodeError("has an empty name"));
-            };
-            functions.push(FunctionActivity {
-                id: FunctionId { namespace, name },
-                called: Tick(reader.number()?),
-                in_flight: reader.narrow()?,
-                waiting: reader.narrow()?,
-                work: match version {
-                    VERSION_WITHOUT_WORK => Work::default(),
-                    _ => Work {
-                        ended: reader.number()?,
-                        busy_millis: reader.number()?,
-                    },
-                },
-            });
+            let function = FunctionActivity::decode(&mut reader, version, digest.functions.last())?;
+            digest.functions.push(function);
         }
+
         reader.end()?;
-        Ok(Self {
-            run,
-            sequence,
-            now,
-            scope,
-            functions,
+        Ok(digest)
+    }
+}
+
+impl Scope {
+    const EVERYTHING: u8 = 0b001;
+    const FIRST: u8 = 0b010;
+    const LAST: u8 = 0b100;
+
+    fn to_bits(self) -> u8 {
+        let Self::Everything { first, last } = self else {
+            return 0;
+        };
+        let first_bit = if first { Self::FIRST } else { 0 };
+        let last_bit = if last { Self::LAST } else { 0 };
+        Self::EVERYTHING | first_bit | last_bit
+    }
+
+    fn from_bits(bits: u8) -> Result<Self, DecodeError> {
+        if bits == 0 {
+            return Ok(Self::Changes);
+        }
+        if bits & !(Self::FIRST | Self::LAST) != Self::EVERYTHING {
+            return Err(DecodeError("has an unknown scope"));
+        }
+
+        Ok(Self::Everything {
+            first: bits & Self::FIRST != 0,
+            last: bits & Self::LAST != 0,
         })
     }
+}
+
+impl FunctionActivity {
+    fn encode(&self, out: &mut Writer, previous: Option<&Self>) {
+        let namespace = match previous {
+            Some(previous) if previous.id.namespace == self.id.namespace => "",
+            _ => &self.id.namespace,
+        };
+        write_text(out, namespace);
+        write_text(out, &self.id.name);
+
+        out.number(self.called.0);
+        out.number(self.in_flight.into());
+        out.number(self.waiting.into());
+        out.number(self.work.ended);
+        out.number(self.work.busy_millis);
+    }
+
+    fn decode(
+        reader: &mut Reader,
+        version: u8,
+        previous: Option<&Self>,
+    ) -> Result<Self, DecodeError> {
+        let previous_namespace = previous.map(|previous| &previous.id.namespace);
+        let namespace = read_text(reader)?.or_else(|| previous_namespace.cloned());
+        let name = read_text(reader)?;
+        let (Some(namespace), Some(name)) = (namespace, name) else {
+            return Err(DecodeError("has an empty name"));
+        };
+
+        let mut activity = Self {
+            id: FunctionId { namespace, name },
+            called: Tick(reader.number()?),
+            in_flight: reader.narrow()?,
+            waiting: reader.narrow()?,
+            work: Work::default(),
+        };
+        if version != VERSION_WITHOUT_WORK {
+            activity.work.ended = reader.number()?;
+            activity.work.busy_millis = reader.number()?;
+        }
+        Ok(activity)
+    }
+}
+
+/// Returns whether the format can represent a name.
+fn fits(name: &str) -> bool {
+    !name.is_empty() && u8::try_from(name.len()).is_ok()
 }
 
 /// The length takes one byte: names of functions are shorter than 256.
@@ -171,16 +203,16 @@ fn write_text(out: &mut Writer, text: &str) {
 
 fn read_text(reader: &mut Reader) -> Result<Option<Arc<str>>, DecodeError> {
     let length = reader.byte()?;
+    if length == 0 {
+        return Ok(None);
+    }
+
     let bytes: Vec<u8> = (0..length)
         .map(|_| reader.byte())
         .collect::<Result<_, _>>()?;
     let text =
         String::from_utf8(bytes).map_err(|_invalid| DecodeError("has a name that is not UTF-8"))?;
-    Ok(if text.is_empty() {
-        None
-    } else {
-        Some(text.into())
-    })
+    Ok(Some(text.into()))
 }
 
 #[cfg(test)]
@@ -210,6 +242,29 @@ mod tests {
         Digest::decode(Bytes::copy_from_slice(bytes))
     }
 
+    fn first_part(functions: Vec<FunctionActivity>) -> Digest {
+        Digest {
+            run: 7,
+            sequence: 1,
+            now: Tick(301),
+            scope: Scope::Everything {
+                first: true,
+                last: false,
+            },
+            functions,
+        }
+    }
+
+    fn changes(functions: Vec<FunctionActivity>) -> Digest {
+        Digest {
+            run: 0,
+            sequence: 0,
+            now: Tick(0),
+            scope: Scope::Changes,
+            functions,
+        }
+    }
+
     /// Peers of other releases read these bytes.
     #[test]
     fn layout_is_stable() {
@@ -221,44 +276,26 @@ mod tests {
             work,
             ..function("a", "f", 300, 1, 0)
         };
-        let scope = Scope::Everything {
-            first: true,
-            last: false,
-        };
-        let digest = |functions| Digest {
-            run: 7,
-            sequence: 1,
-            now: Tick(301),
-            scope,
-            functions,
-        };
         let bytes = [
             &[2, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 2][..],
             &[1, b'a', 1, b'f', 0xac, 2, 1, 0, 5, 0xac, 2],
             &[0, 1, b'g', 0, 0, 2, 0, 0],
         ]
         .concat();
-        let both = digest(vec![busy, function("a", "g", 0, 0, 2)]);
+        let both = first_part(vec![busy, function("a", "g", 0, 0, 2)]);
         assert_eq!(both.encode(), bytes);
         assert_eq!(decode(&bytes), Ok(both));
-        let former = [
+
+        let version_1 = [
             &[1, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xad, 2, 3, 1][..],
             &[1, b'a', 1, b'g', 0, 0, 2],
         ]
         .concat();
-        assert_eq!(
-            decode(&former),
-            Ok(digest(vec![function("a", "g", 0, 0, 2)]))
-        );
+        let expected = first_part(vec![function("a", "g", 0, 0, 2)]);
+        assert_eq!(decode(&version_1), Ok(expected));
+
         let long = "n".repeat(200);
-        let functions = vec![function("a", &long, 0, 0, 0)];
-        let digest = Digest {
-            run: 0,
-            sequence: 0,
-            now: Tick(0),
-            scope: Scope::Changes,
-            functions,
-        };
+        let digest = changes(vec![function("a", &long, 0, 0, 0)]);
         let bytes = [
             &[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, b'a', 200],
             long.as_bytes(),
@@ -269,25 +306,26 @@ mod tests {
         assert_eq!(decode(&bytes), Ok(digest));
     }
 
+    #[track_caller]
+    fn check(bytes: &[u8], expected: &str) {
+        let DecodeError(found) = decode(bytes).unwrap_err();
+        assert!(found.contains(expected), "{bytes:?}: {found}");
+    }
+
+    /// Returns a valid header, followed by these bytes as the list of functions.
+    fn with(list: &[u8]) -> Vec<u8> {
+        let empty = changes(Vec::new()).encode();
+        [&empty[..empty.len() - 1], list].concat()
+    }
+
     #[test]
     fn rejects_malformed_digests() {
-        let empty = Digest {
-            run: 0,
-            sequence: 0,
-            now: Tick(0),
-            scope: Scope::Changes,
-            functions: Vec::new(),
-        }
-        .encode();
-        let check = |bytes: &[u8], expected: &str| {
-            let DecodeError(found) = decode(bytes).unwrap_err();
-            assert!(found.contains(expected), "{bytes:?}: {found}");
-        };
-        let with = |tail: &[u8]| [&empty[..empty.len() - 1], tail].concat();
+        let empty = changes(Vec::new()).encode();
         check(&[], "ends too early");
         check(&[3], "unknown version");
         check(&empty[..5], "ends too early");
         check(&[&empty[..], &[0]].concat(), "trailing bytes");
+
         check(&with(&[0xdd, 0x0b]), "more than 1500");
         check(&with(&[0xff; 10]), "number");
         check(&with(&[1, 0, 1, b'f', 0, 0, 0, 0, 0]), "empty name");
@@ -302,20 +340,18 @@ mod tests {
     #[test]
     fn largest_digest_fits_a_call() {
         let name = "n".repeat(255);
-        let all = |index| FunctionActivity {
-            work: Work {
+        let mut functions = Vec::new();
+        for index in 0..FUNCTIONS_MAX {
+            // Namespaces alternate, so that each is written out.
+            let namespace = &name[..254 - index % 2];
+            let mut largest = function(namespace, &name, u64::MAX, u32::MAX, u32::MAX);
+            largest.work = Work {
                 ended: u64::MAX,
                 busy_millis: u64::MAX,
-            },
-            ..function(
-                &name[..254 - index % 2],
-                &name,
-                u64::MAX,
-                u32::MAX,
-                u32::MAX,
-            )
-        };
-        let functions: Vec<_> = (0..FUNCTIONS_MAX).map(all).collect();
+            };
+            functions.push(largest);
+        }
+
         let scope = Scope::Everything {
             first: true,
             last: true,
@@ -327,9 +363,22 @@ mod tests {
             scope,
             functions,
         };
+
         let bytes = digest.encode();
+
         assert!(bytes.len() <= 1 << 20, "{}", bytes.len());
         assert_eq!(decode(&bytes), Ok(digest));
+    }
+
+    prop_compose! {
+        fn activities()(
+            namespace in "[a-c]{1,2}",
+            name in "[a-zé-]{1,20}",
+            (called, in_flight, waiting, ended) in any::<(u64, u32, u32, u64)>(),
+        ) -> FunctionActivity {
+            let work = Work { ended, busy_millis: ended / 3 };
+            FunctionActivity { work, ..function(&namespace, &name, called, in_flight, waiting) }
+        }
     }
 
     proptest! {
@@ -340,19 +389,16 @@ mod tests {
                 Just(Scope::Changes),
                 any::<(bool, bool)>().prop_map(|(first, last)| Scope::Everything { first, last }),
             ],
-            functions in proptest::collection::vec(("[a-c]{1,2}", "[a-zé-]{1,20}", any::<(u64, u32, u32, u64)>()), 0..30),
+            functions in proptest::collection::vec(activities(), 0..30),
         ) {
-            let function = |(namespace, name, (called, in_flight, waiting, ended)): &(String, String, (u64, u32, u32, u64))| {
-                let work = Work { ended: *ended, busy_millis: ended / 3 };
-                FunctionActivity { work, ..function(namespace, name, *called, *in_flight, *waiting) }
-            };
-            let functions = functions.iter().map(function).collect();
             let digest = Digest { run, sequence, now: Tick(now), scope, functions };
             prop_assert_eq!(decode(&digest.encode()), Ok(digest));
         }
 
         #[test]
-        fn decodes_or_rejects_any_bytes(mut bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn decodes_or_rejects_any_bytes(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..100),
+        ) {
             if let Some(first) = bytes.first_mut() {
                 *first = 1 + *first % 2;
             }

@@ -29,75 +29,93 @@ pub(super) struct ActivityScan {
     pub(super) idle: bool,
 }
 
+/// The state of one function, compared with the previous scan.
+enum Scanned {
+    Changed(FunctionActivity),
+    /// The activity is the same, but may change without an announcement.
+    Busy,
+    /// The next call will be announced.
+    Idle,
+}
+
 impl LocalActivity {
+    /// Reads all functions, and gives those that have changed a new version.
     pub(super) fn scan(&mut self, view: &View) -> ActivityScan {
-        let next = self.version + 1;
-        let mut changed = false;
-        let mut idle = true;
         self.functions.retain(|id, _| view.function(id).is_some());
+
+        let version = self.version + 1;
+        let mut idle = true;
         for function in view.iter() {
-            let mut activity = read(&function.id, &function.live);
-            let known = self.functions.get(&function.id);
-            if known.is_none() && activity.called == Tick::NEVER && !is_busy(&activity) {
-                function.live.calls.await_first_call();
-                activity = read(&function.id, &function.live);
-                if activity.called == Tick::NEVER && !is_busy(&activity) {
-                    continue;
+            match self.scan_function(&function.id, &function.live) {
+                Scanned::Changed(activity) => {
+                    let versioned = VersionedActivity { activity, version };
+                    self.functions.insert(function.id.clone(), versioned);
+                    self.version = version;
+                    idle = false;
                 }
-            }
-            if known.is_none_or(|known| known.activity != activity) {
-                changed = true;
-                idle = false;
-                self.functions.insert(
-                    function.id.clone(),
-                    VersionedActivity {
-                        activity,
-                        version: next,
-                    },
-                );
-            } else if is_busy(&activity) {
-                idle = false;
-            } else {
-                function.live.calls.await_first_call();
-                idle &= read(&function.id, &function.live) == activity;
+                Scanned::Busy => idle = false,
+                Scanned::Idle => {}
             }
         }
-        if changed {
-            self.version = next;
-        }
+
         ActivityScan {
             version: self.version,
             idle,
         }
     }
 
-    /// The functions that have changed after `since` (all without it), split into digests; at least
-    /// one.
+    fn scan_function(&self, id: &FunctionId, live: &Live) -> Scanned {
+        let activity = read(id, live);
+        if self.is_new(&activity) {
+            return Scanned::Changed(activity);
+        }
+        if is_busy(&activity) {
+            return Scanned::Busy;
+        }
+
+        // A call just before the subscription is not announced, so the counters are read again.
+        live.calls.await_first_call();
+        let activity = read(id, live);
+        if self.is_new(&activity) {
+            Scanned::Changed(activity)
+        } else {
+            Scanned::Idle
+        }
+    }
+
+    /// Returns whether peers must learn of this activity. Unused functions are never reported.
+    fn is_new(&self, activity: &FunctionActivity) -> bool {
+        match self.functions.get(&activity.id) {
+            Some(previous) => previous.activity != *activity,
+            None => activity.called != Tick::NEVER || is_busy(activity),
+        }
+    }
+
+    /// Splits the functions that have changed after `since` (all without it) into at least one
+    /// digest.
     pub(super) fn parts(&self, since: Option<u64>) -> Vec<(Scope, Vec<FunctionActivity>)> {
-        let is_new = |known: &&VersionedActivity| since.is_none_or(|since| known.version > since);
-        let functions: Vec<_> = self
+        let mut functions = self
             .functions
             .values()
-            .filter(is_new)
-            .map(|known| known.activity.clone())
-            .collect();
-        let mut parts: Vec<Vec<_>> = functions.chunks(FUNCTIONS_MAX).map(<[_]>::to_vec).collect();
-        if parts.is_empty() {
-            parts.push(Vec::new());
+            .filter(|function| since.is_none_or(|since| function.version > since))
+            .map(|function| function.activity.clone())
+            .peekable();
+
+        let mut parts = Vec::new();
+        loop {
+            let part = functions.by_ref().take(FUNCTIONS_MAX).collect();
+            let first = parts.is_empty();
+            let last = functions.peek().is_none();
+            let scope = match since {
+                Some(_) => Scope::Changes,
+                None => Scope::Everything { first, last },
+            };
+
+            parts.push((scope, part));
+            if last {
+                return parts;
+            }
         }
-        let last = parts.len() - 1;
-        let scope = |index| match since {
-            Some(_) => Scope::Changes,
-            None => Scope::Everything {
-                first: index == 0,
-                last: index == last,
-            },
-        };
-        parts
-            .into_iter()
-            .enumerate()
-            .map(|(index, part)| (scope(index), part))
-            .collect()
     }
 }
 
@@ -147,141 +165,95 @@ mod tests {
             .collect()
     }
 
+    fn idle(version: u64) -> ActivityScan {
+        ActivityScan {
+            version,
+            idle: true,
+        }
+    }
+
+    fn active(version: u64) -> ActivityScan {
+        ActivityScan {
+            version,
+            idle: false,
+        }
+    }
+
+    fn part_sizes(local: &LocalActivity, since: Option<u64>) -> Vec<(Scope, usize)> {
+        let parts = local.parts(since).into_iter();
+        parts.map(|(scope, part)| (scope, part.len())).collect()
+    }
+
     #[test]
     fn reports_only_changed_functions_again() {
         let registry = Registry::new("demo");
-        ["a", "b"]
-            .into_iter()
-            .for_each(|name| registry.put(report(name)));
-        let live = |name| {
-            Arc::clone(
-                &registry
-                    .view()
-                    .function(&FunctionId::new("demo", name))
-                    .unwrap()
-                    .live,
-            )
-        };
+        registry.update(vec![report("a"), report("b")], &[]);
+        let view = registry.view();
+        let a = &view.route("a").unwrap().live.calls;
+        let b = &view.route("b").unwrap().live.calls;
         let mut local = LocalActivity::default();
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 0,
-                idle: true
-            }
-        );
-        assert_eq!(
-            local.parts(None),
-            [(
-                Scope::Everything {
-                    first: true,
-                    last: true
-                },
-                Vec::new()
-            )]
-        );
 
-        live("a").calls.note_call(Tick(5));
-        live("a").calls.in_flight.enter();
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 1,
-                idle: false
-            }
-        );
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 1,
-                idle: false
-            }
-        );
+        assert_eq!(local.scan(&view), idle(0));
+        let whole = Scope::Everything {
+            first: true,
+            last: true,
+        };
+        assert_eq!(part_sizes(&local, None), [(whole, 0)]);
+
+        a.note_call(Tick(5));
+        a.in_flight.enter();
+        assert_eq!(local.scan(&view), active(1));
+        assert_eq!(local.scan(&view), active(1));
         assert_eq!(names(&local, Some(0)), ["a"]);
-        assert_eq!(names(&local, Some(1)), [""; 0]);
+        assert!(names(&local, Some(1)).is_empty());
 
-        live("a").calls.in_flight.leave();
-        live("b").calls.note_call(Tick(6));
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 2,
-                idle: false
-            }
-        );
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 2,
-                idle: true
-            }
-        );
-        assert_eq!(
-            (names(&local, Some(1)), names(&local, None)),
-            (vec!["a".into(), "b".into()], vec!["a".into(), "b".into()])
-        );
-        live("b").calls.report_peers(PeerCalls {
+        a.in_flight.leave();
+        b.note_call(Tick(6));
+        assert_eq!(local.scan(&view), active(2));
+        assert_eq!(local.scan(&view), idle(2));
+        assert_eq!(names(&local, Some(1)), ["a", "b"]);
+        assert_eq!(names(&local, None), ["a", "b"]);
+
+        // The activity of peers is not reported back.
+        b.report_peers(PeerCalls {
             last_call: Tick(9),
             in_flight: 3,
             waiting: 3,
             ..PeerCalls::default()
         });
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 2,
-                idle: true
-            },
-            "activity of peers is not reported"
-        );
+        assert_eq!(local.scan(&view), idle(2));
 
         registry.remove(&FunctionId::new("demo", "a"));
-        assert_eq!(
-            local.scan(&registry.view()),
-            ActivityScan {
-                version: 2,
-                idle: true
-            }
-        );
+        assert_eq!(local.scan(&registry.view()), idle(2));
         assert_eq!(names(&local, None), ["b"]);
     }
 
     #[test]
     fn splits_many_functions_into_several_digests() {
         let registry = Registry::new("demo");
-        registry.update(
-            (0..FUNCTIONS_MAX + 1)
-                .map(|n| report(&format!("f{n:05}")))
-                .collect(),
-            &[],
-        );
-        registry
-            .view()
-            .functions()
-            .iter()
-            .for_each(|function| function.live.calls.note_call(Tick(1)));
+        let reports = (0..=FUNCTIONS_MAX).map(|number| report(&format!("f{number:05}")));
+        registry.update(reports.collect(), &[]);
+        for function in registry.view().iter() {
+            function.live.calls.note_call(Tick(1));
+        }
+
         let mut local = LocalActivity::default();
         local.scan(&registry.view());
-        let scopes: Vec<_> = local
-            .parts(None)
-            .iter()
-            .map(|(scope, part)| (*scope, part.len()))
-            .collect();
-        let everything = |first, last| Scope::Everything { first, last };
+
+        let first = Scope::Everything {
+            first: true,
+            last: false,
+        };
+        let last = Scope::Everything {
+            first: false,
+            last: true,
+        };
         assert_eq!(
-            scopes,
-            [
-                (everything(true, false), FUNCTIONS_MAX),
-                (everything(false, true), 1)
-            ]
+            part_sizes(&local, None),
+            [(first, FUNCTIONS_MAX), (last, 1)]
         );
-        let scopes: Vec<_> = local
-            .parts(Some(0))
-            .iter()
-            .map(|(scope, part)| (*scope, part.len()))
-            .collect();
         assert_eq!(
-            scopes,
+            part_sizes(&local, Some(0)),
             [(Scope::Changes, FUNCTIONS_MAX), (Scope::Changes, 1)]
         );
     }

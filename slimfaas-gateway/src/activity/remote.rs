@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use slimfaas_model::codec::DecodeError;
+use slimfaas_model::duration::millis;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::peer::{NOWHERE, Peer};
 use slimfaas_model::stats::Work;
@@ -78,27 +79,18 @@ impl RemoteActivity {
     pub(super) fn follow(&mut self, peers: &[Peer], now: Instant) -> BTreeSet<FunctionId> {
         let mut former = std::mem::take(&mut self.0);
         for peer in peers {
-            let known = former.remove(&peer.name);
-            let new = || RemotePeer {
-                ready: false,
-                reachable: None,
-                last_digest: now,
-                complete: false,
-                run: 0,
-                sequence: 0,
-                functions: BTreeMap::new(),
-            };
-            let known = known.unwrap_or_else(new);
-            let reachable = (peer.address != NOWHERE).then(|| known.reachable.unwrap_or(now));
-            self.0.insert(
-                Arc::clone(&peer.name),
-                RemotePeer {
-                    ready: peer.ready,
-                    reachable,
-                    ..known
-                },
-            );
+            let mut remote = former
+                .remove(&peer.name)
+                .unwrap_or_else(|| RemotePeer::new(now));
+            remote.ready = peer.ready;
+            if peer.address == NOWHERE {
+                remote.reachable = None;
+            } else {
+                remote.reachable.get_or_insert(now);
+            }
+            self.0.insert(Arc::clone(&peer.name), remote);
         }
+
         former
             .into_values()
             .flat_map(|peer| peer.functions.into_keys())
@@ -113,41 +105,25 @@ impl RemoteActivity {
         now: Instant,
     ) -> Result<BTreeSet<FunctionId>, DigestRejected> {
         let peer = self.0.get_mut(from).ok_or(DigestRejected::UnknownPeer)?;
-        if digest.run != peer.run {
-            // After a restart the earlier reports are void until a full one has arrived.
-            (peer.run, peer.complete) = (digest.run, false);
-        } else if digest.sequence <= peer.sequence {
-            return Err(DigestRejected::Outdated);
-        }
-        peer.sequence = digest.sequence;
+        peer.advance_sequence(&digest)?;
         peer.last_digest = now;
-        let (first, last) = match digest.scope {
-            Scope::Changes => (false, false),
-            Scope::Everything { first, last } => (first, last),
-        };
-        if first {
-            peer.functions
-                .values_mut()
-                .for_each(|function| function.marked = false);
+
+        if let Scope::Everything { first: true, .. } = digest.scope {
+            peer.begin_full_report();
         }
+
         let mut changed = BTreeSet::new();
         for reported in digest.functions {
-            if peer.functions.len() >= FUNCTIONS_PER_PEER_MAX
-                && !peer.functions.contains_key(&reported.id)
-            {
+            if !peer.has_room_for(&reported.id) {
                 return Err(DigestRejected::TooMany);
             }
             changed.insert(reported.id.clone());
             peer.merge(reported, digest.now, now);
         }
-        if last {
-            peer.complete = true;
-            peer.functions.retain(|id, function| {
-                if !function.marked {
-                    changed.insert(id.clone());
-                }
-                function.marked
-            });
+
+        if let Scope::Everything { last: true, .. } = digest.scope {
+            let removed = peer.finish_full_report();
+            changed.extend(removed);
         }
         Ok(changed)
     }
@@ -169,11 +145,8 @@ impl RemoteActivity {
     /// Takes the work that peers have reported for the function since the last call.
     pub(super) fn take_work(&mut self, id: &FunctionId) -> Work {
         let mut sum = Work::default();
-        for function in self
-            .0
-            .values_mut()
-            .filter_map(|peer| peer.functions.get_mut(id))
-        {
+        let peers = self.0.values_mut();
+        for function in peers.filter_map(|peer| peer.functions.get_mut(id)) {
             let new = std::mem::take(&mut function.new_work);
             sum.ended += new.ended;
             sum.busy_millis += new.busy_millis;
@@ -183,29 +156,28 @@ impl RemoteActivity {
 
     /// Drops the reports of lost peers; returns their functions.
     pub(super) fn forget_lost(&mut self, now: Instant) -> BTreeSet<FunctionId> {
-        let lost = self
-            .0
-            .values_mut()
-            .filter(|peer| !peer.ready && now >= peer.last_digest + LOST_AFTER);
-        lost.flat_map(|peer| std::mem::take(&mut peer.functions).into_keys())
-            .collect()
+        let mut functions = BTreeSet::new();
+        for peer in self.0.values_mut() {
+            if !peer.ready && now >= peer.last_digest + LOST_AFTER {
+                let reports = std::mem::take(&mut peer.functions);
+                functions.extend(reports.into_keys());
+            }
+        }
+        functions
     }
 
     /// Returns the time since a peer's last digest; zero within the usual time between two digests.
     pub(super) fn silence(&self, peer: &str, now: Instant) -> Option<Duration> {
         let silence = now.saturating_duration_since(self.0.get(peer)?.last_digest);
-        Some(if silence > SILENCE_MAX {
-            silence
-        } else {
-            Duration::ZERO
-        })
+        if silence <= SILENCE_MAX {
+            return Some(Duration::ZERO);
+        }
+        Some(silence)
     }
 
     /// Ready peers whose activity is unknown.
     pub(super) fn silent(&self, now: Instant) -> Vec<Arc<str>> {
-        let silent = self.0.iter().filter(|(_, peer)| {
-            peer.ready && (!peer.complete || now > peer.last_digest + SILENCE_MAX)
-        });
+        let silent = self.0.iter().filter(|(_, peer)| peer.is_silent(now));
         silent.map(|(name, _)| Arc::clone(name)).collect()
     }
 
@@ -222,10 +194,7 @@ impl RemoteActivity {
 
     /// Returns the next instant at which a peer may become silent, unreached or lost.
     pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
-        let changes = self.0.values().map(|peer| match peer.ready {
-            true => peer.last_digest + SILENCE_MAX + Duration::from_millis(1),
-            false => peer.last_digest + LOST_AFTER,
-        });
+        let changes = self.0.values().map(RemotePeer::overdue_at);
         let unreached = self.0.values().filter_map(RemotePeer::unreached_at);
         changes
             .chain(unreached)
@@ -235,46 +204,100 @@ impl RemoteActivity {
 }
 
 impl RemotePeer {
+    fn new(now: Instant) -> Self {
+        Self {
+            ready: false,
+            reachable: None,
+            last_digest: now,
+            complete: false,
+            run: 0,
+            sequence: 0,
+            functions: BTreeMap::new(),
+        }
+    }
+
+    fn advance_sequence(&mut self, digest: &Digest) -> Result<(), DigestRejected> {
+        if digest.run != self.run {
+            // After a restart the earlier reports are void until a full one has arrived.
+            self.run = digest.run;
+            self.complete = false;
+        } else if digest.sequence <= self.sequence {
+            return Err(DigestRejected::Outdated);
+        }
+
+        self.sequence = digest.sequence;
+        Ok(())
+    }
+
+    fn begin_full_report(&mut self) {
+        for function in self.functions.values_mut() {
+            function.marked = false;
+        }
+    }
+
+    /// Removes and returns the functions that the full report did not contain.
+    fn finish_full_report(&mut self) -> Vec<FunctionId> {
+        self.complete = true;
+        self.functions
+            .extract_if(.., |_, function| !function.marked)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    fn has_room_for(&self, id: &FunctionId) -> bool {
+        self.functions.len() < FUNCTIONS_PER_PEER_MAX || self.functions.contains_key(id)
+    }
+
+    fn is_silent(&self, now: Instant) -> bool {
+        let is_up_to_date = self.complete && now <= self.last_digest + SILENCE_MAX;
+        self.ready && !is_up_to_date
+    }
+
+    /// Returns the first instant at which the peer is silent or lost without another digest.
+    fn overdue_at(&self) -> Instant {
+        if self.ready {
+            self.last_digest + SILENCE_MAX + Duration::from_millis(1)
+        } else {
+            self.last_digest + LOST_AFTER
+        }
+    }
+
     fn unreached_at(&self) -> Option<Instant> {
         let since = self.reachable.filter(|since| self.last_digest <= *since)?;
         Some(since + UNREACHED_AFTER)
     }
 
+    /// Stores the report on a function, which the peer sent at `reported_at` of its own clock.
     fn merge(&mut self, reported: FunctionActivity, reported_at: Tick, now: Instant) {
-        let called = match self.functions.get(&reported.id) {
+        let previous = self.functions.get(&reported.id);
+
+        let called = match previous {
             // The first report of a call is the most precise one.
-            Some(known) if known.reported.called == reported.called => known.called,
+            Some(previous) if previous.reported.called == reported.called => previous.called,
             _ if reported.called == Tick::NEVER => Tick::NEVER,
             _ => before(Tick::of(now), reported.called.until(reported_at)),
         };
-        // Work from before a peer's first full report is not new.
-        let before = self
-            .functions
-            .get(&reported.id)
-            .map(|known| known.reported.work);
-        let before = before
-            .or(self.complete.then(Work::default))
-            .unwrap_or(reported.work);
-        let new_work = reported.work.since(before);
-        self.functions.insert(
-            reported.id.clone(),
-            RemoteFunction {
-                reported,
-                called,
-                marked: true,
-                new_work,
-            },
-        );
+        let new_work = match previous {
+            Some(previous) => reported.work.since(previous.reported.work),
+            None if self.complete => reported.work,
+            // Work from before a peer's first full report is not new.
+            None => Work::default(),
+        };
+
+        let id = reported.id.clone();
+        let function = RemoteFunction {
+            reported,
+            called,
+            marked: true,
+            new_work,
+        };
+        self.functions.insert(id, function);
     }
 }
 
 /// Subtracts `age` from `tick`; never returns [`Tick::NEVER`].
 fn before(tick: Tick, age: Duration) -> Tick {
-    Tick(
-        tick.0
-            .saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
-            .max(1),
-    )
+    Tick(tick.0.saturating_sub(millis(age)).max(1))
 }
 
 #[cfg(test)]
@@ -300,22 +323,24 @@ mod tests {
 
     /// Functions with their requests in flight, called one second ago.
     fn digest(run: u64, sequence: u64, scope: Scope, functions: &[(&str, u32)]) -> Digest {
-        let reported = |(name, in_flight): &(&str, u32)| FunctionActivity {
+        let work = Work {
+            ended: sequence * 10,
+            busy_millis: sequence * 100,
+        };
+        let functions = functions.iter().map(|&(name, in_flight)| FunctionActivity {
             id: id(name),
             called: Tick(9_000),
-            in_flight: *in_flight,
+            in_flight,
             waiting: 0,
-            work: Work {
-                ended: sequence * 10,
-                busy_millis: sequence * 100,
-            },
-        };
+            work,
+        });
+
         Digest {
             run,
             sequence,
             now: Tick(10_000),
             scope,
-            functions: functions.iter().map(reported).collect(),
+            functions: functions.collect(),
         }
     }
 
@@ -342,123 +367,113 @@ mod tests {
         clock::now() + Duration::from_secs(1000)
     }
 
+    fn following(members: &[(&str, bool)], now: Instant) -> RemoteActivity {
+        let mut remote = RemoteActivity::default();
+        remote.follow(&peers(members), now);
+        remote
+    }
+
+    fn sum(called: Tick, in_flight: u32) -> ActivitySum {
+        ActivitySum {
+            called,
+            in_flight,
+            waiting: 0,
+        }
+    }
+
+    fn in_flight(remote: &RemoteActivity) -> [u32; 3] {
+        ["f", "g", "h"].map(|name| remote.sum(&id(name)).in_flight)
+    }
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
     #[test]
     fn sums_activity_of_all_members() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true), ("b", true)]), now);
-        assert_eq!(
-            remote.accept("a", digest(1, 1, WHOLE, &[("f", 2), ("g", 1)]), now),
-            Ok(ids(&["f", "g"]))
-        );
-        let later = now + Duration::from_millis(400);
-        assert_eq!(
-            remote.accept("b", digest(5, 1, WHOLE, &[("f", 3)]), later),
-            Ok(ids(&["f"]))
-        );
+        let now = start();
+        let later = now + ms(400);
         let called = Tick(Tick::of(later).0 - 1000);
-        assert_eq!(
-            remote.sum(&id("f")),
-            ActivitySum {
-                called,
-                in_flight: 5,
-                waiting: 0
-            }
-        );
-        assert_eq!(
-            remote.follow(&peers(&[("b", true)]), later),
-            ids(&["f", "g"])
-        );
-        assert_eq!(
-            remote.sum(&id("f")),
-            ActivitySum {
-                called,
-                in_flight: 3,
-                waiting: 0
-            }
-        );
-        assert_eq!(
-            remote.sum(&id("g")),
-            ActivitySum {
-                called: Tick::NEVER,
-                in_flight: 0,
-                waiting: 0
-            }
-        );
-        assert_eq!(
-            remote.accept("a", digest(1, 2, WHOLE, &[]), later),
-            Err(DigestRejected::UnknownPeer)
-        );
+        let mut remote = following(&[("a", true), ("b", true)], now);
+
+        let changed = remote.accept("a", digest(1, 1, WHOLE, &[("f", 2), ("g", 1)]), now);
+        assert_eq!(changed, Ok(ids(&["f", "g"])));
+
+        let changed = remote.accept("b", digest(5, 1, WHOLE, &[("f", 3)]), later);
+        assert_eq!(changed, Ok(ids(&["f"])));
+        assert_eq!(remote.sum(&id("f")), sum(called, 5));
+
+        // Peer a leaves.
+        let changed = remote.follow(&peers(&[("b", true)]), later);
+        assert_eq!(changed, ids(&["f", "g"]));
+        assert_eq!(remote.sum(&id("f")), sum(called, 3));
+        assert_eq!(remote.sum(&id("g")), sum(Tick::NEVER, 0));
+
+        let rejected = remote.accept("a", digest(1, 2, WHOLE, &[]), later);
+        assert_eq!(rejected, Err(DigestRejected::UnknownPeer));
     }
 
     #[test]
     fn calls_from_before_this_process_keep_their_age() {
-        let (mut remote, now) = (RemoteActivity::default(), clock::now());
-        remote.follow(&peers(&[("a", true)]), now);
+        let now = clock::now();
+        let mut remote = following(&[("a", true)], now);
         let hours = Duration::from_secs(5 * 3600);
         let old = Digest {
             now: Tick(9_000) + hours,
             ..digest(1, 1, WHOLE, &[("f", 1)])
         };
+
         remote.accept("a", old, now).unwrap();
+
         assert_eq!(remote.sum(&id("f")).called.until(Tick::of(now)), hours);
     }
 
     #[test]
     fn counts_reported_work_once() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true), ("b", true)]), now);
-        let mut ended = |from, digest| {
+        let now = start();
+        let mut remote = following(&[("a", true), ("b", true)], now);
+        let steps = [
+            // The peer did this work before this gateway knew it.
+            ("a", digest(1, 7, WHOLE, &[("f", 1)]), 0),
+            ("a", digest(1, 9, Scope::Changes, &[("f", 1)]), 20),
+            // The first call on b follows its full report.
+            ("b", digest(1, 1, WHOLE, &[]), 0),
+            ("b", digest(1, 2, Scope::Changes, &[("f", 1)]), 20),
+            // Peer a restarts.
+            ("a", digest(2, 1, WHOLE, &[("f", 1)]), 0),
+            ("a", digest(2, 2, Scope::Changes, &[("f", 1)]), 10),
+        ];
+
+        for (step, (from, digest, ended)) in steps.into_iter().enumerate() {
             remote.accept(from, digest, now).unwrap();
-            remote.take_work(&id("f")).ended
-        };
-        assert_eq!(
-            ended("a", digest(1, 7, WHOLE, &[("f", 1)])),
-            0,
-            "it did that before this gateway knew it"
-        );
-        assert_eq!(ended("a", digest(1, 9, Scope::Changes, &[("f", 1)])), 20);
-        assert_eq!(ended("b", digest(1, 1, WHOLE, &[])), 0);
-        assert_eq!(
-            ended("b", digest(1, 2, Scope::Changes, &[("f", 1)])),
-            20,
-            "its first call"
-        );
-        assert_eq!(ended("a", digest(2, 1, WHOLE, &[("f", 1)])), 0, "restarted");
-        assert_eq!(ended("a", digest(2, 2, Scope::Changes, &[("f", 1)])), 10);
+            assert_eq!(remote.take_work(&id("f")).ended, ended, "step {step}");
+        }
     }
 
     #[test]
     fn keeps_the_time_of_the_first_report_of_a_call() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true)]), now);
+        let now = start();
+        let mut remote = following(&[("a", true)], now);
         remote
             .accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now)
             .unwrap();
         let called = remote.sum(&id("f")).called;
+
         // The same call, in a later and delayed report.
         let again = Digest {
             now: Tick(15_000),
             ..digest(1, 2, WHOLE, &[("f", 0)])
         };
-        remote
-            .accept("a", again, now + Duration::from_millis(5_900))
-            .unwrap();
-        assert_eq!(
-            remote.sum(&id("f")),
-            ActivitySum {
-                called,
-                in_flight: 0,
-                waiting: 0
-            }
-        );
+        remote.accept("a", again, now + ms(5_900)).unwrap();
+
+        assert_eq!(remote.sum(&id("f")), sum(called, 0));
     }
 
     #[test]
     fn full_report_removes_functions_that_it_lacks() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true)]), now);
-        let in_flight =
-            |remote: &RemoteActivity| ["f", "g", "h"].map(|name| remote.sum(&id(name)).in_flight);
+        let now = start();
+        let mut remote = following(&[("a", true)], now);
+
         remote
             .accept("a", digest(1, 1, WHOLE, &[("f", 1), ("g", 1)]), now)
             .unwrap();
@@ -466,11 +481,13 @@ mod tests {
             .accept("a", digest(1, 2, Scope::Changes, &[("h", 1)]), now)
             .unwrap();
         assert_eq!(in_flight(&remote), [1, 1, 1]);
+
         // An incomplete full report has no effect on the next one.
         remote
             .accept("a", digest(1, 3, FIRST, &[("g", 2)]), now)
             .unwrap();
         assert_eq!(in_flight(&remote), [1, 2, 1]);
+
         remote
             .accept("a", digest(1, 4, FIRST, &[("f", 4)]), now)
             .unwrap();
@@ -479,6 +496,7 @@ mod tests {
             Ok(ids(&["g", "h"]))
         );
         assert_eq!(in_flight(&remote), [4, 0, 5]);
+
         // The peer restarts.
         assert_eq!(
             remote.accept("a", digest(2, 1, WHOLE, &[]), now),
@@ -489,11 +507,12 @@ mod tests {
 
     #[test]
     fn rejects_outdated_digests() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true)]), now);
+        let now = start();
+        let mut remote = following(&[("a", true)], now);
         remote
             .accept("a", digest(1, 7, WHOLE, &[("f", 1)]), now)
             .unwrap();
+
         for sequence in [7, 6] {
             assert_eq!(
                 remote.accept("a", digest(1, sequence, WHOLE, &[]), now),
@@ -505,100 +524,84 @@ mod tests {
 
     #[test]
     fn ready_peer_is_silent_without_a_recent_full_report() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        let silent = |remote: &RemoteActivity, after: u64| {
-            remote.silent(now + Duration::from_millis(after)).len()
-        };
-        remote.follow(&peers(&[("a", true), ("b", false)]), now);
-        assert_eq!(silent(&remote, 0), 1);
+        let now = start();
+        let mut remote = following(&[("a", true), ("b", false)], now);
+        assert_eq!(remote.silent(now).len(), 1);
+
         remote.accept("a", digest(1, 1, FIRST, &[]), now).unwrap();
-        assert_eq!(silent(&remote, 0), 1);
+        assert_eq!(remote.silent(now).len(), 1);
+
         remote.accept("a", digest(1, 2, LAST, &[]), now).unwrap();
-        assert_eq!(
-            (
-                silent(&remote, 0),
-                silent(&remote, 6_000),
-                silent(&remote, 6_001)
-            ),
-            (0, 0, 1)
-        );
-        let silence = |after| {
-            remote
-                .silence("a", now + Duration::from_secs(after))
-                .map(|silence| silence.as_secs())
-        };
-        assert_eq!(
-            (silence(5), silence(9), remote.silence("c", now)),
-            (Some(0), Some(9), None)
-        );
-        assert_eq!(
-            remote.next_change(now),
-            Some(now + Duration::from_millis(6_001))
-        );
-        let later = now + Duration::from_millis(5_000);
-        remote
-            .accept("a", digest(1, 3, Scope::Changes, &[]), later)
-            .unwrap();
-        assert_eq!((silent(&remote, 11_000), silent(&remote, 11_001)), (0, 1));
+        assert_eq!(remote.silent(now).len(), 0);
+        assert_eq!(remote.silent(now + ms(6_000)).len(), 0);
+        assert_eq!(remote.silent(now + ms(6_001)).len(), 1);
+        assert_eq!(remote.next_change(now), Some(now + ms(6_001)));
+
+        assert_eq!(remote.silence("a", now + ms(5_000)), Some(ms(0)));
+        assert_eq!(remote.silence("a", now + ms(9_000)), Some(ms(9_000)));
+        assert_eq!(remote.silence("c", now), None);
+
+        let later = now + ms(5_000);
+        let changes = digest(1, 3, Scope::Changes, &[]);
+        remote.accept("a", changes, later).unwrap();
+        assert_eq!(remote.silent(now + ms(11_000)).len(), 0);
+        assert_eq!(remote.silent(now + ms(11_001)).len(), 1);
+
         // A restarted peer has to send a full report again.
         remote.accept("a", digest(2, 1, FIRST, &[]), later).unwrap();
-        assert_eq!(silent(&remote, 5_000), 1);
+        assert_eq!(remote.silent(later).len(), 1);
     }
 
     #[test]
     fn forgets_reports_of_lost_peers_only() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        remote.follow(&peers(&[("a", true), ("b", false)]), now);
+        let now = start();
+        let mut remote = following(&[("a", true), ("b", false)], now);
         remote
             .accept("a", digest(1, 1, WHOLE, &[("f", 1)]), now)
             .unwrap();
         remote
             .accept("b", digest(1, 1, WHOLE, &[("g", 1)]), now)
             .unwrap();
-        assert_eq!(
-            remote.forget_lost(now + Duration::from_millis(59_999)),
-            ids(&[])
-        );
-        assert_eq!(
-            remote.forget_lost(now + Duration::from_secs(60)),
-            ids(&["g"])
-        );
-        assert_eq!(
-            (
-                remote.sum(&id("f")).in_flight,
-                remote.sum(&id("g")).in_flight
-            ),
-            (1, 0)
-        );
+
+        assert_eq!(remote.forget_lost(now + ms(59_999)), ids(&[]));
+        assert_eq!(remote.forget_lost(now + ms(60_000)), ids(&["g"]));
+        assert_eq!(in_flight(&remote), [1, 0, 0]);
+    }
+
+    fn peer(address: std::net::SocketAddr) -> [Peer; 1] {
+        [Peer {
+            name: "a".into(),
+            address,
+            ready: false,
+        }]
     }
 
     #[test]
     fn peer_without_digest_since_its_start_is_unreached() {
-        let (mut remote, now) = (RemoteActivity::default(), start());
-        let peer = |address| {
-            [Peer {
-                name: "a".into(),
-                address,
-                ready: false,
-            }]
-        };
+        let now = start();
+        let mut remote = RemoteActivity::default();
         let somewhere = ([127, 0, 0, 1], 3262).into();
+
         remote.follow(&peer(NOWHERE), now);
         let started = now + Duration::from_secs(60);
         assert!(remote.unreached(started).is_empty(), "no address yet");
+
         remote.follow(&peer(somewhere), started);
         assert!(remote.unreached(started).is_empty(), "just started");
         assert_eq!(
             remote.next_change(started + Duration::from_secs(1)),
             Some(started + UNREACHED_AFTER)
         );
+
         let late = started + UNREACHED_AFTER;
         assert_eq!(remote.unreached(late), ["a".into()]);
+
         remote.accept("a", digest(1, 1, WHOLE, &[]), late).unwrap();
         assert!(
             remote.unreached(late + UNREACHED_AFTER * 2).is_empty(),
             "sent a digest"
         );
+
         remote.follow(&peer(NOWHERE), late);
         remote.follow(&peer(somewhere), late + UNREACHED_AFTER);
         assert_eq!(

@@ -146,7 +146,7 @@ impl ScaleHistory {
             .filter(move |past| now.saturating_sub(past.at) < window)
     }
 
-    /// Records a change that the triggers asked for and the cluster accepted. Wake-ups do not
+    /// Records a change that the triggers asked for and the orchestrator accepted. Wake-ups do not
     /// count.
     pub(crate) fn changed(&mut self, now: Duration, from: u32, to: u32) {
         let change = i64::from(to) - i64::from(from);

@@ -84,523 +84,391 @@ fn dependent() -> FunctionId {
     FunctionId::new("default", "front")
 }
 
-/// The decision for a quiet function of this spec after `change`, as (replicas, reason, seconds to
-/// the deadline).
+/// Returns a quiet function with this spec.
+fn with_spec(spec: FunctionSpec) -> ScaleInput<'static> {
+    quiet(Box::leak(Box::new(spec)))
+}
+
+fn function(replicas_min: u32, replicas_at_start: u32) -> ScaleInput<'static> {
+    with_spec(spec(replicas_min, replicas_at_start))
+}
+
+/// Returns a quiet function whose pods can be frozen for an hour.
+fn freezable() -> ScaleInput<'static> {
+    let mut input = with_spec(FunctionSpec {
+        freeze_for: Some(secs(3600)),
+        ..FunctionSpec::default()
+    });
+    input.frozen = Some(FrozenPods::default());
+    input
+}
+
+/// Variations of an input. Ages are in seconds.
+impl ScaleInput<'_> {
+    fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
+        let mut input = self.clone();
+        change(&mut input);
+        input
+    }
+
+    fn requested(&self, replicas: u32) -> Self {
+        self.with(|input| input.replicas_requested = replicas)
+    }
+
+    fn running(&self, replicas: u32) -> Self {
+        self.requested(replicas)
+            .with(|input| input.replicas_ready = replicas)
+    }
+
+    fn called(&self, age: u64) -> Self {
+        self.with(|input| input.since_call = Some(secs(age)))
+    }
+
+    fn seen(&self, age: u64) -> Self {
+        self.with(|input| input.since_seen = secs(age))
+    }
+
+    fn waiting(&self, requests: u32) -> Self {
+        self.with(|input| input.waiting = requests)
+    }
+
+    fn busy(&self) -> Self {
+        self.with(|input| input.in_flight = 1)
+    }
+
+    fn demanding(&self, replicas: u32, next: Option<u64>) -> Self {
+        self.with(|input| input.demand = demand(replicas, next))
+    }
+
+    fn triggered(&self, replicas: u32) -> Self {
+        self.with(|input| input.triggers = Some(replicas))
+    }
+
+    fn blocked(&self, kind: BlockerKind) -> Self {
+        self.with(|input| input.blocked_by = Some(blocker(kind)))
+    }
+}
+
+/// Checks the decided replicas, their reason, and the seconds until the next decision.
 #[track_caller]
-fn check(
-    spec: &FunctionSpec,
-    change: impl FnOnce(&mut ScaleInput<'_>),
-    expected: (u32, &str, Option<u64>),
-) {
-    let mut reading = quiet(spec);
-    change(&mut reading);
-    let decision = decide(&reading);
-    let got = (
-        decision.replicas,
-        decision.reason.to_string(),
-        decision.next,
-    );
-    assert_eq!(
-        got,
-        (expected.0, expected.1.to_owned(), expected.2.map(secs)),
-        "{reading:?}"
-    );
+fn check(input: &ScaleInput<'_>, replicas: u32, reason: &str, next: Option<u64>) {
+    let decision = decide(input);
+
+    assert_eq!(decision.replicas, replicas, "{input:?}");
+    assert_eq!(decision.reason.to_string(), reason, "{input:?}");
+    assert_eq!(decision.next, next.map(secs), "{input:?}");
 }
 
 #[test]
 fn unneeded_function_scales_to_the_minimum() {
-    check(&spec(0, 1), |_| {}, (0, "idle", None));
-    check(&spec(0, 1), |r| r.replicas_requested = 3, (0, "idle", None));
-    check(&spec(2, 1), |r| r.replicas_requested = 5, (2, "idle", None));
-    check(
-        &spec(2, 1),
-        |r| r.replicas_requested = 2,
-        (2, "replicas_min", None),
-    );
+    check(&function(0, 1), 0, "idle", None);
+    check(&function(0, 1).requested(3), 0, "idle", None);
+    check(&function(2, 1).requested(5), 2, "idle", None);
+    check(&function(2, 1).requested(2), 2, "replicas_min", None);
 }
 
 #[test]
 fn a_minimum_is_reached_without_any_call() {
-    check(&spec(2, 1), |_| {}, (2, "replicas_min", None));
-    check(
-        &spec(2, 1),
-        |r| r.replicas_requested = 1,
-        (2, "replicas_min", None),
-    );
+    check(&function(2, 1), 2, "replicas_min", None);
+    check(&function(2, 1).requested(1), 2, "replicas_min", None);
 }
 
 #[test]
 fn a_call_wakes_and_keeps_awake_for_the_timeout() {
-    check(
-        &spec(0, 2),
-        |r| r.since_call = Some(secs(0)),
-        (2, "call", Some(300)),
-    );
-    let called = |age: Duration| {
-        move |r: &mut ScaleInput<'_>| {
-            r.since_call = Some(age);
-            r.replicas_requested = 2;
-        }
-    };
-    check(&spec(0, 2), called(secs(299)), (2, "call", Some(1)));
-    check(&spec(0, 2), called(secs(300)), (0, "idle", None));
-    check(&spec(0, 2), called(secs(301)), (0, "idle", None));
+    check(&function(0, 2).called(0), 2, "call", Some(300));
+
+    let awake = function(0, 2).requested(2);
+    check(&awake.called(299), 2, "call", Some(1));
+    check(&awake.called(300), 0, "idle", None);
+    check(&awake.called(301), 0, "idle", None);
 }
 
 #[test]
 fn waiting_requests_wake_whatever_the_last_call() {
-    check(
-        &spec(0, 1),
-        |r| r.waiting = 1,
-        (1, "waiting_requests", Some(300)),
-    );
+    check(&function(0, 1).waiting(1), 1, "waiting_requests", Some(300));
+
     let zero = FunctionSpec {
         idle_timeout: Duration::ZERO,
         ..spec(0, 1)
     };
-    check(&zero, |r| r.waiting = 1, (1, "waiting_requests", Some(1)));
-    check(&zero, |r| r.since_call = Some(secs(0)), (0, "idle", None));
+    check(&quiet(&zero).waiting(1), 1, "waiting_requests", Some(1));
+    check(&quiet(&zero).called(0), 0, "idle", None);
 }
 
 #[test]
 fn nothing_goes_down_while_a_request_is_answered() {
-    let busy = |r: &mut ScaleInput<'_>| {
-        r.in_flight = 1;
-        r.replicas_requested = 3;
-        r.since_call = Some(secs(100_000));
-    };
-    check(&spec(0, 1), busy, (3, "busy", Some(300)));
+    let input = function(0, 1).requested(3).called(100_000);
+    check(&input.busy(), 3, "busy", Some(300));
 }
 
 #[test]
 fn at_start_below_the_minimum_is_the_minimum() {
-    check(
-        &spec(3, 1),
-        |r| r.waiting = 1,
-        (3, "waiting_requests", Some(300)),
-    );
-    let below = |r: &mut ScaleInput<'_>| {
-        r.replicas_requested = 1;
-        r.since_call = Some(secs(10));
-    };
-    check(&spec(3, 2), below, (3, "call", Some(290)));
+    check(&function(3, 1).waiting(1), 3, "waiting_requests", Some(300));
+
+    let below = function(3, 2).requested(1);
+    check(&below.called(10), 3, "call", Some(290));
 }
 
 #[test]
 fn at_start_of_zero_is_one_when_needed() {
-    check(
-        &spec(0, 0),
-        |r| r.waiting = 1,
-        (1, "waiting_requests", Some(300)),
-    );
-    check(&spec(0, 0), |_| {}, (0, "idle", None));
+    check(&function(0, 0).waiting(1), 1, "waiting_requests", Some(300));
+    check(&function(0, 0), 0, "idle", None);
     assert_eq!(spec(0, 0).replicas_to_be_ready(), 1);
 }
 
 #[test]
 fn a_function_at_its_minimum_goes_to_its_start_count_when_called() {
     // Its dependents wait for that count, so it must be reached.
-    let at_min = |r: &mut ScaleInput<'_>| {
-        r.replicas_requested = 1;
-        r.since_call = Some(secs(0));
-    };
-    check(&spec(1, 3), at_min, (3, "call", Some(300)));
+    check(&function(1, 3).requested(1).called(0), 3, "call", Some(300));
 }
 
 #[test]
 fn more_than_asked_for_at_start_is_kept_while_needed() {
-    let scaled_by_hand = |age| {
-        move |r: &mut ScaleInput<'_>| {
-            r.replicas_requested = 7;
-            r.since_call = Some(secs(age));
-        }
-    };
-    check(&spec(0, 2), scaled_by_hand(100), (7, "call", Some(200)));
-    check(&spec(0, 2), scaled_by_hand(300), (0, "idle", None));
+    let scaled_by_hand = function(0, 2).requested(7);
+    check(&scaled_by_hand.called(100), 7, "call", Some(200));
+    check(&scaled_by_hand.called(300), 0, "idle", None);
 }
 
 #[test]
 fn a_schedule_wakes_and_replaces_the_timeout() {
-    let woken = |r: &mut ScaleInput<'_>| {
-        r.schedule = ScheduleAges {
-            since_wake: Some(secs(60)),
-            overrides: timeout(None),
-            change_in: Some(secs(86_340)),
-        };
-    };
-    check(&spec(0, 1), woken, (1, "schedule", Some(240)));
-    let shorter = |r: &mut ScaleInput<'_>| {
-        r.schedule = ScheduleAges {
-            since_wake: Some(secs(60)),
-            overrides: timeout(Some(60)),
-            change_in: Some(secs(7)),
-        };
-        r.replicas_requested = 1;
-    };
-    check(&spec(0, 1), shorter, (0, "idle", Some(7)));
+    let mut woken = function(0, 1);
+    woken.schedule.since_wake = Some(secs(60));
+    // The more recent of a call and a wake-up counts.
+    check(&woken.called(10), 1, "call", Some(290));
+
+    woken.schedule.change_in = Some(secs(86_340));
+    check(&woken, 1, "schedule", Some(240));
+
+    woken.schedule.overrides = timeout(Some(60));
+    woken.schedule.change_in = Some(secs(7));
+    check(&woken.requested(1), 0, "idle", Some(7));
+
     // The timeout may become shorter before it ends.
-    let soon = |r: &mut ScaleInput<'_>| {
-        r.since_call = Some(secs(0));
-        r.schedule.change_in = Some(secs(7));
-    };
-    check(&spec(0, 1), soon, (1, "call", Some(7)));
-    // The more recent of the two counts.
-    let both = |r: &mut ScaleInput<'_>| {
-        r.since_call = Some(secs(10));
-        r.schedule.since_wake = Some(secs(60));
-    };
-    check(&spec(0, 1), both, (1, "call", Some(290)));
+    let mut called = function(0, 1).called(0);
+    called.schedule.change_in = Some(secs(7));
+    check(&called, 1, "call", Some(7));
 }
 
 #[test]
 fn dependents_wake_what_they_depend_on() {
-    let waiting = |r: &mut ScaleInput<'_>| r.dependents.waiting = Some(dependent());
-    check(
-        &spec(0, 1),
-        waiting,
-        (1, "dependent_waiting default/front", Some(300)),
-    );
-    let called = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(100), dependent()));
-    check(
-        &spec(0, 1),
-        called,
-        (1, "dependent_called default/front", Some(200)),
-    );
-    let long_ago = |r: &mut ScaleInput<'_>| r.dependents.called = Some((secs(300), dependent()));
-    check(&spec(0, 1), long_ago, (0, "idle", None));
+    let mut input = function(0, 1);
+    input.dependents.waiting = Some(dependent());
+    check(&input, 1, "dependent_waiting default/front", Some(300));
+
+    input.dependents.waiting = None;
+    input.dependents.called = Some((secs(100), dependent()));
+    check(&input, 1, "dependent_called default/front", Some(200));
+
+    input.dependents.called = Some((secs(300), dependent()));
+    check(&input, 0, "idle", None);
 }
 
 #[test]
 fn any_call_wakes_those_that_ask_for_it() {
-    let any = |r: &mut ScaleInput<'_>| r.since_any_call = Some(secs(1));
-    check(&spec(0, 1), any, (0, "idle", None));
-    check(
-        &FunctionSpec {
-            wakes_with_any: true,
-            ..spec(0, 1)
-        },
-        any,
-        (1, "any_called", Some(299)),
-    );
+    let wakes_with_any = FunctionSpec {
+        wakes_with_any: true,
+        ..spec(0, 1)
+    };
+    let mut input = function(0, 1);
+    input.since_any_call = Some(secs(1));
+    check(&input, 0, "idle", None);
+
+    input.spec = &wakes_with_any;
+    check(&input, 1, "any_called", Some(299));
 }
 
 #[test]
 fn never_called_counts_as_called_where_the_operator_says_so() {
-    let new = |r: &mut ScaleInput<'_>| {
-        r.awake_when_never_called = true;
-        r.since_seen = secs(5);
-    };
-    check(&spec(0, 1), new, (1, "never_called", Some(295)));
-    let later = |r: &mut ScaleInput<'_>| r.awake_when_never_called = true;
-    check(&spec(0, 1), later, (0, "idle", None));
+    let mut input = function(0, 1);
+    input.awake_when_never_called = true;
+
+    check(&input.seen(5), 1, "never_called", Some(295));
+    check(&input, 0, "idle", None);
     // Once it was called that is what counts.
-    let called = |r: &mut ScaleInput<'_>| {
-        new(r);
-        r.since_call = Some(secs(400));
-    };
-    check(&spec(0, 1), called, (0, "idle", None));
+    check(&input.seen(5).called(400), 0, "idle", None);
 }
 
 #[test]
 fn function_found_running_gets_one_timeout() {
-    let found = |seen, requested| {
-        move |r: &mut ScaleInput<'_>| {
-            r.since_seen = secs(seen);
-            r.replicas_requested = requested;
-        }
-    };
-    check(&spec(0, 2), found(0, 1), (1, "found_running", Some(300)));
-    check(&spec(0, 2), found(299, 1), (1, "found_running", Some(1)));
-    check(&spec(0, 2), found(300, 1), (0, "idle", None));
-    check(&spec(0, 2), found(0, 0), (0, "idle", None));
-    check(&spec(2, 2), found(0, 1), (2, "replicas_min", None));
+    let found = function(0, 2).requested(1);
+    check(&found.seen(0), 1, "found_running", Some(300));
+    check(&found.seen(299), 1, "found_running", Some(1));
+    check(&found.seen(300), 0, "idle", None);
+    check(&found.seen(0).requested(0), 0, "idle", None);
+
+    let below_min = function(2, 2).requested(1);
+    check(&below_min.seen(0), 2, "replicas_min", None);
 }
 
 #[test]
 fn a_dependency_that_is_not_ready_holds_the_start_back() {
-    let blocked = |kind| {
-        move |r: &mut ScaleInput<'_>| {
-            r.waiting = 1;
-            r.blocked_by = Some(blocker(kind));
-        }
-    };
-    check(
-        &spec(0, 1),
-        blocked(BlockerKind::Function),
-        (0, "blocked_by_dependency mysql", Some(300)),
-    );
-    check(
-        &spec(0, 1),
-        blocked(BlockerKind::Unknown),
-        (0, "blocked_by_dependency mysql", Some(5)),
-    );
-    let mut reading = ScaleInput {
-        waiting: 1,
-        blocked_by: Some(blocker(BlockerKind::Other)),
-        ..quiet(&FUNCTION)
-    };
-    assert_eq!(decide(&reading).next, Some(Duration::from_millis(200)));
-    // It does not stop what runs, nor keep it.
-    reading.replicas_requested = 1;
-    assert_eq!(
-        (decide(&reading).replicas, decide(&reading).reason),
-        (1, Reason::WaitingRequests)
-    );
-    reading.waiting = 0;
-    assert_eq!(
-        (decide(&reading).replicas, decide(&reading).reason),
-        (0, Reason::Idle)
-    );
-    // Nor is a dependency asked for ever when nothing is wanted.
-    reading.replicas_requested = 0;
-    assert_eq!(decide(&reading).next, None);
-    let below_min = |r: &mut ScaleInput<'_>| r.blocked_by = Some(blocker(BlockerKind::Function));
-    check(
-        &spec(2, 1),
-        below_min,
-        (0, "blocked_by_dependency mysql", None),
-    );
+    let reason = "blocked_by_dependency mysql";
+    let needed = function(0, 1).waiting(1);
+    check(&needed.blocked(BlockerKind::Function), 0, reason, Some(300));
+    check(&needed.blocked(BlockerKind::Unknown), 0, reason, Some(5));
+
+    let polled = needed.blocked(BlockerKind::Other);
+    assert_eq!(decide(&polled).next, Some(Duration::from_millis(200)));
+
+    // The dependency neither stops replicas nor keeps them.
+    check(&polled.requested(1), 1, "waiting_requests", Some(300));
+    check(&polled.requested(1).waiting(0), 0, "idle", None);
+
+    // It is polled only while replicas are wanted.
+    check(&polled.waiting(0), 0, "idle", None);
+
+    let below_min = function(2, 1).blocked(BlockerKind::Function);
+    check(&below_min, 0, reason, None);
 }
 
 #[test]
 fn demand_adds_and_removes_replicas_while_the_function_is_needed() {
-    let busy = |requested, wanted| {
-        move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.replicas_ready, r.in_flight) = (requested, requested, 1);
-            (r.since_call, r.demand) = (Some(secs(0)), demand(wanted, Some(1)));
-        }
-    };
-    check(&spec(0, 1), busy(1, 4), (4, "demand", Some(1)));
-    check(&spec(0, 1), busy(4, 2), (2, "demand", Some(1)));
-    check(&spec(0, 1), busy(4, 4), (4, "busy", Some(1)));
-    check(&spec(0, 3), busy(4, 2), (3, "demand", Some(1)));
+    let busy = function(0, 1).busy().called(0);
+    check(&busy.running(1).demanding(4, Some(1)), 4, "demand", Some(1));
+    check(&busy.running(4).demanding(2, Some(1)), 2, "demand", Some(1));
+    check(&busy.running(4).demanding(4, Some(1)), 4, "busy", Some(1));
+
+    let with_floor = function(0, 3).busy().called(0).running(4);
+    check(&with_floor.demanding(2, Some(1)), 3, "demand", Some(1));
+
     // Any gateway may start it, for the reason that it has without the rule.
-    let wakes = |r: &mut ScaleInput<'_>| (r.waiting, r.demand) = (50, demand(5, Some(1)));
-    check(&spec(0, 1), wakes, (5, "waiting_requests", Some(1)));
+    let waking = function(0, 1).waiting(50).demanding(5, Some(1));
+    check(&waking, 5, "waiting_requests", Some(1));
+
     // Demand does not keep an idle function awake.
-    let idle = |r: &mut ScaleInput<'_>| {
-        (r.replicas_requested, r.since_call, r.demand) = (3, Some(TIMEOUT), demand(3, None))
-    };
-    check(&spec(0, 1), idle, (0, "idle", None));
+    let idle = function(0, 1).requested(3).called(300);
+    check(&idle.demanding(3, None), 0, "idle", None);
 }
 
 #[test]
 fn an_autoscaler_decides_between_one_and_many() {
-    let spec = spec(0, 3);
-    for (is_keda, replicas_min, started, left) in
-        [(false, 5, 5, 0), (false, 0, 3, 2), (true, 1, 3, 2)]
-    {
+    let cases = [(false, 5, 5, 0), (false, 0, 3, 2), (true, 1, 3, 2)];
+    for (is_keda, replicas_min, started, left) in cases {
         let autoscaler = Autoscaler {
             name: "fib".into(),
             is_keda,
             replicas_min,
         };
-        let quiet = || ScaleInput {
-            autoscaler: Some(&autoscaler),
-            ..quiet(&spec)
-        };
-        assert_eq!(
-            decide(&ScaleInput {
-                waiting: 1,
-                ..quiet()
-            })
-            .replicas,
-            started
-        );
-        let busy = ScaleInput {
-            replicas_requested: 2,
-            in_flight: 1,
-            demand: demand(9, Some(1)),
-            ..quiet()
-        };
-        let decision = decide(&busy);
-        assert_eq!(decision.replicas, 2, "the autoscaler's number stays");
-        assert_eq!(
-            decision.demand.map(|(wanted, _)| wanted),
-            Some(9),
-            "it can read ours"
-        );
-        let idle = decide(&ScaleInput {
-            replicas_requested: 2,
-            demand: demand(2, None),
-            ..quiet()
-        });
-        assert_eq!(
-            (idle.replicas, idle.demand.map(|(wanted, _)| wanted)),
-            (left, Some(0)),
-            "{autoscaler}"
-        );
+        let mut input = function(0, 3);
+        input.autoscaler = Some(&autoscaler);
+        assert_eq!(decide(&input.waiting(1)).replicas, started);
+
+        let busy = decide(&input.requested(2).busy().demanding(9, Some(1)));
+        assert_eq!(busy.replicas, 2, "the autoscaler's number stays");
+        assert_eq!(busy.demanded_replicas(), 9, "it can read ours");
+
+        let idle = decide(&input.requested(2).demanding(2, None));
+        assert_eq!(idle.replicas, left, "{autoscaler}");
+        assert!(matches!(idle.demand, Some((0, _))), "{autoscaler}");
+
         // An autoscaler that follows our number must not stop what runs when the gateway starts.
-        let found = decide(&ScaleInput {
-            replicas_requested: 2,
-            since_seen: secs(0),
-            demand: demand(1, None),
-            ..quiet()
-        });
-        assert_eq!(
-            (found.replicas, found.demand.map(|(wanted, _)| wanted)),
-            (2, Some(2)),
-            "{autoscaler}"
-        );
+        let found = decide(&input.requested(2).seen(0).demanding(1, None));
+        assert_eq!(found.replicas, 2, "{autoscaler}");
+        assert_eq!(found.demanded_replicas(), 2, "{autoscaler}");
     }
 }
 
 #[test]
 fn an_expected_call_finds_the_function_awake() {
-    check(
-        &spec(0, 2),
-        |r| r.expected = Some(ExpectedCall::In(secs(40))),
-        (0, "idle", Some(40)),
-    );
-    check(
-        &spec(0, 2),
-        |r| r.expected = Some(ExpectedCall::Now(secs(90))),
-        (2, "expected_call", Some(90)),
-    );
-    let spec = spec(0, 2);
-    let due = ScaleInput {
-        expected: Some(ExpectedCall::Now(secs(90))),
-        ..quiet(&spec)
-    };
-    assert!(decide(&due).awaits_call, "the next gap begins with it");
-    assert!(own_activity(&due).starting, "what it depends on starts too");
+    let mut input = function(0, 2);
+    input.expected = Some(ExpectedCall::In(secs(40)));
+    check(&input, 0, "idle", Some(40));
+
+    input.expected = Some(ExpectedCall::Now(secs(90)));
+    check(&input, 2, "expected_call", Some(90));
+    assert!(decide(&input).awaits_call, "the next gap begins with it");
+    assert!(own_activity(&input).starting, "dependencies start too");
 }
 
 #[test]
 fn triggers_decide_while_the_function_runs() {
-    let running = |requested, wanted, in_flight| {
-        move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.replicas_ready, r.in_flight) =
-                (requested, requested, in_flight);
-            r.triggers = Some(wanted);
-        }
-    };
-    check(&spec(0, 1), running(2, 5, 1), (5, "triggers", Some(300)));
-    check(&spec(0, 2), running(5, 0, 1), (2, "triggers", Some(300)));
-    check(&spec(0, 2), running(5, 5, 1), (5, "busy", Some(300)));
-    // Without calls, they can keep it up.
-    check(&spec(0, 1), running(5, 3, 0), (3, "triggers", None));
-    check(&spec(0, 1), running(5, 0, 0), (0, "idle", None));
-    // A call starts it as always; a source may start it too.
-    let called = |r: &mut ScaleInput<'_>| (r.waiting, r.triggers) = (1, Some(0));
-    check(&spec(0, 2), called, (2, "waiting_requests", Some(300)));
-    check(&spec(0, 1), |r| r.triggers = Some(4), (4, "triggers", None));
-    let one = spec(0, 1);
-    assert!(
-        own_activity(&ScaleInput {
-            triggers: Some(4),
-            ..quiet(&one)
-        })
-        .starting,
-        "what it depends on starts too"
+    let one = function(0, 1);
+    let two = function(0, 2);
+    check(
+        &one.running(2).busy().triggered(5),
+        5,
+        "triggers",
+        Some(300),
     );
+    check(
+        &two.running(5).busy().triggered(0),
+        2,
+        "triggers",
+        Some(300),
+    );
+    check(&two.running(5).busy().triggered(5), 5, "busy", Some(300));
+
+    // Without calls, they can keep it up.
+    check(&one.running(5).triggered(3), 3, "triggers", None);
+    check(&one.running(5).triggered(0), 0, "idle", None);
+
+    // A call starts it as always. A source may start it too, with its dependencies.
+    check(
+        &two.waiting(1).triggered(0),
+        2,
+        "waiting_requests",
+        Some(300),
+    );
+    check(&one.triggered(4), 4, "triggers", None);
+    assert!(own_activity(&one.triggered(4)).starting);
+
     // With the demand rule, the larger number counts.
-    let both = |triggers| {
-        move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.in_flight, r.triggers, r.demand) =
-                (1, 1, Some(triggers), demand(4, Some(1)));
-        }
-    };
-    check(&spec(0, 1), both(3), (4, "demand", Some(1)));
-    check(&spec(0, 1), both(6), (6, "triggers", Some(1)));
+    let both = one.requested(1).busy().demanding(4, Some(1));
+    check(&both.triggered(3), 4, "demand", Some(1));
+    check(&both.triggered(6), 6, "triggers", Some(1));
 }
 
 #[test]
 fn does_not_scale_up_while_a_pod_is_unschedulable() {
-    let unschedulable = |requested| {
-        move |r: &mut ScaleInput<'_>| {
-            r.waiting = 1;
-            r.unschedulable = true;
-            r.replicas_requested = requested;
-        }
-    };
-    check(
-        &spec(0, 3),
-        unschedulable(1),
-        (1, "unschedulable", Some(300)),
-    );
-    check(
-        &spec(0, 3),
-        unschedulable(3),
-        (3, "waiting_requests", Some(300)),
-    );
+    let mut input = function(0, 3).waiting(1);
+    input.unschedulable = true;
+
+    check(&input.requested(1), 1, "unschedulable", Some(300));
+    check(&input.requested(3), 3, "waiting_requests", Some(300));
     // With zero requested replicas the pod is terminating, and is ignored.
-    check(
-        &spec(0, 3),
-        unschedulable(0),
-        (3, "waiting_requests", Some(300)),
-    );
+    check(&input.requested(0), 3, "waiting_requests", Some(300));
+}
+
+/// Checks which flags of the function's own activity are set, and the age of its last use.
+#[track_caller]
+fn check_activity(input: &ScaleInput<'_>, flags: &[&str], age: Option<u64>) {
+    let expected = OwnActivity {
+        busy: flags.contains(&"busy"),
+        starting: flags.contains(&"starting"),
+        since_used: age.map(secs),
+    };
+    assert_eq!(own_activity(input), expected, "{input:?}");
 }
 
 #[test]
 fn a_function_asks_for_its_dependencies_until_it_is_up() {
-    let check = |spec: &FunctionSpec,
-                 change: &dyn Fn(&mut ScaleInput<'_>),
-                 expected: (bool, bool, Option<u64>)| {
-        let mut reading = quiet(spec);
-        change(&mut reading);
-        let (busy, starting, age) = expected;
-        assert_eq!(
-            own_activity(&reading),
-            OwnActivity {
-                busy,
-                starting,
-                since_used: age.map(secs)
-            },
-            "{reading:?}"
-        );
-    };
-    let replicas = |r: &mut ScaleInput<'_>, requested, ready| {
-        r.replicas_requested = requested;
-        r.replicas_ready = ready;
-    };
-    check(&spec(0, 1), &|_| {}, (false, false, None));
-    check(&spec(0, 1), &|r| r.waiting = 1, (true, true, None));
-    check(
-        &spec(0, 1),
-        &|r| r.since_call = Some(secs(9)),
-        (false, true, Some(9)),
-    );
-    check(
-        &spec(0, 1),
-        &|r| r.since_call = Some(secs(300)),
-        (false, false, Some(300)),
-    );
-    check(&spec(1, 1), &|_| {}, (false, true, None));
-    check(&spec(1, 1), &|r| replicas(r, 1, 0), (false, true, None));
-    check(&spec(1, 1), &|r| replicas(r, 1, 1), (false, false, None));
-    let scheduled = |r: &mut ScaleInput<'_>| r.schedule.since_wake = Some(secs(7));
-    check(&spec(0, 1), &scheduled, (false, true, Some(7)));
-    let up = |r: &mut ScaleInput<'_>| {
-        replicas(r, 1, 1);
-        r.since_call = Some(secs(9));
-        r.in_flight = 1;
-    };
-    check(&spec(0, 1), &up, (true, false, Some(9)));
+    let asleep = function(0, 1);
+    check_activity(&asleep, &[], None);
+    check_activity(&asleep.waiting(1), &["busy", "starting"], None);
+    check_activity(&asleep.called(9), &["starting"], Some(9));
+    check_activity(&asleep.called(300), &[], Some(300));
+    check_activity(&asleep.running(1).called(9).busy(), &["busy"], Some(9));
+
+    let with_minimum = function(1, 1);
+    check_activity(&with_minimum, &["starting"], None);
+    check_activity(&with_minimum.requested(1), &["starting"], None);
+    check_activity(&with_minimum.running(1), &[], None);
+
+    let scheduled = asleep.with(|input| input.schedule.since_wake = Some(secs(7)));
+    check_activity(&scheduled, &["starting"], Some(7));
+
     // The activity of its dependents does not count as its own.
-    check(
-        &spec(0, 1),
-        &|r| r.dependents.waiting = Some(dependent()),
-        (false, false, None),
-    );
+    let awaited = asleep.with(|input| input.dependents.waiting = Some(dependent()));
+    check_activity(&awaited, &[], None);
 }
 
 #[test]
 fn awaits_a_call_only_if_it_would_scale_up() {
-    let awaits = |spec: &FunctionSpec, requested: u32, call: Option<u64>| {
-        let since_call = call.map(secs);
-        decide(&ScaleInput {
-            replicas_requested: requested,
-            since_call,
-            ..quiet(spec)
-        })
-        .awaits_call
-    };
-    assert!(awaits(&spec(0, 1), 0, None));
-    assert!(awaits(&spec(0, 1), 1, Some(300)));
-    assert!(!awaits(&spec(0, 1), 0, Some(0)));
-    assert!(!awaits(&spec(1, 1), 1, None));
-    assert!(awaits(&spec(1, 2), 1, None));
+    assert!(decide(&function(0, 1)).awaits_call);
+    assert!(decide(&function(0, 1).requested(1).called(300)).awaits_call);
+    assert!(!decide(&function(0, 1).called(0)).awaits_call);
+    assert!(!decide(&function(1, 1).requested(1)).awaits_call);
+    assert!(decide(&function(1, 2).requested(1)).awaits_call);
 }
 
 #[test]
@@ -618,34 +486,34 @@ fn reasons_have_stable_texts() {
 
 static FUNCTION: std::sync::LazyLock<FunctionSpec> = std::sync::LazyLock::new(|| spec(0, 1));
 
-/// A reading together with the spec that it borrows.
+/// An input together with the spec that it borrows.
 #[derive(Clone, Debug)]
 struct Case {
     spec: FunctionSpec,
-    reading: ScaleInput<'static>,
+    input: ScaleInput<'static>,
 }
 
 impl Case {
-    fn reading(&self) -> ScaleInput<'_> {
+    fn input(&self) -> ScaleInput<'_> {
         ScaleInput {
             spec: &self.spec,
-            ..self.reading.clone()
+            ..self.input.clone()
         }
     }
 
     /// Returns the same case after `by` has passed without any event.
     fn aged(&self, by: Duration) -> Self {
         let mut case = self.clone();
-        let reading = &mut case.reading;
-        reading.since_seen += by;
+        let input = &mut case.input;
+        input.since_seen += by;
         for age in [
-            &mut reading.since_call,
-            &mut reading.since_any_call,
-            &mut reading.schedule.since_wake,
+            &mut input.since_call,
+            &mut input.since_any_call,
+            &mut input.schedule.since_wake,
         ] {
             *age = age.map(|age| age + by);
         }
-        if let Some((age, _)) = &mut reading.dependents.called {
+        if let Some((age, _)) = &mut input.dependents.called {
             *age += by;
         }
         case
@@ -670,49 +538,43 @@ fn specs() -> impl Strategy<Value = FunctionSpec> {
     })
 }
 
-fn cases() -> impl Strategy<Value = Case> {
-    let counts = (0..6_u32, 0..6_u32, few(), few());
-    let ages = (
-        age(),
-        (0..900_000_u64).prop_map(Duration::from_millis),
-        age(),
-        age(),
-    );
-    let others = (
-        any::<bool>(),
-        any::<bool>(),
-        age(),
-        proptest::option::of(0..600_u64),
-    );
-    (specs(), counts, ages, others).prop_map(|(spec, counts, ages, others)| {
-        let (replicas_requested, replicas_ready, waiting, in_flight) = counts;
-        let (since_call, since_seen, since_any_call, since_wake) = ages;
-        let (awake_when_never_called, dependent_waits, dependent_called, idle_timeout) = others;
-        let schedule = ScheduleAges {
-            since_wake,
-            overrides: timeout(idle_timeout),
-            change_in: None,
-        };
-        let waiting_dependent = (dependent_waits && since_call.is_none()).then(dependent);
-        let called = dependent_called.map(|age| (age, dependent()));
-        let reading = ScaleInput {
+prop_compose! {
+    fn cases()(
+        spec in specs(),
+        replicas_requested in 0..6_u32,
+        replicas_ready in 0..6_u32,
+        waiting in few(),
+        in_flight in few(),
+        since_call in age(),
+        seen_millis in 0..900_000_u64,
+        since_any_call in age(),
+        since_wake in age(),
+        awake_when_never_called in any::<bool>(),
+        dependent_waits in any::<bool>(),
+        dependent_called in age(),
+        idle_timeout in proptest::option::of(0..600_u64),
+    ) -> Case {
+        let mut input = ScaleInput {
             replicas_requested,
             replicas_ready: replicas_ready.min(replicas_requested),
             waiting,
             in_flight,
             since_call,
-            since_seen,
+            since_seen: Duration::from_millis(seen_millis),
             since_any_call,
             awake_when_never_called,
-            schedule,
-            dependents: Dependents {
-                waiting: waiting_dependent,
-                called,
-            },
             ..quiet(&FUNCTION)
         };
-        Case { spec, reading }
-    })
+
+        input.schedule.since_wake = since_wake;
+        input.schedule.overrides = timeout(idle_timeout);
+
+        input.dependents.called = dependent_called.map(|age| (age, dependent()));
+        if dependent_waits && since_call.is_none() {
+            input.dependents.waiting = Some(dependent());
+        }
+        Case { spec, input }
+    }
 }
 
 proptest! {
@@ -720,152 +582,142 @@ proptest! {
 
     #[test]
     fn never_below_the_minimum(case in cases()) {
-        prop_assert!(decide(&case.reading()).replicas >= case.spec.replicas_min);
+        prop_assert!(decide(&case.input()).replicas >= case.spec.replicas_min);
     }
 
     #[test]
     fn never_down_while_needed(mut case in cases(), waiting in 0..3_u32, in_flight in 1..3_u32) {
-        case.reading.waiting = waiting;
-        case.reading.in_flight = in_flight;
-        let decision = decide(&case.reading());
-        prop_assert!(decision.replicas >= case.reading.replicas_requested);
+        case.input.waiting = waiting;
+        case.input.in_flight = in_flight;
+        let decision = decide(&case.input());
+        prop_assert!(decision.replicas >= case.input.replicas_requested);
         prop_assert!(decision.replicas >= 1);
     }
 
     #[test]
     fn applying_a_decision_settles_it(case in cases()) {
-        let decision = decide(&case.reading());
+        let decision = decide(&case.input());
         let mut applied = case;
-        applied.reading.replicas_requested = decision.replicas;
-        let again = decide(&applied.reading());
+        applied.input.replicas_requested = decision.replicas;
+        let again = decide(&applied.input());
         prop_assert_eq!(again.replicas, decision.replicas);
     }
 
     #[test]
-    fn more_activity_never_means_fewer_replicas(case in cases(), sooner in 0..900_000_u64, waiting in 0..2_u32) {
-        let before = decide(&case.reading()).replicas;
+    fn more_activity_never_means_fewer_replicas(
+        case in cases(),
+        sooner in 0..900_000_u64,
+        waiting in 0..2_u32,
+    ) {
+        let before = decide(&case.input()).replicas;
         let mut more = case;
+
         // No call is older than the function.
-        let call = Duration::from_millis(sooner).min(more.reading.since_seen);
-        more.reading.since_call = Some(more.reading.since_call.map_or(call, |age| age.min(call)));
-        more.reading.waiting += waiting;
-        prop_assert!(decide(&more.reading()).replicas >= before);
+        let call = Duration::from_millis(sooner).min(more.input.since_seen);
+        more.input.since_call = Some(more.input.since_call.map_or(call, |age| age.min(call)));
+        more.input.waiting += waiting;
+
+        prop_assert!(decide(&more.input()).replicas >= before);
     }
 
     #[test]
     fn nothing_changes_before_the_deadline(case in cases(), part in 0.0..1.0_f64) {
         let mut settled = case;
-        settled.reading.replicas_requested = decide(&settled.reading()).replicas;
-        let decision = decide(&settled.reading());
-        // Without one, never.
+        settled.input.replicas_requested = decide(&settled.input()).replicas;
+        let decision = decide(&settled.input());
+
+        // A decision without a deadline never changes.
         let next = decision.next.unwrap_or(secs(1_000_000));
         let just_before = next.saturating_sub(Duration::from_millis(1));
         for later in [just_before, just_before.mul_f64(part)] {
-            prop_assert_eq!(decide(&settled.aged(later).reading()).replicas, decision.replicas);
+            prop_assert_eq!(decide(&settled.aged(later).input()).replicas, decision.replicas);
         }
     }
 
     #[test]
     fn at_the_last_deadline_it_is_idle(case in cases()) {
         let mut settled = case;
-        settled.reading.waiting = 0;
-        settled.reading.in_flight = 0;
-        settled.reading.dependents.waiting = None;
+        settled.input.waiting = 0;
+        settled.input.in_flight = 0;
+        settled.input.dependents.waiting = None;
+
         // Each use that ends may leave another reason to stay; each is a deadline of its own.
         for _use in 0..6 {
-            let decision = decide(&settled.reading());
-            settled.reading.replicas_requested = decision.replicas;
+            let decision = decide(&settled.input());
+            settled.input.replicas_requested = decision.replicas;
             let Some(next) = decision.next else { break };
             prop_assert!(!next.is_zero());
             settled = settled.aged(next);
         }
-        let decision = decide(&settled.reading());
-        prop_assert_eq!((decision.replicas, decision.next), (settled.spec.replicas_min, None));
+
+        let decision = decide(&settled.input());
+        prop_assert_eq!(decision.replicas, settled.spec.replicas_min);
+        prop_assert_eq!(decision.next, None);
     }
 
     #[test]
     fn a_blocked_function_never_rises(mut case in cases()) {
-        case.reading.blocked_by = Some(blocker(BlockerKind::Function));
-        let blocked = decide(&case.reading());
-        prop_assert!(blocked.replicas <= case.reading.replicas_requested);
-        case.reading.blocked_by = None;
-        let free = decide(&case.reading());
-        prop_assert_eq!(blocked.replicas, free.replicas.min(case.reading.replicas_requested));
+        case.input.blocked_by = Some(blocker(BlockerKind::Function));
+        let blocked = decide(&case.input());
+        prop_assert!(blocked.replicas <= case.input.replicas_requested);
+
+        case.input.blocked_by = None;
+        let free = decide(&case.input());
+        prop_assert_eq!(blocked.replicas, free.replicas.min(case.input.replicas_requested));
     }
 
     #[test]
     fn asleep_means_that_a_call_raises_it(case in cases()) {
         let mut settled = case;
-        settled.reading.replicas_requested = decide(&settled.reading()).replicas;
-        let before = decide(&settled.reading());
-        settled.reading.waiting += 1;
-        let raised = decide(&settled.reading()).replicas > before.replicas;
+        settled.input.replicas_requested = decide(&settled.input()).replicas;
+        let before = decide(&settled.input());
+
+        settled.input.waiting += 1;
+        let raised = decide(&settled.input()).replicas > before.replicas;
         prop_assert_eq!(before.awaits_call, raised);
     }
 }
 
+#[track_caller]
+fn check_freeze(input: &ScaleInput<'_>, replicas: u32, reason: Reason, may_freeze: MayFreeze) {
+    let decision = decide(input);
+
+    assert_eq!(decision.replicas, replicas);
+    assert_eq!(decision.reason, reason);
+    assert_eq!(decision.may_freeze, may_freeze);
+}
+
 #[test]
 fn frozen_replicas_stay_for_their_time() {
-    let spec = FunctionSpec {
-        freeze_for: Some(secs(3600)),
-        ..FunctionSpec::default()
-    };
-    let at = |since_call, requested, frozen: FrozenPods| {
-        let since_call = Some(secs(since_call));
-        decide(&ScaleInput {
-            spec: &spec,
-            since_call,
-            replicas_requested: requested,
-            frozen: Some(frozen),
-            ..quiet(&spec)
-        })
-    };
-    let able = FrozenPods::default;
-    let used = at(299, 3, able());
-    assert_eq!(
-        (used.replicas, used.reason, used.may_freeze),
-        (3, Reason::Call, MayFreeze::No)
-    );
-    // As many as a call would start.
-    let unused = at(300, 3, able());
-    assert_eq!(
-        (unused.replicas, unused.reason, unused.may_freeze),
-        (1, Reason::Frozen, MayFreeze::Yes)
-    );
-    assert_eq!(
-        (unused.needed_for, unused.frozen_for, unused.awaits_call),
-        (None, Some(secs(3600)), true)
-    );
-    let over = at(3900, 1, able());
-    assert_eq!(
-        (over.replicas, over.reason, over.may_freeze),
-        (0, Reason::Idle, MayFreeze::No)
-    );
+    let mut three = freezable().requested(3);
+    check_freeze(&three.called(299), 3, Reason::Call, MayFreeze::No);
+
+    // As many replicas stay as a call would start.
+    check_freeze(&three.called(300), 1, Reason::Frozen, MayFreeze::Yes);
+    let unused = decide(&three.called(300));
+    assert_eq!(unused.needed_for, None);
+    assert_eq!(unused.frozen_for, Some(secs(3600)));
+    assert!(unused.awaits_call);
+
+    let mut one = freezable().requested(1);
+    check_freeze(&one.called(3900), 0, Reason::Idle, MayFreeze::No);
+
     // Stopped replicas are not started to be frozen.
-    assert_eq!(at(400, 0, able()).replicas, 0);
-    let unable = FrozenPods {
+    assert_eq!(decide(&freezable().called(400)).replicas, 0);
+
+    three.frozen = Some(FrozenPods {
         obstacle: Some("it uses devices".to_owned()),
-        ..able()
-    };
-    assert_eq!(
-        (
-            at(300, 3, unable.clone()).replicas,
-            at(300, 3, unable).may_freeze
-        ),
-        (0, MayFreeze::No)
-    );
+        ..FrozenPods::default()
+    });
+    check_freeze(&three.called(300), 0, Reason::Idle, MayFreeze::No);
+
     // An agent needs a moment to report a new pod.
-    let unreported = FrozenPods {
+    one.frozen = Some(FrozenPods {
         unreported: 1,
-        ..able()
-    };
-    assert_eq!(
-        (
-            at(309, 1, unreported.clone()).replicas,
-            at(310, 1, unreported).replicas
-        ),
-        (1, 0)
-    );
+        ..FrozenPods::default()
+    });
+    assert_eq!(decide(&one.called(309)).replicas, 1);
+    assert_eq!(decide(&one.called(310)).replicas, 0);
 }
 
 #[test]
@@ -875,169 +727,97 @@ fn replicas_of_the_minimum_may_be_frozen_without_a_limit() {
         freeze_for: Some(secs(1)),
         ..FunctionSpec::default()
     };
-    let frozen = Some(FrozenPods::default());
-    let decision = decide(&ScaleInput {
-        spec: &spec,
-        since_call: Some(secs(9999)),
-        replicas_requested: 2,
-        frozen,
-        ..quiet(&spec)
-    });
-    assert_eq!(
-        (decision.replicas, decision.reason, decision.may_freeze),
-        (2, Reason::ReplicasMin, MayFreeze::Yes)
-    );
-    assert_eq!(decision.frozen_for, None);
+    let mut input = quiet(&spec).requested(2).called(9999);
+    input.frozen = Some(FrozenPods::default());
+
+    check_freeze(&input, 2, Reason::ReplicasMin, MayFreeze::Yes);
+    assert_eq!(decide(&input).frozen_for, None);
 }
 
 #[test]
 fn a_new_gateway_leaves_frozen_pods_as_they_are() {
-    let spec = FunctionSpec {
-        freeze_for: Some(secs(3600)),
-        ..FunctionSpec::default()
-    };
-    let since_seen = |seconds, awake_when_never_called| {
-        let since_seen = secs(seconds);
-        let frozen = Some(FrozenPods {
-            frozen: 1,
-            ..FrozenPods::default()
-        });
-        let decision = decide(&ScaleInput {
-            since_seen,
-            awake_when_never_called,
-            frozen,
-            replicas_requested: 1,
-            ..quiet(&spec)
-        });
-        (decision.replicas, decision.reason, decision.may_freeze)
-    };
-    assert_eq!(
-        since_seen(1, false),
-        (1, Reason::FoundRunning, MayFreeze::Keep)
-    );
-    assert_eq!(
-        since_seen(1, true),
-        (1, Reason::NeverCalled, MayFreeze::Keep)
-    );
-    assert_eq!(since_seen(300, true), (1, Reason::Frozen, MayFreeze::Yes));
+    let mut input = freezable().requested(1);
+    input.frozen = Some(FrozenPods {
+        frozen: 1,
+        ..FrozenPods::default()
+    });
+    check_freeze(&input.seen(1), 1, Reason::FoundRunning, MayFreeze::Keep);
+
+    input.awake_when_never_called = true;
+    check_freeze(&input.seen(1), 1, Reason::NeverCalled, MayFreeze::Keep);
+    check_freeze(&input.seen(300), 1, Reason::Frozen, MayFreeze::Yes);
 }
 
 #[test]
 fn a_schedule_replaces_the_minimums() {
-    let scheduled = |replicas_min, replicas_at_start, waiting| {
-        move |r: &mut ScaleInput<'_>| {
-            r.schedule.overrides = ScheduleOverrides {
-                idle_timeout: None,
-                replicas_min,
-                replicas_at_start,
-            };
-            r.waiting = waiting;
-        }
-    };
-    check(
-        &spec(0, 1),
-        scheduled(Some(2), None, 0),
-        (2, "replicas_min", None),
-    );
-    check(&spec(2, 1), scheduled(Some(0), None, 0), (0, "idle", None));
-    check(
-        &spec(1, 1),
-        scheduled(None, Some(3), 0),
-        (1, "replicas_min", None),
-    );
-    check(
-        &spec(1, 1),
-        scheduled(None, Some(3), 1),
-        (3, "waiting_requests", Some(300)),
-    );
+    let mut raised = function(0, 1);
+    raised.schedule.overrides.replicas_min = Some(2);
+    check(&raised, 2, "replicas_min", None);
+
+    let mut lowered = function(2, 1);
+    lowered.schedule.overrides.replicas_min = Some(0);
+    check(&lowered, 0, "idle", None);
+
+    let mut larger_start = function(1, 1);
+    larger_start.schedule.overrides.replicas_at_start = Some(3);
+    check(&larger_start, 1, "replicas_min", None);
+    check(&larger_start.waiting(1), 3, "waiting_requests", Some(300));
 }
 
 #[test]
 fn demand_keeps_the_replicas_of_another_client_during_the_grace_period() {
-    let busy = |replicas| {
-        move |r: &mut ScaleInput<'_>| {
-            (r.replicas_requested, r.in_flight, r.demand) = (5, 1, demand(2, None));
-            r.grace = Some(GracePeriod {
-                left: secs(7),
-                replicas,
-            });
-        }
-    };
-    check(&spec(0, 1), busy(4), (4, "recent_start", Some(7)));
-    check(&spec(0, 1), busy(0), (2, "demand", Some(7)));
+    let mut input = function(0, 1).requested(5).busy().demanding(2, None);
+    let left = secs(7);
+
+    input.grace = Some(GracePeriod { left, replicas: 4 });
+    check(&input, 4, "recent_start", Some(7));
+
+    input.grace = Some(GracePeriod { left, replicas: 0 });
+    check(&input, 2, "demand", Some(7));
 }
 
 #[test]
 fn direct_connections_keep_a_function_and_its_dependencies_up() {
-    let connected = ScaleInput {
-        is_connected: true,
-        replicas_requested: 1,
-        ..quiet(&FUNCTION)
-    };
-    let Decision {
-        replicas,
-        reason,
-        next,
-        ..
-    } = decide(&connected);
-    assert_eq!(
-        (replicas, reason, next),
-        (1, Reason::DirectConnections, Some(FUNCTION.idle_timeout))
-    );
-    assert!(own_activity(&connected).busy);
+    let mut input = function(0, 1).requested(1);
+    input.is_connected = true;
+
+    check(&input, 1, "direct_connections", Some(300));
+    assert!(own_activity(&input).busy);
 }
 
 #[test]
 fn a_function_that_must_stay_up_has_one_replica() {
-    let replicas = |replicas_requested| {
-        decide(&ScaleInput {
-            must_stay_up: true,
-            replicas_requested,
-            ..quiet(&FUNCTION)
-        })
-        .replicas
-    };
-    assert_eq!([0, 1, 3].map(replicas), [1, 1, 1]);
+    let mut input = function(0, 1);
+    input.must_stay_up = true;
+
+    for requested in [0, 1, 3] {
+        assert_eq!(decide(&input.requested(requested)).replicas, 1);
+    }
 }
 
 #[test]
 fn a_starved_pod_gets_one_extra_replica_until_it_is_replaced() {
-    let spec = FunctionSpec {
-        freeze_for: Some(secs(3600)),
-        ..FunctionSpec::default()
-    };
-    let check = |since_call,
-                 replicas_requested,
-                 has_starved_pod,
-                 was_replacing,
-                 expected: (u32, &str, bool)| {
-        let (since_call, frozen) = (Some(secs(since_call)), Some(FrozenPods::default()));
-        let input = ScaleInput {
-            since_call,
-            replicas_requested,
-            has_starved_pod,
-            was_replacing,
-            frozen,
-            ..quiet(&spec)
-        };
+    let healthy = freezable().called(0);
+    let starved = healthy.with(|input| input.has_starved_pod = true);
+    let replacing = starved.with(|input| input.was_replacing = true);
+    let replaced = healthy.with(|input| input.was_replacing = true);
+    let cases = [
+        (starved.requested(1), 2, "replacement", false),
+        (replacing.requested(2), 2, "replacement", true),
+        (replaced.requested(2), 1, "replacement", false),
+        (replaced.requested(1), 1, "call", false),
+        // The owner's replicas serve as the surge, and stay.
+        (starved.requested(2), 2, "call", true),
+        (healthy.requested(2), 2, "call", false),
+        // An idle function is frozen again instead.
+        (replacing.requested(2).called(300), 1, "frozen", false),
+    ];
+
+    for (input, replicas, reason, has_surge) in cases {
         let decision = decide(&input);
-        assert_eq!(
-            (
-                decision.replicas,
-                decision.reason.as_str(),
-                decision.has_surge
-            ),
-            expected,
-            "{input:?}"
-        );
-    };
-    check(0, 1, true, false, (2, "replacement", false));
-    check(0, 2, true, true, (2, "replacement", true));
-    check(0, 2, false, true, (1, "replacement", false));
-    check(0, 1, false, true, (1, "call", false));
-    // The owner's replicas serve as the surge, and stay.
-    check(0, 2, true, false, (2, "call", true));
-    check(0, 2, false, false, (2, "call", false));
-    // An idle function is frozen again instead.
-    check(300, 2, true, true, (1, "frozen", false));
+
+        assert_eq!(decision.replicas, replicas, "{input:?}");
+        assert_eq!(decision.reason.as_str(), reason, "{input:?}");
+        assert_eq!(decision.has_surge, has_surge, "{input:?}");
+    }
 }

@@ -2,6 +2,7 @@ use std::sync::LazyLock;
 
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::spec::Dependency;
+use slimfaas_model::status::FunctionState::{Asleep, Attention, Awake, Starting};
 use slimfaas_registry::decision::Blocker;
 
 use super::*;
@@ -24,15 +25,15 @@ fn decision(replicas: u32, reason: Reason, needed_for: Option<u64>) -> Decision 
     }
 }
 
-/// The sentence about a function with these replicas, (requested, ready), after `change`.
-#[track_caller]
-fn check<'a>(
-    (requested, ready): (u32, u32),
-    decision: &'a Decision,
-    change: impl FnOnce(&mut ExplainInput<'a>),
-    (state, text): (FunctionState, &str),
-) {
-    let mut explained = ExplainInput {
+fn blocked(name: &str, kind: BlockerKind) -> Decision {
+    let dependency = Dependency::Workload(name.to_owned());
+    let blocker = Blocker { dependency, kind };
+    decision(0, Reason::BlockedByDependency(blocker), None)
+}
+
+/// Returns a function that has had these replicas for 14 minutes, just after `decision`.
+fn function(requested: u32, ready: u32, decision: &Decision) -> ExplainInput<'_> {
+    ExplainInput {
         now: NOW,
         spec: &SPEC,
         problems: &[],
@@ -51,14 +52,15 @@ fn check<'a>(
         service_obstacle: None,
         waiting: 0,
         queue: QueueSummary::default(),
-    };
-    change(&mut explained);
-    let explanation = explain(&explained);
-    assert_eq!(
-        (explanation.state, &*explanation.text),
-        (state, text),
-        "{explained:?}"
-    );
+    }
+}
+
+#[track_caller]
+fn check(input: &ExplainInput<'_>, state: FunctionState, text: &str) {
+    let explanation = explain(input);
+
+    assert_eq!(explanation.text, text, "{input:?}");
+    assert_eq!(explanation.state, state, "{input:?}");
 }
 
 fn called(secs_ago: u64, by: Option<&'static str>) -> Option<LastCall<'static>> {
@@ -70,163 +72,119 @@ fn called(secs_ago: u64, by: Option<&'static str>) -> Option<LastCall<'static>> 
 
 #[test]
 fn says_why_it_sleeps() {
-    use FunctionState::Asleep;
     let idle = decision(0, Reason::Idle, None);
-    check(
-        (0, 0),
-        &idle,
-        |_| {},
-        (Asleep, "Asleep for 14 min. Wakes on the next request."),
-    );
-    let after = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
-    check(
-        (0, 0),
-        &idle,
-        |f| f.last_call = called(1200, None),
-        (Asleep, after),
-    );
-    check(
-        (0, 0),
-        &idle,
-        |f| f.unchanged_for = None,
-        (Asleep, "Asleep. Wakes on the next request."),
-    );
-    check(
-        (0, 0),
-        &idle,
-        |f| f.scaled_by_others = true,
-        (
-            Asleep,
-            "Stopped by another client 14 min ago. Wakes on the next request.",
-        ),
-    );
-    check(
-        (0, 0),
-        &idle,
-        |f| {
-            f.queue = QueueSummary {
-                pending: 12,
-                dead: 0,
-                paused: true,
-            }
-        },
-        (
-            Asleep,
-            "Asleep for 14 min. 12 queued requests wait: the queue is paused.",
-        ),
-    );
+    let mut input = function(0, 0, &idle);
+    let text = "Asleep for 14 min. Wakes on the next request.";
+    check(&input, Asleep, text);
+
+    input.last_call = called(1200, None);
+    let text = "Asleep for 14 min, after 5 min without a request. Wakes on the next request.";
+    check(&input, Asleep, text);
+
+    let mut found = function(0, 0, &idle);
+    found.unchanged_for = None;
+    check(&found, Asleep, "Asleep. Wakes on the next request.");
+
+    let mut stopped = function(0, 0, &idle);
+    stopped.scaled_by_others = true;
+    let text = "Stopped by another client 14 min ago. Wakes on the next request.";
+    check(&stopped, Asleep, text);
+
+    let mut paused = function(0, 0, &idle);
+    paused.queue.pending = 12;
+    paused.queue.paused = true;
+    let text = "Asleep for 14 min. 12 queued requests wait: the queue is paused.";
+    check(&paused, Asleep, text);
+}
+
+#[test]
+fn says_what_uses_it() {
+    let call = decision(1, Reason::Call, Some(300));
+
+    let mut busy = function(1, 1, &call);
+    busy.in_flight = 5;
+    busy.waiting = 2;
+    let text = "Busy: 5 requests in flight, 2 more wait for a slot.";
+    check(&busy, Awake, text);
+
+    let mut connected = function(1, 1, &call);
+    connected.direct.open = 2;
+    connected.direct.callers = vec!["shop/web".into(), "shop/cron".into()];
+    let text = "In use: 2 direct connections open, from shop/web, shop/cron.";
+    check(&connected, Awake, text);
+
+    // The decision was made at the first of many calls.
+    let mut probed = function(1, 1, &call);
+    probed.decision = Some((&call, secs(250)));
+    probed.last_call = called(180, Some("monitoring/prober"));
+    let text = "Last request 3 min ago, by monitoring/prober. Sleeps in 2 min unless called.";
+    check(&probed, Awake, text);
 }
 
 #[test]
 fn says_why_it_is_up() {
-    use FunctionState::Awake;
-    let front = || FunctionId::new("shop", "front");
-    let call = decision(1, Reason::Call, Some(300));
-    let busy = "Busy: 5 requests in flight, 2 more wait for a slot.";
-    check(
-        (1, 1),
-        &call,
-        |f| (f.in_flight, f.waiting) = (5, 2),
-        (Awake, busy),
-    );
-    let direct = || DirectConnections {
-        open: 2,
-        is_unknown: false,
-        callers: vec!["shop/web".into(), "shop/cron".into()],
-    };
-    check(
-        (1, 1),
-        &call,
-        |f| f.direct = direct(),
+    let front = FunctionId::new("shop", "front");
+    let cases = [
+        (Reason::Schedule, "Up because its schedule woke it."),
         (
-            Awake,
-            "In use: 2 direct connections open, from shop/web, shop/cron.",
-        ),
-    );
-    check(
-        (1, 1),
-        &call,
-        // The decision was made at the first of many calls.
-        |f| {
-            f.decision = Some((&call, secs(250)));
-            f.last_call = called(180, Some("monitoring/prober"));
-        },
-        (
-            Awake,
-            "Last request 3 min ago, by monitoring/prober. Sleeps in 2 min unless called.",
-        ),
-    );
-    for (reason, text) in [
-        (
-            Reason::Schedule,
-            "Up because its schedule woke it. Sleeps in 1 min unless called.",
-        ),
-        (
-            Reason::DependentWaiting(front()),
-            "Up because shop/front depends on it and is in use.",
-        ),
-        (
-            Reason::DependentCalled(front()),
-            "Up because shop/front depends on it and was called. Sleeps in 1 min unless called.",
+            Reason::DependentCalled(front.clone()),
+            "Up because shop/front depends on it and was called.",
         ),
         (
             Reason::AnyCalled,
-            "Up because some function was called, and it wakes with any. Sleeps in 1 min unless called.",
+            "Up because some function was called, and it wakes with any.",
         ),
         (
             Reason::NeverCalled,
-            "Up because it has not been called yet. Sleeps in 1 min unless called.",
+            "Up because it has not been called yet.",
         ),
         (
             Reason::FoundRunning,
-            "Was up when this gateway discovered it; no request since then. Sleeps in 1 min unless called.",
+            "Was up when this gateway discovered it; no request since then.",
         ),
-    ] {
-        check(
-            (1, 1),
-            &decision(1, reason, Some(60)),
-            |_| {},
-            (Awake, text),
-        );
+    ];
+    for (reason, cause) in cases {
+        let needed = decision(1, reason, Some(60));
+        let text = format!("{cause} Sleeps in 1 min unless called.");
+        check(&function(1, 1, &needed), Awake, &text);
     }
+
+    let awaited = decision(1, Reason::DependentWaiting(front), Some(60));
+    let text = "Up because shop/front depends on it and is in use.";
+    check(&function(1, 1, &awaited), Awake, text);
+}
+
+#[test]
+fn says_why_it_does_not_sleep() {
     let minimum = FunctionSpec {
         replicas_min: 1,
         ..FunctionSpec::default()
     };
+
     let kept = decision(1, Reason::ReplicasMin, None);
-    check(
-        (1, 1),
-        &kept,
-        |f| f.spec = &minimum,
-        (Awake, "Always up: SlimFaas/ReplicasMin is 1."),
-    );
-    let back = "Last request 3 min ago. Goes back to 1 replica in 2 min unless called.";
-    check(
-        (2, 2),
-        &decision(2, Reason::Call, Some(120)),
-        |f| (f.spec, f.last_call) = (&minimum, called(180, None)),
-        (Awake, back),
-    );
-    check(
-        (1, 1),
-        &decision(0, Reason::Idle, None),
-        |_| {},
-        (
-            Awake,
-            "Not needed any more; stops as soon as all gateways agree.",
-        ),
-    );
-    check(
-        (1, 1),
-        &kept,
-        |f| f.decision = None,
-        (Awake, "Up. This gateway does not scale it."),
-    );
+    let mut at_minimum = function(1, 1, &kept);
+    at_minimum.spec = &minimum;
+    check(&at_minimum, Awake, "Always up: SlimFaas/ReplicasMin is 1.");
+
+    let call = decision(2, Reason::Call, Some(120));
+    let mut above_minimum = function(2, 2, &call);
+    above_minimum.spec = &minimum;
+    above_minimum.last_call = called(180, None);
+    let text = "Last request 3 min ago. Goes back to 1 replica in 2 min unless called.";
+    check(&above_minimum, Awake, text);
+
+    let idle = decision(0, Reason::Idle, None);
+    let text = "Not needed any more; stops as soon as all gateways agree.";
+    check(&function(1, 1, &idle), Awake, text);
+
+    let mut unscaled = function(1, 1, &kept);
+    unscaled.decision = None;
+    check(&unscaled, Awake, "Up. This gateway does not scale it.");
 }
 
 #[test]
 fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
-    for (reason, text) in [
+    let cases = [
         (
             Reason::WaitingRequests,
             "Was called. Sleeps in 5 min unless called.",
@@ -244,228 +202,138 @@ fn time_to_sleep_excludes_the_deadline_of_a_finished_start() {
             Reason::ExpectedCall,
             "Up because a request usually comes at this time. Sleeps in 15 min unless called.",
         ),
-    ] {
-        check(
-            (1, 1),
-            &decision(1, reason, Some(600 + 300)),
-            |_| {},
-            (FunctionState::Awake, text),
-        );
+    ];
+
+    for (reason, text) in cases {
+        let during_start = decision(1, reason, Some(600 + 300));
+        check(&function(1, 1, &during_start), Awake, text);
     }
 }
 
 #[test]
 fn says_what_a_start_waits_for() {
-    use FunctionState::Starting;
     let wake = decision(1, Reason::WaitingRequests, Some(300));
-    check(
-        (0, 0),
-        &wake,
-        |f| f.waiting = 1,
-        (Starting, "About to start because a request waits for it."),
-    );
-    check(
-        (1, 0),
-        &wake,
-        |f| {
-            (f.unchanged_for, f.start_step) =
-                (Some(secs(3)), Some("its process does not answer yet"))
-        },
-        (
-            Starting,
-            "Starting for a few seconds because a request waits for it: its process does not answer yet.",
-        ),
-    );
-    check(
-        (4, 1),
-        &wake,
-        |_| {},
-        (Starting, "1 of 4 replicas are ready, the others start."),
-    );
-    let blocker = |kind| Blocker {
-        dependency: Dependency::Workload("catalog-db".to_owned()),
-        kind,
-    };
-    check(
-        (0, 0),
-        &decision(
-            0,
-            Reason::BlockedByDependency(blocker(BlockerKind::Other)),
-            None,
-        ),
-        |f| f.waiting = 2,
-        (
-            Starting,
-            "Waits for catalog-db, which is not ready. 2 requests wait.",
-        ),
-    );
-    check(
-        (2, 1),
-        &decision(2, Reason::Unschedulable, None),
-        |_| {},
-        (Starting, "Waits for a node with room for a new pod."),
-    );
+    let mut asleep = function(0, 0, &wake);
+    asleep.waiting = 1;
+    let text = "About to start because a request waits for it.";
+    check(&asleep, Starting, text);
+
+    let mut starting = function(1, 0, &wake);
+    starting.unchanged_for = Some(secs(3));
+    starting.start_step = Some("its process does not answer yet");
+    let text = "Starting for a few seconds because a request waits for it: its process does not \
+                answer yet.";
+    check(&starting, Starting, text);
+
+    let text = "1 of 4 replicas are ready, the others start.";
+    check(&function(4, 1, &wake), Starting, text);
+
+    let by_database = blocked("catalog-db", BlockerKind::Other);
+    let mut waiting = function(0, 0, &by_database);
+    waiting.waiting = 2;
+    let text = "Waits for catalog-db, which is not ready. 2 requests wait.";
+    check(&waiting, Starting, text);
+
+    let unschedulable = decision(2, Reason::Unschedulable, None);
+    let text = "Waits for a node with room for a new pod.";
+    check(&function(2, 1, &unschedulable), Starting, text);
+}
+
+fn failing<'a>(input: &ExplainInput<'a>, cause: &'a StartFailure, age: u64) -> ExplainInput<'a> {
+    let lasts = secs(age);
+    ExplainInput {
+        failure: Some(Failure { cause, lasts }),
+        ..input.clone()
+    }
+}
+
+#[test]
+fn a_failed_start_needs_attention_after_a_while() {
+    let wake = decision(1, Reason::WaitingRequests, Some(300));
+    let starting = function(1, 0, &wake);
+
+    let broken = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
+    let text = "Starting for 14 min because a request waits for it: ErrImagePull: not found.";
+    check(&failing(&starting, &broken, 4), Starting, text);
+    let text = "Cannot start for a few seconds: ErrImagePull: not found.";
+    check(&failing(&starting, &broken, 5), Attention, text);
+
+    let partly_ready = function(3, 2, &wake);
+    let text = "Only 2 of 3 replicas ready for 11 min: ErrImagePull: not found.";
+    check(&failing(&partly_ready, &broken, 660), Attention, text);
+
+    let ready = function(1, 1, &wake);
+    let text = "A replica is not ready for 11 min: ErrImagePull: not found.";
+    check(&failing(&ready, &broken, 660), Attention, text);
+
+    let slow = StartFailure::new(FailureSeverity::Slow, "Unhealthy", "probe failed");
+    let text = "Starting for 14 min because a request waits for it: Unhealthy: probe failed.";
+    check(&failing(&starting, &slow, 59), Starting, text);
+    let text = "Not ready for 1 min: Unhealthy: probe failed.";
+    check(&failing(&starting, &slow, 60), Attention, text);
 }
 
 #[test]
 fn says_what_is_wrong_and_what_to_check() {
-    use FunctionState::{Attention, Starting};
+    let by_typo = blocked("catalgo", BlockerKind::Unknown);
+    let mut waiting = function(0, 0, &by_typo);
+    waiting.waiting = 1;
+    let text = "Cannot start: it depends on catalgo, which does not exist. Check \
+                SlimFaas/DependsOn. 1 request waits.";
+    check(&waiting, Attention, text);
+
     let wake = decision(1, Reason::WaitingRequests, Some(300));
-    let broken = StartFailure::new(FailureSeverity::Broken, "ErrImagePull", "not found");
-    let slow = StartFailure::new(FailureSeverity::Slow, "Unhealthy", "probe failed");
-    for (replicas, cause, lasts, expected) in [
-        (
-            (1, 0),
-            &broken,
-            4,
-            (
-                Starting,
-                "Starting for 14 min because a request waits for it: ErrImagePull: not found.",
-            ),
-        ),
-        (
-            (1, 0),
-            &broken,
-            5,
-            (
-                Attention,
-                "Cannot start for a few seconds: ErrImagePull: not found.",
-            ),
-        ),
-        (
-            (3, 2),
-            &broken,
-            660,
-            (
-                Attention,
-                "Only 2 of 3 replicas ready for 11 min: ErrImagePull: not found.",
-            ),
-        ),
-        (
-            (1, 1),
-            &broken,
-            660,
-            (
-                Attention,
-                "A replica is not ready for 11 min: ErrImagePull: not found.",
-            ),
-        ),
-        (
-            (1, 0),
-            &slow,
-            59,
-            (
-                Starting,
-                "Starting for 14 min because a request waits for it: Unhealthy: probe failed.",
-            ),
-        ),
-        (
-            (1, 0),
-            &slow,
-            60,
-            (Attention, "Not ready for 1 min: Unhealthy: probe failed."),
-        ),
-    ] {
-        check(
-            replicas,
-            &wake,
-            |f| {
-                f.failure = Some(Failure {
-                    cause,
-                    lasts: secs(lasts),
-                })
-            },
-            expected,
-        );
-    }
-    let unknown = Blocker {
-        dependency: Dependency::Workload("catalgo".to_owned()),
-        kind: BlockerKind::Unknown,
-    };
-    check(
-        (0, 0),
-        &decision(0, Reason::BlockedByDependency(unknown), None),
-        |f| f.waiting = 1,
-        (
-            Attention,
-            "Cannot start: it depends on catalgo, which does not exist. Check SlimFaas/DependsOn. 1 request waits.",
-        ),
-    );
-    check(
-        (0, 0),
-        &wake,
-        |f| f.refused = Some("deployments.apps is forbidden"),
-        (
-            Attention,
-            "Cannot be scaled: deployments.apps is forbidden.",
-        ),
-    );
+    let mut refused = function(0, 0, &wake);
+    refused.refused = Some("deployments.apps is forbidden");
+    let text = "Cannot be scaled: deployments.apps is forbidden.";
+    check(&refused, Attention, text);
 }
 
 #[test]
 fn required_action_comes_first() {
-    use FunctionState::{Asleep, Attention};
     let idle = decision(0, Reason::Idle, None);
-    let dead = "3 dead letters: replay or delete. Asleep for 14 min. Wakes on the next request.";
-    check((0, 0), &idle, |f| f.queue.dead = 3, (Attention, dead));
-    let problem = |key: &str| [Problem::new(key, "\"two\" is not a number")];
-    let (annotation, hint) = (problem("SlimFaas/ReplicasMin"), problem("containerPort"));
-    let text = "Check SlimFaas/ReplicasMin: \"two\" is not a number. Asleep for 14 min. Wakes on the next request.";
-    check(
-        (0, 0),
-        &idle,
-        |f| f.problems = &annotation,
-        (Attention, text),
-    );
-    check(
-        (0, 0),
-        &idle,
-        |f| f.problems = &hint,
-        (Asleep, "Asleep for 14 min. Wakes on the next request."),
-    );
+    let asleep = "Asleep for 14 min. Wakes on the next request.";
+    let annotation = [Problem::new(
+        "SlimFaas/ReplicasMin",
+        "\"two\" is not a number",
+    )];
+    let hint = [Problem::new("containerPort", "\"two\" is not a number")];
+
+    let mut input = function(0, 0, &idle);
+    input.queue.dead = 3;
+    let text = format!("3 dead letters: replay or delete. {asleep}");
+    check(&input, Attention, &text);
+
+    input.queue.dead = 0;
+    input.problems = &annotation;
+    let text = format!("Check SlimFaas/ReplicasMin: \"two\" is not a number. {asleep}");
+    check(&input, Attention, &text);
+
+    input.problems = &hint;
+    check(&input, Asleep, asleep);
 }
 
 #[test]
 fn times_are_those_of_the_state() {
-    let cause = StartFailure::new(FailureSeverity::Broken, "Error", "");
-    let spec = FunctionSpec::default();
     let decision = decision(1, Reason::Call, Some(300));
-    let mut function = ExplainInput {
-        now: NOW,
-        spec: &spec,
-        problems: &[],
-        replicas_requested: 1,
-        replicas_ready: 1,
-        decision: Some((&decision, secs(100))),
-        unchanged_for: Some(secs(40)),
-        scaled_by_others: false,
-        refused: None,
-        failure: None,
-        start_step: None,
-        last_call: called(60, None),
-        frozen: None,
-        in_flight: 0,
-        direct: DirectConnections::default(),
-        service_obstacle: None,
-        waiting: 0,
-        queue: QueueSummary::default(),
-    };
-    let times = |function: &ExplainInput<'_>| {
-        let Explanation { since, until, .. } = explain(function);
-        (since, until)
-    };
-    assert_eq!(times(&function), (Some(NOW - 40_000), Some(NOW + 240_000)));
-    function.failure = Some(Failure {
-        cause: &cause,
-        lasts: secs(20),
-    });
-    assert_eq!(times(&function).0, Some(NOW - 20_000));
-    (
-        function.replicas_requested,
-        function.replicas_ready,
-        function.failure,
-    ) = (0, 0, None);
-    assert_eq!(times(&function), (Some(NOW - 40_000), None));
+    let mut input = function(1, 1, &decision);
+    input.decision = Some((&decision, secs(100)));
+    input.unchanged_for = Some(secs(40));
+    input.last_call = called(60, None);
+
+    let awake = explain(&input);
+    assert_eq!(awake.since, Some(NOW - 40_000));
+    assert_eq!(awake.until, Some(NOW + 240_000));
+
+    let cause = StartFailure::new(FailureSeverity::Broken, "Error", "");
+    let failed = explain(&failing(&input, &cause, 20));
+    assert_eq!(failed.since, Some(NOW - 20_000));
+
+    input.replicas_requested = 0;
+    input.replicas_ready = 0;
+    let asleep = explain(&input);
+    assert_eq!(asleep.since, Some(NOW - 40_000));
+    assert_eq!(asleep.until, None);
 }
 
 #[test]
@@ -487,34 +355,30 @@ fn times_are_short() {
     }
 }
 
+fn demand_text(calls_per_minute: u32, call_millis: u32, reason: DemandReason) -> String {
+    demanded(&DemandSummary {
+        reason,
+        calls_per_minute,
+        call_millis,
+        slots_per_replica: 4,
+    })
+}
+
 #[test]
 fn demand_is_explained_by_what_was_measured() {
-    let check = |calls_per_minute, call_millis, reason, expected: &str| {
-        let demand = DemandSummary {
-            reason,
-            calls_per_minute,
-            call_millis,
-            slots_per_replica: 4,
-        };
-        assert_eq!(demanded(&demand), expected);
-    };
-    check(
-        1200,
-        500,
-        DemandReason::Load,
+    assert_eq!(
+        demand_text(1200, 500, DemandReason::Load),
         "it gets 20 requests/s of 500 ms, and a replica serves 4 at once",
     );
-    check(
-        59,
-        2345,
-        DemandReason::Waiting,
-        "it gets 59 requests/min of 2.3 s, and a replica serves 4 at once; more, because requests wait",
+    assert_eq!(
+        demand_text(59, 2345, DemandReason::Waiting),
+        "it gets 59 requests/min of 2.3 s, and a replica serves 4 at once; more, because requests \
+         wait"
     );
-    check(
-        0,
-        90_000,
-        DemandReason::Hold,
-        "it gets 0 requests/min of 90 s, and a replica serves 4 at once; it needed more in the last minutes",
+    assert_eq!(
+        demand_text(0, 90_000, DemandReason::Hold),
+        "it gets 0 requests/min of 90 s, and a replica serves 4 at once; it needed more in the \
+         last minutes"
     );
 }
 
@@ -525,33 +389,27 @@ fn says_that_it_is_frozen_or_why_not() {
         may_freeze: MayFreeze::Yes,
         ..decision(1, Reason::Frozen, None)
     };
-    let pods = |frozen, obstacle: Option<&str>| {
-        Some(FrozenPods {
-            frozen,
-            obstacle: obstacle.map(str::to_owned),
-            ..FrozenPods::default()
-        })
-    };
-    let text = "Frozen with its memory. Answers the next request within milliseconds. Stops in 2 h unless called.";
-    check(
-        (1, 1),
-        &frozen,
-        |f| f.frozen = pods(1, None),
-        (FunctionState::Asleep, text),
-    );
+    let mut idle = function(1, 1, &frozen);
+    idle.frozen = Some(FrozenPods::default());
     let text = "Not in use. Its pods are frozen as soon as they are quiet.";
-    check(
-        (1, 1),
-        &frozen,
-        |f| f.frozen = pods(0, None),
-        (FunctionState::Awake, text),
-    );
+    check(&idle, Awake, text);
+
+    idle.frozen = Some(FrozenPods {
+        frozen: 1,
+        ..FrozenPods::default()
+    });
+    let text = "Frozen with its memory. Answers the next request within milliseconds. Stops in 2 h \
+                unless called.";
+    check(&idle, Asleep, text);
+
     let call = decision(1, Reason::Call, Some(300));
-    let text = "Last request a few seconds ago. Sleeps in 5 min unless called. Its pods are not frozen when idle: it uses \
-                devices.";
-    let change = |f: &mut ExplainInput<'_>| {
-        f.frozen = pods(0, Some("it uses devices"));
-        f.last_call = called(0, None);
-    };
-    check((1, 1), &call, change, (FunctionState::Awake, text));
+    let mut unfit = function(1, 1, &call);
+    unfit.last_call = called(0, None);
+    unfit.frozen = Some(FrozenPods {
+        obstacle: Some("it uses devices".to_owned()),
+        ..FrozenPods::default()
+    });
+    let text = "Last request a few seconds ago. Sleeps in 5 min unless called. Its pods are not \
+                frozen when idle: it uses devices.";
+    check(&unfit, Awake, text);
 }

@@ -1,4 +1,5 @@
-//! The worker against a cluster in memory, on paused time: every instant asserted here is exact.
+//! The worker against an orchestrator in memory, on paused time: every instant asserted here is
+//! exact.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -18,7 +19,7 @@ use tokio::task;
 use super::*;
 use crate::agenda::dependency_problems;
 
-/// A cluster that records scale requests; pods start only when a test says so.
+/// An orchestrator that records scale requests; pods start only when a test says so.
 struct MemoryOrchestrator {
     registry: Arc<Registry>,
     began: Instant,
@@ -46,33 +47,26 @@ enum ScaleFault {
 
 impl Orchestrator for MemoryOrchestrator {
     fn scale<'a>(&'a self, scaling: &'a Scaling) -> OrchestratorFuture<'a, Result<(), ScaleError>> {
-        let (function, replicas) = (&scaling.function, scaling.to);
-        let at = u64::try_from(clock::now().duration_since(self.began).as_millis())
-            .expect("a short test");
-        self.asked
-            .lock()
-            .push((at, function.name.to_string(), replicas));
+        let name = &*scaling.function.name;
+        let at = slimfaas_model::duration::millis(clock::now() - self.began);
+        self.asked.lock().push((at, name.to_owned(), scaling.to));
+
+        let fault = self.fault.filter(|(faulty, _)| *faulty == name);
         Box::pin(async move {
-            match self.fault {
-                Some((name, ScaleFault::Unsupported)) if name == &*function.name => {
-                    return Err(ScaleError::Unsupported);
-                }
-                Some((name, ScaleFault::Panics)) if name == &*function.name => panic!("as asked"),
-                Some((name, ScaleFault::Slow(time))) if name == &*function.name => {
-                    tokio::time::sleep(time).await
-                }
-                Some((name, ScaleFault::Ignores)) if name == &*function.name => return Ok(()),
-                _ => {}
+            match fault {
+                Some((_, ScaleFault::Unsupported)) => return Err(ScaleError::Unsupported),
+                Some((_, ScaleFault::Panics)) => panic!("as asked"),
+                Some((_, ScaleFault::Slow(time))) => tokio::time::sleep(time).await,
+                Some((_, ScaleFault::Ignores)) => return Ok(()),
+                None => {}
             }
-            let refuse = |left: u32| left.checked_sub(1);
-            if self
-                .refusals
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, refuse)
-                .is_ok()
-            {
+
+            if self.refusals.load(Ordering::SeqCst) > 0 {
+                self.refusals.fetch_sub(1, Ordering::SeqCst);
                 return Err(ScaleError::Refused("quota".to_owned()));
             }
-            self.put(&function.name, replicas, 0);
+
+            self.put(name, scaling.to, 0);
             Ok(())
         })
     }
@@ -90,17 +84,13 @@ impl MemoryOrchestrator {
     }
 
     fn report(&self, name: &str, spec: &Arc<FunctionSpec>, requested: u32, ready: u32) {
-        let pod = |number: u32| Pod {
-            direct_url: None,
-            name: format!("{name}-{number}").into(),
-            url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
-            state: if number < ready {
-                PodState::Ready
-            } else {
-                PodState::Starting
-            },
-            message: None,
-        };
+        let mut pods: Vec<Pod> = (0..requested)
+            .map(|number| starting_pod(name, number))
+            .collect();
+        for pod in &mut pods[..ready as usize] {
+            pod.state = PodState::Ready;
+        }
+
         self.registry.put(FunctionReport {
             id: FunctionId::new("default", name),
             kind: WorkloadKind::Deployment,
@@ -110,35 +100,27 @@ impl MemoryOrchestrator {
             image: None,
             replicas_requested: requested,
             autoscaler: self.autoscaler.lock().clone(),
-            pods: (0..requested).map(pod).collect(),
+            pods,
         });
     }
 
     fn function(&self, name: &str) -> Arc<Function> {
-        Arc::clone(
-            self.registry
-                .view()
-                .route(name)
-                .expect("a function of the test"),
-        )
+        let view = self.registry.view();
+        Arc::clone(view.route(name).expect("a function of the test"))
     }
 
     fn requested(&self, name: &str) -> u32 {
         self.function(name).replicas_requested
     }
+}
 
-    /// Takes the scale requests since the last call.
-    fn asked(&self) -> Vec<(u64, String, u32)> {
-        std::mem::take(&mut self.asked.lock())
-    }
-
-    #[track_caller]
-    fn check_asked(&self, expected: &[(u64, &str, u32)]) {
-        let expected: Vec<_> = expected
-            .iter()
-            .map(|(at, name, to)| (*at, (*name).to_owned(), *to))
-            .collect();
-        assert_eq!(self.asked(), expected);
+fn starting_pod(function: &str, number: u32) -> Pod {
+    Pod {
+        name: format!("{function}-{number}").into(),
+        url: Some(BaseUrl::http(Address::Socket(([127, 0, 0, 1], 1).into()))),
+        direct_url: None,
+        state: PodState::Starting,
+        message: None,
     }
 }
 
@@ -167,11 +149,11 @@ impl ScaleObserver for Counts {
 
 /// A running scaler, which stops when dropped.
 struct Running {
-    cluster: Arc<MemoryOrchestrator>,
+    orchestrator: Arc<MemoryOrchestrator>,
     counts: Arc<Counts>,
     wake: WakeHandle,
     worker: JoinSet<()>,
-    stop: Option<tokio::sync::oneshot::Sender<()>>,
+    stop: tokio::sync::oneshot::Sender<()>,
 }
 
 const IDLE: Duration = Duration::from_secs(60);
@@ -180,12 +162,28 @@ const IDLE: Duration = Duration::from_secs(60);
 const WALL_START: &str = "2026-06-01T11:59:00Z";
 
 fn spec(depends_on: &str) -> FunctionSpec {
-    let dependency = |name: &str| Dependency::Workload(name.to_owned());
-    let depends_on = depends_on.split_whitespace().map(dependency).collect();
+    let depends_on = depends_on
+        .split_whitespace()
+        .map(|name| Dependency::Workload(name.to_owned()))
+        .collect();
     FunctionSpec {
         idle_timeout: IDLE,
         depends_on,
         ..FunctionSpec::default()
+    }
+}
+
+fn with_minimum(replicas_min: u32, depends_on: &str) -> FunctionSpec {
+    FunctionSpec {
+        replicas_min,
+        ..spec(depends_on)
+    }
+}
+
+fn starting_with(replicas_at_start: u32) -> FunctionSpec {
+    FunctionSpec {
+        replicas_at_start,
+        ..spec("")
     }
 }
 
@@ -199,7 +197,7 @@ fn start_with_fault(
 ) -> Running {
     let registry = Registry::new("default");
     let began = clock::now();
-    let cluster = Arc::new(MemoryOrchestrator {
+    let orchestrator = Arc::new(MemoryOrchestrator {
         registry: Arc::clone(&registry),
         began,
         asked: Mutex::default(),
@@ -209,13 +207,14 @@ fn start_with_fault(
         autoscaler: Mutex::default(),
     });
     for (name, spec) in functions {
-        cluster.report(name, &Arc::new(spec.clone()), 0, 0);
+        orchestrator.report(name, &Arc::new(spec.clone()), 0, 0);
     }
+
     let counts = Arc::new(Counts::default());
     let observer: Arc<dyn ScaleObserver> = Arc::<Counts>::clone(&counts);
     let mut scaler = Scaler::new(
         registry,
-        Arc::<MemoryOrchestrator>::clone(&cluster),
+        Arc::<MemoryOrchestrator>::clone(&orchestrator),
         observer,
         Authority::sole(),
         WakeHandle::default(),
@@ -224,29 +223,56 @@ fn start_with_fault(
     let wall_start: DateTime<Utc> = WALL_START.parse().expect("an instant");
     scaler.wall_clock = Box::new(move || wall_start + clock::now().duration_since(began));
     let wake = scaler.wake_handle();
+
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let mut worker = JoinSet::new();
     worker.spawn(scaler.run(async move {
         stopped.await.unwrap_or_default();
     }));
+
     Running {
-        cluster,
+        orchestrator,
         counts,
         wake,
         worker,
-        stop: Some(stop),
+        stop,
     }
 }
 
 impl Running {
+    async fn stop(mut self) {
+        self.stop.send(()).expect("the worker waits for it");
+        let ended = self.worker.join_next().await.expect("one worker");
+        ended.expect("no panic");
+    }
+
+    /// Sets the readiness of each dependency that is not a function.
+    fn set_workloads(&self, readiness: &[(&str, bool)]) {
+        let mut others = self.orchestrator.others.lock();
+        for (name, is_ready) in readiness {
+            others.insert((*name).to_owned(), *is_ready);
+        }
+    }
+
+    /// Checks the scale requests since the previous check.
+    #[track_caller]
+    fn check_asked(&self, expected: &[(u64, &str, u32)]) {
+        let asked = std::mem::take(&mut *self.orchestrator.asked.lock());
+        let actual: Vec<_> = asked
+            .iter()
+            .map(|(at, name, to)| (*at, name.as_str(), *to))
+            .collect();
+        assert_eq!(actual, expected);
+    }
+
     /// Records the start of a call as the proxy does, waking the scaler only if it asked for that.
     fn call(&self, name: &str) {
         self.wake
-            .called(&self.cluster.function(name), Tick::of(clock::now()));
+            .called(&self.orchestrator.function(name), Tick::of(clock::now()));
     }
 
     fn has_conflict(&self, name: &str) -> bool {
-        self.cluster
+        self.orchestrator
             .function(name)
             .live
             .decision()
@@ -266,49 +292,45 @@ impl Running {
 
 /// Sleeps until `millis` after the start.
 async fn at(running: &Running, millis: u64) {
-    tokio::time::sleep_until(running.cluster.began + Duration::from_millis(millis)).await;
+    tokio::time::sleep_until(running.orchestrator.began + Duration::from_millis(millis)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn fifty_calls_at_once_scale_once() {
     let running = start(&[("a", spec(""))]);
     at(&running, 100).await;
-    let function = running.cluster.function("a");
+
+    let function = running.orchestrator.function("a");
     for _call in 0..50 {
         function.live.calls.waiting.enter();
         running.wake.wake(&function, Tick::of(clock::now()));
         task::yield_now().await;
     }
+
     at(&running, 200).await;
-    running.cluster.check_asked(&[(100, "a", 1)]);
+    running.check_asked(&[(100, "a", 1)]);
     running.check_decided(&["a 0 -> 1 waiting_requests"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn scales_down_exactly_at_the_deadline() {
-    let running = start(&[(
-        "a",
-        FunctionSpec {
-            replicas_at_start: 2,
-            ..spec("")
-        },
-    )]);
+    let running = start(&[("a", starting_with(2))]);
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 1_500).await;
-    running.cluster.put("a", 2, 2);
+    running.orchestrator.put("a", 2, 2);
+
     // Calls to a function that is up do not reach the scaler; they move the deadline all the same.
     at(&running, 31_007).await;
     let passes = running.passes();
     running.call("a");
     at(&running, 61_000 - 1).await;
     assert_eq!(running.passes(), passes);
+
     at(&running, 91_006).await;
-    assert_eq!(running.cluster.requested("a"), 2);
+    assert_eq!(running.orchestrator.requested("a"), 2);
     at(&running, 91_010).await;
-    running
-        .cluster
-        .check_asked(&[(1_000, "a", 2), (91_007, "a", 0)]);
+    running.check_asked(&[(1_000, "a", 2), (91_007, "a", 0)]);
     running.check_decided(&["a 0 -> 2 call", "a 2 -> 0 idle"]);
 }
 
@@ -317,47 +339,39 @@ async fn never_scales_down_during_a_long_request() {
     let running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
     running.call("a");
-    let live = Arc::clone(&running.cluster.function("a").live);
+    let live = Arc::clone(&running.orchestrator.function("a").live);
     live.calls.in_flight.enter();
     at(&running, 1_001).await;
-    running.cluster.put("a", 1, 1);
+    running.orchestrator.put("a", 1, 1);
+
     at(&running, 500_123).await;
     live.calls.in_flight.leave();
     running.call("a");
+
     at(&running, 700_000).await;
-    running
-        .cluster
-        .check_asked(&[(1_000, "a", 1), (560_123, "a", 0)]);
+    running.check_asked(&[(1_000, "a", 1), (560_123, "a", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_hour_costs_nothing() {
-    let functions: Vec<(String, FunctionSpec)> =
-        (0..20).map(|i| (format!("f{i}"), spec("f0"))).collect();
-    let functions: Vec<(&str, FunctionSpec)> = functions
-        .iter()
-        .map(|(n, s)| (n.as_str(), s.clone()))
-        .collect();
+    let names: Vec<String> = (0..20).map(|number| format!("f{number}")).collect();
+    let functions: Vec<_> = names.iter().map(|name| (&**name, spec("f0"))).collect();
     let running = start(&functions);
+
     at(&running, 100).await;
     // The first pass, and one after it subscribed to calls.
     assert_eq!(running.passes(), 2);
+
     at(&running, 3_600_100).await;
     assert_eq!(running.passes(), 2);
-    running.cluster.check_asked(&[]);
+    running.check_asked(&[]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_minimum_is_started_at_once_and_kept() {
-    let running = start(&[(
-        "a",
-        FunctionSpec {
-            replicas_min: 2,
-            ..spec("")
-        },
-    )]);
+    let running = start(&[("a", with_minimum(2, ""))]);
     at(&running, 3_600_000).await;
-    running.cluster.check_asked(&[(0, "a", 2)]);
+    running.check_asked(&[(0, "a", 2)]);
     running.check_decided(&["a 0 -> 2 replicas_min"]);
 }
 
@@ -367,20 +381,21 @@ async fn a_chain_starts_from_its_end() {
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 2_000).await;
-    running.cluster.check_asked(&[(1_000, "c", 1)]);
-    running.cluster.put("c", 1, 1);
+    running.check_asked(&[(1_000, "c", 1)]);
+
+    running.orchestrator.put("c", 1, 1);
     at(&running, 3_000).await;
-    running.cluster.check_asked(&[(2_000, "b", 1)]);
-    running.cluster.put("b", 1, 1);
+    running.check_asked(&[(2_000, "b", 1)]);
+
+    running.orchestrator.put("b", 1, 1);
     at(&running, 4_000).await;
-    running.cluster.check_asked(&[(3_000, "a", 1)]);
-    running.cluster.put("a", 1, 1);
+    running.check_asked(&[(3_000, "a", 1)]);
+
+    running.orchestrator.put("a", 1, 1);
     // A function goes down a timeout after its last use; being waited for by a starting dependent
     // is one.
     at(&running, 200_000).await;
-    running
-        .cluster
-        .check_asked(&[(64_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
+    running.check_asked(&[(64_000, "a", 0), (64_000, "b", 0), (64_000, "c", 0)]);
     running.check_decided(&[
         "c 0 -> 1 dependent_waiting default/a",
         "b 0 -> 1 dependent_waiting default/a",
@@ -398,16 +413,19 @@ async fn a_dependency_slower_than_its_timeout_is_not_given_up() {
         ..spec("")
     };
     let running = start(&[("a", spec("b")), ("b", slow)]);
+
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 40_000).await;
-    running.cluster.check_asked(&[(1_000, "b", 1)]);
-    running.cluster.put("b", 1, 1);
+    running.check_asked(&[(1_000, "b", 1)]);
+
+    running.orchestrator.put("b", 1, 1);
     at(&running, 41_000).await;
-    running.cluster.check_asked(&[(40_000, "a", 1)]);
-    running.cluster.put("a", 1, 1);
+    running.check_asked(&[(40_000, "a", 1)]);
+
+    running.orchestrator.put("a", 1, 1);
     at(&running, 50_000).await;
-    running.cluster.check_asked(&[(46_000, "b", 0)]);
+    running.check_asked(&[(46_000, "b", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -421,23 +439,22 @@ async fn call_to_a_running_function_wakes_its_dependencies() {
         ..soon_idle.clone()
     };
     let running = start(&[("a", spec("b")), ("any", any), ("b", soon_idle)]);
-    running.cluster.put("b", 1, 1);
-    running.cluster.put("a", 1, 1);
+    running.orchestrator.put("b", 1, 1);
+    running.orchestrator.put("a", 1, 1);
+
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 1_500).await;
-    running.cluster.put("any", 1, 1);
+    running.orchestrator.put("any", 1, 1);
+
     at(&running, 10_000).await;
-    running
-        .cluster
-        .check_asked(&[(1_000, "any", 1), (6_000, "b", 0), (6_500, "any", 0)]);
+    running.check_asked(&[(1_000, "any", 1), (6_000, "b", 0), (6_500, "any", 0)]);
+
     // Only the call is noted, as for any request to a function that is up.
     at(&running, 20_000).await;
     running.call("a");
     at(&running, 21_000).await;
-    running
-        .cluster
-        .check_asked(&[(20_000, "any", 1), (20_000, "b", 1)]);
+    running.check_asked(&[(20_000, "any", 1), (20_000, "b", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -446,37 +463,28 @@ async fn functions_in_a_cycle_start() {
     at(&running, 1_000).await;
     running.call("b");
     at(&running, 2_000).await;
-    running
-        .cluster
-        .check_asked(&[(1_000, "a", 1), (1_000, "b", 1), (1_000, "c", 1)]);
+    running.check_asked(&[(1_000, "a", 1), (1_000, "b", 1), (1_000, "c", 1)]);
+
     for name in ["a", "b", "c"] {
-        running.cluster.put(name, 1, 1);
+        running.orchestrator.put(name, 1, 1);
     }
     at(&running, 200_000).await;
-    running
-        .cluster
-        .check_asked(&[(62_000, "a", 0), (62_000, "b", 0), (62_000, "c", 0)]);
+    running.check_asked(&[(62_000, "a", 0), (62_000, "b", 0), (62_000, "c", 0)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn polls_other_workloads_until_they_are_ready() {
     let running = start(&[("a", spec("mysql"))]);
-    running
-        .cluster
-        .others
-        .lock()
-        .insert("mysql".to_owned(), false);
+    running.set_workloads(&[("mysql", false)]);
+
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 2_500).await;
-    running.cluster.check_asked(&[]);
-    running
-        .cluster
-        .others
-        .lock()
-        .insert("mysql".to_owned(), true);
+    running.check_asked(&[]);
+
+    running.set_workloads(&[("mysql", true)]);
     at(&running, 3_000).await;
-    running.cluster.check_asked(&[(2_600, "a", 1)]);
+    running.check_asked(&[(2_600, "a", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -485,54 +493,60 @@ async fn a_dependency_that_does_not_exist_blocks() {
     at(&running, 1_000).await;
     running.call("a");
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[]);
+    running.check_asked(&[]);
+
     let problems = dependency_problems(
-        running.cluster.registry.view().functions(),
-        &*running.cluster,
+        running.orchestrator.registry.view().functions(),
+        &*running.orchestrator,
     );
-    let text = "DependsOn: no workload typo in namespace default; the function does not start until there is one";
-    assert_eq!(problems.len(), 1);
-    assert_eq!(problems[0].1.to_string(), text);
+    let [(_, problem)] = problems.as_slice() else {
+        panic!("expected one problem: {problems:?}");
+    };
+    let text = "DependsOn: no workload typo in namespace default; the function does not start \
+                until there is one";
+    assert_eq!(problem.to_string(), text);
+
     // Creating the function recovers from that, without another call within the timeout.
     running.call("a");
-    running.cluster.report("typo", &Arc::new(spec("")), 0, 0);
+    running
+        .orchestrator
+        .report("typo", &Arc::new(spec("")), 0, 0);
     at(&running, 200_010).await;
-    running.cluster.check_asked(&[(200_000, "typo", 1)]);
+    running.check_asked(&[(200_000, "typo", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn retries_refusals_with_backoff() {
     let running = start(&[("a", spec("")), ("b", spec(""))]);
-    running.cluster.refusals.store(7, Ordering::SeqCst);
-    let live = Arc::clone(&running.cluster.function("a").live);
+    running.orchestrator.refusals.store(7, Ordering::SeqCst);
+    let live = Arc::clone(&running.orchestrator.function("a").live);
     live.calls.waiting.enter();
     running.call("a");
+
     at(&running, 200_000).await;
     let expected = [0, 1, 3, 7, 15, 31, 61, 91].map(|secs| (secs * 1_000, "a", 1));
-    running.cluster.check_asked(&expected);
+    running.check_asked(&expected);
     assert_eq!(running.counts.refusals.load(Ordering::Relaxed), 7);
     running.check_decided(&["a 0 -> 1 waiting_requests"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_that_no_longer_matters_delays_nothing() {
-    let running = start(&[(
-        "a",
-        FunctionSpec {
-            idle_timeout: Duration::from_secs(16),
-            ..spec("")
-        },
-    )]);
-    running.cluster.refusals.store(5, Ordering::SeqCst);
+    let soon_idle = FunctionSpec {
+        idle_timeout: Duration::from_secs(16),
+        ..spec("")
+    };
+    let running = start(&[("a", soon_idle)]);
+    running.orchestrator.refusals.store(5, Ordering::SeqCst);
     running.call("a");
+
     // The fifth refusal, at 15 s, backs off until 31 s; at 16 s the function is no longer needed.
     at(&running, 17_000).await;
-    running
-        .cluster
-        .check_asked(&[0, 1, 3, 7, 15].map(|secs| (secs * 1_000, "a", 1)));
+    running.check_asked(&[0, 1, 3, 7, 15].map(|secs| (secs * 1_000, "a", 1)));
+
     running.call("a");
     at(&running, 18_000).await;
-    running.cluster.check_asked(&[(17_000, "a", 1)]);
+    running.check_asked(&[(17_000, "a", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -546,50 +560,38 @@ async fn slow_or_failed_scaling_does_not_delay_other_functions() {
         running.call("a");
         at(&running, 1_100).await;
         running.call("b");
+
         at(&running, 1_500).await;
-        running
-            .cluster
-            .check_asked(&[(1_000, "a", 1), (1_100, "b", 1)]);
+        running.check_asked(&[(1_000, "a", 1), (1_100, "b", 1)]);
+
         at(&running, 2_500).await;
         match fault {
             // One at a time for each function.
-            ScaleFault::Slow(_) => running.cluster.check_asked(&[]),
-            _ => running.cluster.check_asked(&[(2_000, "a", 1)]),
+            ScaleFault::Slow(_) => running.check_asked(&[]),
+            _ => running.check_asked(&[(2_000, "a", 1)]),
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_ignores_what_it_accepts_is_asked_once_a_second() {
+async fn an_orchestrator_that_ignores_what_it_accepts_is_asked_once_a_second() {
     let running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Ignores)));
     running.call("a");
     at(&running, 3_500).await;
-    running
-        .cluster
-        .check_asked(&[0, 1, 2, 3].map(|secs| (secs * 1_000, "a", 1)));
+    running.check_asked(&[0, 1, 2, 3].map(|secs| (secs * 1_000, "a", 1)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_cannot_scale_is_left_alone() {
-    let mut running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Unsupported)));
+async fn an_orchestrator_that_cannot_scale_is_left_alone() {
+    let running = start_with_fault(&[("a", spec(""))], Some(("a", ScaleFault::Unsupported)));
     running.call("a");
     at(&running, 100_000).await;
     running.call("a");
     running.wake.dependencies_changed();
+
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[(0, "a", 1)]);
-    running
-        .stop
-        .take()
-        .expect("once")
-        .send(())
-        .expect("the worker waits for it");
-    running
-        .worker
-        .join_next()
-        .await
-        .expect("one worker")
-        .expect("no panic");
+    running.check_asked(&[(0, "a", 1)]);
+    running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -600,25 +602,21 @@ async fn a_schedule_wakes_at_its_time() {
         wake_ups: vec![noon],
         entries: Vec::new(),
     };
-    let running = start(&[
-        (
-            "a",
-            FunctionSpec {
-                schedule: Some(schedule),
-                ..spec("b")
-            },
-        ),
-        ("b", spec("")),
-    ]);
+    let scheduled = FunctionSpec {
+        schedule: Some(schedule),
+        ..spec("b")
+    };
+    let running = start(&[("a", scheduled), ("b", spec(""))]);
+
     at(&running, 60_500).await;
-    running.cluster.check_asked(&[(60_000, "b", 1)]);
-    running.cluster.put("b", 1, 1);
+    running.check_asked(&[(60_000, "b", 1)]);
+
+    running.orchestrator.put("b", 1, 1);
     at(&running, 61_000).await;
-    running.cluster.put("a", 1, 1);
+    running.orchestrator.put("a", 1, 1);
     at(&running, 200_000).await;
-    running
-        .cluster
-        .check_asked(&[(60_500, "a", 1), (121_000, "a", 0), (121_000, "b", 0)]);
+    running.check_asked(&[(60_500, "a", 1), (121_000, "a", 0), (121_000, "b", 0)]);
+
     // A schedule is rechecked every quarter of an hour, to notice a wall clock that was set.
     let passes = running.passes();
     at(&running, 3_800_000).await;
@@ -629,58 +627,34 @@ async fn a_schedule_wakes_at_its_time() {
 async fn a_change_of_the_spec_is_followed() {
     let running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
-    running.cluster.report(
-        "a",
-        &Arc::new(FunctionSpec {
-            replicas_min: 3,
-            ..spec("")
-        }),
-        0,
-        0,
-    );
+    let raised = Arc::new(with_minimum(3, ""));
+    running.orchestrator.report("a", &raised, 0, 0);
+
     at(&running, 2_000).await;
-    running.cluster.report(
-        "a",
-        &Arc::new(FunctionSpec {
-            replicas_min: 1,
-            ..spec("")
-        }),
-        3,
-        3,
-    );
+    let lowered = Arc::new(with_minimum(1, ""));
+    running.orchestrator.report("a", &lowered, 3, 3);
+
     // It was never called, so what runs is kept for one timeout since it was first seen.
     at(&running, 100_000).await;
+    running.check_asked(&[(1_000, "a", 3), (60_000, "a", 1)]);
+
     running
-        .cluster
-        .check_asked(&[(1_000, "a", 3), (60_000, "a", 1)]);
-    running
-        .cluster
+        .orchestrator
         .registry
         .remove(&FunctionId::new("default", "a"));
     at(&running, 200_000).await;
-    running.cluster.check_asked(&[]);
+    running.check_asked(&[]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stops_on_shutdown() {
-    let mut running = start(&[("a", spec(""))]);
+    let running = start(&[("a", spec(""))]);
     at(&running, 1_000).await;
-    running
-        .stop
-        .take()
-        .expect("once")
-        .send(())
-        .expect("the worker waits for it");
-    running
-        .worker
-        .join_next()
-        .await
-        .expect("one worker")
-        .expect("no panic");
-    assert_eq!(
-        clock::now().duration_since(running.cluster.began),
-        Duration::from_secs(1)
-    );
+    let began = running.orchestrator.began;
+
+    running.stop().await;
+
+    assert_eq!(clock::now() - began, Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -690,14 +664,14 @@ async fn inactivity_counts_from_readiness_within_a_bound() {
     running.call("a");
     running.call("stuck");
     at(&running, 100_000).await;
-    running
-        .cluster
-        .check_asked(&[(1_000, "b", 1), (1_000, "stuck", 1)]);
-    running.cluster.put("b", 1, 1);
+    running.check_asked(&[(1_000, "b", 1), (1_000, "stuck", 1)]);
+
+    running.orchestrator.put("b", 1, 1);
     at(&running, 200_000).await;
-    running.cluster.put("a", 1, 1);
+    running.orchestrator.put("a", 1, 1);
+
     at(&running, 900_000).await;
-    running.cluster.check_asked(&[
+    running.check_asked(&[
         (100_000, "a", 1),
         (260_000, "a", 0),
         (260_000, "b", 0),
@@ -708,24 +682,19 @@ async fn inactivity_counts_from_readiness_within_a_bound() {
 #[tokio::test(start_paused = true)]
 async fn backs_off_from_a_client_that_keeps_scaling_up() {
     for replicas_min in [0, 1] {
-        let running = start(&[(
-            "a",
-            FunctionSpec {
-                replicas_min,
-                ..spec("")
-            },
-        )]);
-        running.cluster.put("a", replicas_min, replicas_min);
+        let running = start(&[("a", with_minimum(replicas_min, ""))]);
+        running.orchestrator.put("a", replicas_min, replicas_min);
+
         for millis in [100_000, 200_000, 300_000, 400_000] {
             at(&running, millis).await;
             assert!(!running.has_conflict("a"));
-            running.cluster.put("a", 2, 2);
+            running.orchestrator.put("a", 2, 2);
         }
+
         at(&running, 1_000_000).await;
         assert!(running.has_conflict("a"));
-        running
-            .cluster
-            .check_asked(&[160, 260, 360, 960].map(|secs| (secs * 1_000, "a", replicas_min)));
+        running.check_asked(&[160, 260, 360, 960].map(|secs| (secs * 1_000, "a", replicas_min)));
+
         at(&running, 1_400_000).await;
         assert!(!running.has_conflict("a"));
     }
@@ -734,23 +703,17 @@ async fn backs_off_from_a_client_that_keeps_scaling_up() {
 #[tokio::test(start_paused = true)]
 async fn backs_off_from_a_client_that_keeps_scaling_down() {
     for lower in [0, 1] {
-        let running = start(&[(
-            "a",
-            FunctionSpec {
-                replicas_at_start: 2,
-                ..spec("")
-            },
-        )]);
+        let running = start(&[("a", starting_with(2))]);
         running.call("a");
+
         for millis in [2_000, 4_000, 6_000] {
             at(&running, millis).await;
-            running.cluster.put("a", lower, lower);
+            running.orchestrator.put("a", lower, lower);
         }
+
         at(&running, 50_000).await;
         assert!(running.has_conflict("a"));
-        running
-            .cluster
-            .check_asked(&[0, 2, 4, 34].map(|secs| (secs * 1_000, "a", 2)));
+        running.check_asked(&[0, 2, 4, 34].map(|secs| (secs * 1_000, "a", 2)));
     }
 }
 
@@ -762,86 +725,84 @@ async fn wakes_by_peers_and_changes_by_autoscalers_are_no_conflict() {
         is_keda: false,
         replicas_min: 1,
     };
-    *running.cluster.autoscaler.lock() = Some(Arc::new(autoscaler));
+    *running.orchestrator.autoscaler.lock() = Some(Arc::new(autoscaler));
+
     for millis in (1..6).map(|round| round * 100_000) {
         at(&running, millis).await;
         // The peer's scale request is seen before its call.
-        running.cluster.put("a", 2, 2);
+        running.orchestrator.put("a", 2, 2);
         at(&running, millis + 1_000).await;
         running.call("a");
+
         at(&running, millis + 2_000).await;
-        running.cluster.put("a", 1, 1);
+        running.orchestrator.put("a", 1, 1);
         at(&running, millis + 3_000).await;
-        running.cluster.put("a", 3, 3);
+        running.orchestrator.put("a", 3, 3);
+
         at(&running, millis + 90_000).await;
-        running.cluster.check_asked(&[(millis + 61_000, "a", 0)]);
+        running.check_asked(&[(millis + 61_000, "a", 0)]);
         assert!(!running.has_conflict("a"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn running_function_waits_for_a_sleeping_dependency_but_not_for_an_outage() {
-    let always_up = |depends_on| FunctionSpec {
-        replicas_min: 1,
-        ..spec(depends_on)
-    };
     let running = start(&[
-        ("a", always_up("b")),
-        ("b", always_up("c")),
+        ("a", with_minimum(1, "b")),
+        ("b", with_minimum(1, "c")),
         ("c", spec("")),
     ]);
-    running.cluster.put("a", 1, 1);
-    running.cluster.put("b", 1, 1);
+    running.orchestrator.put("a", 1, 1);
+    running.orchestrator.put("b", 1, 1);
     at(&running, 1_000).await;
-    assert!(!running.cluster.function("a").is_serving);
+    assert!(!running.orchestrator.function("a").is_serving);
+
     running.call("a");
-    for (millis, is_serving, then_ready) in [(2_000, false, 1), (3_000, true, 0), (4_000, true, 0)]
-    {
-        at(&running, millis).await;
-        assert_eq!(
-            running.cluster.function("a").is_serving,
-            is_serving,
-            "at {millis} ms"
-        );
-        running.cluster.put("c", 1, then_ready);
-    }
-    running.cluster.check_asked(&[(1_000, "c", 1)]);
+    at(&running, 2_000).await;
+    assert!(
+        !running.orchestrator.function("a").is_serving,
+        "c is waking"
+    );
+
+    running.orchestrator.put("c", 1, 1);
+    at(&running, 3_000).await;
+    assert!(running.orchestrator.function("a").is_serving);
+
+    running.orchestrator.put("c", 1, 0);
+    at(&running, 4_000).await;
+    assert!(
+        running.orchestrator.function("a").is_serving,
+        "c has failed"
+    );
+    running.check_asked(&[(1_000, "c", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_thaw_waits_for_a_workload_that_is_not_a_function() {
-    let running = start(&[(
-        "a",
-        FunctionSpec {
-            replicas_min: 1,
-            freeze_for: Some(IDLE),
-            ..spec("mysql")
-        },
-    )]);
-    running.cluster.put("a", 1, 1);
-    running.cluster.function("a").live.freezing.report(
-        "a-0",
-        FreezeState::Frozen,
-        Tick::of(clock::now()),
-    );
+    let freezable = FunctionSpec {
+        freeze_for: Some(IDLE),
+        ..with_minimum(1, "mysql")
+    };
+    let running = start(&[("a", freezable)]);
+    running.orchestrator.put("a", 1, 1);
+    let freezing = &running.orchestrator.function("a").live.freezing;
+    freezing.report("a-0", FreezeState::Frozen, Tick::of(clock::now()));
+
     for (millis, is_ready, is_called) in [
         (1_000, true, false),
         (2_000, false, false),
         (3_000, false, true),
         (4_000, true, false),
     ] {
-        running
-            .cluster
-            .others
-            .lock()
-            .insert("mysql".to_owned(), is_ready);
+        running.set_workloads(&[("mysql", is_ready)]);
         running.wake.dependencies_changed();
         if is_called {
             running.call("a");
         }
+
         at(&running, millis).await;
         assert_eq!(
-            running.cluster.function("a").is_serving,
+            running.orchestrator.function("a").is_serving,
             is_ready,
             "at {millis} ms"
         );

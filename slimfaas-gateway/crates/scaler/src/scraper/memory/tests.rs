@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use slimfaas_config::annotations;
 use slimfaas_model::function::WorkloadKind;
+use slimfaas_registry::usage::QueueCounts;
 use slimfaas_registry::{FunctionReport, Registry};
 
 use super::*;
@@ -17,7 +18,9 @@ fn function(scale: &str, replicas_requested: u32) -> Arc<Function> {
         .collect();
     let (spec, problems) = annotations::parse(&given);
     assert!(problems.is_empty(), "{problems:?}");
-    let (registry, id) = (Registry::new("shop"), FunctionId::new("shop", "cart"));
+
+    let registry = Registry::new("shop");
+    let id = FunctionId::new("shop", "cart");
     registry.put(FunctionReport {
         id: id.clone(),
         kind: WorkloadKind::Deployment,
@@ -53,23 +56,20 @@ fn sums_pods_and_holds_replicas_when_scrapes_fail() {
     );
     let (mut memory, scale) = memory(&cart);
     assert_eq!(memory.metrics(None), BTreeSet::from(["rps".to_owned()]));
+
     let before = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
     assert_eq!(before.replicas, Some(2), "no value yet");
     assert_eq!(before.triggers[0].problem.as_deref(), Some(NOT_SCRAPED));
+
     memory.record(None, "cart-0", Tick(2_000), read("rps", 14.0));
     memory.record(None, "cart-1", Tick(2_000), read("rps", 18.0));
     let result = memory.evaluate(&cart, &scale, Tick(2_001), &mut 100_000);
-    assert_eq!(
-        (result.replicas, result.triggers[0].value),
-        (Some(4), Some(32.0))
-    );
+    assert_eq!(result.replicas, Some(4));
+    assert_eq!(result.triggers[0].value, Some(32.0));
     assert_eq!(result.triggers[0].name, "rps");
-    memory.record(
-        None,
-        "cart-0",
-        Tick(20_000),
-        Err(TriggerError::Unavailable("connection refused".to_owned())),
-    );
+
+    let refused = TriggerError::Unavailable("connection refused".to_owned());
+    memory.record(None, "cart-0", Tick(20_000), Err(refused));
     let result = memory.evaluate(&cart, &scale, Tick(20_000), &mut 100_000);
     assert_eq!(result.replicas, Some(2));
     assert_eq!(
@@ -82,25 +82,17 @@ fn sums_pods_and_holds_replicas_when_scrapes_fail() {
 fn holds_replicas_while_a_pod_exceeds_the_memory_budget() {
     let cart = function(r#"{"Triggers":[{"Query":"sum(rps)","Threshold":10}]}"#, 2);
     let (mut memory, scale) = memory(&cart);
+
     memory.record(None, "cart-0", Tick(1_000), Err(SamplesFull.into()));
     memory.record(None, "cart-1", Tick(1_000), read("rps", 1.0));
     let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
-    assert_eq!(
-        (
-            result.replicas,
-            result.triggers[0].value,
-            result.is_over_budget
-        ),
-        (Some(2), None, true)
-    );
+    assert_eq!(result.replicas, Some(2));
+    assert_eq!(result.triggers[0].value, None);
+    assert!(result.is_over_budget);
+
     memory.record(None, "cart-0", Tick(2_000), read("rps", 1.0));
-    assert_eq!(
-        memory
-            .evaluate(&cart, &scale, Tick(2_000), &mut 100_000)
-            .triggers[0]
-            .value,
-        Some(2.0)
-    );
+    let result = memory.evaluate(&cart, &scale, Tick(2_000), &mut 100_000);
+    assert_eq!(result.triggers[0].value, Some(2.0));
 }
 
 #[test]
@@ -112,40 +104,32 @@ fn the_queue_counts_without_a_request() {
     );
     let (mut memory, scale) = memory(&cart);
     assert!(memory.metrics(None).is_empty());
-    cart.live
-        .publish_queue(slimfaas_registry::usage::QueueCounts {
-            ready: 11,
-            ..Default::default()
-        });
-    assert_eq!(
-        memory
-            .evaluate(&cart, &scale, Tick(1_000), &mut 100_000)
-            .replicas,
-        Some(3)
-    );
+
+    cart.live.publish_queue(QueueCounts {
+        ready: 11,
+        ..QueueCounts::default()
+    });
+    let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
+
+    assert_eq!(result.replicas, Some(3));
 }
 
 #[test]
 fn only_a_source_can_start_a_function() {
-    let scale = |from_zero| {
-        function(
-            &format!(
-                r#"{{"ScaleFromZero":{from_zero},"Sources":[{{"Name":"jobs","Url":"http://exporter:9090/metrics"}}],
-                     "Triggers":[{{"Source":"jobs","Query":"pending","Threshold":10}},{{"Query":"own","Threshold":1}}]}}"#
-            ),
-            0,
-        )
-    };
     for (from_zero, expected) in [(true, Some(3)), (false, None)] {
-        let cart = scale(from_zero);
+        let annotation = format!(
+            r#"{{"ScaleFromZero":{from_zero},
+                "Sources":[{{"Name":"jobs","Url":"http://exporter:9090/metrics"}}],
+                "Triggers":[{{"Source":"jobs","Query":"pending","Threshold":10}},
+                            {{"Query":"own","Threshold":1}}]}}"#
+        );
+        let cart = function(&annotation, 0);
         let (mut memory, scale) = memory(&cart);
         assert!(memory.has_sources());
+
         memory.record(Some("jobs"), "", Tick(1_000), read("pending", 25.0));
-        assert_eq!(
-            memory
-                .evaluate(&cart, &scale, Tick(1_000), &mut 100_000)
-                .replicas,
-            expected
-        );
+        let result = memory.evaluate(&cart, &scale, Tick(1_000), &mut 100_000);
+
+        assert_eq!(result.replicas, expected);
     }
 }

@@ -104,7 +104,7 @@ pub(super) struct Shutdown {
 
 impl Shutdown {
     /// Stops all tasks. Returns whether requests were aborted.
-    pub(super) async fn run(self, reason: &str, tasks: Tasks) -> io::Result<bool> {
+    pub(super) async fn run(mut self, reason: &str, tasks: Tasks) -> io::Result<bool> {
         let Self { delay, timeout, .. } = self;
         tracing::info!(reason, ?delay, ?timeout, "shutting down; draining requests");
         let _unready = self.announce().await;
@@ -130,7 +130,8 @@ impl Shutdown {
     }
 
     /// Runs the part of the shutdown during which the gateway still accepts connections.
-    async fn announce(&self) -> ReadinessBlocker {
+    /// The borrow is exclusive because `Telemetry` is not `Sync`, and the future must be `Send`.
+    async fn announce(&mut self) -> ReadinessBlocker {
         if let Some(backlog) = &self.backlog {
             backlog.deliver_last_copy().await;
         }

@@ -36,9 +36,8 @@ impl Default for DiskConditions {
 impl DiskConditions {
     /// Draws the duration of a sync that starts at `now_ms`.
     pub fn sync_time(&self, now_ms: u64, rng: &SharedRng) -> Duration {
-        Duration::from_millis(
-            self.hangs_until_ms.saturating_sub(now_ms) + rng.within(self.sync_ms.clone()),
-        )
+        let hang_ms = self.hangs_until_ms.saturating_sub(now_ms);
+        Duration::from_millis(hang_ms + rng.within(self.sync_ms.clone()))
     }
 }
 
@@ -69,36 +68,32 @@ impl Crash {
 /// simulated.
 fn torn(file: &FileContent, rng: &SharedRng) -> Vec<u8> {
     let mut bytes = file.durable.clone();
-    for change in file
-        .unsynced
-        .iter()
-        .filter(|change| matches!(change, DiskChange::Length(_)))
-    {
-        change.apply(&mut bytes);
-    }
-    // The order of redb's writes depends on its cache, not on the seed.
-    let mut writes: Vec<_> = file.unsynced.iter().enumerate().collect();
-    writes.sort_by_key(|(number, change)| match change {
-        DiskChange::Length(length) => (*length, *number),
-        DiskChange::Bytes(at, _) => (*at, *number),
-    });
-    for (_, change) in writes {
-        let DiskChange::Bytes(at, data) = change else {
-            continue;
-        };
-        if !rng.chance(0.5) {
-            continue;
+    let mut writes = Vec::new();
+    for change in &file.unsynced {
+        match change {
+            DiskChange::Length(_) => change.apply(&mut bytes),
+            DiskChange::Bytes(at, data) => writes.push((*at, data)),
         }
-        let sectors = data.len().div_ceil(SECTOR);
-        let whole = rng.chance(0.7) || sectors < 2;
-        let kept = if whole {
-            data.len()
-        } else {
-            rng.sample(|rng| rng.gen_range(1..sectors)) * SECTOR
-        };
-        DiskChange::Bytes(*at, data[..kept].to_vec()).apply(&mut bytes);
+    }
+
+    // The order of redb's writes depends on its cache, not on the seed.
+    writes.sort_by_key(|(at, _)| *at);
+    for (at, data) in writes {
+        if rng.chance(0.5) {
+            let kept = surviving_length(data.len(), rng);
+            DiskChange::Bytes(at, data[..kept].to_vec()).apply(&mut bytes);
+        }
     }
     bytes
+}
+
+/// Draws how much of a write reaches the disk: all of it, or its first sectors.
+fn surviving_length(length: usize, rng: &SharedRng) -> usize {
+    let sectors = length.div_ceil(SECTOR);
+    if rng.chance(0.7) || sectors < 2 {
+        return length;
+    }
+    rng.sample(|rng| rng.gen_range(1..sectors)) * SECTOR
 }
 
 #[cfg(test)]
@@ -106,6 +101,12 @@ mod tests {
     use slimfaas_store::StorageBackend;
 
     use super::*;
+
+    fn read(disk: &SimulatedDisk) -> [u8; 1024] {
+        let mut bytes = [0; 1024];
+        disk.log().read(0, &mut bytes).unwrap();
+        bytes
+    }
 
     #[test]
     fn crashes_keep_the_expected_writes() {
@@ -116,13 +117,10 @@ mod tests {
         log.sync_data().unwrap();
         log.write(0, &[2; 1024]).unwrap();
         disk.database().sync_data().unwrap();
-        let read = |disk: &SimulatedDisk| {
-            let mut bytes = [0; 1024];
-            disk.log().read(0, &mut bytes).unwrap();
-            bytes
-        };
+
         assert_eq!(read(&Crash::Process.apply(&disk, &rng)), [2; 1024]);
         assert_eq!(read(&Crash::Power.apply(&disk, &rng)), [1; 1024]);
+
         let left = (0..100).map(|_| read(&Crash::TornPower.apply(&disk, &rng)));
         let sectors: std::collections::BTreeSet<_> =
             left.map(|bytes| (bytes[0], bytes[1023])).collect();

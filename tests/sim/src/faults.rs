@@ -1,12 +1,13 @@
 //! Fault injection. Each seed selects some kinds of faults and their rate: with all of them at
 //! once, few runs would explore any of them in depth.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::disk::{Crash, DiskConditions};
 use crate::network::NetworkConditions;
 use crate::workload::FUNCTIONS;
-use crate::world::{Action, World, name_of};
+use crate::world::{Action, DiskFate, World, name_of};
 
 /// Milliseconds without a fault after which every node is a voter with the whole log.
 const SETTLED_MS: u64 = 1500;
@@ -77,10 +78,7 @@ struct Settled {
 impl Faults {
     pub fn new(world: &mut World) -> Self {
         world.size = world.rng.weighted(&[(1, 1), (6, 3), (2, 5)]);
-        let kinds: Vec<Fault> = Fault::ALL
-            .into_iter()
-            .filter(|_| world.rng.chance(0.4))
-            .collect();
+        let kinds = world.rng.subset(&Fault::ALL, 0.4);
         let every_ms = world.rng.within(150..=2500);
         Self {
             kinds,
@@ -101,122 +99,70 @@ impl Faults {
 
     /// Injects a fault at random; called once per millisecond.
     pub fn act(&mut self, world: &mut World) {
-        self.look(world);
+        self.track_health(world);
         if world.rng.within(0..=self.every_ms) == 0
             && let Some(fault) = world.rng.one_of(&self.kinds).copied()
         {
-            self.make(fault, world);
+            self.inject(fault, world);
         }
     }
 
-    fn look(&mut self, world: &World) {
-        let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
-        let last_log = nodes
-            .map(|node| node.store.role().borrow().last_log)
-            .max()
-            .unwrap_or(0);
-        match &self.settled {
-            _ if !world.is_healthy() => self.settled = None,
-            None => {
-                self.settled = Some(Settled {
-                    since: world.now_ms,
-                    last_log,
-                })
-            }
-            Some(_) => {}
+    fn track_health(&mut self, world: &World) {
+        if !world.is_healthy() {
+            self.settled = None;
+        } else if self.settled.is_none() {
+            let last_logs = world
+                .nodes()
+                .map(|node| node.store.role().borrow().last_log);
+            self.settled = Some(Settled {
+                since: world.now_ms,
+                last_log: last_logs.max().unwrap_or(0),
+            });
         }
     }
 
     /// Returns whether all acknowledged requests would survive the loss of one more disk.
     fn is_settled(&self, world: &World) -> bool {
-        let Some(settled) = self.settled.as_ref().filter(|_| !world.is_stopping_all()) else {
+        let Some(settled) = &self.settled else {
             return false;
         };
-        let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
-        let has_all = |applied: u64| applied >= settled.last_log;
-        settled.since + SETTLED_MS <= world.now_ms
-            && nodes
-                .into_iter()
-                .all(|node| has_all(node.store.role().borrow().last_applied))
+        if world.is_stopping_all() || world.now_ms < settled.since + SETTLED_MS {
+            return false;
+        }
+
+        world
+            .nodes()
+            .all(|node| node.store.role().borrow().last_applied >= settled.last_log)
     }
 
-    fn make(&mut self, fault: Fault, world: &mut World) {
+    fn inject(&mut self, fault: Fault, world: &mut World) {
         let running = world.running();
         let Some(any) = world.rng.one_of(&running).cloned() else {
             return;
         };
         let leader = world.leader().unwrap_or_else(|| Arc::clone(&any));
+
         match fault {
-            Fault::Kill => self.kill(world, &any),
-            Fault::KillLeader => self.kill(world, &leader),
+            Fault::Kill => kill(world, &any),
+            Fault::KillLeader => kill(world, &leader),
             Fault::LoseDisk => self.lose_disk(world, &any),
             Fault::LoseLeadersDisk => self.lose_disk(world, &leader),
             Fault::Pause => {
                 let name = if world.rng.chance(0.4) { leader } else { any };
-                let lasts = world.rng.within(50..=5000);
-                world.fault(format!("{name} is stopped for {lasts} ms"));
-                let until = world.now_ms + lasts;
-                if let Some(pod) = world.pods.get_mut(&name) {
-                    pod.paused_until = Some(until);
-                }
+                pause(world, &name);
             }
             Fault::Partition => partition(world, &running),
             Fault::OneWay => one_way(world, &running),
             Fault::FlakyNetwork => flaky_network(world),
-            Fault::SlowDisk => {
-                let (least, most) = world.rng.weighted(&[
-                    (4, (10, 20)),
-                    (2, (100, 200)),
-                    (3, (500, 500)),
-                    (1, (750, 1500)),
-                ]);
-                impair_disks(world, &any, |disk| disk.sync_ms = least..=most);
-            }
-            Fault::HangingDisk => {
-                let until = world.now_ms + world.rng.within(1000..=8000);
-                impair_disks(world, &any, |disk| disk.hangs_until_ms = until);
-            }
+            Fault::SlowDisk => slow_disks(world, &any),
+            Fault::HangingDisk => hang_disks(world, &any),
             Fault::FullDisk => impair_disks(world, &any, |disk| disk.is_full = true),
-            Fault::WallClock => {
-                let most = world.rng.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
-                let skew = i64::try_from(world.rng.within(0..=2 * most)).expect("hours")
-                    - i64::try_from(most).expect("hours");
-                world.fault(format!("the wall clock of {any} is {skew} ms off"));
-                if let Some(pod) = world.pods.get_mut(&any) {
-                    pod.skew_ms = skew;
-                    world.keyed.has_skew = true;
-                }
-            }
+            Fault::WallClock => skew_wall_clock(world, &any),
             Fault::Resize => self.resize(world),
             Fault::StopAll => self.stop_all(world, &any),
-            Fault::Replicas => {
-                let function = world
-                    .rng
-                    .one_of(&FUNCTIONS)
-                    .copied()
-                    .expect("there are functions");
-                let (replicas, per_pod) = (
-                    world.rng.within(0..=3),
-                    world.rng.weighted(&[(1, 1), (1, 2), (1, 5)]),
-                );
-                world.scale(function, replicas, per_pod);
-            }
-            Fault::ApiServer => {
-                let lasts = world.rng.within(100..=5000);
-                world.fault(format!("the API server does not answer for {lasts} ms"));
-                world.runs.start_outage(lasts);
-            }
+            Fault::Replicas => change_replicas(world),
+            Fault::ApiServer => api_server_outage(world),
         }
-    }
-
-    fn kill(&self, world: &mut World, name: &Arc<str>) {
-        let crash = world.rng.weighted(&[
-            (2, Crash::Process),
-            (1, Crash::Power),
-            (1, Crash::TornPower),
-        ]);
-        world.crash(name, crash, false);
-        come_back(world, name);
     }
 
     /// Kills a node and wipes its disk, but only once all nodes have recovered from the previous
@@ -226,8 +172,8 @@ impl Faults {
             return;
         }
         self.settled = None;
-        world.crash(name, Crash::Process, true);
-        come_back(world, name);
+        world.crash(name, Crash::Process, DiskFate::Lost);
+        schedule_restart(world, name);
     }
 
     /// Stops all nodes gracefully, as for an upgrade of the whole cluster.
@@ -246,39 +192,102 @@ impl Faults {
             return;
         }
         self.settled = None;
+
         match world.size {
-            1 | 3 if world.size == 1 || world.rng.chance(0.5) => {
-                world.size += 2;
-                world.fault(format!("grows to {}", world.size));
-                for ordinal in world.size - 2..world.size {
-                    world.start(&name_of(ordinal));
-                }
-            }
-            4 | 5 => {
-                world.size -= 1;
-                let name = name_of(world.size);
-                world.fault(format!("shrinks to {}", world.size));
-                world.stop(&name);
-                world.unlist(&name);
-            }
+            1 => grow(world),
+            3 if world.rng.chance(0.5) => grow(world),
+            4 | 5 => shrink(world),
             _ => {}
         }
     }
 }
 
-fn come_back(world: &mut World, name: &Arc<str>) {
-    // Until then peers may have an old address of the node, or none. But while a node has no log, a
-    // node that is not listed does not exist for it: new nodes would bootstrap a cluster of their
-    // own, which their rules allow.
-    let nodes = world.pods.values().filter_map(|pod| pod.node.as_ref());
-    let all_have_logs = nodes
-        .into_iter()
+fn grow(world: &mut World) {
+    world.size += 2;
+    world.fault(format!("grows to {}", world.size));
+    for ordinal in world.size - 2..world.size {
+        world.start(&name_of(ordinal));
+    }
+}
+
+fn shrink(world: &mut World) {
+    world.size -= 1;
+    let name = name_of(world.size);
+    world.fault(format!("shrinks to {}", world.size));
+    world.stop(&name);
+    world.unlist(&name);
+}
+
+fn kill(world: &mut World, name: &Arc<str>) {
+    let crash = world.rng.weighted(&[
+        (2, Crash::Process),
+        (1, Crash::Power),
+        (1, Crash::TornPower),
+    ]);
+    world.crash(name, crash, DiskFate::Kept);
+    schedule_restart(world, name);
+}
+
+fn pause(world: &mut World, name: &str) {
+    let lasts = world.rng.within(50..=5000);
+    world.fault(format!("{name} is stopped for {lasts} ms"));
+    if let Some(pod) = world.pods.get_mut(name) {
+        pod.paused_until = Some(world.now_ms + lasts);
+    }
+}
+
+fn slow_disks(world: &mut World, name: &Arc<str>) {
+    let sync_ms = world.rng.weighted(&[
+        (4, 10..=20),
+        (2, 100..=200),
+        (3, 500..=500),
+        (1, 750..=1500),
+    ]);
+    impair_disks(world, name, |disk| disk.sync_ms = sync_ms.clone());
+}
+
+fn hang_disks(world: &mut World, name: &Arc<str>) {
+    let until = world.now_ms + world.rng.within(1000..=8000);
+    impair_disks(world, name, |disk| disk.hangs_until_ms = until);
+}
+
+fn skew_wall_clock(world: &mut World, name: &str) {
+    let max_ms: u64 = world.rng.weighted(&[(3, 500), (2, 30_000), (1, 3_600_000)]);
+    let skew = world.rng.within(0..=2 * max_ms).cast_signed() - max_ms.cast_signed();
+
+    world.fault(format!("the wall clock of {name} is {skew} ms off"));
+    if let Some(pod) = world.pods.get_mut(name) {
+        pod.skew_ms = skew;
+        world.keyed.has_skew = true;
+    }
+}
+
+fn change_replicas(world: &mut World) {
+    let function = world.rng.one_of(&FUNCTIONS).expect("there are functions");
+    let replicas = world.rng.within(0..=3);
+    let per_pod = world.rng.weighted(&[(1, 1), (1, 2), (1, 5)]);
+    world.scale(function, replicas, per_pod);
+}
+
+fn api_server_outage(world: &mut World) {
+    let lasts = world.rng.within(100..=5000);
+    world.fault(format!("the API server does not answer for {lasts} ms"));
+    world.runs.start_outage(lasts);
+}
+
+/// Restarts a killed node later. Until then, its peers have its old address or none.
+fn schedule_restart(world: &mut World, name: &Arc<str>) {
+    // Nodes without a log only know the listed peers, and would rightly bootstrap a new cluster
+    // without this node. So it stays listed while any other node may lack a log.
+    let all_have_logs = world
+        .nodes()
         .all(|node| node.store.role().borrow().voters > 0);
     // A node that is down may have lost its disk.
     let others_run = world.running().len() + 1 >= world.size;
     if all_have_logs && others_run && world.rng.chance(0.5) {
         world.unlist(name);
     }
+
     let after = world.rng.within(20..=4000);
     world.at(after, Action::Start(Arc::clone(name)));
 }
@@ -296,42 +305,47 @@ fn impair_disks(world: &mut World, one: &Arc<str>, change: impl Fn(&mut DiskCond
 }
 
 fn partition(world: &mut World, running: &[Arc<str>]) {
-    let side: Vec<_> = running
-        .iter()
-        .filter(|_| world.rng.chance(0.5))
-        .cloned()
-        .collect();
-    cut(world, &side, running, true);
+    let side = world.rng.subset(running, 0.5);
+    cut(world, &side, running, Direction::Both);
 }
 
 fn one_way(world: &mut World, running: &[Arc<str>]) {
     let Some(one) = world.rng.one_of(running).cloned() else {
         return;
     };
-    cut(world, &[one], running, false);
+    cut(world, &[one], running, Direction::Outgoing);
 }
 
-/// Disconnects some nodes from all others, in both directions or only for what they send.
-fn cut(world: &mut World, side: &[Arc<str>], running: &[Arc<str>], both_ways: bool) {
-    let address = |name: &Arc<str>| world.node(name).map(|node| node.at);
-    let mut pairs = Vec::new();
-    for from in side {
-        for to in running.iter().filter(|name| !side.contains(name)) {
-            let (Some(from), Some(to)) = (address(from), address(to)) else {
-                continue;
-            };
-            pairs.push((from, to));
+#[derive(PartialEq)]
+enum Direction {
+    Outgoing,
+    Both,
+}
+
+/// Disconnects the nodes of `side` from all others for a while.
+fn cut(world: &mut World, side: &[Arc<str>], running: &[Arc<str>], direction: Direction) {
+    let both_ways = direction == Direction::Both;
+    let inside = addresses(world, side);
+    let mut outside = addresses(world, running);
+    outside.retain(|address| !inside.contains(address));
+
+    for &from in &inside {
+        for &to in &outside {
+            world.network.cut(from, to);
             if both_ways {
-                pairs.push((to, from));
+                world.network.cut(to, from);
             }
         }
     }
-    for (from, to) in pairs {
-        world.network.cut(from, to);
-    }
+
     world.fault(format!("cut off, both ways: {both_ways}: {side:?}"));
     let lasts = world.rng.within(100..=6000);
     world.at(lasts, Action::Heal);
+}
+
+fn addresses(world: &World, names: &[Arc<str>]) -> Vec<SocketAddr> {
+    let nodes = names.iter().filter_map(|name| world.node(name));
+    nodes.map(|node| node.at).collect()
 }
 
 fn flaky_network(world: &mut World) {

@@ -20,7 +20,7 @@ use crate::workload::body_of;
 pub struct Functions {
     pub rng: SharedRng,
     /// Faults have ended: every call succeeds quickly.
-    pub are_healthy: Arc<AtomicBool>,
+    are_healthy: Arc<AtomicBool>,
 }
 
 /// The outcome of one call.
@@ -33,16 +33,28 @@ enum Answer {
 }
 
 impl Functions {
-    fn answer(&self) -> (Duration, Answer) {
-        if self.are_healthy.load(Ordering::Relaxed) {
-            return (
-                Duration::from_millis(self.rng.within(1..=20)),
-                Answer::Status(200),
-            );
+    pub fn new(rng: SharedRng) -> Self {
+        Self {
+            rng,
+            are_healthy: Arc::default(),
         }
-        let took = self
+    }
+
+    pub fn end_faults(&self) {
+        self.are_healthy.store(true, Ordering::Relaxed);
+    }
+
+    /// Draws the duration and the outcome of a call.
+    fn draw_answer(&self) -> (Duration, Answer) {
+        if self.are_healthy.load(Ordering::Relaxed) {
+            let duration = Duration::from_millis(self.rng.within(1..=20));
+            return (duration, Answer::Status(200));
+        }
+
+        let millis = self
             .rng
-            .weighted(&[(6, (1, 20)), (4, (20, 300)), (1, (300, 900))]);
+            .weighted(&[(6, 1..=20), (4, 20..=300), (1, 300..=900)]);
+        let duration = Duration::from_millis(self.rng.within(millis));
         let answers = [
             (60, Answer::Status(200)),
             (12, Answer::Status(202)),
@@ -52,10 +64,27 @@ impl Functions {
             (6, Answer::Breaks),
             (5, Answer::IsNotThere),
         ];
-        (
-            Duration::from_millis(self.rng.within(took.0..=took.1)),
-            self.rng.weighted(&answers),
-        )
+        (duration, self.rng.weighted(&answers))
+    }
+
+    /// Takes the time of one call, and returns what the gateway observes.
+    async fn process(&self, timeout: Duration) -> Delivered {
+        let (duration, answer) = self.draw_answer();
+        match answer {
+            Answer::Status(status) if duration < timeout => {
+                tokio::time::sleep(duration).await;
+                Delivered::Response(CompleteResponse::new(status))
+            }
+            Answer::Status(_) | Answer::TimesOut => {
+                tokio::time::sleep(timeout).await;
+                Delivered::TimedOut
+            }
+            Answer::Breaks => {
+                tokio::time::sleep(duration.min(timeout)).await;
+                Delivered::Failed("the connection broke".to_owned())
+            }
+            Answer::IsNotThere => Delivered::Unsent,
+        }
     }
 }
 
@@ -78,73 +107,56 @@ pub async fn serve(
     // The gateway has ended, and with it its connections.
 }
 
-async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
-    let Delivery {
-        head,
-        body,
-        timeout,
-        response,
-        report,
-        ..
-    } = delivery;
-    let header = |name: &str| {
-        head.headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
-    };
-    let request_id = RequestId::parse(header(ELEMENT_ID.as_str())).expect("the worker sets it");
-    let number: u64 = head
-        .uri
-        .path()
-        .trim_start_matches('/')
-        .parse()
-        .expect("the workload sets it");
+fn header<'a>(delivery: &'a Delivery, name: &str) -> &'a str {
+    let value = delivery.head.headers.get(name);
+    value
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+/// Records what the function has received, and returns the request's id.
+fn record_call(delivery: &Delivery, node: &Arc<str>, journal: &Journal) -> RequestId {
+    let request_id =
+        RequestId::parse(header(delivery, ELEMENT_ID.as_str())).expect("the worker sets it");
+    let try_number = header(delivery, "slimfaas-try-number");
+    let path = delivery.head.uri.path().trim_start_matches('/');
+    let expected_body = body_of(path.parse().expect("the workload sets it"));
+
     journal.note(Event::Called {
-        node: Arc::clone(&node),
+        node: Arc::clone(node),
         request_id,
-        try_number: header("slimfaas-try-number")
-            .parse()
-            .expect("the worker sets it"),
-        is_last_try: header("slimfaas-last-try") == "true",
-        body_is_right: matches!(body, Content::Whole(body) if body == body_of(number)),
+        try_number: try_number.parse().expect("the worker sets it"),
+        is_last_try: header(delivery, "slimfaas-last-try") == "true",
+        body_is_right: matches!(&delivery.body, Content::Whole(body) if *body == expected_body),
     });
-    let (takes, answer) = functions.answer();
-    let delivered = match answer {
-        Answer::Status(status) if takes < timeout => {
-            tokio::time::sleep(takes).await;
-            Delivered::Response(CompleteResponse::new(status))
-        }
-        Answer::Status(_) | Answer::TimesOut => {
-            tokio::time::sleep(timeout).await;
-            Delivered::TimedOut
-        }
-        Answer::Breaks => {
-            tokio::time::sleep(takes.min(timeout)).await;
-            Delivered::Failed("the connection broke".to_owned())
-        }
-        Answer::IsNotThere => Delivered::Unsent,
-    };
-    if delivered == Delivered::Response(CompleteResponse::new(202)) && functions.rng.chance(0.8) {
-        let (after_ms, succeeded) = (functions.rng.within(1..=1500), functions.rng.chance(0.7));
+    request_id
+}
+
+async fn call(delivery: Delivery, node: Arc<str>, journal: Journal, functions: Functions) {
+    let request_id = record_call(&delivery, &node, &journal);
+    let delivered = functions.process(delivery.timeout).await;
+
+    // Some accepted calls never report their completion.
+    let is_accepted = delivered == Delivered::Response(CompleteResponse::new(202));
+    if is_accepted && functions.rng.chance(0.8) {
         journal.note(Event::CallsBack {
             request_id,
-            after_ms,
-            succeeded,
+            after_ms: functions.rng.within(1..=1500),
+            succeeded: functions.rng.chance(0.7),
         });
     }
-    if let Some(response) = response {
+
+    if let Some(response) = delivery.response {
         // No two attempts have the same response.
         let body = functions.rng.within(0..=u64::MAX).to_string();
-        let _abandoned = response
-            .send(ResponsePart::Data(body.into()))
-            .await
-            .is_err();
+        let _ = response.send(ResponsePart::Data(body.into())).await;
     }
+
     journal.note(Event::Answered {
         node,
         request_id,
         delivered: delivered.clone(),
     });
-    let _abandoned = report.send(delivered).is_err();
+    // The worker may have abandoned the attempt.
+    let _ = delivery.report.send(delivered);
 }

@@ -11,8 +11,10 @@ mod refused;
 mod runs;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 use slimfaas_store::Role;
@@ -45,6 +47,14 @@ pub struct Seen<'a> {
     pub applied: Option<Applied>,
 }
 
+impl Seen<'_> {
+    /// Returns the applied index and the whole state, if that was read in this step.
+    fn full_state(&self) -> Option<(u64, &FullState)> {
+        let applied = self.applied.as_ref()?;
+        Some((applied.index, applied.full_state.as_ref()?))
+    }
+}
+
 /// The entries that a node has applied, and the resulting state.
 pub struct Applied {
     pub index: u64,
@@ -57,6 +67,7 @@ pub struct Applied {
     pub full_state: Option<FullState>,
 }
 
+#[derive(Default)]
 pub struct FullState {
     pub sum: u32,
     pub requests: BTreeMap<RequestId, QueuedRequest>,
@@ -80,10 +91,16 @@ pub struct Watch {
     runs: runs::Runs,
     /// The incarnation of each node to which its readings belong.
     incarnations: BTreeMap<Arc<str>, PeerRun>,
-    /// The last two indices seen of each node.
-    seen: BTreeMap<Arc<str>, (u64, u64)>,
+    indices: BTreeMap<Arc<str>, AppliedIndices>,
     /// The state is large, because it keeps results.
     pub is_state_large: bool,
+}
+
+/// The last two applied indices that were read from a node.
+#[derive(Clone, Copy, Default)]
+struct AppliedIndices {
+    last: u64,
+    previous: u64,
 }
 
 /// The whole state is read at multiples of this index, so that nodes can be compared.
@@ -94,7 +111,7 @@ impl Watch {
     /// Forgets the readings of a node, whose state may have been reopened or replaced by a
     /// snapshot.
     fn forget(&mut self, node: &str) {
-        self.seen.remove(node);
+        self.indices.remove(node);
         self.budgets.forget(node);
         self.completed.forget(node);
     }
@@ -103,7 +120,7 @@ impl Watch {
         for event in events {
             oracle
                 .learn(event)
-                .or_else(|problem| violated("oracle", problem))?;
+                .or_else(|problem| violated("oracle", problem.to_string()))?;
             attempts::check(oracle, event)?;
             self.completed.check_event(oracle, event)?;
             self.runs.check_event(oracle, event)?;
@@ -117,12 +134,21 @@ impl Watch {
         if self.incarnations.insert(Arc::clone(&node.name), me) != Some(me) {
             self.forget(&node.name);
         }
-        let applied = self.applied(node, false)?;
+
+        let full_state_every = if self.is_state_large {
+            LARGE_STATE_EVERY
+        } else {
+            FULL_STATE_EVERY
+        };
+        let applied = self
+            .read_applied(node, full_state_every)
+            .map_err(|error| unreadable(node, &error))?;
         let seen = Seen {
             node,
             role: node.store.role().borrow().clone(),
             applied,
         };
+
         self.leaders.check(&seen)?;
         self.logs.check(&seen)?;
         self.budgets.check(&seen, &self.logs)?;
@@ -134,17 +160,13 @@ impl Watch {
     /// The checks at the end, when nothing is in progress any more.
     pub fn end(&mut self, nodes: &[&Node], oracle: &Oracle) -> Verdict {
         for node in nodes {
-            self.seen.remove(&node.name);
-            let applied = self.applied(node, true)?;
+            self.indices.remove(&node.name);
+            let applied = self
+                .read_applied(node, 1)
+                .map_err(|error| unreadable(node, &error))?;
             let full_state = applied.and_then(|applied| applied.full_state);
-            lost::check(
-                &node.name,
-                &full_state.unwrap_or(FullState {
-                    sum: 0,
-                    requests: BTreeMap::new(),
-                }),
-                oracle,
-            )?;
+            lost::check(&node.name, &full_state.unwrap_or_default(), oracle)?;
+
             let jobs = node
                 .store
                 .jobs()
@@ -154,43 +176,55 @@ impl Watch {
         Ok(())
     }
 
-    fn applied(&mut self, node: &Node, always: bool) -> Result<Option<Applied>, Violation> {
+    /// Reads what a node has applied since the last reading, and its whole state if the index is a
+    /// multiple of `full_state_every`.
+    fn read_applied(
+        &mut self,
+        node: &Node,
+        full_state_every: u64,
+    ) -> anyhow::Result<Option<Applied>> {
         let index = node.store.applied().borrow().unwrap_or(0);
-        let seen = self.seen.get(&node.name).copied();
-        if seen.is_some_and(|(last, _)| last == index) {
+        let before = self.indices.get(&node.name).copied();
+        if before.is_some_and(|before| before.last == index) {
             return Ok(None);
         }
         // `problems` checks why a store is closed.
         let Ok(state) = node.store.state() else {
             return Ok(None);
         };
-        let (last, before) = seen.unwrap_or_default();
-        self.seen.insert(Arc::clone(&node.name), (index, last));
-        let read = |after: u64, upto: u64| {
-            let mut entries = Vec::new();
-            for at in after + 1..=upto {
-                let entry = state.entry(at).map_err(|error| unreadable(node, &error))?;
-                entries.extend(entry.map(|entry| (at, entry)));
-            }
-            Ok(entries)
+
+        let AppliedIndices { last, previous } = before.unwrap_or_default();
+        let indices = AppliedIndices {
+            last: index,
+            previous: last,
         };
-        let (entries, settled) = (read(last, index)?, read(before, last)?);
-        let every = if self.is_state_large {
-            LARGE_STATE_EVERY
-        } else {
-            FULL_STATE_EVERY
-        };
-        let full_state = match always || index.is_multiple_of(every) {
-            true => Some(full_state(&state).map_err(|error| unreadable(node, &error))?),
-            false => None,
-        };
-        Ok(Some(Applied {
+        self.indices.insert(Arc::clone(&node.name), indices);
+
+        let mut applied = Applied {
             index,
-            entries,
-            settled,
-            full_state,
-        }))
+            entries: read_entries(&state, last + 1..=index)?,
+            settled: read_entries(&state, previous + 1..=last)?,
+            full_state: None,
+        };
+        if index.is_multiple_of(full_state_every) {
+            applied.full_state = Some(full_state(&state)?);
+        }
+        Ok(Some(applied))
     }
+}
+
+/// Reads the log entries that are not purged yet.
+fn read_entries(
+    state: &impl TableReader,
+    indices: RangeInclusive<u64>,
+) -> anyhow::Result<Vec<(u64, bytes::Bytes)>> {
+    let mut entries = Vec::new();
+    for index in indices {
+        if let Some(entry) = state.entry(index)? {
+            entries.push((index, entry));
+        }
+    }
+    Ok(entries)
 }
 
 fn unreadable(node: &Node, error: &dyn std::fmt::Display) -> Violation {
@@ -200,15 +234,13 @@ fn unreadable(node: &Node, error: &dyn std::fmt::Display) -> Violation {
     }
 }
 
-fn full_state(state: &impl TableReader) -> Result<FullState, String> {
+fn full_state(state: &impl TableReader) -> anyhow::Result<FullState> {
     let mut requests = BTreeMap::new();
     for row in state.scan(StateTable::QueuedRequests, &[]) {
-        let (key, value) = row.map_err(|error| error.to_string())?;
-        let id = <[u8; 16]>::try_from(&key[..]).map_err(|error| error.to_string())?;
-        requests.insert(
-            RequestId(id),
-            QueuedRequest::from_row(value).map_err(|error| error.0.to_owned())?,
-        );
+        let (key, value) = row?;
+        let id = RequestId(key[..].try_into()?);
+        let request = QueuedRequest::from_row(value).map_err(|error| anyhow!(error.0))?;
+        requests.insert(id, request);
     }
     Ok(FullState {
         sum: logs::sum(state)?,

@@ -2,9 +2,10 @@
 //! answers late or not at all, and reports changes to each node with a delay.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use slimfaas_config::jobs::configured;
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RunId;
@@ -56,6 +57,21 @@ struct Run {
     at_ms: u64,
 }
 
+impl Run {
+    fn schedule(&mut self, next: Next, at_ms: u64) {
+        self.next = next;
+        self.at_ms = at_ms;
+    }
+
+    fn is_due(&self, now_ms: u64) -> bool {
+        self.at_ms <= now_ms && self.next != Next::Nothing
+    }
+
+    fn is_active(&self) -> bool {
+        self.seen.held.is_none() && !self.seen.state.is_over()
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
     LacksImage,
@@ -97,11 +113,11 @@ impl Runs {
     pub fn step(&self, now_ms: u64) -> bool {
         let mut state = self.state();
         state.now_ms = now_ms;
-        let due = |run: &Run| run.at_ms <= now_ms && run.next != Next::Nothing;
+
         let due: Vec<RunId> = state
             .runs
             .iter()
-            .filter(|(_, run)| due(run))
+            .filter(|(_, run)| run.is_due(now_ms))
             .map(|(id, _)| *id)
             .collect();
         for id in due {
@@ -111,13 +127,9 @@ impl Runs {
     }
 
     pub fn seen(&self) -> Arc<SeenRuns> {
-        Arc::new(
-            self.state()
-                .runs
-                .iter()
-                .map(|(id, run)| (*id, run.seen.clone()))
-                .collect(),
-        )
+        let state = self.state();
+        let runs = state.runs.iter().map(|(id, run)| (*id, run.seen.clone()));
+        Arc::new(runs.collect())
     }
 
     pub fn start_outage(&self, lasts_ms: u64) {
@@ -127,46 +139,41 @@ impl Runs {
 
     pub fn end_faults(&self) {
         let mut state = self.state();
-        (state.is_healthy, state.unavailable_until) = (true, 0);
+        state.is_healthy = true;
+        state.unavailable_until = 0;
     }
 
     /// Creates one node's client of the cluster.
-    pub fn runner(&self, shown: watch::Receiver<Option<Arc<SeenRuns>>>) -> Runner {
+    pub fn runner(&self, reported: watch::Receiver<Option<Arc<SeenRuns>>>) -> Runner {
         Runner {
             runs: self.clone(),
-            shown,
+            reported,
             jobs: watch::Sender::new(Arc::new(definitions())),
         }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0
-            .lock()
-            .expect("one thread, which does not panic here")
+        self.0.lock()
     }
 
     async fn outcome(&self) -> ApiOutcome {
-        let (takes_ms, outcome) = {
-            let state = self.state();
-            let takes = state
-                .rng
-                .weighted(&[(6, (0, 5)), (3, (5, 100)), (1, (100, 1500))]);
-            (
-                state.rng.within(takes.0..=takes.1),
-                state.rng.weighted(&[
-                    (80, ApiOutcome::Done),
-                    (8, ApiOutcome::ResponseLost),
-                    (10, ApiOutcome::Unavailable),
-                    (2, ApiOutcome::Refused),
-                ]),
-            )
-        };
-        tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+        let rng = self.state().rng.clone();
+        let latency_ms = rng.within(rng.weighted(&[(6, 0..=5), (3, 5..=100), (1, 100..=1500)]));
+        let outcome = rng.weighted(&[
+            (80, ApiOutcome::Done),
+            (8, ApiOutcome::ResponseLost),
+            (10, ApiOutcome::Unavailable),
+            (2, ApiOutcome::Refused),
+        ]);
+        tokio::time::sleep(Duration::from_millis(latency_ms)).await;
+
         let state = self.state();
-        match outcome {
-            _ if state.is_healthy => ApiOutcome::Done,
-            _ if state.unavailable_until > state.now_ms => ApiOutcome::Unavailable,
-            outcome => outcome,
+        if state.is_healthy {
+            ApiOutcome::Done
+        } else if state.unavailable_until > state.now_ms {
+            ApiOutcome::Unavailable
+        } else {
+            outcome
         }
     }
 }
@@ -177,24 +184,19 @@ impl State {
         if self.runs.contains_key(&id) {
             return;
         }
+
         self.created += 1;
-        let (queued_ms, started_ms, ttl_ms) = (
-            run.queued_ms,
-            run.started_ms,
-            u64::from(run.spec.ttl_seconds) * 1000,
-        );
-        let held = Some(self.created.to_string().into());
-        let state = RunState::Pending;
         let seen = SeenRun {
             job,
-            state,
+            state: RunState::Pending,
             failure: None,
-            queued_ms,
-            started_ms,
-            ttl_ms,
+            queued_ms: run.queued_ms,
+            started_ms: run.started_ms,
+            ttl_ms: u64::from(run.spec.ttl_seconds) * 1000,
             is_leaving: false,
-            held,
+            held: Some(self.created.to_string().into()),
         };
+
         let next = if !self.is_healthy && self.rng.chance(0.02) {
             Next::Vanishes
         } else {
@@ -206,36 +208,38 @@ impl State {
     }
 
     fn unsuspend(&mut self, id: RunId, held: &str) -> Result<(), JobError> {
-        let (now_ms, rng) = (self.now_ms, self.rng.clone());
-        let lacks_image = self.lacks_images && !self.is_healthy && rng.chance(0.3);
+        let lacks_image = self.lacks_images && !self.is_healthy && self.rng.chance(0.3);
         let Some(run) = self.runs.get_mut(&id) else {
             return Err(JobError::Unknown);
         };
         if run.seen.held.as_deref() != Some(held) {
             return Err(JobError::Unavailable("another one is held".to_owned()));
         }
+
         run.seen.held = None;
         self.has_changed = true;
         if run.seen.is_leaving {
             return Ok(());
         }
-        (run.next, run.at_ms) = (
-            if lacks_image {
-                Next::LacksImage
-            } else {
-                Next::Runs
-            },
-            now_ms + rng.within(1..=100),
-        );
-        let is_active = |run: &&Run| run.seen.held.is_none() && !run.seen.state.is_over();
-        let active = self.runs.values().filter(is_active).count() as u64;
-        let most = u64::from(SLOTS) * if self.lacks_images { 2 } else { 1 };
-        self.journal.note(Event::RunStarted {
-            run: id,
-            active,
-            most,
-        });
+
+        let next = if lacks_image {
+            Next::LacksImage
+        } else {
+            Next::Runs
+        };
+        run.schedule(next, self.now_ms + self.rng.within(1..=100));
+        self.record_start(id);
         Ok(())
+    }
+
+    fn record_start(&self, run: RunId) {
+        let active = self.runs.values().filter(|run| run.is_active()).count() as u64;
+        let limit = if self.lacks_images { 2 * SLOTS } else { SLOTS };
+        self.journal.note(Event::RunStarted {
+            run,
+            active,
+            most: limit.into(),
+        });
     }
 
     fn advance_run(&mut self, id: RunId) {
@@ -243,20 +247,17 @@ impl State {
             return;
         };
         self.has_changed = true;
-        let after = |range: (u64, u64)| self.now_ms + self.rng.within(range.0..=range.1);
+
         match run.next {
             Next::LacksImage => {
                 run.seen.state = RunState::ImagePullBackOff;
-                (run.next, run.at_ms) = (Next::Runs, after((500, 4000)));
+                run.schedule(Next::Runs, self.now_ms + self.rng.within(500..=4000));
             }
             Next::Runs => {
                 run.seen.state = RunState::Running;
-                let next = if !self.is_healthy && self.rng.chance(0.05) {
-                    Next::Vanishes
-                } else {
-                    Next::Ends
-                };
-                (run.next, run.at_ms) = (next, after((10, 1500)));
+                let vanishes = !self.is_healthy && self.rng.chance(0.05);
+                let next = if vanishes { Next::Vanishes } else { Next::Ends };
+                run.schedule(next, self.now_ms + self.rng.within(10..=1500));
             }
             Next::Ends => {
                 let fails = !self.is_healthy && self.rng.chance(0.2);
@@ -282,7 +283,7 @@ impl State {
         };
         if !run.seen.is_leaving {
             run.seen.is_leaving = true;
-            (run.next, run.at_ms) = (Next::IsGone, self.now_ms + self.rng.within(1..=500));
+            run.schedule(Next::IsGone, self.now_ms + self.rng.within(1..=500));
             self.has_changed = true;
         }
         Ok(())
@@ -314,7 +315,7 @@ fn definitions() -> ClusterJobs {
 /// One node's client of the cluster.
 pub struct Runner {
     runs: Runs,
-    shown: watch::Receiver<Option<Arc<SeenRuns>>>,
+    reported: watch::Receiver<Option<Arc<SeenRuns>>>,
     jobs: watch::Sender<Arc<ClusterJobs>>,
 }
 
@@ -328,7 +329,7 @@ impl JobRunner for Runner {
     }
 
     fn runs(&self) -> watch::Receiver<Option<Arc<SeenRuns>>> {
-        self.shown.clone()
+        self.reported.clone()
     }
 
     fn check(&self, _job: &FunctionId, _spec: &RunSpec) -> Result<(), String> {
@@ -342,6 +343,7 @@ impl JobRunner for Runner {
             if matches!(outcome, ApiOutcome::Done | ApiOutcome::ResponseLost) {
                 state.create(run);
             }
+
             match outcome {
                 ApiOutcome::Done => Ok(()),
                 ApiOutcome::ResponseLost | ApiOutcome::Unavailable => Err(unavailable()),
@@ -365,6 +367,7 @@ impl JobRunner for Runner {
             if !matches!(outcome, ApiOutcome::Done | ApiOutcome::ResponseLost) {
                 return Err(unavailable());
             }
+
             let done = state.unsuspend(run.id, held);
             if done.is_ok()
                 && state.forgets
@@ -372,6 +375,7 @@ impl JobRunner for Runner {
             {
                 run.seen.held = Some(held.into());
             }
+
             if outcome == ApiOutcome::Done {
                 done
             } else {

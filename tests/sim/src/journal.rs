@@ -1,7 +1,8 @@
 //! All events in order: read by the oracle and the invariants, and hashed into the trace of a run.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use slimfaas_model::id::{RequestId, RunId};
 use slimfaas_proxy::queued::Delivered;
 use slimfaas_store::StoreError;
@@ -58,19 +59,11 @@ pub struct Journal(Arc<Mutex<Vec<Event>>>);
 
 impl Journal {
     pub fn note(&self, event: Event) {
-        self.0
-            .lock()
-            .expect("one thread, which does not panic here")
-            .push(event);
+        self.0.lock().push(event);
     }
 
     /// Events since the last call.
     pub fn take(&self) -> Vec<Event> {
-        std::mem::take(
-            &mut *self
-                .0
-                .lock()
-                .expect("one thread, which does not panic here"),
-        )
+        std::mem::take(&mut *self.0.lock())
     }
 }

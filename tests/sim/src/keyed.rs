@@ -28,6 +28,9 @@ const RETENTION_MS: u64 = 3_600_000;
 /// Mean interval between the calls of one client, in milliseconds.
 const PAUSE_MS: u64 = 100;
 
+/// Probability that an acknowledgement is not lost on its way to the client.
+const RESPONSE_ARRIVES: f64 = 0.9;
+
 pub struct KeyedClients {
     pub ledger: Ledger,
     /// A wall clock was wrong, so the log time may be ahead.
@@ -48,15 +51,67 @@ struct KeyedClient {
     next_ms: u64,
 }
 
+impl KeyedClient {
+    fn awaits(&self, key: u64) -> bool {
+        self.call
+            .as_ref()
+            .is_some_and(|(pending, _)| *pending == key)
+    }
+}
+
+fn digest(value: u64) -> [u8; 16] {
+    u128::from(value).to_be_bytes()
+}
+
+/// Returns the idempotency key of a request, which is its number.
+fn key_of(oracle: &Oracle, id: &RequestId) -> u64 {
+    oracle.histories.get(id).map_or(0, |history| history.number)
+}
+
+fn call_options(key: u64, not_before_ms: u64, ordering_key: Option<u64>) -> CallOptions {
+    let origin_ms = wall_clock_origin().timestamp_millis().cast_unsigned();
+    let start = match not_before_ms {
+        0 => Start::Now,
+        _ => Start::At(origin_ms + not_before_ms),
+    };
+
+    CallOptions {
+        key: Some(IdempotencyKey {
+            digest: digest(key),
+            fingerprint: [0; 16],
+            retention_ms: RETENTION_MS,
+        }),
+        start,
+        ordering: ordering_key.map(digest),
+        result: Some(ResultRetention {
+            secret: CallSecret { bytes: [0; 16] },
+            ttl_ms: RETENTION_MS,
+        }),
+        callback: None,
+    }
+}
+
+fn plant(bug: Planted, options: &mut CallOptions) {
+    match bug {
+        Planted::ShortLivedKeys | Planted::ResurrectedCalls => {
+            if let Some(key) = &mut options.key {
+                key.retention_ms = 0;
+            }
+        }
+        Planted::IgnoredDelays => options.start = Start::Now,
+        Planted::IgnoredOrder => options.ordering = None,
+        _ => {}
+    }
+}
+
 impl KeyedClients {
     pub fn new(rng: SharedRng, planted: Option<Planted>) -> Self {
-        let (ledger, clients, stored) = Default::default();
         Self {
-            ledger,
+            ledger: Ledger::default(),
             has_skew: false,
             is_ending: false,
-            clients,
-            stored,
+            clients: Vec::new(),
+            stored: BTreeMap::new(),
             rng,
             planted,
         }
@@ -75,72 +130,62 @@ impl KeyedClients {
     pub fn step(&mut self, now_ms: u64, workload: &mut Workload) -> Vec<Operation> {
         let mut operations = Vec::new();
         for number in 0..self.clients.len() {
-            if self.clients[number].next_ms > now_ms
-                || self.is_ending && self.clients[number].call.is_none()
-            {
-                continue;
+            let client = &self.clients[number];
+            let has_finished = self.is_ending && client.call.is_none();
+            if client.next_ms <= now_ms && !has_finished {
+                operations.push(self.send(number, now_ms, workload));
             }
-            let (key, mut operation) = match self.clients[number].call.take() {
-                Some(call) => call,
-                None => self.begin(number as u64, now_ms, workload),
-            };
-            if let Command::Submit { enqueue, .. } = &mut operation.command
-                && self.planted != Some(Planted::ResurrectedCalls)
-            {
-                enqueue.id = RequestId::new(now_ms, self.rng.sample(rand::Rng::r#gen));
-                operation.request_id = enqueue.id;
-            }
-            operations.push(operation.clone());
-            // Some clients give up before the answer of a healthy cluster.
-            let patience = self.rng.weighted(&[(1, 5), (4, 300), (4, 3000)]);
-            self.clients[number] = KeyedClient {
-                call: Some((key, operation)),
-                next_ms: now_ms + patience,
-            };
         }
         operations
     }
 
+    /// Returns a client's next proposal: its unacknowledged call with a new request id, or a new
+    /// call.
+    fn send(&mut self, number: usize, now_ms: u64, workload: &mut Workload) -> Operation {
+        let (key, mut operation) = match self.clients[number].call.take() {
+            Some(call) => call,
+            None => self.begin(number as u64, now_ms, workload),
+        };
+        if let Command::Submit { enqueue, .. } = &mut operation.command
+            && self.planted != Some(Planted::ResurrectedCalls)
+        {
+            enqueue.id = RequestId::new(now_ms, self.rng.sample(rand::Rng::r#gen));
+            operation.request_id = enqueue.id;
+        }
+
+        // Some clients give up before the answer of a healthy cluster.
+        let timeout_ms = self.rng.weighted(&[(1, 5), (4, 300), (4, 3000)]);
+        self.clients[number] = KeyedClient {
+            call: Some((key, operation.clone())),
+            next_ms: now_ms + timeout_ms,
+        };
+        operation
+    }
+
+    /// Creates a call, and returns it with its key.
     fn begin(&mut self, client: u64, now_ms: u64, workload: &mut Workload) -> (u64, Operation) {
-        let mut operation = workload.call(id(FUNCTIONS[usize::from(client % 4 < 2)]));
-        let (OperationKind::Enqueue { number, .. }, Command::Enqueue(enqueue)) =
-            (&operation.what, operation.command)
-        else {
+        // Each of two functions has clients with and without an ordering key.
+        let function = FUNCTIONS[usize::from(client % 4 < 2)];
+        let ordering_key = client.is_multiple_of(2).then_some(client);
+        let mut operation = workload.call(id(function));
+        let OperationKind::Enqueue { number, .. } = operation.kind else {
             unreachable!("it is a call");
         };
-        let (number, line) = (*number, client.is_multiple_of(2).then_some(client));
+        let Command::Enqueue(enqueue) = operation.command else {
+            unreachable!("it is a call");
+        };
+
         let not_before_ms = if self.rng.chance(0.2) {
             now_ms + self.rng.within(1..=1500)
         } else {
             0
         };
-        self.ledger.begin(number, not_before_ms, line);
-        let (digest, is) = (
-            |value: u64| u128::from(value).to_be_bytes(),
-            |bug| self.planted == Some(bug),
-        );
-        let is_short_lived = is(Planted::ShortLivedKeys) || is(Planted::ResurrectedCalls);
-        let retention_ms = if is_short_lived { 0 } else { RETENTION_MS };
-        let origin_ms =
-            u64::try_from(wall_clock_origin().timestamp_millis()).expect("it is after 1970");
-        let options = CallOptions {
-            key: Some(IdempotencyKey {
-                digest: digest(number),
-                fingerprint: [0; 16],
-                retention_ms,
-            }),
-            start: if not_before_ms == 0 || is(Planted::IgnoredDelays) {
-                Start::Now
-            } else {
-                Start::At(origin_ms + not_before_ms)
-            },
-            ordering: line.filter(|_| !is(Planted::IgnoredOrder)).map(digest),
-            result: Some(ResultRetention {
-                secret: CallSecret { bytes: [0; 16] },
-                ttl_ms: RETENTION_MS,
-            }),
-            callback: None,
-        };
+        self.ledger.begin(number, not_before_ms, ordering_key);
+
+        let mut options = call_options(number, not_before_ms, ordering_key);
+        if let Some(bug) = self.planted {
+            plant(bug, &mut options);
+        }
         operation.command = Command::Submit {
             enqueue,
             options: Box::new(options),
@@ -150,67 +195,58 @@ impl KeyedClients {
 
     /// Records an event, before the oracle has learned of it.
     pub fn observe(&mut self, now_ms: u64, event: &Event, oracle: &Oracle) {
-        let key_of = |id: &RequestId| oracle.histories.get(id).map_or(0, |history| history.number);
         match event {
             Event::Called { request_id, .. } => {
+                // With a wrong wall clock, no delivery counts as early.
                 let at_ms = if self.has_skew { u64::MAX } else { now_ms };
-                self.ledger
-                    .delivered(key_of(request_id), &request_id.to_string(), at_ms);
+                let key = key_of(oracle, request_id);
+                self.ledger.delivered(key, &request_id.to_string(), at_ms);
             }
             Event::Answered {
                 request_id,
                 delivered: Delivered::Response(response),
                 ..
-            } if response.status == 200 => {
-                self.ledger.processed(key_of(request_id));
-            }
+            } if response.status == 200 => self.ledger.processed(key_of(oracle, request_id)),
             Event::CallsBack {
                 request_id,
                 succeeded: true,
                 ..
-            } => self.ledger.processed(key_of(request_id)),
+            } => self.ledger.processed(key_of(oracle, request_id)),
             Event::Replied {
                 operation,
                 reply: Ok(reply),
                 ..
-            } => {
-                let Some((
-                    _,
-                    Operation {
-                        command: Command::Submit { enqueue, .. },
-                        ..
-                    },
-                )) = oracle.pending.get(operation)
-                else {
-                    return;
-                };
-                let stored = match reply {
-                    Reply::Done => enqueue.id,
-                    Reply::Duplicate { id, .. } => RequestId(*id),
-                    _ => return,
-                };
-                self.acknowledged(now_ms, key_of(&enqueue.id), stored);
-            }
+            } => self.observe_reply(now_ms, *operation, reply, oracle),
             _ => {}
         }
+    }
+
+    fn observe_reply(&mut self, now_ms: u64, number: u64, reply: &Reply, oracle: &Oracle) {
+        let Some(proposal) = oracle.pending.get(&number) else {
+            return;
+        };
+        let Command::Submit { enqueue, .. } = &proposal.operation.command else {
+            return;
+        };
+
+        let stored = match reply {
+            Reply::Done => enqueue.id,
+            Reply::Duplicate { id, .. } => RequestId(*id),
+            _ => return,
+        };
+        self.acknowledged(now_ms, key_of(oracle, &enqueue.id), stored);
     }
 
     fn acknowledged(&mut self, now_ms: u64, key: u64, id: RequestId) {
         self.ledger.acknowledged(key, &id.to_string());
         self.stored.insert(key, id);
-        // The response may be lost on its way to the client.
-        let waits =
-            |client: &&mut KeyedClient| client.call.as_ref().is_some_and(|(own, _)| *own == key);
-        if let Some(client) = self
-            .clients
-            .iter_mut()
-            .find(waits)
-            .filter(|_| self.rng.chance(0.9))
-        {
-            *client = KeyedClient {
-                call: None,
-                next_ms: now_ms + self.rng.within(1..=2 * PAUSE_MS),
-            };
+
+        let Some(client) = self.clients.iter_mut().find(|client| client.awaits(key)) else {
+            return;
+        };
+        if self.rng.chance(RESPONSE_ARRIVES) {
+            client.call = None;
+            client.next_ms = now_ms + self.rng.within(1..=2 * PAUSE_MS);
         }
     }
 
@@ -228,14 +264,15 @@ impl KeyedClients {
     }
 
     pub fn end(&mut self, nodes: &[&Node]) -> Result<(), Violation> {
-        nodes.iter().for_each(|node| self.read(node, usize::MAX));
-        let first = self
-            .ledger
-            .violations()
-            .into_iter()
-            .min_by_key(|(guarantee, _)| *guarantee == "lost");
-        first.map_or(Ok(()), |(invariant, problem)| {
-            Err(Violation { invariant, problem })
-        })
+        for node in nodes {
+            self.read(node, usize::MAX);
+        }
+
+        // Other violations can cause `lost`, so they are reported first.
+        let violations = self.ledger.violations().into_iter();
+        match violations.min_by_key(|(guarantee, _)| *guarantee == "lost") {
+            Some((invariant, problem)) => Err(Violation { invariant, problem }),
+            None => Ok(()),
+        }
     }
 }

@@ -1,18 +1,18 @@
 //! Concurrency limits across several gateways on a simulated network: packets are delayed and lost,
-//! gateways are partitioned, killed, removed and added. The tables, slots and `concurrency_limit`
-//! are the production code.
+//! gateways are partitioned, killed, removed and added. The registries, slots and
+//! `concurrency_limit` are the production code.
 //!
 //! Short random faults come first. Then a link, and finally a gateway, fail for longer than any
 //! timeout of that code.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use slimfaas_gateway::concurrency_limit::{
     ConcurrencyLimiter, LOST_AFTER, PermitRpc, PermitTransport,
 };
@@ -47,6 +47,12 @@ const WINDOW: Duration = Duration::from_secs(10);
 const HEAVY: u64 = 20;
 /// The same under light load, which keeps long phases cheap.
 const LIGHT: u64 = 2000;
+/// Number of windows for which a link is cut, and those with heavy load and with a restart.
+const CUT_WINDOWS: usize = 12;
+const HEAVY_WINDOW: usize = 7;
+const RESTART_WINDOW: usize = 8;
+/// A recovered gateway serves more than this many calls per second.
+const RECOVERED_RATE: u64 = 50;
 
 struct Function {
     name: &'static str,
@@ -92,19 +98,23 @@ impl Function {
         FunctionId::new("default", self.name)
     }
 
-    fn report(&self) -> FunctionReport {
-        let pod = |number: usize| Pod {
+    fn pod(&self, number: usize) -> Pod {
+        Pod {
             name: format!("{}-{number}", self.name).into(),
             url: Some(BaseUrl::http(Address::Host("pod".into(), 80))),
             direct_url: None,
             state: PodState::Ready,
             message: None,
-        };
+        }
+    }
+
+    fn report(&self) -> FunctionReport {
         let concurrency = ConcurrencyLimits {
             per_function: self.limit,
             per_pod: self.limit_of_pod,
             includes_synchronous: self.kind == SlotUse::Synchronous,
         };
+
         FunctionReport {
             id: self.id(),
             kind: WorkloadKind::Deployment,
@@ -117,7 +127,7 @@ impl Function {
             image: None,
             replicas_requested: 1,
             autoscaler: None,
-            pods: (0..self.pods).map(pod).collect(),
+            pods: (0..self.pods).map(|number| self.pod(number)).collect(),
         }
     }
 }
@@ -137,38 +147,76 @@ struct World {
     progress: Mutex<BTreeSet<(usize, &'static str)>>,
     /// Packet loss in percent.
     lost: AtomicU64,
-    /// Calls in flight to a function or pod, and the most so far.
-    calls: Mutex<BTreeMap<String, (u32, u32)>>,
+    /// Concurrency by the name of a function or pod.
+    calls: Mutex<BTreeMap<String, Concurrency>>,
     excesses: Mutex<Vec<String>>,
     served: [AtomicU64; GATEWAYS],
 }
 
-fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().expect("one thread, which does not panic here")
+#[derive(Default)]
+struct Concurrency {
+    current: u32,
+    peak: u32,
 }
 
 impl World {
+    fn new(rng: SharedRng) -> Self {
+        Self {
+            rng,
+            services: Mutex::default(),
+            cut: Mutex::default(),
+            cut_links: Mutex::default(),
+            paused: watch::Sender::default(),
+            load: AtomicU64::new(HEAVY),
+            progress: Mutex::default(),
+            lost: AtomicU64::new(0),
+            calls: Mutex::default(),
+            excesses: Mutex::default(),
+            served: Default::default(),
+        }
+    }
+
+    fn random_gateway(&self) -> usize {
+        self.rng.within(0..=GATEWAYS as u64 - 1) as usize
+    }
+
+    fn set_load(&self, load: u64) {
+        self.load.store(load, Ordering::Relaxed);
+    }
+
+    fn served(&self) -> [u64; GATEWAYS] {
+        self.served
+            .each_ref()
+            .map(|count| count.load(Ordering::Relaxed))
+    }
+
+    fn is_cut(&self, from: &str, to: &str) -> bool {
+        let isolated = self.cut.lock();
+        if from != to && (isolated.contains(from) || isolated.contains(to)) {
+            return true;
+        }
+        let links = self.cut_links.lock();
+        links
+            .iter()
+            .any(|(sender, receiver)| **sender == *from && **receiver == *to)
+    }
+
     /// Sleeps for a random time of up to `millis` milliseconds.
-    async fn pass(&self, millis: u64) {
+    async fn sleep_up_to(&self, millis: u64) {
         tokio::time::sleep(Duration::from_micros(self.rng.within(1..=millis * 1000))).await;
     }
 
     /// Waits for one packet's latency; returns `false` if the packet is lost.
     async fn carry(&self, from: &str, to: &str) -> bool {
-        self.pass(if self.rng.chance(0.02) { 300 } else { 1 }).await;
-        let is_cut = lock(&self.cut)
-            .iter()
-            .any(|cut| (**cut == *from) != (**cut == *to));
-        let is_cut = is_cut
-            || lock(&self.cut_links)
-                .iter()
-                .any(|link| (&*link.0, &*link.1) == (from, to));
-        !is_cut && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
+        let max_latency_ms = if self.rng.chance(0.02) { 300 } else { 1 };
+        self.sleep_up_to(max_latency_ms).await;
+        !self.is_cut(from, to) && self.rng.within(0..=99) >= self.lost.load(Ordering::Relaxed)
     }
 
     /// Runs `task`, but does not poll it while `gateway` is paused.
     async fn unless_paused<T>(&self, gateway: usize, task: impl Future<Output = T>) -> T {
-        let (mut task, mut paused) = (Box::pin(task), self.paused.subscribe());
+        let mut task = Box::pin(task);
+        let mut paused = self.paused.subscribe();
         loop {
             wait_or_pending(&mut paused, |paused| *paused != Some(gateway)).await;
             tokio::select! {
@@ -181,13 +229,14 @@ impl World {
 
     /// Checks that each of `gateways` serves each function within the next [`WINDOW`].
     async fn check_progress(&self, gateways: &[usize]) -> Result<()> {
-        lock(&self.progress).clear();
+        self.progress.lock().clear();
         tokio::time::sleep(WINDOW).await;
+
         let all = gateways
             .iter()
             .flat_map(|gateway| FUNCTIONS.map(|function| (*gateway, function.name)));
         let starved: Vec<_> = all
-            .filter(|pair| !lock(&self.progress).contains(pair))
+            .filter(|pair| !self.progress.lock().contains(pair))
             .collect();
         ensure!(
             starved.is_empty(),
@@ -196,57 +245,90 @@ impl World {
         Ok(())
     }
 
-    fn begin(self: &Arc<Self>, of: &str, limit: Option<u32>) -> InFlight {
-        let mut calls = lock(&self.calls);
-        let (now, most) = calls.entry(of.to_owned()).or_default();
-        *now += 1;
-        *most = (*most).max(*now);
-        if limit.is_some_and(|limit| *now > limit) {
-            lock(&self.excesses).push(format!("{now} calls of {of}, whose limit is {limit:?}"));
+    /// Counts a call to a function or pod, and records it if it exceeds the limit.
+    fn begin(self: &Arc<Self>, target: &str, limit: Option<u32>) -> InFlight {
+        let mut calls = self.calls.lock();
+        let Concurrency { current, peak } = calls.entry(target.to_owned()).or_default();
+        *current += 1;
+        *peak = (*peak).max(*current);
+
+        if limit.is_some_and(|limit| *current > limit) {
+            let excess = format!("{current} calls of {target}, whose limit is {limit:?}");
+            self.excesses.lock().push(excess);
         }
-        InFlight(Arc::clone(self), of.to_owned())
+        InFlight {
+            world: Arc::clone(self),
+            target: target.to_owned(),
+        }
     }
 
-    fn most(&self, of: &str) -> Option<u32> {
-        lock(&self.calls).get(of).map(|(_, most)| *most)
+    fn peak(&self, target: &str) -> Option<u32> {
+        self.calls.lock().get(target).map(|calls| calls.peak)
+    }
+
+    fn check_limits_reached(&self, function: &Function) -> Result<()> {
+        if function.limit.is_some() {
+            let peak = self.peak(function.name);
+            ensure!(
+                peak == function.limit,
+                "at most {peak:?} calls of {}",
+                function.name
+            );
+        }
+
+        if function.limit_of_pod.is_some() {
+            let peak = (0..function.pods)
+                .filter_map(|number| self.peak(&function.pod(number).name))
+                .max();
+            ensure!(peak == function.limit_of_pod, "{peak:?} at a pod");
+        }
+        Ok(())
     }
 }
 
-struct InFlight(Arc<World>, String);
+struct InFlight {
+    world: Arc<World>,
+    target: String,
+}
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        if let Some((now, _)) = lock(&self.0.calls).get_mut(&self.1) {
-            *now -= 1;
+        if let Some(calls) = self.world.calls.lock().get_mut(&self.target) {
+            calls.current -= 1;
         }
     }
 }
 
-struct Port(Arc<World>, Arc<str>);
+/// The transport of the gateway `name`.
+struct Port {
+    world: Arc<World>,
+    name: Arc<str>,
+}
+
+impl Port {
+    /// Never completes if the request or the response is lost.
+    async fn exchange(&self, gateway: &str, request: Bytes) -> Result<Bytes, CallError> {
+        if !self.world.carry(&self.name, gateway).await {
+            return std::future::pending().await;
+        }
+
+        let service = self.world.services.lock().get(gateway).cloned();
+        let Some(service) = service else {
+            return Err(CallError::NotDone(NotDone::NotRunning));
+        };
+        let response = service.serve(Arc::clone(&self.name), request).await;
+
+        if !self.world.carry(gateway, &self.name).await {
+            return std::future::pending().await;
+        }
+        response.map_err(CallError::Failed)
+    }
+}
 
 impl PermitTransport for Port {
     fn call<'a>(&'a self, gateway: &'a str, request: Bytes, timeout: Duration) -> PermitRpc<'a> {
-        let Self(world, own) = self;
         Box::pin(async move {
-            let asked = async {
-                if !world.carry(own, gateway).await {
-                    return std::future::pending().await;
-                }
-                let service = lock(&world.services).get(gateway).cloned();
-                let Some(service) = service else {
-                    return Err(CallError::NotDone(NotDone::NotRunning));
-                };
-                let answer = service
-                    .serve(Arc::clone(own), request)
-                    .await
-                    .map_err(CallError::Failed);
-                if world.carry(gateway, own).await {
-                    answer
-                } else {
-                    std::future::pending().await
-                }
-            };
-            tokio::time::timeout(timeout, asked)
+            tokio::time::timeout(timeout, self.exchange(gateway, request))
                 .await
                 .unwrap_or(Err(CallError::Unknown(Lost::Deadline)))
         })
@@ -269,62 +351,77 @@ fn name(gateway: usize) -> Arc<str> {
 
 impl Gateway {
     fn start(world: &Arc<World>, number: usize, membership: &watch::Sender<Arc<[Peer]>>) -> Self {
-        let (name, registry) = (name(number), Registry::new("default"));
-        FUNCTIONS
-            .iter()
-            .for_each(|function| registry.put(function.report()));
-        let concurrency_limit = ConcurrencyLimiter::new(
-            Arc::clone(&registry),
-            &name,
-            Port(Arc::clone(world), Arc::clone(&name)),
-        );
-        lock(&world.services).insert(Arc::clone(&name), concurrency_limit.service());
-        let (drain, watch) = drain::channel();
-        let (mut limiter, mut callers) = (JoinSet::new(), JoinSet::new());
-        let (membership, host) = (membership.subscribe(), Arc::clone(world));
-        limiter.spawn(async move {
-            let listed = watch::Sender::new(true);
-            host.unless_paused(
-                number,
-                concurrency_limit.run(membership, listed.subscribe(), watch),
-            )
-            .await;
-        });
-        for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
-            callers.spawn(call(
-                Arc::clone(world),
-                Arc::clone(&registry),
-                function,
-                number,
-            ));
+        let name = name(number);
+        let registry = Registry::new("default");
+        for function in &FUNCTIONS {
+            registry.put(function.report());
         }
+
+        let port = Port {
+            world: Arc::clone(world),
+            name: Arc::clone(&name),
+        };
+        let limiter = ConcurrencyLimiter::new(Arc::clone(&registry), &name, port);
+        world
+            .services
+            .lock()
+            .insert(Arc::clone(&name), limiter.service());
+
+        let (drain, draining) = drain::channel();
+        let peers = membership.subscribe();
+        let host = Arc::clone(world);
+        let mut limiter_task = JoinSet::new();
+        limiter_task.spawn(async move {
+            let listed = watch::Sender::new(true);
+            let running = limiter.run(peers, listed.subscribe(), draining);
+            host.unless_paused(number, running).await;
+        });
+
         Self {
+            callers: spawn_callers(world, &registry, number),
             world: Arc::clone(world),
             name,
             registry,
-            _limiter: limiter,
-            callers,
+            _limiter: limiter_task,
             _drain: drain,
         }
     }
+
+    /// Whether all permits are back with their owners.
+    fn is_settled(&self) -> bool {
+        self.registry.view().iter().all(|function| {
+            let ledger = function.limits().lock();
+            !ledger.has_borrowed() && !ledger.has_transferred()
+        })
+    }
+}
+
+fn spawn_callers(world: &Arc<World>, registry: &Arc<Registry>, gateway: usize) -> JoinSet<()> {
+    let mut callers = JoinSet::new();
+    for function in FUNCTIONS.iter().cycle().take(CALLERS * FUNCTIONS.len()) {
+        let caller = call(Arc::clone(world), Arc::clone(registry), function, gateway);
+        callers.spawn(caller);
+    }
+    callers
 }
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        lock(&self.world.services).remove(&self.name);
+        self.world.services.lock().remove(&self.name);
     }
 }
 
 /// Calls one function again and again.
 async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, gateway: usize) {
     loop {
-        world.pass(world.load.load(Ordering::Relaxed)).await;
+        world.sleep_up_to(world.load.load(Ordering::Relaxed)).await;
+
         let found = registry
             .view()
             .function(&function.id())
             .cloned()
             .expect("it is never removed");
-        let slot = slot::acquire(
+        let acquiring = slot::acquire(
             &registry,
             &found,
             function.kind,
@@ -332,29 +429,28 @@ async fn call(world: Arc<World>, registry: Arc<Registry>, function: &Function, g
             u32::MAX,
             CALM * 10,
         );
-        let slot = world.unless_paused(gateway, slot).await;
-        let slot = slot
-            .ok()
-            .flatten()
-            .expect("a permit within the time of the simulation");
+        let Ok(Some(slot)) = world.unless_paused(gateway, acquiring).await else {
+            panic!("no permit within the time of the simulation");
+        };
+
         // Declared after the slot, so dropped before it.
-        let _in_flight = (
-            world.begin(function.name, function.limit),
-            world.begin(&slot.endpoint.pod, function.limit_of_pod),
-        );
-        world.pass(10).await;
-        lock(&world.progress).insert((gateway, function.name));
+        let _at_function = world.begin(function.name, function.limit);
+        let _at_pod = world.begin(&slot.endpoint.pod, function.limit_of_pod);
+        world.sleep_up_to(10).await;
+        world.progress.lock().insert((gateway, function.name));
         world.served[gateway].fetch_add(1, Ordering::Relaxed);
     }
 }
 
 fn members(gateways: impl IntoIterator<Item = usize>) -> Arc<[Peer]> {
-    let peer = |number| Peer {
-        name: name(number),
-        address: ([127, 0, 0, 1], 1).into(),
-        ready: true,
-    };
-    gateways.into_iter().map(peer).collect()
+    gateways
+        .into_iter()
+        .map(|number| Peer {
+            name: name(number),
+            address: ([127, 0, 0, 1], 1).into(),
+            ready: true,
+        })
+        .collect()
 }
 
 /// Injects faults into three gateways under load, then checks that the limits held, are reached,
@@ -365,171 +461,199 @@ pub fn run(seed: u64) -> Result<()> {
 }
 
 async fn simulate(rng: SharedRng) -> Result<()> {
-    let world = Arc::new(World {
-        rng,
-        services: Mutex::default(),
-        cut: Mutex::default(),
-        cut_links: Mutex::default(),
-        paused: watch::Sender::default(),
-        load: AtomicU64::new(HEAVY),
-        progress: Mutex::default(),
-        lost: AtomicU64::new(0),
-        calls: Mutex::default(),
-        excesses: Mutex::default(),
-        served: Default::default(),
-    });
-    let memberships: Vec<_> = (0..GATEWAYS)
-        .map(|_| watch::Sender::new(members(0..GATEWAYS)))
-        .collect();
-    let start = |number: usize| Some(Gateway::start(&world, number, &memberships[number]));
-    let mut gateways: Vec<_> = (0..GATEWAYS).map(start).collect();
+    let world = Arc::new(World::new(rng));
+    let mut fleet = Fleet::start(&world);
     for _ in 0..FAULTS {
-        world.pass(500).await;
-        let victim = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
-        match world.rng.within(0..=3) {
-            0 => world
-                .lost
-                .store(world.rng.within(0..=20), Ordering::Relaxed),
-            1 => drop(lock(&world.cut).insert(name(victim))),
-            2 => {
-                gateways[victim] = None;
-                world.pass(50).await;
-                gateways[victim] = start(victim);
-            }
-            // Removed and added. The others learn of it one by one.
-            _ => {
-                gateways[victim] = None;
-                for others in [
-                    members((0..GATEWAYS).filter(|number| *number != victim)),
-                    members(0..GATEWAYS),
-                ] {
-                    for membership in &memberships {
-                        world.pass(30).await;
-                        membership.send_replace(Arc::clone(&others));
-                    }
-                    world.pass(300).await;
-                }
-                gateways[victim] = start(victim);
-            }
-        }
+        world.sleep_up_to(500).await;
+        short_fault(&world, &mut fleet).await;
     }
+
     world.lost.store(0, Ordering::Relaxed);
-    lock(&world.cut).clear();
-    world.load.store(LIGHT, Ordering::Relaxed);
+    world.cut.lock().clear();
+    world.set_load(LIGHT);
     tokio::time::sleep(CALM).await;
-    let restart = |number: usize| {
-        gateways[number] = None;
-        gateways[number] = start(number);
-    };
-    let survived = lasting_faults(&world, restart).await;
-    survived.map_err(|error| anyhow!("{error:#}\n{}", describe(&gateways)))?;
-    check_recovery(&world, gateways).await
+
+    lasting_faults(&world, &mut fleet)
+        .await
+        .map_err(|error| anyhow!("{error:#}\n{}", describe(&fleet.gateways)))?;
+    check_recovery(&world, &fleet.gateways).await?;
+    check_permits_return(&mut fleet.gateways).await
 }
 
-/// Cuts a link for two minutes, and then isolates or pauses a gateway. Another one restarts during
-/// each fault.
-async fn lasting_faults(world: &World, mut restart: impl FnMut(usize)) -> Result<()> {
-    let first = usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?;
-    let all @ [one, other, third] = [0, 1, 2].map(|step| (first + step) % GATEWAYS);
-    let (forth, back) = ((name(one), name(other)), (name(other), name(one)));
+/// All gateways by number, each with its view of the membership.
+struct Fleet {
+    world: Arc<World>,
+    gateways: [Option<Gateway>; GATEWAYS],
+    memberships: [watch::Sender<Arc<[Peer]>>; GATEWAYS],
+}
+
+impl Fleet {
+    fn start(world: &Arc<World>) -> Self {
+        let mut fleet = Self {
+            world: Arc::clone(world),
+            gateways: Default::default(),
+            memberships: std::array::from_fn(|_| watch::Sender::new(members(0..GATEWAYS))),
+        };
+        for number in 0..GATEWAYS {
+            fleet.restart(number);
+        }
+        fleet
+    }
+
+    fn kill(&mut self, number: usize) {
+        self.gateways[number] = None;
+    }
+
+    fn restart(&mut self, number: usize) {
+        self.kill(number);
+        let gateway = Gateway::start(&self.world, number, &self.memberships[number]);
+        self.gateways[number] = Some(gateway);
+    }
+
+    /// Tells the gateways of a new membership, one by one.
+    async fn announce(&self, peers: Arc<[Peer]>) {
+        for membership in &self.memberships {
+            self.world.sleep_up_to(30).await;
+            membership.send_replace(Arc::clone(&peers));
+        }
+        self.world.sleep_up_to(300).await;
+    }
+}
+
+#[derive(Clone, Copy)]
+enum ShortFault {
+    PacketLoss,
+    Isolation,
+    Restart,
+    RemovalAndReturn,
+}
+
+const SHORT_FAULTS: [ShortFault; 4] = [
+    ShortFault::PacketLoss,
+    ShortFault::Isolation,
+    ShortFault::Restart,
+    ShortFault::RemovalAndReturn,
+];
+
+async fn short_fault(world: &World, fleet: &mut Fleet) {
+    let victim = world.random_gateway();
+    match world.rng.one_of(&SHORT_FAULTS).expect("there are faults") {
+        ShortFault::PacketLoss => {
+            let percent = world.rng.within(0..=20);
+            world.lost.store(percent, Ordering::Relaxed);
+        }
+        ShortFault::Isolation => {
+            world.cut.lock().insert(name(victim));
+        }
+        ShortFault::Restart => {
+            fleet.kill(victim);
+            world.sleep_up_to(50).await;
+            fleet.restart(victim);
+        }
+        ShortFault::RemovalAndReturn => {
+            fleet.kill(victim);
+            let others = (0..GATEWAYS).filter(|number| *number != victim);
+            fleet.announce(members(others)).await;
+
+            fleet.announce(members(0..GATEWAYS)).await;
+            fleet.restart(victim);
+        }
+    }
+}
+
+async fn lasting_faults(world: &World, fleet: &mut Fleet) -> Result<()> {
+    let first = world.random_gateway();
+    let order = [0, 1, 2].map(|step| (first + step) % GATEWAYS);
+    cut_link(world, fleet, order).await?;
+    lose_gateway(world, fleet, order).await
+}
+
+/// Cuts the link between the first two gateways for two minutes, during which any one restarts.
+async fn cut_link(world: &World, fleet: &mut Fleet, order: [usize; GATEWAYS]) -> Result<()> {
+    let [one, other, _] = order;
+    let forth = (name(one), name(other));
+    let back = (name(other), name(one));
     let links = match world.rng.within(0..=2) {
         0 => vec![forth],
         1 => vec![back],
         _ => vec![forth, back],
     };
-    lock(&world.cut_links).clone_from(&links);
-    for window in 0..12 {
-        if window == 8 {
-            restart(usize::try_from(world.rng.within(0..=GATEWAYS as u64 - 1))?);
+    world.cut_links.lock().clone_from(&links);
+
+    for window in 0..CUT_WINDOWS {
+        if window == RESTART_WINDOW {
+            fleet.restart(world.random_gateway());
         }
+        world.set_load(if window == HEAVY_WINDOW { HEAVY } else { LIGHT });
         world
-            .load
-            .store(if window == 7 { HEAVY } else { LIGHT }, Ordering::Relaxed);
-        world
-            .check_progress(&all)
+            .check_progress(&order)
             .await
             .with_context(|| format!("window {window} without {links:?}"))?;
     }
-    lock(&world.cut_links).clear();
-    tokio::time::sleep(QUIET).await;
 
-    lock(&world.cut).insert(name(one));
-    world
-        .paused
-        .send_replace(world.rng.chance(0.5).then_some(one));
+    world.cut_links.lock().clear();
+    tokio::time::sleep(QUIET).await;
+    Ok(())
+}
+
+/// Isolates or pauses the first gateway until its peers give it up. The second restarts meanwhile.
+async fn lose_gateway(world: &World, fleet: &mut Fleet, order: [usize; GATEWAYS]) -> Result<()> {
+    let [lost, restarted, third] = order;
+    world.cut.lock().insert(name(lost));
+    let is_paused = world.rng.chance(0.5);
+    world.paused.send_replace(is_paused.then_some(lost));
+
     // The restarted gateway must not start the wait again.
     tokio::time::sleep(LOST_AFTER - QUIET).await;
-    restart(other);
+    fleet.restart(restarted);
     tokio::time::sleep(2 * QUIET).await;
     world
-        .check_progress(&[other, third])
+        .check_progress(&[restarted, third])
         .await
-        .with_context(|| format!("without gateway {one}"))?;
+        .with_context(|| format!("without gateway {lost}"))?;
+
     // The peers are using all permits when the gateway returns.
-    world.load.store(HEAVY, Ordering::Relaxed);
+    world.set_load(HEAVY);
     tokio::time::sleep(Duration::from_millis(LIGHT)).await;
-    lock(&world.cut).clear();
+    world.cut.lock().clear();
     world.paused.send_replace(None);
     tokio::time::sleep(QUIET).await;
     Ok(())
 }
 
-/// Checks that the limits have held and were reached, that all gateways serve, and that idle
-/// permits return.
-async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Result<()> {
-    let served = || {
-        world
-            .served
-            .each_ref()
-            .map(|served| served.load(Ordering::Relaxed))
-    };
-    let before = served();
+/// Checks that the limits have held and were reached, and that all gateways serve.
+async fn check_recovery(world: &World, gateways: &[Option<Gateway>]) -> Result<()> {
+    let before = world.served();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let served: Vec<u64> = served()
-        .iter()
-        .zip(before)
-        .map(|(now, before)| now - before)
+    let served: Vec<u64> = std::iter::zip(world.served(), before)
+        .map(|(after, before)| after - before)
         .collect();
-    let excesses = std::mem::take(&mut *lock(&world.excesses));
+
+    let excesses = world.excesses.lock().clone();
     ensure!(excesses.is_empty(), "{excesses:?}");
     ensure!(
-        served.iter().all(|served| *served > 50),
+        served.iter().all(|count| *count > RECOVERED_RATE),
         "served in a second: {served:?}\n{}",
-        describe(&gateways)
+        describe(gateways)
     );
+
     for function in &FUNCTIONS {
-        let most = function.limit.map(|_| world.most(function.name));
-        ensure!(
-            most.is_none_or(|most| most == function.limit),
-            "at most {most:?} calls of {}",
-            function.name
-        );
-        let at_pods = (0..function.pods)
-            .map(|pod| world.most(&format!("{}-{pod}", function.name)))
-            .max()
-            .flatten();
-        ensure!(
-            function
-                .limit_of_pod
-                .is_none_or(|limit| at_pods == Some(limit)),
-            "{at_pods:?} at a pod"
-        );
+        world.check_limits_reached(function)?;
     }
-    gateways
-        .iter_mut()
-        .flatten()
-        .for_each(|gateway| gateway.callers.abort_all());
+    Ok(())
+}
+
+/// Ends the load, and checks that idle permits return to their owners.
+async fn check_permits_return(gateways: &mut [Option<Gateway>]) -> Result<()> {
+    for gateway in gateways.iter_mut().flatten() {
+        gateway.callers.abort_all();
+    }
     tokio::time::sleep(QUIET).await;
-    let is_settled = |gateway: &Gateway| {
-        gateway.registry.view().iter().all(|function| {
-            let ledger = function.limits().lock();
-            !ledger.has_borrowed() && !ledger.has_transferred()
-        })
-    };
+
     ensure!(
-        gateways.iter().flatten().all(is_settled),
+        gateways.iter().flatten().all(Gateway::is_settled),
         "permits were not returned:\n{}",
-        describe(&gateways)
+        describe(gateways)
     );
     Ok(())
 }
@@ -537,16 +661,17 @@ async fn check_recovery(world: &World, mut gateways: Vec<Option<Gateway>>) -> Re
 fn describe(gateways: &[Option<Gateway>]) -> String {
     let mut text = String::new();
     for gateway in gateways.iter().flatten() {
-        let _written = writeln!(text, "{}: {:?}", gateway.name, gateway.registry.gateways());
+        text += &format!("{}: {:?}\n", gateway.name, gateway.registry.gateways());
         for function in gateway.registry.view().functions() {
             let live = &function.live;
             let pods: Vec<_> = function
                 .endpoints
                 .iter()
-                .map(|at| (&at.permits, at.in_flight()))
+                .map(|endpoint| (&endpoint.permits, endpoint.in_flight()))
                 .collect();
-            let (permits, in_flight) = (&live.permits, live.calls.in_flight.get());
-            let _written = writeln!(text, "  {}: {permits:?} {in_flight}, {pods:?}", function.id);
+            let permits = &live.permits;
+            let in_flight = live.calls.in_flight.get();
+            text += &format!("  {}: {permits:?} {in_flight}, {pods:?}\n", function.id);
         }
     }
     text

@@ -1,14 +1,15 @@
 //! `cargo xtask sim`: runs seeds, one on each core at a time.
 
 use std::io::Write;
+use std::ops::Range;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
+use parking_lot::Mutex;
 use slimfaas_sim::faults::{Fault, Scenario};
 use slimfaas_sim::run::{Options, Outcome, Totals, run};
 use slimfaas_sim::{limits, scaling};
@@ -18,6 +19,7 @@ use tracing_subscriber::EnvFilter;
 const SEEDS: u64 = 250;
 
 const PROGRESS_EVERY: u64 = 500;
+const REPRODUCE: &str = "reproduce: cargo xtask sim --seed";
 
 /// Real time after which a seed counts as hung. It allows for a debug build at low priority on a
 /// busy machine.
@@ -58,47 +60,66 @@ struct Arguments {
     show: bool,
 }
 
+impl Arguments {
+    fn seed_range(&self) -> Range<u64> {
+        let first = self.seed.unwrap_or(1);
+        let default_count = if self.seed.is_some() { 1 } else { SEEDS };
+        first..first.saturating_add(self.seeds.unwrap_or(default_count))
+    }
+}
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.scaling {
         print_line(&scaling::tables(arguments.seeds.unwrap_or(10).max(1)));
         return ExitCode::SUCCESS;
     }
-    if arguments.limits {
-        let first = arguments.seed.unwrap_or(1);
-        let seeds = first
-            ..first
-                + arguments
-                    .seeds
-                    .unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
-        let failed = seeds.filter(|seed| {
-            limits::run(*seed)
-                .inspect_err(|error| print_line(&format!("seed {seed}: {error}")))
-                .is_err()
-        });
-        return if failed.count() == 0 {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        };
+
+    let failed = if arguments.limits {
+        simulate_limits(arguments.seed_range())
+    } else {
+        simulate_store(arguments)
+    };
+    if failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
+}
+
+/// Returns the number of seeds that failed.
+fn simulate_limits(seeds: Range<u64>) -> u64 {
+    let mut failed = 0;
+    for seed in seeds {
+        if let Err(error) = limits::run(seed) {
+            print_line(&format!("seed {seed}: {error}"));
+            failed += 1;
+        }
+    }
+    failed
+}
+
+/// Makes the nodes' logs appear between the events.
+fn enable_logs() {
+    let filter = EnvFilter::from_default_env();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .without_time()
+        .with_writer(std::io::stderr)
+        .init();
+}
+
+/// Returns the number of seeds that failed.
+fn simulate_store(arguments: Arguments) -> u64 {
     if arguments.show {
-        // The nodes' logs appear between the events.
-        let filter = EnvFilter::from_default_env();
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .without_time()
-            .with_writer(std::io::stderr)
-            .init();
+        enable_logs();
     }
-    let first = arguments.seed.unwrap_or(1);
-    let seeds = arguments
-        .seeds
-        .unwrap_or(if arguments.seed.is_some() { 1 } else { SEEDS });
+
+    let range = arguments.seed_range();
     let seeds = Seeds {
         arguments,
-        next: AtomicU64::new(first),
-        end: first.saturating_add(seeds),
+        next: AtomicU64::new(range.start),
+        end: range.end,
         done: Mutex::default(),
     };
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -107,7 +128,13 @@ fn main() -> ExitCode {
             scope.spawn(|| seeds.run());
         }
     });
-    let done = seeds.done.into_inner().expect("no panic while it is held");
+
+    let done = seeds.done.into_inner();
+    print_summary(&done);
+    done.failed
+}
+
+fn print_summary(done: &Done) {
     let Totals {
         acknowledged,
         calls,
@@ -116,17 +143,12 @@ fn main() -> ExitCode {
         replies,
     } = &done.totals;
     print_line(&format!(
-        "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {keyed} keys, {calls} calls; \
-         replies: {replies:?}",
+        "{} seeds, {} failed: {} s simulated, {acknowledged} requests acknowledged, {keyed} keys, \
+         {calls} calls; replies: {replies:?}",
         done.seeds,
         done.failed,
         simulated_ms / 1000
     ));
-    if done.failed > 0 {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    }
 }
 
 /// The seeds to run, and the results so far.
@@ -151,13 +173,15 @@ impl Seeds {
             if seed >= self.end {
                 return;
             }
+
             let outcome = self.watched(seed);
             if let Some((invariant, problem)) = &outcome.violation {
                 print_line(&format!(
-                    "seed {seed}: {invariant}: {problem}\n  reproduce: cargo xtask sim --seed {seed}"
+                    "seed {seed}: {invariant}: {problem}\n  {REPRODUCE} {seed}"
                 ));
             }
-            let mut done = self.done.lock().expect("no panic while it is held");
+
+            let mut done = self.done.lock();
             done.seeds += 1;
             done.failed += u64::from(outcome.violation.is_some());
             add(&mut done.totals, &outcome);
@@ -175,11 +199,12 @@ impl Seeds {
             scope.spawn(move || {
                 if ended.recv_timeout(SEED_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
                     print_line(&format!(
-                        "seed {seed}: does not end\n  reproduce: cargo xtask sim --seed {seed} --show"
+                        "seed {seed}: does not end\n  {REPRODUCE} {seed} --show"
                     ));
                     std::process::exit(1);
                 }
             });
+
             let outcome = run(seed, self.options(seed));
             drop(done);
             outcome
@@ -188,24 +213,24 @@ impl Seeds {
 
     fn options(&self, seed: u64) -> Options {
         let arguments = &self.arguments;
-        let shown = arguments
-            .show
-            .then(|| Box::new(std::io::stderr()) as Box<dyn Write>);
-        let scenario = (!arguments.faults.is_empty()).then(|| Scenario {
-            size: arguments.size,
-            kinds: arguments.faults.clone(),
-            every_ms: arguments.every_ms,
-        });
-        let keyed = arguments
-            .keyed
-            .unwrap_or(if seed.is_multiple_of(4) { 8 } else { 0 });
-        Options {
+        let default_keyed = if seed.is_multiple_of(4) { 8 } else { 0 };
+        let mut options = Options {
             steps: arguments.steps,
-            keyed,
-            shown,
-            scenario,
-            planted: None,
+            keyed: arguments.keyed.unwrap_or(default_keyed),
+            ..Options::default()
+        };
+
+        if arguments.show {
+            options.output = Some(Box::new(std::io::stderr()));
         }
+        if !arguments.faults.is_empty() {
+            options.scenario = Some(Scenario {
+                size: arguments.size,
+                kinds: arguments.faults.clone(),
+                every_ms: arguments.every_ms,
+            });
+        }
+        options
     }
 }
 
@@ -220,5 +245,6 @@ fn add(total: &mut Totals, outcome: &Outcome) {
 }
 
 fn print_line(text: &str) {
-    let _closed = writeln!(std::io::stdout(), "{text}").is_err();
+    // A closed stdout is no reason to fail.
+    let _ = writeln!(std::io::stdout(), "{text}");
 }

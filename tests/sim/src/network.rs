@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use slimfaas_store::transport::{Calling, Lane, Transport, TransportError};
 use tokio::sync::oneshot;
 
@@ -22,6 +22,22 @@ pub struct Packet {
     pub to: SocketAddr,
     pub call: u64,
     pub content: Content,
+}
+
+impl Packet {
+    /// Returns a packet of the same call in the opposite direction.
+    pub fn reply(&self, content: Content) -> Self {
+        Self {
+            from: self.to,
+            to: self.from,
+            call: self.call,
+            content,
+        }
+    }
+
+    fn is_append(&self) -> bool {
+        matches!(&self.content, Content::Call(payload) if payload.first() == Some(&APPEND))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -36,65 +52,72 @@ pub enum Content {
 /// Simulated calls that take this long wait for a lost packet.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-/// Packets that a node has sent and the network has not taken yet.
-pub type Outbox = Arc<Mutex<Vec<Packet>>>;
-
 /// One node's transport.
 pub struct Port {
-    pub at: SocketAddr,
-    pub outbox: Outbox,
-    pub calls: Arc<Mutex<Calls>>,
+    at: SocketAddr,
+    /// Packets that the node has sent and the network has not taken yet.
+    outbox: Mutex<Vec<Packet>>,
+    calls: Mutex<Calls>,
 }
 
 /// Calls that wait for their answer.
 #[derive(Default)]
-pub struct Calls {
+struct Calls {
     next: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Content>>,
 }
 
 impl Calls {
-    pub fn answer(&mut self, call: u64, content: Content) {
-        if let Some(waiting) = self.waiting.remove(&call) {
-            let _gave_up = waiting.send(content).is_err();
+    fn register(&mut self, waiter: oneshot::Sender<Content>) -> u64 {
+        self.next += 1;
+        self.waiting.insert(self.next, waiter);
+        self.next
+    }
+}
+
+impl Port {
+    pub fn new(at: SocketAddr) -> Self {
+        Self {
+            at,
+            outbox: Mutex::default(),
+            calls: Mutex::default(),
+        }
+    }
+
+    pub fn send(&self, packet: Packet) {
+        self.outbox.lock().push(packet);
+    }
+
+    pub fn take_sent(&self) -> Vec<Packet> {
+        std::mem::take(&mut self.outbox.lock())
+    }
+
+    /// Completes the call that `answer` belongs to, unless its caller has given up.
+    pub fn complete(&self, answer: Packet) {
+        if let Some(waiter) = self.calls.lock().waiting.remove(&answer.call) {
+            let _ = waiter.send(answer.content);
         }
     }
 }
 
 impl Transport for Port {
     fn call(&self, to: SocketAddr, _lane: Lane, payload: Bytes, timeout: Duration) -> Calling<'_> {
-        let (done, answered) = oneshot::channel();
-        let call = {
-            let mut calls = self
-                .calls
-                .lock()
-                .expect("one thread, which does not panic here");
-            calls.next += 1;
-            let call = calls.next;
-            calls.waiting.insert(call, done);
-            call
-        };
-        let packet = Packet {
+        let (waiter, answered) = oneshot::channel();
+        let call = self.calls.lock().register(waiter);
+        self.send(Packet {
             from: self.at,
             to,
             call,
             content: Content::Call(payload),
-        };
-        self.outbox
-            .lock()
-            .expect("one thread, which does not panic here")
-            .push(packet);
+        });
+
         Box::pin(async move {
             let answer = tokio::time::timeout(timeout.min(SILENCE_MAX), answered).await;
             match answer {
                 Ok(Ok(Content::Answer(bytes))) => Ok(bytes),
                 Ok(Ok(_)) => Err(TransportError::NotSent(format!("{to}: connection refused"))),
                 Ok(Err(_)) | Err(_) => {
-                    self.calls
-                        .lock()
-                        .expect("one thread, which does not panic here")
-                        .waiting
-                        .remove(&call);
+                    self.calls.lock().waiting.remove(&call);
                     Err(TransportError::NotAnswered(format!("{to} is silent")))
                 }
             }
@@ -141,13 +164,12 @@ const APPENDED: [u8; 2] = [0, 0];
 
 impl Network {
     pub fn new(rng: SharedRng) -> Self {
-        let (travelling, cut) = (BTreeMap::new(), BTreeSet::new());
         Self {
             rng,
             conditions: NetworkConditions::HEALTHY,
-            travelling,
+            travelling: BTreeMap::new(),
             sent: 0,
-            cut,
+            cut: BTreeSet::new(),
             invents_answers: false,
         }
     }
@@ -163,33 +185,27 @@ impl Network {
     pub fn send(&mut self, now_ms: u64, packet: Packet) {
         let copies = 1 + u64::from(self.rng.chance(self.conditions.duplication));
         for _ in 0..copies {
-            let mut packet = packet.clone();
-            if self.rng.chance(self.conditions.loss) {
-                match &packet.content {
-                    Content::Call(call)
-                        if self.invents_answers && call.first() == Some(&APPEND) =>
-                    {
-                        let content = Content::Answer(Bytes::from_static(&APPENDED));
-                        packet = Packet {
-                            from: packet.to,
-                            to: packet.from,
-                            call: packet.call,
-                            content,
-                        };
-                    }
-                    _ => continue,
-                }
+            let is_lost = self.rng.chance(self.conditions.loss);
+            if !is_lost {
+                self.schedule(now_ms, packet.clone());
+            } else if self.invents_answers && packet.is_append() {
+                let success = Content::Answer(Bytes::from_static(&APPENDED));
+                self.schedule(now_ms, packet.reply(success));
             }
-            let (least, most) = if self.rng.chance(0.05) {
-                self.conditions.tail_ms
-            } else {
-                self.conditions.delay_ms
-            };
-            let due = now_ms + self.rng.within(least..=most);
-            self.sent += 1;
-            let order = self.rng.within(0..=u64::MAX);
-            self.travelling.insert((due, order, self.sent), packet);
         }
+    }
+
+    fn schedule(&mut self, now_ms: u64, packet: Packet) {
+        let (least, most) = if self.rng.chance(0.05) {
+            self.conditions.tail_ms
+        } else {
+            self.conditions.delay_ms
+        };
+        let due = now_ms + self.rng.within(least..=most);
+
+        self.sent += 1;
+        let order = self.rng.within(0..=u64::MAX);
+        self.travelling.insert((due, order, self.sent), packet);
     }
 
     /// Packets that have arrived by now. A partition also drops packets that were sent before it.

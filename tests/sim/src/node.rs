@@ -3,7 +3,7 @@
 //! Raft's, end at once.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -15,6 +15,7 @@ use slimfaas_gateway::jobs::handle::Jobs;
 use slimfaas_gateway::jobs::stats::JobStats;
 use slimfaas_gateway::queue::stats::AsyncStats;
 use slimfaas_gateway::queue::worker::QueueWorker;
+use slimfaas_model::duration::millis;
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_orchestrator::jobs::JobRunner;
 use slimfaas_orchestrator::seen_runs::SeenRuns;
@@ -38,7 +39,7 @@ use crate::disk::{Crash, DiskConditions};
 use crate::function::{self, Functions};
 use crate::jobs::{Runner, Runs};
 use crate::journal::{Event, Journal};
-use crate::network::{Calls, Content, Outbox, Packet, Port};
+use crate::network::{Content, Packet, Port};
 use crate::rng::SharedRng;
 
 /// Time during which an empty list of peers may still be incomplete, as in production.
@@ -51,6 +52,14 @@ const LOG_BYTES: u64 = 32 << 10;
 /// Target size of a log entry in bytes, which a few requests fill.
 const ENTRY_BYTES: usize = 8 << 10;
 
+const JOB_LIMITS: JobLimits = JobLimits {
+    request_bytes: 1000,
+    waiting_per_job: 20,
+    waiting: 20,
+    schedules_per_job: 5,
+    schedules: 5,
+};
+
 pub struct Node {
     pub name: Arc<str>,
     pub at: SocketAddr,
@@ -62,12 +71,17 @@ pub struct Node {
     pub runs: watch::Sender<Option<Arc<SeenRuns>>>,
     runtime: Runtime,
     disk: SimulatedDisk,
-    outbox: Outbox,
-    calls: Arc<Mutex<Calls>>,
+    port: Arc<Port>,
     journal: Journal,
-    /// Start of the process, by its own clock and by the simulation's.
-    began: (Instant, u64),
+    began: ProcessStart,
     triggers: Option<Triggers>,
+}
+
+/// The start of a process, by its own clock and by the simulation's.
+#[derive(Clone, Copy)]
+struct ProcessStart {
+    instant: Instant,
+    simulated_ms: u64,
 }
 
 /// The parts of a process.
@@ -88,6 +102,30 @@ pub struct Parts {
     pub repeats_effects: bool,
 }
 
+impl Parts {
+    /// Returns the options of a store on the simulated disk, without peers.
+    fn store_options(&self, began: ProcessStart) -> StoreOptions {
+        let conditions = self.disk_conditions.clone();
+        let rng = self.rng.clone();
+        let sync_time = Arc::new(move || {
+            let now_ms = began.simulated_ms + millis(clock::now() - began.instant);
+            conditions.borrow().sync_time(now_ms, &rng)
+        });
+
+        StoreOptions {
+            writer: DiskWriter::Task(sync_time),
+            bootstrap_after: BOOTSTRAP_AFTER,
+            budget: StoreBudget {
+                log: LOG_BYTES,
+                log_max: 2 * LOG_BYTES,
+                entry: ENTRY_BYTES,
+                ..StoreBudget::largest()
+            },
+            ..StoreOptions::alone(&self.name, Storage::Backend(self.disk.backend()))
+        }
+    }
+}
+
 /// The stages of a graceful shutdown.
 struct Triggers {
     leaving: drain::Trigger,
@@ -97,94 +135,50 @@ struct Triggers {
 impl Node {
     /// Starts the process, which opens its store in the next step.
     pub fn start(parts: Parts) -> Self {
-        let Parts {
-            name,
-            at,
-            disk,
-            peers,
-            desired,
-            rng,
-            journal,
-            functions,
-            runs,
-            disk_conditions,
-            now_ms,
-            skew_ms,
-            repeats_effects,
-        } = parts;
-        let runtime = runtime(&rng);
-        let (peers, desired) = (
-            watch::Sender::new(peers.into()),
-            watch::Sender::new(desired),
-        );
-        let (outbox, calls) = (Outbox::default(), Arc::<Mutex<Calls>>::default());
-        let port = Port {
-            at,
-            outbox: Arc::clone(&outbox),
-            calls: Arc::clone(&calls),
+        let runtime = runtime(&parts.rng);
+        let began = ProcessStart {
+            instant: runtime.block_on(async { clock::now() }),
+            simulated_ms: parts.now_ms,
         };
-        let began = (runtime.block_on(async { clock::now() }), now_ms);
-        let latency = move || {
-            let elapsed_ms =
-                u64::try_from((clock::now() - began.0).as_millis()).expect("a simulation is short");
-            disk_conditions
-                .borrow()
-                .sync_time(now_ms + elapsed_ms, &rng)
-        };
+
+        let peers = watch::Sender::new(parts.peers.clone().into());
+        let desired = watch::Sender::new(parts.desired.clone());
+        let port = Arc::new(Port::new(parts.at));
         let options = StoreOptions {
-            writer: DiskWriter::Task(Arc::new(latency)),
-            transport: Arc::new(port),
+            transport: Arc::<Port>::clone(&port),
             peers: peers.subscribe(),
             desired: desired.subscribe(),
-            bootstrap_after: BOOTSTRAP_AFTER,
-            budget: StoreBudget {
-                log: LOG_BYTES,
-                log_max: 2 * LOG_BYTES,
-                entry: ENTRY_BYTES,
-                ..StoreBudget::largest()
-            },
-            ..StoreOptions::alone(&name, Storage::Backend(disk.backend()))
+            ..parts.store_options(began)
         };
-        let (store, running, effects) = runtime.block_on(async {
-            show_wall_clock(began, skew_ms);
+        let (store, store_worker, effects) = runtime.block_on(async {
+            set_wall_clock(began, parts.skew_ms);
             Store::new(options).expect("a simulated disk has no directory to lock")
         });
-        let registry = Registry::new("demo");
-        let (store_of, table_of) = (store.clone(), Arc::clone(&registry));
-        let shown = watch::Sender::new(None);
-        let runner = Arc::new(runs.runner(shown.subscribe()));
-        let process = Process {
-            store: store_of,
-            registry: table_of,
-            runner,
-            name: Arc::clone(&name),
-            repeats_effects,
-        };
-        let triggers = process.spawn(&runtime, running, effects, &journal, functions);
-        let triggers = Some(triggers);
-        Self {
-            name,
-            at,
+
+        let mut node = Self {
+            name: Arc::clone(&parts.name),
+            at: parts.at,
             store,
-            registry,
+            registry: Registry::new("demo"),
             peers,
             desired,
-            runs: shown,
+            runs: watch::Sender::new(None),
             runtime,
-            disk,
-            outbox,
-            calls,
-            journal,
+            disk: parts.disk.clone(),
+            port,
+            journal: parts.journal.clone(),
             began,
-            triggers,
-        }
+            triggers: None,
+        };
+        node.spawn_workers(parts, store_worker, effects);
+        node
     }
 
     /// Lets the process run until `now_ms`. Its wall clock is `skew_ms` off.
     pub fn run_until(&self, now_ms: u64, skew_ms: i64) {
         let until = self.instant(now_ms);
         self.runtime.block_on(async {
-            show_wall_clock(self.began, skew_ms);
+            set_wall_clock(self.began, skew_ms);
             tokio::time::sleep_until(until).await;
         });
     }
@@ -193,58 +187,38 @@ impl Node {
     pub fn resume(&self, now_ms: u64, skew_ms: i64) {
         let until = self.instant(now_ms);
         self.runtime.block_on(async {
-            show_wall_clock(self.began, skew_ms);
+            set_wall_clock(self.began, skew_ms);
             tokio::time::advance(until.saturating_duration_since(clock::now())).await;
         });
     }
 
     fn instant(&self, now_ms: u64) -> Instant {
-        self.began.0 + Duration::from_millis(now_ms - self.began.1)
+        self.began.instant + Duration::from_millis(now_ms - self.began.simulated_ms)
     }
 
     pub fn take_sent(&self) -> Vec<Packet> {
-        std::mem::take(
-            &mut *self
-                .outbox
-                .lock()
-                .expect("one thread, which does not panic here"),
-        )
+        self.port.take_sent()
     }
 
     pub fn receive(&self, packet: Packet) {
-        match packet.content {
-            Content::Call(payload) => {
-                let (store, outbox) = (self.store.clone(), Arc::clone(&self.outbox));
-                let (from, to, call) = (packet.to, packet.from, packet.call);
-                self.runtime.spawn(async move {
-                    let answer = store.serve(payload).await;
-                    let packet = Packet {
-                        from,
-                        to,
-                        call,
-                        content: Content::Answer(answer),
-                    };
-                    outbox
-                        .lock()
-                        .expect("one thread, which does not panic here")
-                        .push(packet);
-                });
-            }
-            answer => self
-                .calls
-                .lock()
-                .expect("one thread, which does not panic here")
-                .answer(packet.call, answer),
-        }
+        let Content::Call(payload) = packet.content.clone() else {
+            self.port.complete(packet);
+            return;
+        };
+
+        let store = self.store.clone();
+        let port = Arc::clone(&self.port);
+        self.runtime.spawn(async move {
+            let answer = store.serve(payload).await;
+            port.send(packet.reply(Content::Answer(answer)));
+        });
     }
 
     /// Proposes, and records the reply under `operation`.
     pub fn propose(&self, operation: u64, command: Command, timeout: Duration) {
-        let (store, journal, node) = (
-            self.store.clone(),
-            self.journal.clone(),
-            Arc::clone(&self.name),
-        );
+        let store = self.store.clone();
+        let journal = self.journal.clone();
+        let node = Arc::clone(&self.name);
         self.runtime.spawn(async move {
             let reply = store.propose(command, timeout).await;
             journal.note(Event::Replied {
@@ -281,10 +255,10 @@ pub fn wall_clock_origin() -> DateTime<Utc> {
 }
 
 /// Sets the simulated wall clock to the simulation's time plus `skew_ms`.
-fn show_wall_clock((began, began_ms): (Instant, u64), skew_ms: i64) {
+fn set_wall_clock(began: ProcessStart, skew_ms: i64) {
     let at = clock::now();
-    let began_ms = i64::try_from(began_ms).expect("a simulation is short");
-    let since = TimeDelta::from_std(at - began).expect("a simulation is short");
+    let began_ms = i64::try_from(began.simulated_ms).expect("a simulation is short");
+    let since = TimeDelta::from_std(at - began.instant).expect("a simulation is short");
     clock::simulate_utc(
         at,
         wall_clock_origin() + TimeDelta::milliseconds(began_ms + skew_ms) + since,
@@ -306,82 +280,65 @@ pub(crate) fn runtime(rng: &SharedRng) -> Runtime {
         .expect("a runtime without I/O needs nothing of the system")
 }
 
-struct Process {
-    store: Store,
-    registry: Arc<Registry>,
-    runner: Arc<Runner>,
-    name: Arc<str>,
-    repeats_effects: bool,
-}
-
-impl Process {
-    fn spawn(
-        self,
-        runtime: &Runtime,
-        running: StoreWorker,
-        effects: Effects,
-        journal: &Journal,
-        functions: Functions,
-    ) -> Triggers {
-        let (core, deliveries) = mpsc::unbounded_channel::<Delivery>();
+// The workers. The order in which they are spawned is part of a seed's trace.
+impl Node {
+    fn spawn_workers(&mut self, parts: Parts, store_worker: StoreWorker, effects: Effects) {
         let (leaving, is_leaving) = drain::channel();
         let (end, is_end) = drain::channel();
-        let (stop, stopped) = oneshot::channel();
-        let tapped = self.tap(runtime, effects, journal.clone());
-        let bodies = self.bodies();
-        runtime.spawn(self.jobs_worker().run(is_end.clone()));
-        let worker = QueueWorker::new(
-            self.store,
-            bodies,
-            Arc::new(BodyMemory::new(0)),
-            self.registry,
-            Arc::new(NeverSleeps),
-            vec![core],
-            Arc::new(AsyncStats::new(&Instruments::default())),
-        );
-        runtime.spawn(async move {
-            worker.run(tapped, is_leaving, is_end).await;
-            let _store_failed = stop.send(()).is_err();
+        self.triggers = Some(Triggers { leaving, end });
+
+        let copies = if parts.repeats_effects { 2 } else { 1 };
+        let tapped = self.tap(effects, copies);
+        let jobs_worker = self.jobs_worker(&parts.runs);
+        self.runtime.spawn(jobs_worker.run(is_end.clone()));
+
+        let (deliver, deliveries) = mpsc::unbounded_channel();
+        let (stop_store, queue_ended) = oneshot::channel();
+        let queue_worker = self.queue_worker(deliver);
+        self.runtime.spawn(async move {
+            queue_worker.run(tapped, is_leaving, is_end).await;
+            // The store has already ended if it failed.
+            let _ = stop_store.send(());
         });
-        runtime.spawn(function::serve(
-            deliveries,
-            Arc::clone(&self.name),
-            journal.clone(),
-            functions,
-        ));
-        let (node, journal) = (self.name, journal.clone());
-        runtime.spawn(async move {
-            running.run(async { drop(stopped.await) }).await;
-            journal.note(Event::Ended { node });
-        });
-        Triggers { leaving, end }
+
+        let functions = function::serve(deliveries, parts.name, parts.journal, parts.functions);
+        self.runtime.spawn(functions);
+        self.spawn_store(store_worker, queue_ended);
     }
 
-    fn jobs_worker(&self) -> jobs::worker::JobsWorker {
-        let runner: Arc<dyn JobRunner> = Arc::<Runner>::clone(&self.runner);
-        let limits = JobLimits {
-            request_bytes: 1000,
-            waiting_per_job: 20,
-            waiting: 20,
-            schedules_per_job: 5,
-            schedules: 5,
-        };
-        let definitions = Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo");
-        let (store, spec_bytes) = (self.store.clone(), u64::MAX);
-        let stats = Arc::new(JobStats::new(&Instruments::default()));
-        let (registry, cluster) = (
+    /// Runs the store until `stop`, and then reports the exit of the process.
+    fn spawn_store(&self, worker: StoreWorker, stop: oneshot::Receiver<()>) {
+        let node = Arc::clone(&self.name);
+        let journal = self.journal.clone();
+        self.runtime.spawn(async move {
+            worker.run(async { drop(stop.await) }).await;
+            journal.note(Event::Ended { node });
+        });
+    }
+
+    fn queue_worker(&self, deliver: mpsc::UnboundedSender<Delivery>) -> QueueWorker {
+        QueueWorker::new(
+            self.store.clone(),
+            self.bodies(),
+            Arc::new(BodyMemory::new(0)),
             Arc::clone(&self.registry),
-            Arc::<Runner>::clone(&self.runner),
-        );
+            Arc::new(NeverSleeps),
+            vec![deliver],
+            Arc::new(AsyncStats::new(&Instruments::default())),
+        )
+    }
+
+    fn jobs_worker(&self, runs: &Runs) -> jobs::worker::JobsWorker {
+        let runner = Arc::new(runs.runner(self.runs.subscribe()));
         let handle = Jobs {
-            store,
-            definitions,
-            runner,
-            registry,
-            cluster,
-            limits,
-            spec_bytes,
-            stats,
+            store: self.store.clone(),
+            definitions: Definitions::new(JobsConfiguration::default(), runner.jobs(), "demo"),
+            runner: Arc::<Runner>::clone(&runner),
+            registry: Arc::clone(&self.registry),
+            cluster: runner,
+            limits: JOB_LIMITS,
+            spec_bytes: u64::MAX,
+            stats: Arc::new(JobStats::new(&Instruments::default())),
             tracer: None,
         };
         jobs::worker::JobsWorker::new(handle, Arc::new(NeverSleeps))
@@ -397,33 +354,39 @@ impl Process {
             client: None,
             peers: watch::Sender::new(Arc::from([])).subscribe(),
         };
-        Bodies::new(options).0
+        let (bodies, _worker) = Bodies::new(options);
+        bodies
     }
 
-    /// Records the effects on their way to the worker.
-    fn tap(&self, runtime: &Runtime, mut effects: Effects, journal: Journal) -> Effects {
+    /// Records the effects on their way to the worker, which gets `copies` of each.
+    fn tap(&self, effects: Effects, copies: usize) -> Effects {
         let (forward, tapped) = mpsc::unbounded_channel();
-        let (node, copies) = (
-            Arc::clone(&self.name),
-            1 + usize::from(self.repeats_effects),
-        );
-        runtime.spawn(async move {
-            while let Some(effect) = effects.recv().await {
-                for _ in 0..copies {
-                    if let Effect::Deliver(delivery) = &effect {
-                        let assignment = delivery.assignment.clone();
-                        journal.note(Event::Assigned {
-                            node: Arc::clone(&node),
-                            assignment,
-                        });
-                    }
-                    if forward.send(effect.clone()).is_err() {
-                        return;
-                    }
-                }
-            }
-        });
+        let node = Arc::clone(&self.name);
+        let relay = relay_effects(effects, forward, copies, node, self.journal.clone());
+        self.runtime.spawn(relay);
         tapped
+    }
+}
+
+async fn relay_effects(
+    mut effects: Effects,
+    forward: mpsc::UnboundedSender<Effect>,
+    copies: usize,
+    node: Arc<str>,
+    journal: Journal,
+) {
+    while let Some(effect) = effects.recv().await {
+        for _ in 0..copies {
+            if let Effect::Deliver(delivery) = &effect {
+                journal.note(Event::Assigned {
+                    node: Arc::clone(&node),
+                    assignment: delivery.assignment.clone(),
+                });
+            }
+            if forward.send(effect.clone()).is_err() {
+                return;
+            }
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::journal::Event;
 use crate::workload::{Operation, OperationKind};
 
 /// The history of one queued request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RequestHistory {
     pub number: u64,
     pub retries: usize,
@@ -44,71 +44,74 @@ pub struct RunHistory {
     pub may_be_deleted: bool,
 }
 
+/// An operation that was proposed at a node.
+pub struct PendingProposal {
+    pub node: Arc<str>,
+    pub operation: Operation,
+}
+
+/// An event that no state of the store explains.
+#[derive(Debug, thiserror::Error)]
+pub enum Contradiction {
+    #[error("{0} was never sent")]
+    NeverSent(RequestId),
+    #[error("{0} was delivered with another body")]
+    WrongBody(RequestId),
+}
+
 #[derive(Default)]
 pub struct Oracle {
     pub histories: BTreeMap<RequestId, RequestHistory>,
     pub runs: BTreeMap<RunId, RunHistory>,
-    /// Proposals without a reply, with their node.
-    pub pending: BTreeMap<u64, (Arc<str>, Operation)>,
+    /// Proposals without a reply, by number.
+    pub pending: BTreeMap<u64, PendingProposal>,
     /// Number of replies by kind, for the printed summary.
     pub replies: BTreeMap<&'static str, u64>,
 }
 
 impl Oracle {
     pub fn proposed(&mut self, number: u64, node: Arc<str>, operation: Operation) {
-        match &operation.what {
+        self.record_intent(operation.request_id, &operation.kind);
+        self.pending
+            .insert(number, PendingProposal { node, operation });
+    }
+
+    /// Records what an operation may change, whatever its reply will be.
+    fn record_intent(&mut self, id: RequestId, kind: &OperationKind) {
+        match *kind {
             OperationKind::Enqueue {
                 number,
                 retries,
                 deletable,
             } => {
-                let history = self
-                    .histories
-                    .entry(operation.request_id)
-                    .or_insert_with(|| RequestHistory {
-                        number: *number,
-                        retries: *retries,
-                        proposed: 0,
-                        is_acknowledged: false,
-                        may_be_stored: false,
-                        may_be_deleted: *deletable,
-                        may_be_replayed: *deletable,
-                        calls: 0,
-                        has_succeeded: false,
-                        attempts: BTreeMap::new(),
-                    });
-                history.proposed += 1;
+                let first = RequestHistory {
+                    number,
+                    retries,
+                    may_be_deleted: deletable,
+                    may_be_replayed: deletable,
+                    ..RequestHistory::default()
+                };
+                self.histories.entry(id).or_insert(first).proposed += 1;
             }
-            OperationKind::Delete => self.history(operation.request_id, |history| {
-                history.may_be_deleted = true
-            }),
-            OperationKind::Replay => self.history(operation.request_id, |history| {
-                history.may_be_replayed = true
-            }),
+            OperationKind::Delete => self.update(id, |history| history.may_be_deleted = true),
+            OperationKind::Replay => self.update(id, |history| history.may_be_replayed = true),
             OperationKind::Callback { succeeded: true } => {
-                self.history(operation.request_id, |history| history.has_succeeded = true)
+                self.update(id, |history| history.has_succeeded = true);
             }
-            OperationKind::Run(run) => {
-                _ = self.runs.insert(
-                    *run,
-                    RunHistory {
-                        may_be_stored: true,
-                        ..RunHistory::default()
-                    },
-                )
-            }
+
+            OperationKind::Run(run) => self.runs.entry(run).or_default().may_be_stored = true,
             OperationKind::DeleteRun(run) => {
-                self.runs.entry(*run).or_default().may_be_deleted = true
+                self.runs.entry(run).or_default().may_be_deleted = true;
             }
+
             OperationKind::Callback { succeeded: false }
             | OperationKind::Other
             | OperationKind::Retried => {}
         }
-        self.pending.insert(number, (node, operation));
     }
 
-    /// Updates the history. An error is a contradiction that no state of the store explains.
-    pub fn learn(&mut self, event: &Event) -> Result<(), String> {
+    /// Updates the history.
+    pub fn learn(&mut self, event: &Event) -> Result<(), Contradiction> {
         match event {
             Event::Replied {
                 operation, reply, ..
@@ -119,11 +122,11 @@ impl Oracle {
                 ..
             } => {
                 let Some(history) = self.histories.get_mut(request_id) else {
-                    return Err(format!("{request_id} was never sent"));
+                    return Err(Contradiction::NeverSent(*request_id));
                 };
                 history.calls += 1;
                 if !body_is_right {
-                    return Err(format!("{request_id} was delivered with another body"));
+                    return Err(Contradiction::WrongBody(*request_id));
                 }
             }
             Event::Answered {
@@ -131,8 +134,9 @@ impl Oracle {
                 delivered: Delivered::Response(response),
                 ..
             } if response.status == 200 => {
-                self.history(*request_id, |history| history.has_succeeded = true);
+                self.update(*request_id, |history| history.has_succeeded = true);
             }
+
             Event::Assigned { .. }
             | Event::Answered { .. }
             | Event::CallsBack { .. }
@@ -150,35 +154,34 @@ impl Oracle {
         let lost: Vec<u64> = self
             .pending
             .iter()
-            .filter(|(_, (of, _))| &**of == node)
+            .filter(|(_, proposal)| &*proposal.node == node)
             .map(|(number, _)| *number)
             .collect();
+
         let mut operations = Vec::new();
         for number in lost {
-            operations.extend(
-                self.pending
-                    .get(&number)
-                    .map(|(_, operation)| operation.clone()),
-            );
+            operations.push(self.pending[&number].operation.clone());
             self.replied(number, &Err(StoreError::Unknown));
         }
         operations
     }
 
-    fn replied(&mut self, operation: u64, reply: &Result<Reply, StoreError>) {
-        let Some((_, operation)) = self.pending.remove(&operation) else {
+    fn replied(&mut self, number: u64, reply: &Result<Reply, StoreError>) {
+        let Some(PendingProposal { operation, .. }) = self.pending.remove(&number) else {
             return;
         };
         *self.replies.entry(name_of(reply)).or_default() += 1;
-        if let OperationKind::Run(run) = operation.what {
+
+        if let OperationKind::Run(run) = operation.kind {
             let run = self.runs.entry(run).or_default();
             run.is_acknowledged = *reply == Ok(Reply::Done);
             run.may_be_stored = matches!(reply, Ok(Reply::Done) | Err(StoreError::Unknown));
         }
-        if !matches!(operation.what, OperationKind::Enqueue { .. }) {
+
+        if !matches!(operation.kind, OperationKind::Enqueue { .. }) {
             return;
         }
-        self.history(operation.request_id, |history| match reply {
+        self.update(operation.request_id, |history| match reply {
             Ok(Reply::Done) => {
                 history.is_acknowledged = true;
                 history.may_be_stored = true;
@@ -188,7 +191,7 @@ impl Oracle {
         });
     }
 
-    fn history(&mut self, request_id: RequestId, change: impl FnOnce(&mut RequestHistory)) {
+    fn update(&mut self, request_id: RequestId, change: impl FnOnce(&mut RequestHistory)) {
         if let Some(history) = self.histories.get_mut(&request_id) {
             change(history);
         }
@@ -196,11 +199,18 @@ impl Oracle {
 
     /// Returns whether a proposal to store the request has no reply yet.
     pub fn is_pending(&self, request_id: RequestId) -> bool {
-        let enqueues =
-            |operation: &Operation| matches!(operation.what, OperationKind::Enqueue { .. });
         self.pending
             .values()
-            .any(|(_, operation)| operation.request_id == request_id && enqueues(operation))
+            .map(|proposal| &proposal.operation)
+            .filter(|operation| operation.request_id == request_id)
+            .any(|operation| matches!(operation.kind, OperationKind::Enqueue { .. }))
+    }
+
+    /// A request that was proposed more than once may rightly be stored again after its end.
+    pub fn was_proposed_once(&self, id: &RequestId) -> bool {
+        self.histories
+            .get(id)
+            .is_some_and(|history| history.proposed == 1)
     }
 }
 

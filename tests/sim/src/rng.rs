@@ -1,8 +1,9 @@
 //! The only source of randomness of a simulation, seeded.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -17,12 +18,7 @@ impl SharedRng {
     }
 
     pub fn sample<T>(&self, sample: impl FnOnce(&mut StdRng) -> T) -> T {
-        sample(
-            &mut self
-                .0
-                .lock()
-                .expect("one thread, which does not panic here"),
-        )
+        sample(&mut self.0.lock())
     }
 
     pub fn chance(&self, probability: f64) -> bool {
@@ -38,13 +34,20 @@ impl SharedRng {
         Some(&among[self.sample(|rng| rng.gen_range(0..=last))])
     }
 
+    /// Picks each item with this probability.
+    pub fn subset<T: Clone>(&self, among: &[T], probability: f64) -> Vec<T> {
+        let mut picked = among.to_vec();
+        picked.retain(|_| self.chance(probability));
+        picked
+    }
+
     /// Picks one item with a probability proportional to its weight.
-    pub fn weighted<T: Copy>(&self, among: &[(u32, T)]) -> T {
+    pub fn weighted<T: Clone>(&self, among: &[(u32, T)]) -> T {
         let total: u32 = among.iter().map(|(weight, _)| weight).sum();
         let mut at = self.sample(|rng| rng.gen_range(0..total));
-        for (weight, one) in among {
+        for (weight, item) in among {
             match at.checked_sub(*weight) {
-                None => return *one,
+                None => return item.clone(),
                 Some(rest) => at = rest,
             }
         }

@@ -11,7 +11,7 @@ use crate::invariants::Violation;
 use crate::planted::Planted;
 pub use crate::trace::Fingerprint;
 use crate::trace::Trace;
-use crate::workload::{FUNCTIONS, Operation, id};
+use crate::workload::{FUNCTIONS, id};
 use crate::world::{Action, World, name_of};
 
 /// Timeout for the first leader, in milliseconds. A node that waits for absent peers takes half a
@@ -22,6 +22,9 @@ const BOOTSTRAP_MS: u64 = 60_000;
 /// longest.
 const DRAINED_MS: u64 = 90_000;
 
+/// Time until applied entries are readable, in milliseconds.
+const READABLE_MS: u64 = 100;
+
 #[derive(Default)]
 pub struct Options {
     /// Duration of the faults in milliseconds; 0 derives it from the seed.
@@ -31,7 +34,7 @@ pub struct Options {
     pub planted: Option<Planted>,
     pub scenario: Option<Scenario>,
     /// Destination for printed events.
-    pub shown: Option<Box<dyn Write>>,
+    pub output: Option<Box<dyn Write>>,
 }
 
 /// The result of a seed.
@@ -55,7 +58,9 @@ pub struct Totals {
 }
 
 pub fn run(seed: u64, options: Options) -> Outcome {
-    let trace = options.shown.map_or_else(Trace::default, Trace::shown_on);
+    let trace = options
+        .output
+        .map_or_else(Trace::default, Trace::printing_to);
     let mut world = World::new(seed, options.planted, trace);
     let mut faults = match options.scenario {
         Some(scenario) => Faults::of(&mut world, &scenario),
@@ -66,23 +71,24 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     } else {
         world.rng.within(3000..=15_000)
     };
+
     let violation = simulate(&mut world, &mut faults, steps, options.keyed).err();
+    Outcome {
+        violation: violation.map(|violation| (violation.invariant, violation.problem)),
+        fingerprint: world.trace.fingerprint(),
+        totals: totals(&world),
+    }
+}
+
+fn totals(world: &World) -> Totals {
     let histories = world.oracle.histories.values();
-    let totals = Totals {
-        acknowledged: histories
-            .clone()
-            .filter(|history| history.is_acknowledged)
-            .count() as u64,
+    let acknowledged = histories.clone().filter(|history| history.is_acknowledged);
+    Totals {
+        acknowledged: acknowledged.count() as u64,
         calls: histories.map(|history| u64::from(history.calls)).sum(),
         keyed: world.keyed.ledger.count(),
         simulated_ms: world.now_ms,
         replies: world.oracle.replies.clone(),
-    };
-    let violation = violation.map(|violation| (violation.invariant, violation.problem));
-    Outcome {
-        violation,
-        fingerprint: world.trace.fingerprint(),
-        totals,
     }
 }
 
@@ -97,6 +103,7 @@ fn simulate(
         world.at(after, Action::Start(name_of(ordinal)));
     }
     until(world, BOOTSTRAP_MS, "a cluster", World::is_healthy)?;
+
     world.workload.rate = world.rng.weighted(&[(1, 5.0), (3, 20.0), (1, 80.0)]);
     world.keyed.start(keyed);
     world.watch.is_state_large = keyed > 0;
@@ -104,6 +111,13 @@ fn simulate(
         faults.act(world);
         world.step()?;
     }
+
+    recover(world)?;
+    drain_queues(world)?;
+    world.end()
+}
+
+fn recover(world: &mut World) -> Result<(), Violation> {
     world.end_faults();
     until(
         world,
@@ -111,15 +125,23 @@ fn simulate(
         "a healthy cluster again",
         World::is_healthy,
     )?;
+
     // Keyed clients go on until a queue has room for them, so only the other proposals are awaited.
-    let is_keyed =
-        |(_, operation): &(_, Operation)| matches!(operation.command, Command::Submit { .. });
     until(
         world,
         BOOTSTRAP_MS,
         "an answer to every proposal",
-        |world| world.oracle.pending.values().all(is_keyed),
-    )?;
+        has_only_keyed_proposals,
+    )
+}
+
+fn has_only_keyed_proposals(world: &World) -> bool {
+    let mut pending = world.oracle.pending.values();
+    pending.all(|proposal| matches!(proposal.operation.command, Command::Submit { .. }))
+}
+
+/// Lifts everything that holds requests back, and waits until all are delivered.
+fn drain_queues(world: &mut World) -> Result<(), Violation> {
     for function in FUNCTIONS {
         world.scale(function, 1, 10);
         world.propose_until_done(Command::Pause {
@@ -128,12 +150,12 @@ fn simulate(
         });
     }
     world.propose_until_done(Command::Limits(QueueQuota::default()));
+
     until(world, DRAINED_MS, "empty queues", World::is_quiet)?;
-    // Applied entries are readable a moment later.
-    for _ in 0..100 {
+    for _ in 0..READABLE_MS {
         world.step()?;
     }
-    world.end()
+    Ok(())
 }
 
 fn until(

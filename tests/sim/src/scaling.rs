@@ -10,11 +10,11 @@ pub mod reference;
 pub mod replicas;
 pub mod traces;
 
-use std::fmt::Write;
 use std::num::NonZero;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+
+use parking_lot::Mutex;
 
 use crate::scaling::gateways::{Gateways, Peers};
 use crate::scaling::loads::{LOADS, ScalingLoad};
@@ -30,6 +30,23 @@ pub enum Rule {
     Demand(usize, Peers),
 }
 
+impl Rule {
+    fn gateways(self) -> usize {
+        match self {
+            Self::Demand(gateways, _) => gateways,
+            Self::Kpa | Self::Hpa => 1,
+        }
+    }
+
+    fn autoscaler(self, load: &ScalingLoad, seed: u64) -> Box<dyn Autoscaler> {
+        match self {
+            Self::Kpa => Box::new(Kpa::default()),
+            Self::Hpa => Box::new(Hpa::new(load.metric)),
+            Self::Demand(_, peers) => Box::new(Gateways::new(peers, seed)),
+        }
+    }
+}
+
 /// The demand rule on a single gateway.
 pub const ONE_GATEWAY: Rule = Rule::Demand(
     1,
@@ -42,22 +59,14 @@ pub const ONE_GATEWAY: Rule = Rule::Demand(
 
 /// Simulates one load with one rule, and returns the mean over `seeds` seeds.
 pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> Service {
+    let setup = Setup {
+        gateways: rule.gateways(),
+        ..load.setup
+    };
+
     let mut mean = Service::default();
     for seed in 1..=seeds {
-        let gateways = if let Rule::Demand(gateways, _) = rule {
-            gateways
-        } else {
-            1
-        };
-        let mut autoscaler: Box<dyn Autoscaler> = match rule {
-            Rule::Kpa => Box::new(Kpa::default()),
-            Rule::Hpa => Box::new(Hpa::new(load.metric)),
-            Rule::Demand(_, peers) => Box::new(Gateways::new(peers, seed)),
-        };
-        let setup = Setup {
-            gateways,
-            ..load.setup
-        };
+        let mut autoscaler = rule.autoscaler(load, seed);
         let service = simulate(setup, &(load.arrivals)(seed), autoscaler.as_mut(), seed);
         mean.late += service.late / seeds as f64;
         mean.p99 += service.p99 / seeds as f64;
@@ -70,21 +79,34 @@ pub fn serve(load: &ScalingLoad, rule: Rule, seeds: u64) -> Service {
 /// Serves each load by each rule, on all cores. The results are in the order of the loads.
 pub fn serve_all(loads: &[&ScalingLoad], rules: &[Rule], seeds: u64) -> Vec<Vec<Service>> {
     let results = Mutex::new(vec![vec![Service::default(); rules.len()]; loads.len()]);
+    on_all_cores(loads.len() * rules.len(), |index| {
+        let load = index / rules.len();
+        let rule = index % rules.len();
+        let service = serve(loads[load], rules[rule], seeds);
+        results.lock()[load][rule] = service;
+    });
+    results.into_inner()
+}
+
+/// Calls `task` once for each index below `count`.
+fn on_all_cores(count: usize, task: impl Fn(usize) + Sync) {
     let next = AtomicUsize::new(0);
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
     thread::scope(|scope| {
-        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-            scope.spawn(|| {
-                loop {
-                    let index = next.fetch_add(1, Ordering::Relaxed);
-                    let (load, rule) = (index / rules.len(), index % rules.len());
-                    let Some(one) = loads.get(load) else { return };
-                    let service = serve(one, rules[rule], seeds);
-                    results.lock().expect("no panic while it is held")[load][rule] = service;
-                }
-            });
+        for _ in 0..cores {
+            scope.spawn(|| take_tasks(&next, count, &task));
         }
     });
-    results.into_inner().expect("no panic while it is held")
+}
+
+fn take_tasks(next: &AtomicUsize, count: usize, task: &impl Fn(usize)) {
+    loop {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        if index >= count {
+            return;
+        }
+        task(index);
+    }
 }
 
 /// The tables of `docs/scaling.md`, in Markdown.
@@ -92,26 +114,25 @@ pub fn tables(seeds: u64) -> String {
     let mut text = String::new();
     for group in loads::GROUPS {
         let loads: Vec<&ScalingLoad> = LOADS.iter().filter(|load| load.group == *group).collect();
-        let results = serve_all(&loads, &[Rule::Kpa, Rule::Hpa, ONE_GATEWAY], seeds);
-        let names = loads.iter().map(|load| load.name);
-        table(
-            &mut text,
-            group.title(),
-            &["KPA", "HPA", "SlimFaas"],
-            names.zip(results),
-        );
+        text += &comparison_table(group.title(), &loads, seeds);
     }
     text.push_str(&several_gateways(seeds));
     text
 }
 
-/// Returns a table of the demand rule over all loads, with increasingly unreliable peers.
-fn several_gateways(seeds: u64) -> String {
+/// Returns the demand rule with increasingly unreliable peers, each with its description.
+fn peer_conditions() -> [(&'static str, Rule); 5] {
     let late = Peers {
         delay: 1,
         ..Peers::default()
     };
-    let conditions = [
+    let lossy = Peers { lost: 0.33, ..late };
+    let unstable = Peers {
+        term: Some(60.0),
+        ..lossy
+    };
+
+    [
         ("one gateway", ONE_GATEWAY),
         ("two gateways", Rule::Demand(2, Peers::default())),
         (
@@ -120,80 +141,69 @@ fn several_gateways(seeds: u64) -> String {
         ),
         (
             "the same, and a third of the messages is lost",
-            Rule::Demand(2, Peers { lost: 0.33, ..late }),
+            Rule::Demand(2, lossy),
         ),
         (
             "the same, and the leader changes each minute",
-            Rule::Demand(
-                2,
-                Peers {
-                    lost: 0.33,
-                    term: Some(60.0),
-                    ..late
-                },
-            ),
+            Rule::Demand(2, unstable),
         ),
-    ];
+    ]
+}
+
+/// Returns a table of the demand rule over all loads, for each of the [`peer_conditions`].
+fn several_gateways(seeds: u64) -> String {
+    let conditions = peer_conditions();
     let rules = conditions.map(|(_, rule)| rule);
     let results = serve_all(&LOADS.iter().collect::<Vec<_>>(), &rules, seeds);
+
     let mut text = "| gateways | late | replica-hours | changes |\n|---|---|---|---|\n".to_owned();
     for (index, (name, _)) in conditions.iter().enumerate() {
         let all = total(results.iter().map(|row| row[index]));
-        let Service {
-            late,
-            replica_hours,
-            changes,
-            ..
-        } = all;
-        writeln!(
-            text,
-            "| {name} | {:.1} % | {replica_hours:.1} | {changes:.0} |",
-            100.0 * late
-        )
-        .expect("a string grows");
+        text += &format!(
+            "| {name} | {:.1} % | {:.1} | {:.0} |\n",
+            100.0 * all.late,
+            all.replica_hours,
+            all.changes
+        );
     }
     text
 }
 
-fn table<'a>(
-    text: &mut String,
-    title: &str,
-    rules: &[&str],
-    rows: impl Iterator<Item = (&'a str, Vec<Service>)>,
-) {
-    let rows: Vec<_> = rows.collect();
-    let columns = rules.iter().map(|rule| format!(" {rule} |"));
-    writeln!(text, "| {title} |{}", columns.collect::<String>()).expect("a string grows");
-    writeln!(text, "|---|{}", "---|".repeat(rules.len())).expect("a string grows");
-    for (name, services) in &rows {
-        let cells = services.iter().map(
-            |Service {
-                 late,
-                 p99,
-                 replica_hours,
-                 changes,
-             }| {
-                format!(
-                    " {:.1} % · {p99:.1} s · {replica_hours:.1} · {changes:.0} |",
-                    100.0 * late
-                )
-            },
-        );
-        writeln!(text, "| {name} |{}", cells.collect::<String>()).expect("a string grows");
+/// Returns a table with a row for each load and a column for each rule.
+fn comparison_table(title: &str, loads: &[&ScalingLoad], seeds: u64) -> String {
+    let rules = [Rule::Kpa, Rule::Hpa, ONE_GATEWAY];
+    let results = serve_all(loads, &rules, seeds);
+
+    let mut text = format!("| {title} | KPA | HPA | SlimFaas |\n|---|---|---|---|\n");
+    for (load, services) in loads.iter().zip(&results) {
+        let cells: String = services.iter().map(load_cell).collect();
+        text += &format!("| {} |{cells}\n", load.name);
     }
-    let totals = (0..rules.len()).map(|rule| {
-        let Service {
-            late,
-            replica_hours,
-            changes,
-            ..
-        } = total(rows.iter().map(|(_, services)| services[rule]));
-        format!(
-            " {:.1} % · {replica_hours:.1} h · {changes:.0} |",
-            100.0 * late
-        )
-    });
-    writeln!(text, "| **all** |{}\n", totals.collect::<String>()).expect("a string grows");
+
+    text += "| **all** |";
+    for rule in 0..rules.len() {
+        text += &total_cell(&total(results.iter().map(|services| services[rule])));
+    }
+    text + "\n\n"
+}
+
+fn load_cell(service: &Service) -> String {
+    format!(
+        " {:.1} % · {:.1} s · {:.1} · {:.0} |",
+        100.0 * service.late,
+        service.p99,
+        service.replica_hours,
+        service.changes
+    )
+}
+
+fn total_cell(total: &Service) -> String {
+    format!(
+        " {:.1} % · {:.1} h · {:.0} |",
+        100.0 * total.late,
+        total.replica_hours,
+        total.changes
+    )
 }
 
 /// Sums replica-hours and changes over all loads, and averages the fraction of late calls.

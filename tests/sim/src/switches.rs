@@ -13,11 +13,27 @@ use slimfaas_model::switch::{ClosingOutcome, SliceMode, Switch, SwitchInput};
 const STEP: Duration = Duration::from_millis(250);
 const IDLE_TIMEOUT: u32 = 4;
 const NODES: usize = 2;
-/// Maximum lag of a watch.
-const WATCH_LAG: u32 = 6;
-/// Maximum pause of kube-proxy, and of an agent.
-const PROXY_PAUSE: u32 = 20;
-const AGENT_PAUSE: u32 = 80;
+/// Maximum lag of a watch that does not stall.
+const USUAL_LAG: u32 = 2;
+const GATEWAY_STALLS: Stalls = Stalls { one_in: 5, max: 6 };
+const PROXY_STALLS: Stalls = Stalls { one_in: 5, max: 20 };
+const AGENT_STALLS: Stalls = Stalls {
+    one_in: 200,
+    max: 80,
+};
+/// A burst of calls lasts until connections go straight to the pod again.
+const BURST: u32 = 56;
+/// Equally likely delays of a SYN: none, or those of one or two retransmissions.
+const SYN_DELAYS: [u32; 5] = [0, 0, 0, 4, 12];
+const CALL_DURATION_MAX: u32 = 24;
+const MEAN_TERM: u32 = 1000;
+const ELECTION_MAX: u32 = 60;
+
+/// How often a watch stalls, and for how long at most.
+struct Stalls {
+    one_in: u32,
+    max: u32,
+}
 
 /// A defect that the invariant must reveal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +70,30 @@ struct Objects {
 struct Watcher {
     seen: Objects,
     until: u32,
+}
+
+impl Watcher {
+    /// Copies the objects if an update is due, and returns whether it was.
+    fn follow(&mut self, now: u32, objects: Objects, stalls: &Stalls, rng: &mut FastRng) -> bool {
+        if now < self.until {
+            return false;
+        }
+
+        let lag = if rng.one_in(stalls.one_in) {
+            stalls.max
+        } else {
+            USUAL_LAG
+        };
+        self.seen = objects;
+        self.until = now + 1 + rng.below(lag);
+        true
+    }
+}
+
+struct PodConnection {
+    pod: u32,
+    arrives_at: u32,
+    ends_at: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -94,8 +134,7 @@ struct SwitchWorld {
     agents: [Watcher; NODES],
     reports: [AgentReport; NODES],
     gateway: Watcher,
-    /// Connections to pods: their pod, and the times of their arrival and their response.
-    connections: VecDeque<(u32, u32, u32)>,
+    connections: VecDeque<PodConnection>,
     /// The latest use that the first node's kernel has counted, and the latest that the leader
     /// knows.
     counted_at: u32,
@@ -112,53 +151,64 @@ struct SwitchWorld {
 
 /// Simulates until `switches` closings have stopped a pod, or a call is lost.
 pub fn run(seed: u64, switches: u64, bug: Option<SwitchBug>) -> SwitchCounts {
-    let objects = Objects {
-        mode: SliceMode::Standby,
-        pod: Some(0),
-    };
-    let watcher = Watcher {
-        seen: objects,
-        until: 0,
-    };
-    let mut world = SwitchWorld {
-        rng: FastRng(seed),
-        bug,
-        now: 0,
-        objects,
-        has_replicas: true,
-        reconciles_at: 0,
-        stops_at: 0,
-        proxies: [watcher; NODES],
-        agents: [watcher; NODES],
-        reports: [AgentReport {
-            at: 0,
-            mode: objects.mode,
-        }; NODES],
-        gateway: watcher,
-        connections: VecDeque::new(),
-        counted_at: 0,
-        used_at: 0,
-        waiting: 0,
-        next_call: 1,
-        burst_until: 0,
-        switch: None,
-        leads_from: 0,
-        stop: None,
-        counts: SwitchCounts::default(),
-    };
+    let mut world = SwitchWorld::new(seed, bug);
     while world.counts.closings[ClosingOutcome::Done as usize] < switches && world.counts.lost == 0
     {
         world.now += 1;
         world.reconcile();
         world.watch();
         world.call();
-        world.serve();
+        world.serve_connections();
+        world.forward_waiting_calls();
         world.lead();
     }
     world.counts
 }
 
 impl SwitchWorld {
+    fn new(seed: u64, bug: Option<SwitchBug>) -> Self {
+        let objects = Objects {
+            mode: SliceMode::Standby,
+            pod: Some(0),
+        };
+        let watcher = Watcher {
+            seen: objects,
+            until: 0,
+        };
+        let report = AgentReport {
+            at: 0,
+            mode: objects.mode,
+        };
+
+        Self {
+            rng: FastRng(seed),
+            bug,
+            now: 0,
+            objects,
+            has_replicas: true,
+            reconciles_at: 0,
+            stops_at: 0,
+            proxies: [watcher; NODES],
+            agents: [watcher; NODES],
+            reports: [report; NODES],
+            gateway: watcher,
+            connections: VecDeque::new(),
+            counted_at: 0,
+            used_at: 0,
+            waiting: 0,
+            next_call: 1,
+            burst_until: 0,
+            switch: None,
+            leads_from: 0,
+            stop: None,
+            counts: SwitchCounts::default(),
+        }
+    }
+
+    fn has_bug(&self, bug: SwitchBug) -> bool {
+        self.bug == Some(bug)
+    }
+
     fn reconcile(&mut self) {
         if self.now == self.stops_at {
             self.objects.pod = None;
@@ -169,37 +219,37 @@ impl SwitchWorld {
     }
 
     fn scale(&mut self, has_replicas: bool) {
-        if self.now < self.reconciles_at && !self.has_replicas && self.rng.one_in(2) {
+        // The controller may still act on a scale-down that is being reverted.
+        let is_stopping = self.now < self.reconciles_at && !self.has_replicas;
+        if is_stopping && self.rng.one_in(2) {
             self.stops_at = self.reconciles_at;
         }
-        (self.has_replicas, self.reconciles_at) = (has_replicas, self.now + 1 + self.rng.below(8));
+
+        self.has_replicas = has_replicas;
+        self.reconciles_at = self.now + 1 + self.rng.below(8);
     }
 
     fn watch(&mut self) {
-        let (now, objects, rng) = (self.now, self.objects, &mut self.rng);
-        let mut follow = |watcher: &mut Watcher, pause: u32, rarity: u32| {
-            let is_due = now >= watcher.until;
-            if is_due {
-                let lag = if rng.one_in(rarity) { pause } else { 2 };
-                *watcher = Watcher {
-                    seen: objects,
-                    until: now + 1 + rng.below(lag),
-                };
-            }
-            is_due
-        };
-        follow(&mut self.gateway, WATCH_LAG, 5);
+        let Self { now, objects, .. } = *self;
+        self.gateway
+            .follow(now, objects, &GATEWAY_STALLS, &mut self.rng);
+
         for node in 0..NODES {
-            follow(&mut self.proxies[node], PROXY_PAUSE, 5);
-            if follow(&mut self.agents[node], AGENT_PAUSE, 200) {
-                self.reports[node] = AgentReport {
-                    at: now,
-                    mode: objects.mode,
-                };
-                if node == 0 && self.bug != Some(SwitchBug::NoCount) {
-                    self.used_at = self.used_at.max(self.counted_at);
-                }
+            self.proxies[node].follow(now, objects, &PROXY_STALLS, &mut self.rng);
+            let is_updated = self.agents[node].follow(now, objects, &AGENT_STALLS, &mut self.rng);
+            if is_updated {
+                self.receive_report(node);
             }
+        }
+    }
+
+    fn receive_report(&mut self, node: usize) {
+        self.reports[node] = AgentReport {
+            at: self.now,
+            mode: self.objects.mode,
+        };
+        if node == 0 && !self.has_bug(SwitchBug::NoCount) {
+            self.used_at = self.used_at.max(self.counted_at);
         }
     }
 
@@ -207,98 +257,141 @@ impl SwitchWorld {
         if self.now < self.next_call {
             return;
         }
-        // A burst lasts until connections go straight to the pod again.
+        self.counts.calls += 1;
+        self.schedule_next_call();
+
+        let Some(pod) = self.route() else {
+            self.waiting += 1;
+            return;
+        };
+        let arrives_at = self.now + SYN_DELAYS[self.rng.below(SYN_DELAYS.len() as u32) as usize];
+        self.connections.push_back(PodConnection {
+            pod,
+            arrives_at,
+            ends_at: arrives_at + 1 + self.rng.below(CALL_DURATION_MAX),
+        });
+    }
+
+    fn schedule_next_call(&mut self) {
         if self.now >= self.burst_until + 2 * IDLE_TIMEOUT && self.rng.one_in(4) {
-            self.burst_until = self.now + 56;
+            self.burst_until = self.now + BURST;
         }
+
         let gap = if self.now < self.burst_until {
             IDLE_TIMEOUT - 1
         } else {
             16 * IDLE_TIMEOUT
         };
-        (self.next_call, self.counts.calls) =
-            (self.now + 1 + self.rng.below(gap), self.counts.calls + 1);
+        self.next_call = self.now + 1 + self.rng.below(gap);
+    }
+
+    /// Returns the pod that a connection from a random node goes to, or `None` for the gateway.
+    fn route(&mut self) -> Option<u32> {
         let node = self.rng.below(NODES as u32) as usize;
-        let is_redirected = self.agents[node].seen.mode != SliceMode::Standby
-            && self.bug != Some(SwitchBug::NoRedirect);
+        let should_redirect = self.agents[node].seen.mode != SliceMode::Standby;
+        if should_redirect && !self.has_bug(SwitchBug::NoRedirect) {
+            return None;
+        }
+
+        // Outside of standby, kube-proxy chooses between the pod and the gateway.
         let Objects { mode, pod } = self.proxies[node].seen;
-        let is_direct = !is_redirected && (mode == SliceMode::Standby || self.rng.one_in(2));
-        match pod.filter(|_| is_direct) {
-            Some(pod) => {
-                let arrival = self.now + [0, 0, 0, 4, 12][self.rng.below(5) as usize];
-                self.connections
-                    .push_back((pod, arrival, arrival + 1 + self.rng.below(24)));
-            }
-            None => self.waiting += 1,
+        if mode == SliceMode::Standby || self.rng.one_in(2) {
+            pod
+        } else {
+            None
         }
     }
 
-    fn serve(&mut self) {
-        let (now, pod) = (self.now, self.objects.pod);
-        self.connections.retain(|(.., end)| *end > now);
-        for (to, ..) in self
-            .connections
-            .iter()
-            .filter(|(_, arrival, _)| *arrival <= now)
-        {
-            self.counted_at = now;
-            self.counts.lost += u64::from(pod != Some(*to));
+    fn serve_connections(&mut self) {
+        self.connections
+            .retain(|connection| connection.ends_at > self.now);
+        for connection in &self.connections {
+            if connection.arrives_at > self.now {
+                continue;
+            }
+            self.counted_at = self.now;
+            if self.objects.pod != Some(connection.pod) {
+                self.counts.lost += 1;
+            }
         }
+    }
+
+    fn forward_waiting_calls(&mut self) {
         if self.waiting == 0 {
             return;
         }
-        self.used_at = now;
+
+        self.used_at = self.now;
         if !self.has_replicas {
             self.scale(true);
         }
-        let holds = matches!(self.gateway.seen.mode, SliceMode::Closing(_))
-            && self.bug != Some(SwitchBug::NoHold);
+
+        let is_closing = matches!(self.gateway.seen.mode, SliceMode::Closing(_));
+        if is_closing && !self.has_bug(SwitchBug::NoHold) {
+            return;
+        }
+
         // A gateway tries again if a pod refuses the connection.
-        if let Some(to) = self
-            .gateway
-            .seen
-            .pod
-            .filter(|to| !holds && self.objects.pod == Some(*to))
+        if let Some(pod) = self.gateway.seen.pod
+            && self.objects.pod == Some(pod)
         {
             self.waiting = 0;
-            self.connections.push_back((to, now, now + 2));
+            self.connections.push_back(PodConnection {
+                pod,
+                arrives_at: self.now,
+                ends_at: self.now + 2,
+            });
         }
     }
 
     fn lead(&mut self) {
-        if self.rng.one_in(1000) {
-            (self.switch, self.stop, self.leads_from) =
-                (None, None, self.now + 1 + self.rng.below(60));
+        // A new leader starts without the state of the previous one.
+        if self.rng.one_in(MEAN_TERM) {
+            self.switch = None;
+            self.stop = None;
+            self.leads_from = self.now + 1 + self.rng.below(ELECTION_MAX);
         }
         if self.now < self.leads_from {
             return;
         }
+
         let is_needed = self.now < self.used_at + IDLE_TIMEOUT;
-        if !is_needed && self.has_replicas && self.objects.pod.is_some() && self.stop.is_none() {
-            self.stop = Some(self.now.into());
+        let is_running = self.has_replicas && self.objects.pod.is_some();
+        if is_running && !is_needed {
+            self.stop.get_or_insert(self.now.into());
         }
-        let confirmed = |report: &AgentReport| {
-            (Some(report.mode) == self.stop.map(SliceMode::Closing)).then_some(report.at)
-        };
-        let reported_at = self.reports.iter().map(confirmed).min().flatten();
-        let input = SwitchInput {
+
+        let used_at = if is_needed { self.now } else { self.used_at };
+        self.step_switch(SwitchInput {
             now: STEP * self.now,
             has_replicas: self.has_replicas,
             has_ready_pod: self.objects.pod.is_some(),
             stop: self.stop,
-            used_at: STEP * if is_needed { self.now } else { self.used_at },
-            reported_at: if self.bug == Some(SwitchBug::NoConfirmation) {
-                Some(self.now)
-            } else {
-                reported_at
-            }
-            .map(|at| STEP * at),
-        };
+            used_at: STEP * used_at,
+            reported_at: self.confirmed_at().map(|at| STEP * at),
+        });
+    }
+
+    /// Returns the time of the oldest report, if all agents have confirmed the current closing.
+    fn confirmed_at(&self) -> Option<u32> {
+        if self.has_bug(SwitchBug::NoConfirmation) {
+            return Some(self.now);
+        }
+
+        let closing = SliceMode::Closing(self.stop?);
+        if self.reports.iter().any(|report| report.mode != closing) {
+            return None;
+        }
+        self.reports.iter().map(|report| report.at).min()
+    }
+
+    fn step_switch(&mut self, input: SwitchInput) {
         let switch = self
             .switch
             .get_or_insert(Switch::resume(self.objects.mode, input.now));
         let outcome = switch.step(&input);
         self.objects.mode = switch.mode();
+
         if let Some(outcome) = outcome {
             self.counts.closings[outcome as usize] += 1;
             self.stop = None;

@@ -11,7 +11,7 @@ pub struct Trace {
     hasher: crc32fast::Hasher,
     count: u64,
     /// Destination for printed events.
-    shown: Option<Box<dyn Write>>,
+    output: Option<Box<dyn Write>>,
 }
 
 /// The result of a trace.
@@ -23,9 +23,9 @@ pub struct Fingerprint {
 }
 
 impl Trace {
-    pub fn shown_on(out: impl Write + 'static) -> Self {
+    pub fn printing_to(out: impl Write + 'static) -> Self {
         Self {
-            shown: Some(Box::new(out)),
+            output: Some(Box::new(out)),
             ..Self::default()
         }
     }
@@ -34,8 +34,9 @@ impl Trace {
         let text = format!("{now_ms:>7} {event:?}\n");
         self.hasher.update(text.as_bytes());
         self.count += 1;
-        if let Some(shown) = &mut self.shown {
-            let _closed = shown.write_all(text.as_bytes()).is_err();
+        if let Some(output) = &mut self.output {
+            // A closed output is no reason to fail.
+            let _ = output.write_all(text.as_bytes());
         }
     }
 
@@ -45,6 +46,7 @@ impl Trace {
             crate::network::Content::Answer(bytes) => (2, bytes),
             crate::network::Content::Refused => (3, &[]),
         };
+
         self.hasher.update(&now_ms.to_be_bytes());
         self.hasher.update(&[kind]);
         self.hasher.update(&packet.from.port().to_be_bytes());

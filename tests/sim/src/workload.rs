@@ -49,7 +49,7 @@ pub enum OperationKind {
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub request_id: RequestId,
-    pub what: OperationKind,
+    pub kind: OperationKind,
     pub command: Command,
     pub timeout: Duration,
 }
@@ -84,6 +84,19 @@ enum Kind {
     DeleteRun,
 }
 
+const KIND_WEIGHTS: &[(u32, Kind)] = &[
+    (80, Kind::New),
+    (5, Kind::Again),
+    (3, Kind::Delete),
+    (3, Kind::Replay),
+    (1, Kind::ReplayAll),
+    (2, Kind::Pause),
+    (2, Kind::Bulk),
+    (1, Kind::Limits),
+    (8, Kind::Run),
+    (1, Kind::DeleteRun),
+];
+
 impl Workload {
     pub fn new(rng: SharedRng) -> Self {
         Self {
@@ -100,37 +113,12 @@ impl Workload {
         if !self.rng.chance(self.rate / 1000.0) {
             return None;
         }
-        let kind = self.rng.weighted(&[
-            (80, Kind::New),
-            (5, Kind::Again),
-            (3, Kind::Delete),
-            (3, Kind::Replay),
-            (1, Kind::ReplayAll),
-            (2, Kind::Pause),
-            (2, Kind::Bulk),
-            (1, Kind::Limits),
-            (8, Kind::Run),
-            (1, Kind::DeleteRun),
-        ]);
-        let operation = match kind {
+
+        let operation = match self.rng.weighted(KIND_WEIGHTS) {
             Kind::New => self.enqueue(),
             Kind::Again => self.rng.one_of(&self.recent).cloned()?,
-            Kind::Delete => {
-                let request_id = self.rng.one_of(&self.recent)?.request_id;
-                self.about(
-                    request_id,
-                    OperationKind::Delete,
-                    Command::Delete(request_id),
-                )
-            }
-            Kind::Replay => {
-                let request_id = self.rng.one_of(&self.recent)?.request_id;
-                self.about(
-                    request_id,
-                    OperationKind::Replay,
-                    Command::Replay(request_id),
-                )
-            }
+            Kind::Delete => self.about_recent(OperationKind::Delete, Command::Delete)?,
+            Kind::Replay => self.about_recent(OperationKind::Replay, Command::Replay)?,
             Kind::ReplayAll => self.other(Command::ReplayAll {
                 function: id("scratch"),
                 max: 10,
@@ -139,36 +127,49 @@ impl Workload {
                 function: self.function(),
                 paused: self.rng.chance(0.5),
             }),
-            Kind::Bulk if self.rng.chance(0.5) => self.other(Command::Purge {
-                function: id("scratch"),
-                max: 5,
-            }),
-            Kind::Bulk => self.other(Command::DeleteDead {
-                function: id("scratch"),
-                max: 5,
-            }),
-            Kind::Limits => {
-                let function_requests = if self.rng.chance(0.5) { 20 } else { 1000 };
-                self.other(Command::Limits(QueueQuota {
-                    function_requests,
-                    ..QueueQuota::default()
-                }))
-            }
+            Kind::Bulk => self.delete_in_bulk(),
+            Kind::Limits => self.change_quota(),
             Kind::Run => self.run(),
-            Kind::DeleteRun => {
-                let run = *self.rng.one_of(&self.recent_runs)?;
-                self.about(
-                    NO_REQUEST,
-                    OperationKind::DeleteRun(run),
-                    Command::Job(JobCommand::Delete { id: run }),
-                )
-            }
+            Kind::DeleteRun => self.delete_run()?,
         };
         Some(operation)
     }
 
+    /// Returns an operation on one of the recent requests, if there is any.
+    fn about_recent(
+        &self,
+        kind: OperationKind,
+        command: fn(RequestId) -> Command,
+    ) -> Option<Operation> {
+        let request_id = self.rng.one_of(&self.recent)?.request_id;
+        Some(self.about(request_id, kind, command(request_id)))
+    }
+
+    fn delete_in_bulk(&self) -> Operation {
+        let function = id("scratch");
+        if self.rng.chance(0.5) {
+            self.other(Command::Purge { function, max: 5 })
+        } else {
+            self.other(Command::DeleteDead { function, max: 5 })
+        }
+    }
+
+    fn change_quota(&self) -> Operation {
+        let function_requests = if self.rng.chance(0.5) { 20 } else { 1000 };
+        self.other(Command::Limits(QueueQuota {
+            function_requests,
+            ..QueueQuota::default()
+        }))
+    }
+
+    fn delete_run(&self) -> Option<Operation> {
+        let id = *self.rng.one_of(&self.recent_runs)?;
+        let command = Command::Job(JobCommand::Delete { id });
+        Some(self.about(NO_REQUEST, OperationKind::DeleteRun(id), command))
+    }
+
     /// A caller without a successful reply may repeat its request.
-    pub fn asks_again(&self) -> bool {
+    pub fn retries(&self) -> bool {
         self.rng.chance(0.5)
     }
 
@@ -208,12 +209,14 @@ impl Workload {
         let number = self.count;
         let entropy = self.rng.sample(|rng| rng.r#gen());
         let request_id = RequestId::new(number, entropy);
+
         let retries = self.rng.weighted(&[(2, 0), (4, 1), (4, 3)]);
         let policy = Policy {
             timeout_ms: self.rng.within(300..=2000),
             retry_delays_ms: (0..retries).map(|_| self.rng.within(0..=400)).collect(),
             retry_statuses: vec![500],
         };
+
         let body = QueuedBody::Inline(body_of(number));
         let request = PayloadHead::new("POST", &format!("/{number}"), &[]).with_body(&body);
         let deletable = &*function.name == "scratch";
@@ -225,12 +228,13 @@ impl Workload {
             position: LogPosition::default(),
             body_file: None,
         };
-        let what = OperationKind::Enqueue {
+
+        let kind = OperationKind::Enqueue {
             number,
             retries,
             deletable,
         };
-        self.about(request_id, what, Command::Enqueue(enqueue))
+        self.about(request_id, kind, Command::Enqueue(enqueue))
     }
 
     fn run(&mut self) -> Operation {
@@ -240,6 +244,7 @@ impl Workload {
             self.recent_runs.remove(0);
         }
         self.recent_runs.push(id);
+
         // All runs use the job's own specification.
         let spec = Bytes::from_static(b"{}");
         let run = NewRun {
@@ -257,20 +262,19 @@ impl Workload {
         )
     }
 
-    fn about(&self, request_id: RequestId, what: OperationKind, command: Command) -> Operation {
+    fn about(&self, request_id: RequestId, kind: OperationKind, command: Command) -> Operation {
         let timeout = Duration::from_millis(self.rng.within(500..=10_000));
         Operation {
             request_id,
-            what,
+            kind,
             command,
             timeout,
         }
     }
 
     fn function(&self) -> FunctionId {
-        id(self
-            .rng
-            .weighted(&[(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])]))
+        let weights = [(4, FUNCTIONS[0]), (3, FUNCTIONS[1]), (1, FUNCTIONS[2])];
+        id(self.rng.weighted(&weights))
     }
 }
 
@@ -286,22 +290,24 @@ pub fn id(name: &str) -> FunctionId {
     FunctionId::new("demo", name)
 }
 
-/// Describes a function with `replicas` replicas of `per_pod` slots each.
-pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
-    let pod = |number: u64| Pod {
-        name: format!("{name}-{number}").into(),
-        url: Some(BaseUrl::http(Address::Host(
-            format!("{name}-{number}").into(),
-            80,
-        ))),
+fn pod(function: &str, number: u64) -> Pod {
+    let name = format!("{function}-{number}");
+    Pod {
+        name: name.as_str().into(),
+        url: Some(BaseUrl::http(Address::Host(name.into(), 80))),
         direct_url: None,
         state: PodState::Ready,
         message: None,
-    };
+    }
+}
+
+/// Describes a function with `replicas` replicas of `per_pod` slots each.
+pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
     let concurrency = ConcurrencyLimits {
         per_pod: Some(per_pod),
         ..ConcurrencyLimits::default()
     };
+
     FunctionReport {
         id: id(name),
         kind: WorkloadKind::Deployment,
@@ -314,6 +320,6 @@ pub fn report(name: &str, replicas: u64, per_pod: u32) -> FunctionReport {
         image: None,
         replicas_requested: u32::try_from(replicas).expect("a handful"),
         autoscaler: None,
-        pods: (0..replicas).map(pod).collect(),
+        pods: (0..replicas).map(|number| pod(name, number)).collect(),
     }
 }

@@ -2,14 +2,13 @@
 //!
 //! The simulation uses neither real time nor any randomness except the seed's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use slimfaas_model::peer::{DesiredNodes, Peer};
 use slimfaas_store::Entropy;
-use slimfaas_store::state::jobs::plan::{JobRun, RunPhase};
+use slimfaas_store::state::jobs::plan::RunPhase;
 use slimfaas_store::state::queue::command::Command;
 use slimfaas_store::test_util::disk::SimulatedDisk;
 use tokio::sync::watch;
@@ -54,21 +53,33 @@ pub struct GatewayPod {
 
 impl GatewayPod {
     fn new(planted: Option<Planted>) -> Self {
-        let lies = planted == Some(Planted::LyingDisks);
-        Self {
-            disk: if lies {
-                SimulatedDisk::ignoring_syncs()
-            } else {
-                SimulatedDisk::default()
-            },
-            ..Self::default()
+        let mut pod = Self::default();
+        if planted == Some(Planted::LyingDisks) {
+            pod.disk = SimulatedDisk::ignoring_syncs();
         }
+        pod
+    }
+
+    fn prepare_start(&mut self, planted: Option<Planted>) {
+        if planted == Some(Planted::OldDisks) {
+            self.former_disk = self.disk.copy();
+        }
+        self.disk.set_full(self.disk_conditions.borrow().is_full);
+        self.paused_until = None;
+        self.ends_by = None;
     }
 
     fn change_disk(&self, change: impl FnOnce(&mut DiskConditions)) {
         self.disk_conditions.send_modify(change);
         self.disk.set_full(self.disk_conditions.borrow().is_full);
     }
+}
+
+/// Whether the next process finds the disk of a killed one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DiskFate {
+    Kept,
+    Lost,
 }
 
 /// Something that happens at a later time.
@@ -79,9 +90,9 @@ pub enum Action {
     List(Arc<str>),
     /// A node gets a function's number of replicas.
     Report(Arc<str>, &'static str),
-    Ask(Box<Operation>),
+    Propose(Box<Operation>),
     /// A node gets the list of runs.
-    ShowRuns(Arc<str>),
+    ReportRuns(Arc<str>),
     /// The faults of the network and the disks end.
     Heal,
 }
@@ -121,13 +132,10 @@ impl World {
     pub fn new(seed: u64, planted: Option<Planted>, trace: Trace) -> Self {
         let rng = SharedRng::new(seed);
         Entropy::seed(rng.within(0..=u64::MAX));
-        let functions = Functions {
-            rng: rng.clone(),
-            are_healthy: Arc::new(AtomicBool::new(false)),
-        };
         let journal = Journal::default();
         let mut network = Network::new(rng.clone());
         network.invents_answers = planted == Some(Planted::InventedAnswers);
+
         Self {
             now_ms: 1,
             size: 0,
@@ -137,7 +145,7 @@ impl World {
             keyed: KeyedClients::new(rng.clone(), planted),
             oracle: Oracle::default(),
             trace,
-            functions,
+            functions: Functions::new(rng.clone()),
             runs: Runs::new(&rng, &journal, planted),
             journal,
             watch: Watch::default(),
@@ -162,27 +170,45 @@ impl World {
     /// long steps suit only an idle cluster.
     pub fn step_by(&mut self, millis: u64) -> Result<(), Violation> {
         self.now_ms += millis;
-        let rest = self.later.split_off(&(self.now_ms + 1, 0));
-        for action in std::mem::replace(&mut self.later, rest).into_values() {
-            self.act(action);
+        self.run_due_actions();
+        self.propose_new_operations();
+
+        let have_runs_changed = self.runs.step(self.now_ms);
+        if have_runs_changed {
+            for name in self.running() {
+                self.report_runs(name);
+            }
         }
-        if let Some(operation) = self.workload.next_operation() {
-            self.ask(operation);
-        }
-        for operation in self.keyed.step(self.now_ms, &mut self.workload) {
-            self.ask(operation);
-        }
-        if self.runs.step(self.now_ms) {
-            self.running()
-                .into_iter()
-                .for_each(|name| self.show_runs(name));
-        }
+
         for packet in self.network.arrived(self.now_ms) {
             self.deliver(packet);
         }
         self.run_nodes();
+        self.kill_overdue_nodes();
+
         self.settle_events()?;
-        self.come_back_from_stop();
+        self.restart_after_stop_all();
+        self.check_nodes()
+    }
+
+    fn run_due_actions(&mut self) {
+        let later = self.later.split_off(&(self.now_ms + 1, 0));
+        let due = std::mem::replace(&mut self.later, later);
+        for action in due.into_values() {
+            self.act(action);
+        }
+    }
+
+    fn propose_new_operations(&mut self) {
+        if let Some(operation) = self.workload.next_operation() {
+            self.propose(operation);
+        }
+        for operation in self.keyed.step(self.now_ms, &mut self.workload) {
+            self.propose(operation);
+        }
+    }
+
+    fn check_nodes(&mut self) -> Result<(), Violation> {
         for pod in self.pods.values() {
             let Some(node) = &pod.node else { continue };
             self.watch.node(node, &self.oracle)?;
@@ -205,39 +231,22 @@ impl World {
 
     fn act(&mut self, action: Action) {
         match action {
-            // The call may have timed out.
-            Action::Start(name) if (0..self.size).any(|ordinal| name_of(ordinal) == name) => {
-                self.start(&name)
+            Action::Start(name) => {
+                // The cluster may have shrunk meanwhile.
+                if self.desired_names().any(|desired| desired == name) {
+                    self.start(&name);
+                }
             }
-            Action::Start(_) => {}
             Action::Stop(name) => {
-                if let (Some(Planted::LeavingStops), Some(node)) = (self.planted, self.node(&name))
-                {
-                    let others = (0..self.size).map(name_of).filter(|other| *other != name);
-                    node.desired.send_replace(DesiredNodes::named(others));
+                if self.planted == Some(Planted::LeavingStops) {
+                    self.pretend_scale_down(&name);
                 }
                 self.stop(&name);
             }
-            Action::List(name) => {
-                if let Some(node) = self.node(&name) {
-                    node.peers
-                        .send_replace(self.listed.values().cloned().collect());
-                    if !self.is_stopping_all() {
-                        node.desired
-                            .send_replace(DesiredNodes::named((0..self.size).map(name_of)));
-                    }
-                }
-            }
-            Action::Report(name, function) => {
-                if let (Some(node), Some((replicas, per_pod))) =
-                    (self.node(&name), self.replicas.get(function))
-                {
-                    node.registry
-                        .put(workload::report(function, *replicas, *per_pod));
-                }
-            }
-            Action::Ask(operation) => self.ask(*operation),
-            Action::ShowRuns(name) => {
+            Action::List(name) => self.send_peers(&name),
+            Action::Report(name, function) => self.send_report(&name, function),
+            Action::Propose(operation) => self.propose(*operation),
+            Action::ReportRuns(name) => {
                 if let Some(node) = self.node(&name) {
                     node.runs.send_replace(Some(self.runs.seen()));
                 }
@@ -246,23 +255,50 @@ impl World {
         }
     }
 
+    fn desired_names(&self) -> impl Iterator<Item = Arc<str>> {
+        (0..self.size).map(name_of)
+    }
+
+    fn pretend_scale_down(&self, name: &str) {
+        let Some(node) = self.node(name) else { return };
+        let others = self.desired_names().filter(|other| **other != *name);
+        node.desired.send_replace(DesiredNodes::named(others));
+    }
+
+    fn send_peers(&self, name: &str) {
+        let Some(node) = self.node(name) else { return };
+        node.peers
+            .send_replace(self.listed.values().cloned().collect());
+        if !self.is_stopping_all() {
+            node.desired
+                .send_replace(DesiredNodes::named(self.desired_names()));
+        }
+    }
+
+    fn send_report(&self, name: &str, function: &str) {
+        let Some(node) = self.node(name) else { return };
+        let (replicas, per_pod) = self.replicas[function];
+        node.registry
+            .put(workload::report(function, replicas, per_pod));
+    }
+
+    /// The running nodes, by name.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.pods.values().filter_map(|pod| pod.node.as_ref())
+    }
+
     pub fn node(&self, name: &str) -> Option<&Node> {
         self.pods.get(name).and_then(|pod| pod.node.as_ref())
     }
 
     pub fn running(&self) -> Vec<Arc<str>> {
-        self.pods
-            .iter()
-            .filter(|(_, pod)| pod.node.is_some())
-            .map(|(name, _)| Arc::clone(name))
-            .collect()
+        self.nodes().map(|node| Arc::clone(&node.name)).collect()
     }
 
     /// The node that considers itself the leader; of several, the one with the latest term.
     pub fn leader(&self) -> Option<Arc<str>> {
-        let nodes = self.pods.values().filter_map(|pod| pod.node.as_ref());
-        let leaders = nodes.filter(|node| node.store.role().borrow().leads);
-        leaders
+        self.nodes()
+            .filter(|node| node.store.role().borrow().leads)
             .max_by_key(|node| node.store.role().borrow().term)
             .map(|node| Arc::clone(&node.name))
     }
@@ -279,27 +315,42 @@ impl World {
         if pod.node.is_some() || self.stopping_all.is_some() {
             return;
         }
-        if planted == Some(Planted::OldDisks) {
-            pod.former_disk = pod.disk.copy();
+        pod.prepare_start(planted);
+
+        let at = self.assign_address(name);
+        let node = Node::start(self.parts(name, at));
+        self.pods.get_mut(name).expect("the pod exists").node = Some(node);
+        for function in self.replicas.keys() {
+            self.send_report(name, function);
         }
-        let at = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
+
+        self.fault(format!("{name} starts at {at}"));
+        self.report_runs(Arc::clone(name));
+        self.publish();
+    }
+
+    /// Lists a node under a new address.
+    fn assign_address(&mut self, name: &Arc<str>) -> SocketAddr {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.next_port));
         self.next_port += 1;
-        pod.disk.set_full(pod.disk_conditions.borrow().is_full);
-        (pod.paused_until, pod.ends_by) = (None, None);
-        self.listed.insert(
-            Arc::clone(name),
-            Peer {
-                name: Arc::clone(name),
-                address: at,
-                ready: true,
-            },
-        );
-        let parts = Parts {
+
+        let peer = Peer {
+            name: Arc::clone(name),
+            address,
+            ready: true,
+        };
+        self.listed.insert(Arc::clone(name), peer);
+        address
+    }
+
+    fn parts(&self, name: &Arc<str>, at: SocketAddr) -> Parts {
+        let pod = &self.pods[name];
+        Parts {
             name: Arc::clone(name),
             at,
             disk: pod.disk.clone(),
             peers: self.listed.values().cloned().collect(),
-            desired: DesiredNodes::named((0..self.size).map(name_of)),
+            desired: DesiredNodes::named(self.desired_names()),
             rng: self.rng.clone(),
             journal: self.journal.clone(),
             functions: self.functions.clone(),
@@ -307,37 +358,31 @@ impl World {
             disk_conditions: pod.disk_conditions.subscribe(),
             now_ms: self.now_ms,
             skew_ms: pod.skew_ms,
-            repeats_effects: planted == Some(Planted::RepeatedEffects),
-        };
-        let node = Node::start(parts);
-        for (function, (replicas, per_pod)) in &self.replicas {
-            node.registry
-                .put(workload::report(function, *replicas, *per_pod));
+            repeats_effects: self.planted == Some(Planted::RepeatedEffects),
         }
-        pod.node = Some(node);
-        self.fault(format!("{name} starts at {at}"));
-        self.show_runs(Arc::clone(name));
-        self.publish();
     }
 
     /// Kills a process, with or without its machine, and with or without the loss of its disk.
-    pub fn crash(&mut self, name: &str, crash: Crash, loses_disk: bool) {
+    pub fn crash(&mut self, name: &str, crash: Crash, disk: DiskFate) {
         let Some(pod) = self.pods.get_mut(name) else {
             return;
         };
         let Some(node) = pod.node.take() else { return };
+
         pod.disk = node.crash(crash, &self.rng);
+        let loses_disk = disk == DiskFate::Lost;
         if loses_disk {
             pod.disk = GatewayPod::new(self.planted).disk;
         } else if self.planted == Some(Planted::OldDisks) {
             pod.disk = pod.former_disk.copy();
         }
         pod.paused_until = None;
+
         self.fault(format!(
             "{name} is killed: {crash:?}, loses its disk: {loses_disk}"
         ));
         for operation in self.oracle.crashed(name) {
-            self.ask_again(operation);
+            self.retry_later(operation);
         }
     }
 
@@ -381,7 +426,7 @@ impl World {
         self.stopping_all.is_some()
     }
 
-    fn come_back_from_stop(&mut self) {
+    fn restart_after_stop_all(&mut self) {
         if self.stopping_all.is_none() || !self.running().is_empty() {
             return;
         }
@@ -392,6 +437,7 @@ impl World {
         if let Some(pod) = lost {
             pod.disk = GatewayPod::new(self.planted).disk;
         }
+
         for ordinal in 0..self.size {
             let after = self.rng.within(1..=3000);
             self.at(after, Action::Start(name_of(ordinal)));
@@ -412,9 +458,9 @@ impl World {
         }
     }
 
-    fn show_runs(&mut self, name: Arc<str>) {
+    fn report_runs(&mut self, name: Arc<str>) {
         let after = self.rng.within(1..=300);
-        self.at(after, Action::ShowRuns(name));
+        self.at(after, Action::ReportRuns(name));
     }
 
     /// Changes the replicas of a function, and with them its slots.
@@ -441,56 +487,50 @@ impl World {
                 }
                 None => {}
             }
+
             node.run_until(now_ms, pod.skew_ms);
             for packet in node.take_sent() {
                 self.trace.packet(now_ms, &packet);
                 self.network.send(now_ms, packet);
             }
         }
-        let overdue =
-            |pod: &GatewayPod| pod.ends_by.is_some_and(|by| by <= now_ms) && pod.node.is_some();
+    }
+
+    /// Kills the processes whose grace period has ended.
+    fn kill_overdue_nodes(&mut self) {
         let late: Vec<_> = self
             .pods
             .iter()
-            .filter(|(_, pod)| overdue(pod))
+            .filter(|(_, pod)| pod.node.is_some())
+            .filter(|(_, pod)| pod.ends_by.is_some_and(|by| by <= self.now_ms))
             .map(|(name, _)| Arc::clone(name))
             .collect();
         for name in late {
-            self.crash(&name, Crash::Process, false);
+            self.crash(&name, Crash::Process, DiskFate::Kept);
         }
     }
 
     fn deliver(&mut self, packet: Packet) {
-        let nodes = self.pods.values().filter_map(|pod| pod.node.as_ref());
-        match nodes.into_iter().find(|node| node.at == packet.to) {
-            Some(node) => node.receive(packet),
-            None if matches!(packet.content, Content::Call(_)) => {
-                let Packet { from, to, call, .. } = packet;
-                self.network.send(
-                    self.now_ms,
-                    Packet {
-                        from: to,
-                        to: from,
-                        call,
-                        content: Content::Refused,
-                    },
-                );
-            }
-            None => {}
+        if let Some(node) = self.nodes().find(|node| node.at == packet.to) {
+            node.receive(packet);
+        } else if matches!(packet.content, Content::Call(_)) {
+            self.network
+                .send(self.now_ms, packet.reply(Content::Refused));
         }
     }
 
     // Callers.
 
     /// Proposes an operation at any running node.
-    pub fn ask(&mut self, operation: Operation) {
+    pub fn propose(&mut self, operation: Operation) {
         let running = self.running();
         let Some(name) = self.rng.one_of(&running).cloned() else {
-            if matches!(operation.what, OperationKind::Retried) {
-                self.ask_again(operation);
+            if matches!(operation.kind, OperationKind::Retried) {
+                self.retry_later(operation);
             }
             return;
         };
+
         let number = self.operations;
         self.operations += 1;
         self.oracle
@@ -500,15 +540,15 @@ impl World {
         }
     }
 
-    fn ask_again(&mut self, operation: Operation) {
-        let asks_again = match operation.what {
-            OperationKind::Enqueue { .. } => self.workload.asks_again(),
+    fn retry_later(&mut self, operation: Operation) {
+        let retries = match operation.kind {
+            OperationKind::Enqueue { .. } => self.workload.retries(),
             OperationKind::Retried => true,
             _ => false,
         };
-        if asks_again {
+        if retries {
             let after = self.rng.within(1..=2000);
-            self.at(after, Action::Ask(Box::new(operation)));
+            self.at(after, Action::Propose(Box::new(operation)));
         }
     }
 
@@ -517,38 +557,38 @@ impl World {
         for event in &events {
             self.trace.event(self.now_ms, event);
             self.keyed.observe(self.now_ms, event, &self.oracle);
-            match event {
-                Event::CallsBack {
-                    request_id,
-                    after_ms,
-                    succeeded,
-                } => {
-                    let callback = self.workload.callback(*request_id, *succeeded);
-                    self.at(*after_ms, Action::Ask(Box::new(callback)));
-                }
-                Event::Replied {
-                    operation, reply, ..
-                } if reply.is_err() => {
-                    let operation = self
-                        .oracle
-                        .pending
-                        .get(operation)
-                        .map(|(_, operation)| operation.clone());
-                    operation
-                        .into_iter()
-                        .for_each(|operation| self.ask_again(operation));
-                }
-                Event::Ended { node } => self.ended(node),
-                _ => {}
-            }
+            self.react_to(event);
         }
         self.watch.events(&mut self.oracle, &events)
+    }
+
+    /// Does what functions, callers and the kubelet would do after an event.
+    fn react_to(&mut self, event: &Event) {
+        match event {
+            Event::CallsBack {
+                request_id,
+                after_ms,
+                succeeded,
+            } => {
+                let callback = self.workload.callback(*request_id, *succeeded);
+                self.at(*after_ms, Action::Propose(Box::new(callback)));
+            }
+            Event::Replied {
+                operation, reply, ..
+            } if reply.is_err() => {
+                if let Some(proposal) = self.oracle.pending.get(operation) {
+                    self.retry_later(proposal.operation.clone());
+                }
+            }
+            Event::Ended { node } => self.ended(node),
+            _ => {}
+        }
     }
 
     /// Removes a process that has completed its graceful shutdown.
     fn ended(&mut self, name: &Arc<str>) {
         if self.pods.get(name).is_some_and(|pod| pod.ends_by.is_some()) {
-            self.crash(name, Crash::Process, false);
+            self.crash(name, Crash::Process, DiskFate::Kept);
         }
     }
 
@@ -569,7 +609,8 @@ impl World {
         for ordinal in 0..self.size {
             self.start(&name_of(ordinal));
         }
-        self.functions.are_healthy.store(true, Ordering::Relaxed);
+
+        self.functions.end_faults();
         self.runs.end_faults();
         self.workload.rate = 0.0;
         self.keyed.is_ending = true;
@@ -581,50 +622,35 @@ impl World {
 
     /// Returns whether nothing is in progress or waiting any more, in a healthy cluster.
     pub fn is_quiet(&self) -> bool {
-        let nodes = || self.pods.values().filter_map(|pod| pod.node.as_ref());
-        let applied: std::collections::BTreeSet<_> =
-            nodes().map(|node| *node.store.applied().borrow()).collect();
-        let is_drained = |node: &Node| {
-            node.store
-                .queues()
-                .iter()
-                .all(|queue| queue.pending() + queue.deferred() == 0)
-        };
-        let runs_ended = |node: &Node| {
-            let ended = |run: &JobRun| matches!(run.phase, RunPhase::Finished { .. });
-            node.store
-                .jobs()
-                .is_ok_and(|jobs| jobs.runs.values().all(ended))
-        };
-        let is_idle = self.oracle.pending.is_empty() && self.later.is_empty() && applied.len() <= 1;
-        is_idle
-            && self.keyed.is_idle()
-            && self.is_healthy()
-            && nodes().all(is_drained)
-            && nodes().all(runs_ended)
+        let is_idle =
+            self.oracle.pending.is_empty() && self.later.is_empty() && self.keyed.is_idle();
+        if !is_idle || !self.is_healthy() {
+            return false;
+        }
+
+        let applied: BTreeSet<_> = self
+            .nodes()
+            .map(|node| *node.store.applied().borrow())
+            .collect();
+        let are_in_sync = applied.len() <= 1;
+        are_in_sync && self.nodes().all(has_empty_queues) && self.nodes().all(has_finished_runs)
     }
 
     /// Repeats the operation until it succeeds.
     pub fn propose_until_done(&mut self, command: Command) {
         let operation = self.workload.retried(command);
-        self.ask(operation);
+        self.propose(operation);
     }
 
     /// Returns whether all nodes run and vote, and none reports a problem.
     pub fn is_healthy(&self) -> bool {
-        let nodes: Vec<&Node> = self
-            .pods
-            .values()
-            .filter_map(|pod| pod.node.as_ref())
-            .collect();
-        let votes = |node: &Node| {
-            let role = node.store.role().borrow().clone();
-            role.votes && role.voters == self.size && role.leader.is_some()
-        };
-        nodes.len() == self.size
-            && nodes
-                .into_iter()
-                .all(|node| votes(node) && node.store.problems().borrow().is_empty())
+        self.nodes().count() == self.size && self.nodes().all(|node| self.is_healthy_voter(node))
+    }
+
+    fn is_healthy_voter(&self, node: &Node) -> bool {
+        let role = node.store.role().borrow().clone();
+        let is_in_full_cluster = role.votes && role.voters == self.size;
+        is_in_full_cluster && role.leader.is_some() && node.store.problems().borrow().is_empty()
     }
 
     /// Describes what is not completed.
@@ -634,24 +660,8 @@ impl World {
             self.oracle.pending.len(),
             self.later.len()
         );
-        for (name, pod) in &self.pods {
-            let Some(node) = &pod.node else { continue };
-            let role = node.store.role().borrow().clone();
-            let queues = node
-                .store
-                .queues()
-                .into_iter()
-                .filter(|queue| queue.pending() > 0);
-            let queues: Vec<_> = queues
-                .map(|queue| {
-                    let (ready, running) = (queue.ready, queue.running);
-                    let (accepted, waiting, slots) = (queue.accepted, queue.waiting, queue.slots);
-                    format!("{}: {ready} ready, {running} running, {accepted} accepted, {waiting} waiting, {slots} slots, paused {}", queue.id.name, queue.paused)
-                })
-                .collect();
-            let (applied, problems) =
-                (*node.store.applied().borrow(), node.store.status().problems);
-            text += &format!("\n  {name}: {role:?}, {problems:?}, applied {applied:?}, {queues:?}");
+        for node in self.nodes() {
+            text += &format!("\n  {}: {}", node.name, describe(node));
         }
         text
     }
@@ -665,4 +675,43 @@ impl World {
         self.watch.end(&nodes, &self.oracle)?;
         self.keyed.end(&nodes)
     }
+}
+
+fn has_empty_queues(node: &Node) -> bool {
+    let queues = node.store.queues();
+    queues
+        .iter()
+        .all(|queue| queue.pending() + queue.deferred() == 0)
+}
+
+fn has_finished_runs(node: &Node) -> bool {
+    let Ok(jobs) = node.store.jobs() else {
+        return false;
+    };
+    jobs.runs
+        .values()
+        .all(|run| matches!(run.phase, RunPhase::Finished { .. }))
+}
+
+fn describe(node: &Node) -> String {
+    let mut queues = Vec::new();
+    for queue in node.store.queues() {
+        if queue.pending() > 0 {
+            queues.push(format!(
+                "{}: {} ready, {} running, {} accepted, {} waiting, {} slots, paused {}",
+                queue.id.name,
+                queue.ready,
+                queue.running,
+                queue.accepted,
+                queue.waiting,
+                queue.slots,
+                queue.paused
+            ));
+        }
+    }
+
+    let role = node.store.role().borrow().clone();
+    let problems = node.store.status().problems;
+    let applied = *node.store.applied().borrow();
+    format!("{role:?}, {problems:?}, applied {applied:?}, {queues:?}")
 }

@@ -1,43 +1,53 @@
 //! Each attempt of a queued request is assigned to one process, once, and retries do not exceed the
 //! policy.
 
+use slimfaas_store::state::queue::command::Assignment;
+
 use super::{Verdict, violated};
 use crate::journal::Event;
 use crate::oracle::Oracle;
 
 pub(super) fn check(oracle: &mut Oracle, event: &Event) -> Verdict {
-    let Event::Assigned {
-        node, assignment, ..
-    } = event
-    else {
+    let Event::Assigned { node, assignment } = event else {
         return Ok(());
     };
-    let (id, attempt, try_number) = (assignment.id, assignment.attempt, assignment.try_number);
+    let Assignment {
+        id, attempt, to, ..
+    } = *assignment;
     let Some(history) = oracle.histories.get_mut(&id) else {
-        return violated(
-            "attempts",
-            format!("{node} delivers {id}, which was never proposed"),
-        );
+        let problem = format!("{node} delivers {id}, which was never proposed");
+        return violated("attempts", problem);
     };
-    if try_number == 0 || try_number > attempt {
-        return violated(
-            "attempts",
-            format!("{id}: attempt {attempt} is try {try_number}"),
-        );
-    }
-    let tries_max = u32::try_from(history.retries).unwrap_or(u32::MAX) + 1;
-    if try_number > tries_max || assignment.is_last_try != (try_number == tries_max) {
-        return violated("attempts", format!("{id}: try {try_number} of {tries_max}"));
-    }
+    check_try_number(assignment, history.retries)?;
+
     // A request that was proposed again may be stored again, with attempts from 1.
-    if history.proposed == 1
-        && let Some(former) = history.attempts.insert(attempt, assignment.to)
-    {
-        let to = assignment.to;
-        return violated(
-            "attempts",
-            format!("{id}: attempt {attempt} is given to {to:x?} and was to {former:x?}"),
-        );
+    if history.proposed != 1 {
+        return Ok(());
+    }
+
+    if let Some(former) = history.attempts.insert(attempt, to) {
+        let problem = format!("{id}: attempt {attempt} is given to {to:x?} and was to {former:x?}");
+        return violated("attempts", problem);
+    }
+    Ok(())
+}
+
+fn check_try_number(assignment: &Assignment, retries: usize) -> Verdict {
+    let Assignment {
+        id,
+        attempt,
+        try_number,
+        ..
+    } = *assignment;
+    if !(1..=attempt).contains(&try_number) {
+        let problem = format!("{id}: attempt {attempt} is try {try_number}");
+        return violated("attempts", problem);
+    }
+
+    let tries_max = u32::try_from(retries).unwrap_or(u32::MAX) + 1;
+    let is_last = try_number == tries_max;
+    if try_number > tries_max || assignment.is_last_try != is_last {
+        return violated("attempts", format!("{id}: try {try_number} of {tries_max}"));
     }
     Ok(())
 }

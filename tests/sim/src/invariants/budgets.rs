@@ -19,8 +19,8 @@ struct Account {
 
 #[derive(Default)]
 pub(super) struct Budgets {
-    /// The last two readings.
-    accounts: BTreeMap<NodeFunction, (Account, Option<Account>)>,
+    /// The last two readings, the older one first.
+    accounts: BTreeMap<NodeFunction, [Option<Account>; 2]>,
 }
 
 /// A node and a function.
@@ -31,6 +31,7 @@ impl Budgets {
         let Some(applied) = &seen.applied else {
             return Ok(());
         };
+
         for queue in seen.node.store.queues() {
             let key = (Arc::clone(&seen.node.name), Arc::clone(&queue.id.name));
             let now = Account {
@@ -38,23 +39,13 @@ impl Budgets {
                 slots: queue.slots,
                 index: applied.index,
             };
-            let Some((last, before)) = self.accounts.get(&key).copied() else {
-                // A process may start with an old state.
-                self.accounts.insert(key, (now, None));
-                continue;
-            };
-            self.accounts.insert(key, (now, Some(last)));
-            let Some(before) = before else { continue };
-            let slots = logs
-                .slots_since(&queue.id.name, before.index)
-                .max(last.slots);
-            let most = u64::from(slots).max(before.busy);
-            if last.busy > most {
-                let problem = format!(
-                    "{} has {} busy requests of {} after entry {}, with at most {most} slots since entry {}",
-                    seen.node.name, last.busy, queue.id.name, last.index, before.index
-                );
-                return violated("budgets", problem);
+            let readings = self.accounts.entry(key).or_default();
+            let [before, last] = *readings;
+            *readings = [last, Some(now)];
+
+            // A process may start with an old state, so its first reading is only a baseline.
+            if let (Some(before), Some(last)) = (before, last) {
+                check_growth(&seen.node.name, &queue.id.name, before, last, logs)?;
             }
         }
         Ok(())
@@ -63,4 +54,25 @@ impl Budgets {
     pub(super) fn forget(&mut self, node: &str) {
         self.accounts.retain(|(of, _), _| &**of != node);
     }
+}
+
+fn check_growth(
+    node: &str,
+    function: &str,
+    before: Account,
+    last: Account,
+    logs: &Logs,
+) -> Verdict {
+    let slots = logs.slots_since(function, before.index).max(last.slots);
+    let limit = u64::from(slots).max(before.busy);
+    if last.busy <= limit {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "{node} has {} busy requests of {function} after entry {}, \
+         with at most {limit} slots since entry {}",
+        last.busy, last.index, before.index
+    );
+    violated("budgets", problem)
 }

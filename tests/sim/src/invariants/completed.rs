@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use slimfaas_model::id::RequestId;
 
-use super::{Seen, Verdict, violated};
+use super::{FullState, Seen, Verdict, violated};
 use crate::journal::Event;
 use crate::oracle::Oracle;
 
@@ -22,65 +22,52 @@ pub(super) struct Completed {
 
 impl Completed {
     pub(super) fn check(&mut self, seen: &Seen<'_>, oracle: &Oracle) -> Verdict {
-        let Some((index, full_state)) = seen
-            .applied
-            .as_ref()
-            .and_then(|new| Some((new.index, new.full_state.as_ref()?)))
-        else {
+        let Some((index, full_state)) = seen.full_state() else {
             return Ok(());
         };
-        let once = |id: &RequestId| {
-            oracle
-                .histories
-                .get(id)
-                .is_some_and(|history| history.proposed == 1)
-        };
+        let node = &seen.node.name;
+
         for id in full_state.requests.keys() {
             let first = self.present.entry(*id).or_insert(index);
             *first = index.min(*first);
-            if let Some(gone) = self.gone.get(id).filter(|gone| **gone < index && once(id)) {
-                let problem = format!(
-                    "{id} is on {} after entry {index}; it was gone after {gone}",
-                    seen.node.name
-                );
+
+            let Some(&gone) = self.gone.get(id) else {
+                continue;
+            };
+            if gone < index && oracle.was_proposed_once(id) {
+                let problem =
+                    format!("{id} is on {node} after entry {index}; it was gone after {gone}");
                 return violated("completed", problem);
             }
         }
-        let absent: Vec<RequestId> = self
-            .present
-            .iter()
-            .filter(|(id, first)| **first < index && !full_state.requests.contains_key(id))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in absent {
-            let gone = self.gone.entry(id).or_insert(index);
-            *gone = index.min(*gone);
-            self.known_gone
-                .entry(Arc::clone(&seen.node.name))
-                .or_default()
-                .insert(id);
-        }
+
+        self.record_gone(node, index, full_state);
         Ok(())
     }
 
+    /// Records the requests that were present before `index`, and are not in its state.
+    fn record_gone(&mut self, node: &Arc<str>, index: u64, full_state: &FullState) {
+        let gone_on_node = self.known_gone.entry(Arc::clone(node)).or_default();
+        for (&id, &first) in &self.present {
+            if first < index && !full_state.requests.contains_key(&id) {
+                let gone = self.gone.entry(id).or_insert(index);
+                *gone = index.min(*gone);
+                gone_on_node.insert(id);
+            }
+        }
+    }
+
     pub(super) fn check_event(&self, oracle: &Oracle, event: &Event) -> Verdict {
-        let Event::Assigned {
-            node, assignment, ..
-        } = event
-        else {
+        let Event::Assigned { node, assignment } = event else {
             return Ok(());
         };
+
         let id = assignment.id;
-        let once = oracle
-            .histories
-            .get(&id)
-            .is_some_and(|history| history.proposed == 1);
-        if once
-            && self
-                .known_gone
-                .get(node)
-                .is_some_and(|gone| gone.contains(&id))
-        {
+        let is_gone = self
+            .known_gone
+            .get(node)
+            .is_some_and(|gone| gone.contains(&id));
+        if is_gone && oracle.was_proposed_once(&id) {
             return violated("completed", format!("{node} delivers {id}, which is gone"));
         }
         Ok(())

@@ -20,24 +20,23 @@ impl Leaders {
         let at = Some(seen.node.at);
         // A closed store has no term.
         if seen.role.term == 0 {
-            self.0
-                .values_mut()
-                .filter(|process| **process == at)
-                .for_each(|process| *process = None);
+            for process in self.0.values_mut().filter(|process| **process == at) {
+                *process = None;
+            }
         }
         if !seen.role.leads {
             return Ok(());
         }
-        let (term, node) = (seen.role.term, seen.node.store.me().node);
-        if *self.0.entry((term, node)).or_insert(at) == at {
+
+        let term = seen.role.term;
+        let node = seen.node.store.me().node;
+        let first_process = *self.0.entry((term, node)).or_insert(at);
+        if first_process == at {
             return Ok(());
         }
-        violated(
-            "leaders",
-            format!(
-                "{} goes on leading in term {term} after its store was closed",
-                seen.node.name
-            ),
-        )
+
+        let name = &seen.node.name;
+        let problem = format!("{name} goes on leading in term {term} after its store was closed");
+        violated("leaders", problem)
     }
 }

@@ -10,11 +10,25 @@ use slimfaas_store::state::tables::TableReader;
 
 use super::{Seen, Verdict, violated};
 
+/// The checksum at each index, and the first node that had it.
+#[derive(Default)]
+struct Checksums(BTreeMap<u64, (u32, String)>);
+
+impl Checksums {
+    /// Records a node's checksum. Returns the node that had another one at this index, if any.
+    fn record(&mut self, index: u64, sum: u32, node: &str) -> Option<&str> {
+        let (expected, first) = self
+            .0
+            .entry(index)
+            .or_insert_with(|| (sum, node.to_owned()));
+        if *expected == sum { None } else { Some(first) }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Logs {
-    /// Checksum of each entry, and the first node that had it.
-    entries: BTreeMap<u64, (u32, String)>,
-    states: BTreeMap<u64, (u32, String)>,
+    entries: Checksums,
+    states: Checksums,
     /// The functions' slots according to the log.
     budgets: BTreeMap<String, BTreeMap<u64, u32>>,
 }
@@ -27,33 +41,20 @@ impl Logs {
         for (index, content) in &applied.entries {
             self.note_budgets(*index, content.clone());
         }
+
+        let node = &seen.node.name;
         for (index, content) in &applied.settled {
-            let sum = crc32fast::hash(content);
-            let (known, first) = self
-                .entries
-                .entry(*index)
-                .or_insert_with(|| (sum, seen.node.name.to_string()));
-            if *known != sum {
-                let problem = format!(
-                    "{} applied another entry {index} than {first}",
-                    seen.node.name
-                );
+            if let Some(other) = self.entries.record(*index, crc32fast::hash(content), node) {
+                let problem = format!("{node} applied another entry {index} than {other}");
                 return violated("logs", problem);
             }
         }
-        let Some(full_state) = &applied.full_state else {
+
+        let Some((index, full_state)) = seen.full_state() else {
             return Ok(());
         };
-        let (index, sum) = (applied.index, full_state.sum);
-        let (known, first) = self
-            .states
-            .entry(index)
-            .or_insert_with(|| (sum, seen.node.name.to_string()));
-        if *known != sum {
-            let problem = format!(
-                "{} has another state after entry {index} than {first}",
-                seen.node.name
-            );
+        if let Some(other) = self.states.record(index, full_state.sum, node) {
+            let problem = format!("{node} has another state after entry {index} than {other}");
             return violated("logs", problem);
         }
         Ok(())
@@ -79,25 +80,21 @@ impl Logs {
         };
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
             if let Command::Budget { function, slots } = command {
-                let most = self
-                    .budgets
-                    .entry(function.name.to_string())
-                    .or_default()
-                    .entry(index)
-                    .or_default();
-                *most = slots.max(*most);
+                let budgets = self.budgets.entry(function.name.to_string()).or_default();
+                let highest = budgets.entry(index).or_default();
+                *highest = slots.max(*highest);
             }
         }
     }
 }
 
 /// Returns a checksum of the whole state, independent of where its requests are stored.
-pub(super) fn sum(state: &impl TableReader) -> Result<u32, String> {
+pub(super) fn sum(state: &impl TableReader) -> anyhow::Result<u32> {
     let mut hasher = crc32fast::Hasher::new();
     let mut next = Some(SnapshotPosition::start());
     while let Some(position) = next {
-        let chunk;
-        (chunk, next) = chunk_at(state, &position).map_err(|error| error.to_string())?;
+        let (chunk, following) = chunk_at(state, &position)?;
+        next = following;
         // Without the stored checksum: the CRC of data with its own CRC is constant.
         hasher.update(&chunk[..chunk.len() - 4]);
     }

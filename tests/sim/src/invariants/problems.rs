@@ -16,16 +16,10 @@ const TEMPORARY: [ProblemKind; 4] = [
 ];
 
 pub(super) fn check(node: &Node) -> Verdict {
-    match node
-        .store
-        .problems()
-        .borrow()
-        .iter()
-        .find(|problem| !TEMPORARY.contains(&problem.kind))
-    {
-        Some(StoreProblem { kind, message }) => {
-            violated("problems", format!("{}: {kind:?}: {message}", node.name))
+    for StoreProblem { kind, message } in node.store.problems().borrow().iter() {
+        if !TEMPORARY.contains(kind) {
+            return violated("problems", format!("{}: {kind:?}: {message}", node.name));
         }
-        None => Ok(()),
     }
+    Ok(())
 }

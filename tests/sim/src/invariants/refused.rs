@@ -4,28 +4,17 @@ use super::{Seen, Verdict, violated};
 use crate::oracle::Oracle;
 
 pub(super) fn check(seen: &Seen<'_>, oracle: &Oracle) -> Verdict {
-    let Some(full_state) = seen
-        .applied
-        .as_ref()
-        .and_then(|applied| applied.full_state.as_ref())
-    else {
+    let Some((_, full_state)) = seen.full_state() else {
         return Ok(());
     };
+
+    let node = &seen.node.name;
     for id in full_state.requests.keys() {
-        match oracle.histories.get(id) {
-            Some(history) if history.may_be_stored || oracle.is_pending(*id) => {}
-            Some(_) => {
-                return violated(
-                    "refused",
-                    format!("{id} is on {}; it was not accepted", seen.node.name),
-                );
-            }
-            None => {
-                return violated(
-                    "refused",
-                    format!("{id} is on {} without a proposal", seen.node.name),
-                );
-            }
+        let Some(history) = oracle.histories.get(id) else {
+            return violated("refused", format!("{id} is on {node} without a proposal"));
+        };
+        if !history.may_be_stored && !oracle.is_pending(*id) {
+            return violated("refused", format!("{id} is on {node}; it was not accepted"));
         }
     }
     Ok(())

@@ -48,35 +48,35 @@ impl Runs {
         }
     }
 
-    fn started(&mut self, oracle: &Oracle, run: RunId, active: u64, most: u64) -> Verdict {
-        if !self.started.insert(run) && !self.vanished.contains(&run) {
+    fn started(&mut self, oracle: &Oracle, run: RunId, active: u64, limit: u64) -> Verdict {
+        let is_first_start = self.started.insert(run);
+        if !is_first_start && !self.vanished.contains(&run) {
             return violated("runs", format!("{run} was started again"));
         }
-        if active > most {
-            return violated(
-                "runs",
-                format!("{active} are started with {run}, of {most} that may be"),
-            );
+
+        if active > limit {
+            let problem = format!("{active} are started with {run}, of {limit} that may be");
+            return violated("runs", problem);
         }
-        if oracle
-            .runs
-            .get(&run)
-            .is_some_and(|history| !history.may_be_stored)
-        {
+
+        let history = oracle.runs.get(&run);
+        if history.is_some_and(|history| !history.may_be_stored) {
             return violated("runs", format!("{run} was started; it was not accepted"));
         }
+        self.check_fired_once(run)
+    }
+
+    fn check_fired_once(&mut self, run: RunId) -> Verdict {
         let Some(firing) = self.firings.get(&run) else {
             return Ok(());
         };
         match self.fired.insert(*firing, run) {
             Some(other) if other != run => {
                 let (schedule, planned_ms) = firing;
-                violated(
-                    "runs",
-                    format!(
-                        "{other} and {run} were started for {planned_ms} of schedule {schedule}"
-                    ),
-                )
+                let problem = format!(
+                    "{other} and {run} were started for {planned_ms} of schedule {schedule}"
+                );
+                violated("runs", problem)
             }
             _ => Ok(()),
         }
@@ -109,17 +109,13 @@ impl Runs {
                 return violated("runs", format!("{id} was acknowledged and never started"));
             }
         }
-        // A schedule may just have fired.
-        let asked = view
-            .runs
-            .iter()
-            .filter(|(id, _)| oracle.runs.contains_key(id));
-        let unfinished = asked
-            .into_iter()
-            .find(|(_, run)| !matches!(run.phase, RunPhase::Finished { .. }));
-        match unfinished {
-            Some((id, run)) => violated("runs", format!("{id} is still {:?} on {node}", run.phase)),
-            None => Ok(()),
+
+        // Only requested runs must have finished: a schedule may just have fired.
+        for (id, run) in &view.runs {
+            if oracle.runs.contains_key(id) && !matches!(run.phase, RunPhase::Finished { .. }) {
+                return violated("runs", format!("{id} is still {:?} on {node}", run.phase));
+            }
         }
+        Ok(())
     }
 }

@@ -40,6 +40,20 @@ struct Node {
     received: Vec<(f64, GatewayCounts)>,
 }
 
+impl Node {
+    fn decide(&mut self, seen: &Observation<'_>) -> u32 {
+        let replicas = needed(&demand(seen, &self.received), &mut self.memory).replicas;
+
+        // The scaler does not scale down while the load is incomplete.
+        let is_incomplete = self.received.iter().any(|(at, _)| seen.now - at > SILENT);
+        if is_incomplete {
+            replicas.max(seen.replicas_requested)
+        } else {
+            replicas
+        }
+    }
+}
+
 impl Gateways {
     pub fn new(peers: Peers, seed: u64) -> Self {
         Self {
@@ -47,6 +61,27 @@ impl Gateways {
             rng: SharedRng::new(seed),
             counted: VecDeque::new(),
             nodes: Vec::new(),
+        }
+    }
+
+    /// Gives each gateway its current counters, and those of its peers that arrive in this second.
+    fn exchange_counters(&mut self, seen: &Observation<'_>) {
+        self.counted.push_back(seen.gateways.to_vec());
+        if self.counted.len() > self.peers.delay + 1 {
+            self.counted.pop_front();
+        }
+        let have_arrived = self.counted.len() > self.peers.delay;
+
+        for (this, node) in self.nodes.iter_mut().enumerate() {
+            node.received
+                .resize(seen.gateways.len(), (seen.now, GatewayCounts::default()));
+            for (peer, received) in node.received.iter_mut().enumerate() {
+                if peer == this {
+                    *received = (seen.now, seen.gateways[peer]);
+                } else if have_arrived && !self.rng.chance(self.peers.lost) {
+                    *received = (seen.now, self.counted[0][peer]);
+                }
+            }
         }
     }
 }
@@ -59,51 +94,42 @@ impl Autoscaler for Gateways {
     fn decide(&mut self, seen: &Observation<'_>) -> Option<u32> {
         let count = seen.gateways.len();
         self.nodes.resize_with(count, Node::default);
-        self.counted.push_back(seen.gateways.to_vec());
-        if self.counted.len() > self.peers.delay + 1 {
-            self.counted.pop_front();
-        }
-        let leader = self
-            .peers
-            .term
-            .map_or(0, |term| (seen.now / term) as usize % count);
-        let mut answer = 0;
-        for (this, node) in self.nodes.iter_mut().enumerate() {
-            node.received
-                .resize(count, (seen.now, GatewayCounts::default()));
-            for (peer, received) in node.received.iter_mut().enumerate() {
-                if peer == this {
-                    *received = (seen.now, seen.gateways[peer]);
-                } else if self.counted.len() > self.peers.delay && !self.rng.chance(self.peers.lost)
-                {
-                    *received = (seen.now, self.counted[0][peer]);
-                }
-            }
-            let replicas = needed(&demand(seen, &node.received), &mut node.memory).replicas;
-            if this == leader {
-                // The scaler does not scale down while the load is incomplete.
-                let is_incomplete = node.received.iter().any(|(at, _)| seen.now - at > SILENT);
-                answer = if is_incomplete {
-                    replicas.max(seen.replicas_requested)
-                } else {
-                    replicas
-                };
-            }
-        }
+        self.exchange_counters(seen);
+
+        // Followers decide too, so that they have a history when they take over.
+        let decisions: Vec<u32> = self
+            .nodes
+            .iter_mut()
+            .map(|node| node.decide(seen))
+            .collect();
+        let leader = match self.peers.term {
+            Some(term) => (seen.now / term) as usize % count,
+            None => 0,
+        };
+
         // The scaler keeps a function awake until its inactivity timeout.
-        Some(answer.max(u32::from(seen.since_call < IDLE_TIMEOUT)))
+        let minimum = u32::from(seen.since_call < IDLE_TIMEOUT);
+        Some(decisions[leader].max(minimum))
     }
 }
 
 fn demand(seen: &Observation<'_>, received: &[(f64, GatewayCounts)]) -> Demand {
-    let counts = || received.iter().map(|(_, counts)| counts);
+    let mut total = GatewayCounts::default();
+    for (_, counts) in received {
+        total.arrived += counts.arrived;
+        total.ended += counts.ended;
+        total.busy += counts.busy;
+        total.in_flight += counts.in_flight;
+        total.waiting += counts.waiting;
+    }
+
     Demand {
         at: Duration::from_secs_f64(seen.now),
-        arrived: counts().map(|counts| counts.arrived).sum(),
-        ended: counts().map(|counts| counts.ended).sum(),
-        busy: Duration::from_secs_f64(counts().map(|counts| counts.busy).sum()),
-        in_flight: counts().map(|counts| counts.in_flight).sum(),
-        waiting: counts().map(|counts| counts.waiting).sum(),
+        arrived: total.arrived,
+        ended: total.ended,
+        busy: Duration::from_secs_f64(total.busy),
+        in_flight: total.in_flight,
+        waiting: total.waiting,
         replicas_requested: seen.replicas_requested,
         replicas_ready: seen.replicas_ready,
         start_up: seen.start_up.map(Duration::from_secs_f64),

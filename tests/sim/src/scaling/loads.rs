@@ -378,10 +378,9 @@ pub const LOADS: &[ScalingLoad] = &[
         metric: Metric::Calls,
         arrivals: |seed| {
             let mut arrivals = poisson(seed, 2400.0, |_| 30.0, lognormal(0.2, 0.7));
-            arrivals
-                .iter_mut()
-                .filter(|call| call.at > 900.0)
-                .for_each(|call| call.work *= 3.0);
+            for call in arrivals.iter_mut().filter(|call| call.at > 900.0) {
+                call.work *= 3.0;
+            }
             arrivals
         },
     },

@@ -10,6 +10,23 @@ const TARGET: f64 = 0.7;
 /// Concurrency limit assumed for a function without one.
 const LIMIT_UNKNOWN: u32 = 100;
 
+// Knative's defaults. Times are in seconds.
+const STABLE_WINDOW: f64 = 60.0;
+const PANIC_WINDOW: f64 = 6.0;
+const PANIC_THRESHOLD: u32 = 2;
+const MAX_SCALE_UP_RATE: u32 = 1000;
+const MAX_SCALE_DOWN_RATE: u32 = 2;
+const SCALE_TO_ZERO_AFTER: f64 = 90.0;
+
+// The defaults of Kubernetes and KEDA.
+const CPU_TARGET: f64 = 0.8;
+const TOLERANCE: f64 = 0.1;
+const STABILIZATION_WINDOW: f64 = 300.0;
+const COOLDOWN_PERIOD: f64 = 300.0;
+const SCALE_UP_PODS: u32 = 4;
+/// Cores assumed for a replica whose calls never compete for the CPU.
+const CORES_MAX: f64 = 64.0;
+
 /// Knative's autoscaler: concurrency over a minute and over 6 s,
 /// `pkg/autoscaler/scaling/autoscaler.go`.
 #[derive(Debug, Default)]
@@ -27,12 +44,8 @@ struct Panic {
     replicas: u32,
 }
 
-impl Autoscaler for Kpa {
-    fn interval(&self) -> f64 {
-        2.0
-    }
-
-    fn decide(&mut self, seen: &Observation<'_>) -> Option<u32> {
+impl Kpa {
+    fn record(&mut self, seen: &Observation<'_>) {
         let now = seen.now;
         let (at, before) = self.last;
         if now > at {
@@ -40,39 +53,64 @@ impl Autoscaler for Kpa {
                 .push_back((now, (seen.call_seconds - before) / (now - at)));
             self.last = (now, seen.call_seconds);
         }
-        self.concurrency.retain(|(at, _)| *at > now - 60.0);
-        let mean = |seconds: f64| {
-            let recent = self
-                .concurrency
-                .iter()
-                .filter(|(at, _)| *at > now - seconds)
-                .map(|(_, calls)| calls);
-            recent.clone().sum::<f64>() / recent.count().max(1) as f64
-        };
+        self.concurrency.retain(|(at, _)| *at > now - STABLE_WINDOW);
+    }
+
+    /// Returns the replicas for the mean concurrency of the last `window` seconds.
+    fn replicas_for(&self, seen: &Observation<'_>, window: f64) -> u32 {
+        let recent = self
+            .concurrency
+            .iter()
+            .filter(|(at, _)| *at > seen.now - window)
+            .map(|(_, calls)| calls);
+        let mean = recent.clone().sum::<f64>() / recent.count().max(1) as f64;
+
+        let target = TARGET * f64::from(seen.setup.limit.unwrap_or(LIMIT_UNKNOWN));
+        (mean / target).ceil() as u32
+    }
+
+    /// Starts or prolongs a panic on a burst, and ends it one stable window after the last.
+    fn update_panic(&mut self, now: f64, burst: u32, ready: u32) {
+        self.panic = self
+            .panic
+            .filter(|panic| panic.since + STABLE_WINDOW >= now);
+        if burst >= PANIC_THRESHOLD * ready {
+            let replicas = self.panic.map_or(0, |panic| panic.replicas);
+            self.panic = Some(Panic {
+                since: now,
+                replicas,
+            });
+        }
+    }
+}
+
+fn limit_rate(replicas: u32, ready: u32) -> u32 {
+    replicas.clamp(ready / MAX_SCALE_DOWN_RATE, ready * MAX_SCALE_UP_RATE)
+}
+
+impl Autoscaler for Kpa {
+    fn interval(&self) -> f64 {
+        2.0
+    }
+
+    fn decide(&mut self, seen: &Observation<'_>) -> Option<u32> {
+        self.record(seen);
         if self.concurrency.is_empty() {
             return None;
         }
-        let target = TARGET * f64::from(seen.setup.limit.unwrap_or(LIMIT_UNKNOWN));
-        let ready = seen.replicas_ready.max(1);
-        let within = |replicas: u32| replicas.clamp(ready / 2, ready * 1000);
-        let stable = within((mean(60.0) / target).ceil() as u32);
-        let burst = (mean(6.0) / target).ceil() as u32;
 
-        let panicked = self.panic.filter(|panic| panic.since + 60.0 >= now);
-        let since = if burst >= 2 * ready {
-            Some(now)
-        } else {
-            panicked.map(|panic| panic.since)
-        };
-        self.panic = since.map(|since| {
-            let before = panicked.map_or(0, |panic| panic.replicas);
-            Panic {
-                since,
-                replicas: before.max(stable).max(within(burst)),
-            }
-        });
-        let replicas = self.panic.map_or(stable, |panic| panic.replicas);
-        let floor = u32::from(seen.since_call < 90.0);
+        let ready = seen.replicas_ready.max(1);
+        let mut replicas = limit_rate(self.replicas_for(seen, STABLE_WINDOW), ready);
+        let burst = self.replicas_for(seen, PANIC_WINDOW);
+
+        // During a panic, the replicas never decrease.
+        self.update_panic(seen.now, burst, ready);
+        if let Some(panic) = &mut self.panic {
+            replicas = replicas.max(panic.replicas).max(limit_rate(burst, ready));
+            panic.replicas = replicas;
+        }
+
+        let floor = u32::from(seen.since_call < SCALE_TO_ZERO_AFTER);
         Some(replicas.max(floor).max(seen.setup.replicas_min))
     }
 }
@@ -107,28 +145,37 @@ impl Hpa {
 
     /// The value for all replicas, and the target for each.
     fn usage(&mut self, seen: &Observation<'_>) -> (f64, f64) {
-        if self.metric == Metric::Calls {
-            return (
-                seen.calls(),
-                seen.setup
-                    .limit
-                    .map_or(f64::from(LIMIT_UNKNOWN), |limit| TARGET * f64::from(limit)),
-            );
+        match (self.metric, seen.setup.limit) {
+            (Metric::Calls, Some(limit)) => (seen.calls(), TARGET * f64::from(limit)),
+            (Metric::Calls, None) => (seen.calls(), f64::from(LIMIT_UNKNOWN)),
+            (Metric::Cpu, _) => (self.cpu_utilization(seen), CPU_TARGET),
         }
+    }
+
+    /// Returns the utilization between the two samples before this one, summed over all replicas.
+    fn cpu_utilization(&mut self, seen: &Observation<'_>) -> f64 {
         self.cpu.push_back((seen.now, seen.cpu_seconds));
         if self.cpu.len() > 3 {
             self.cpu.pop_front();
         }
-        let ((from, before), (to, after)) = (self.cpu[0], self.cpu[1]);
-        let used = (after - before) / (to - from) / seen.setup.cores.min(64.0);
-        (
-            if to > from {
-                used
-            } else {
-                0.8 * f64::from(seen.replicas_requested)
-            },
-            0.8,
-        )
+
+        let (from, before) = self.cpu[0];
+        let (to, after) = self.cpu[1];
+        if to > from {
+            (after - before) / (to - from) / seen.setup.cores.min(CORES_MAX)
+        } else {
+            // Without a measurement, nothing changes.
+            CPU_TARGET * f64::from(seen.replicas_requested)
+        }
+    }
+
+    /// Records a recommendation, and returns the highest one of the stabilization window.
+    fn stabilize(&mut self, now: f64, wanted: u32) -> u32 {
+        self.recommended.push_back((now, wanted));
+        self.recommended
+            .retain(|(at, _)| *at >= now - STABILIZATION_WINDOW);
+        let recommendations = self.recommended.iter().map(|(_, replicas)| *replicas);
+        recommendations.max().unwrap_or(wanted)
     }
 }
 
@@ -143,27 +190,25 @@ impl Autoscaler for Hpa {
         if current == 0 {
             return None;
         }
-        let is_near = (1.0 - value / (target * f64::from(current))).abs() <= 0.1;
-        let wanted = if is_near {
+
+        let ratio = value / (target * f64::from(current));
+        let wanted = if (1.0 - ratio).abs() <= TOLERANCE {
             current
         } else {
             ((value / target).ceil() as u32).max(1)
         };
-        self.recommended.push_back((seen.now, wanted));
-        self.recommended.retain(|(at, _)| *at >= seen.now - 300.0);
-        let highest = self
-            .recommended
-            .iter()
-            .map(|(_, replicas)| *replicas)
-            .max()
-            .unwrap_or(wanted);
-        // Steps up are 15 s apart, so each may use the whole allowance.
-        let replicas = if wanted < current {
+        let highest = self.stabilize(seen.now, wanted);
+
+        let is_idle = seen.calls() == 0.0 && seen.since_call > COOLDOWN_PERIOD;
+        let replicas = if is_idle {
+            0
+        } else if wanted < current {
             highest.min(current)
         } else {
-            wanted.min((current + 4).max(2 * current))
+            // Steps up are 15 s apart, so each may use the whole allowance.
+            let allowed = (current + SCALE_UP_PODS).max(2 * current);
+            wanted.min(allowed)
         };
-        let is_idle = seen.calls() == 0.0 && seen.since_call > 300.0;
-        Some(if is_idle { 0 } else { replicas }.max(seen.setup.replicas_min))
+        Some(replicas.max(seen.setup.replicas_min))
     }
 }

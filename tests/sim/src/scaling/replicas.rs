@@ -39,6 +39,10 @@ impl Default for Setup {
 }
 
 pub const REPLICAS_MAX: u32 = 200;
+/// Simulated seconds after the last arrival.
+const RUN_OUT: f64 = 120.0;
+/// Number of recent startups whose median an autoscaler sees.
+const RECENT_START_UPS: usize = 20;
 
 /// One gateway's counters and gauges.
 #[derive(Clone, Copy, Debug, Default)]
@@ -103,10 +107,11 @@ pub fn simulate(
     autoscaler: &mut dyn Autoscaler,
     seed: u64,
 ) -> Service {
-    let end = arrivals.last().map_or(0.0, |last| last.at) + 120.0;
+    let end = arrivals.last().map_or(0.0, |last| last.at) + RUN_OUT;
     let mut model = FunctionModel::new(setup, seed);
     model.scale(setup.replicas_min);
     model.schedule(0.0, Occurrence::Decision);
+
     let mut arrivals = arrivals.iter().peekable();
     loop {
         let next_event = model.events.peek().map_or(f64::INFINITY, |event| event.at);
@@ -115,25 +120,11 @@ pub fn simulate(
         if now > end {
             return model.result(end);
         }
+
         model.advance(now);
-        if let Some(arrival) = arrival {
-            model.arrive(arrival.work);
-            continue;
-        }
-        match model.events.pop().map(|event| event.what) {
-            Some(Occurrence::End { worker, version })
-                if version == model.replicas[worker].version =>
-            {
-                model.end(worker)
-            }
-            Some(Occurrence::Ready(replica)) => model.ready(replica),
-            Some(Occurrence::Decision) => {
-                if let Some(replicas) = model.ask(autoscaler) {
-                    model.scale(replicas);
-                }
-                model.schedule(now + autoscaler.interval(), Occurrence::Decision);
-            }
-            Some(Occurrence::End { .. }) | None => {}
+        match arrival {
+            Some(arrival) => model.arrive(arrival.work),
+            None => model.handle_next_event(autoscaler),
         }
     }
 }
@@ -154,7 +145,7 @@ struct FunctionModel {
     cpu_seconds: f64,
     last_call: f64,
     start_ups: Vec<f64>,
-    losses: Vec<f64>,
+    delays: Vec<f64>,
     replica_seconds: f64,
     changes: u32,
 }
@@ -274,7 +265,7 @@ impl FunctionModel {
             cpu_seconds: 0.0,
             last_call: f64::NEG_INFINITY,
             start_ups: Vec::new(),
-            losses: Vec::new(),
+            delays: Vec::new(),
             replica_seconds: 0.0,
             changes: 0,
         }
@@ -298,16 +289,41 @@ impl FunctionModel {
         self.now = now;
     }
 
+    fn handle_next_event(&mut self, autoscaler: &mut dyn Autoscaler) {
+        let Some(event) = self.events.pop() else {
+            return;
+        };
+
+        match event.what {
+            Occurrence::End { worker, version } => {
+                if version == self.replicas[worker].version {
+                    self.end(worker);
+                }
+            }
+            Occurrence::Ready(replica) => self.ready(replica),
+            Occurrence::Decision => {
+                if let Some(replicas) = self.ask(autoscaler) {
+                    self.scale(replicas);
+                }
+                self.schedule(self.now + autoscaler.interval(), Occurrence::Decision);
+            }
+        }
+    }
+
+    fn ready_replicas(&self) -> impl Iterator<Item = usize> {
+        let current = self.current.iter().copied();
+        current.filter(|replica| self.replicas[*replica].is_ready)
+    }
+
     fn ask(&mut self, autoscaler: &mut dyn Autoscaler) -> Option<u32> {
         for replica in &self.current {
             self.cpu_seconds += self.replicas[*replica].work(self.now);
         }
-        let mut start_ups = self.start_ups[self.start_ups.len().saturating_sub(20)..].to_vec();
+
+        let first_recent = self.start_ups.len().saturating_sub(RECENT_START_UPS);
+        let mut start_ups = self.start_ups[first_recent..].to_vec();
         start_ups.sort_by(f64::total_cmp);
-        let ready = self
-            .current
-            .iter()
-            .filter(|replica| self.replicas[**replica].is_ready);
+
         autoscaler.decide(&Observation {
             now: self.now,
             setup: &self.setup,
@@ -315,7 +331,7 @@ impl FunctionModel {
             call_seconds: self.call_seconds,
             cpu_seconds: self.cpu_seconds,
             replicas_requested: self.current.len() as u32,
-            replicas_ready: ready.count() as u32,
+            replicas_ready: self.ready_replicas().count() as u32,
             start_up: start_ups.get(start_ups.len() / 2).copied(),
             since_call: self.now - self.last_call,
         })
@@ -324,6 +340,7 @@ impl FunctionModel {
     fn scale(&mut self, replicas: u32) {
         let replicas = replicas.min(REPLICAS_MAX) as usize;
         self.changes += u32::from(replicas != self.current.len());
+
         while self.current.len() < replicas {
             let starts_in = self.setup.start_up * start_up_spread(&self.rng);
             self.current.push(self.replicas.len());
@@ -331,16 +348,20 @@ impl FunctionModel {
             self.replicas.push(Worker::new(self.setup.cores, self.now));
         }
         if self.current.len() > replicas {
-            // As a ReplicaSet does: those that are not ready first, then the youngest. Their calls
-            // may end.
-            let all = &self.replicas;
-            self.current
-                .sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
-            for replica in self.current.drain(..self.current.len() - replicas) {
-                self.replicas[replica].is_gone = true;
-                if self.replicas[replica].in_flight == 0 {
-                    self.replica_seconds += self.now - self.replicas[replica].requested_at;
-                }
+            self.scale_down(replicas);
+        }
+    }
+
+    fn scale_down(&mut self, replicas: usize) {
+        // As a ReplicaSet does: those that are not ready first, then the youngest. Their calls
+        // may end.
+        let all = &self.replicas;
+        self.current
+            .sort_by(|a, b| all[*b].ready_at.total_cmp(&all[*a].ready_at));
+        for replica in self.current.drain(..self.current.len() - replicas) {
+            self.replicas[replica].is_gone = true;
+            if self.replicas[replica].in_flight == 0 {
+                self.replica_seconds += self.now - self.replicas[replica].requested_at;
             }
         }
     }
@@ -351,6 +372,7 @@ impl FunctionModel {
         } else {
             0
         };
+
         self.gateways[gateway].arrived += 1;
         self.last_call = self.now;
         self.gateways[gateway].waiting += 1;
@@ -359,6 +381,7 @@ impl FunctionModel {
             work,
             gateway,
         });
+
         self.send();
         if !self.queue.is_empty() && self.current.is_empty() {
             self.scale(1);
@@ -368,25 +391,23 @@ impl FunctionModel {
     /// Dispatches waiting calls to the replicas with the fewest calls.
     fn send(&mut self) {
         while !self.queue.is_empty() {
-            let ready = self
-                .current
-                .iter()
-                .copied()
-                .filter(|replica| self.replicas[*replica].is_ready);
-            let Some(replica) = ready.min_by_key(|replica| self.replicas[*replica].in_flight)
-            else {
+            let Some(replica) = self.free_replica() else {
                 return;
             };
-            if self
-                .setup
-                .limit
-                .is_some_and(|limit| self.replicas[replica].in_flight >= limit)
-            {
-                return;
-            }
             if let Some(call) = self.queue.pop_front() {
                 self.begin(call, replica);
             }
+        }
+    }
+
+    /// Returns the ready replica with the fewest calls, unless it is at its limit.
+    fn free_replica(&self) -> Option<usize> {
+        let replica = self
+            .ready_replicas()
+            .min_by_key(|replica| self.replicas[*replica].in_flight)?;
+        match self.setup.limit {
+            Some(limit) if self.replicas[replica].in_flight >= limit => None,
+            _ => Some(replica),
         }
     }
 
@@ -398,11 +419,13 @@ impl FunctionModel {
         };
         self.gateways[call.gateway].waiting -= 1;
         self.gateways[call.gateway].in_flight += 1;
+
         self.cpu_seconds += self.replicas[worker].work(self.now);
         self.replicas[worker].in_flight += 1;
         if worker != replica {
             self.replicas[replica].in_flight += 1;
         }
+
         let at = self.replicas[worker].progress + call.work;
         self.scheduled += 1;
         self.replicas[worker].running.push(Timed {
@@ -425,26 +448,27 @@ impl FunctionModel {
 
     fn end(&mut self, worker: usize) {
         self.cpu_seconds += self.replicas[worker].work(self.now);
-        let Some(Timed {
-            what: Running { call, replica },
-            ..
-        }) = self.replicas[worker].running.pop()
-        else {
+        let Some(finished) = self.replicas[worker].running.pop() else {
             return;
         };
+        let Running { call, replica } = finished.what;
+
         self.replicas[worker].in_flight -= 1;
         if worker != replica {
             self.replicas[replica].in_flight -= 1;
         }
+
         self.gateways[call.gateway].in_flight -= 1;
         self.gateways[call.gateway].ended += 1;
         self.last_call = self.now;
-        self.losses
+        self.delays
             .push((self.now - call.arrived - call.work).max(0.0));
         self.schedule_end(worker);
-        let replica = &self.replicas[replica];
-        if replica.is_gone && replica.in_flight == 0 {
-            self.replica_seconds += self.now - replica.requested_at;
+
+        // A replica that was scaled down runs until its last call has ended.
+        let host = &self.replicas[replica];
+        if host.is_gone && host.in_flight == 0 {
+            self.replica_seconds += self.now - host.requested_at;
         }
         self.send();
     }
@@ -452,7 +476,9 @@ impl FunctionModel {
     fn ready(&mut self, replica: usize) {
         let replica = &mut self.replicas[replica];
         if !replica.is_gone {
-            (replica.is_ready, replica.ready_at, replica.progress_at) = (true, self.now, self.now);
+            replica.is_ready = true;
+            replica.ready_at = self.now;
+            replica.progress_at = self.now;
             self.start_ups.push(self.now - replica.requested_at);
             self.send();
         }
@@ -464,16 +490,18 @@ impl FunctionModel {
             .iter()
             .map(|replica| end - self.replicas[*replica].requested_at);
         self.replica_seconds += left.sum::<f64>();
+
         // Calls that never got a replica have lost all the time until the end.
-        self.losses
+        self.delays
             .extend(self.queue.iter().map(|call| end - call.arrived));
-        self.losses.sort_by(f64::total_cmp);
-        let calls = self.losses.len();
-        let late = calls - self.losses.partition_point(|lost| *lost <= 1.0);
+        self.delays.sort_by(f64::total_cmp);
+        let calls = self.delays.len();
+        let late = calls - self.delays.partition_point(|delay| *delay <= 1.0);
+
         Service {
             late: late as f64 / calls.max(1) as f64,
             p99: self
-                .losses
+                .delays
                 .get(calls * 99 / 100)
                 .copied()
                 .unwrap_or_default(),

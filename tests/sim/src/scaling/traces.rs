@@ -27,7 +27,10 @@ pub fn poisson(
     let highest = (0..=until as u32)
         .map(|second| rate(f64::from(second)))
         .fold(0.0, f64::max);
-    let (mut arrivals, mut at) = (Vec::new(), 0.0);
+
+    // Thinning: draw arrivals at the highest rate, and keep each in proportion to the current rate.
+    let mut arrivals = Vec::new();
+    let mut at = 0.0;
     loop {
         at += exponential(&rng, 1.0 / highest);
         if at >= until {
@@ -57,20 +60,16 @@ pub fn bursts(
     until: f64,
 ) -> impl Fn(f64) -> f64 {
     let rng = SharedRng::new(seed);
-    let (mut begins, mut at) = (Vec::new(), 0.0);
+    let mut bursts = Vec::new();
+    let mut at = 0.0;
     while at < until {
         at += exponential(&rng, mean_gap) + length;
-        begins.push(at);
+        bursts.push(at..at + length);
     }
+
     move |t| {
-        if begins
-            .iter()
-            .any(|begin| (*begin..begin + length).contains(&t))
-        {
-            high
-        } else {
-            low
-        }
+        let is_burst = bursts.iter().any(|burst| burst.contains(&t));
+        if is_burst { high } else { low }
     }
 }
 
@@ -84,12 +83,12 @@ pub fn wave(low: f64, high: f64, period: f64) -> impl Fn(f64) -> f64 {
 pub fn uneven(seed: u64, mean: f64, sigma: f64, until: f64) -> impl Fn(f64) -> f64 {
     let rng = SharedRng::new(seed);
     let mut level = 0.0;
-    let minutes = 0..(until / 60.0) as usize + 2;
-    let rates = minutes.map(|_| {
+    let mut rates = Vec::new();
+    for _minute in 0..(until / 60.0) as usize + 2 {
+        // The weights keep the variance, since 0.7² + 0.51 = 1.
         level = 0.7 * level + 0.51_f64.sqrt() * sigma * normal(&rng);
-        mean * (level - sigma * sigma / 2.0).exp()
-    });
-    let rates: Vec<f64> = rates.collect();
+        rates.push(mean * (level - sigma * sigma / 2.0).exp());
+    }
     move |t| rates[(t / 60.0) as usize]
 }
 
@@ -119,7 +118,8 @@ fn exponential(rng: &SharedRng, mean: f64) -> f64 {
 fn normal(rng: &SharedRng) -> f64 {
     let width = 4.0 * (-0.5_f64).exp() / 2.0_f64.sqrt();
     loop {
-        let (first, second) = (uniform(rng), 1.0 - uniform(rng));
+        let first = uniform(rng);
+        let second = 1.0 - uniform(rng);
         let value = width * (first - 0.5) / second;
         if value * value / 4.0 <= -second.ln() {
             return value;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use slimfaas_sim::disk::Crash;
 use slimfaas_sim::node::wall_clock_origin;
 use slimfaas_sim::trace::Trace;
-use slimfaas_sim::world::{World, name_of};
+use slimfaas_sim::world::{DiskFate, World, name_of};
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
@@ -59,6 +59,10 @@ fn leader(world: &World) -> Arc<str> {
     world.leader().expect("a node leads")
 }
 
+fn set_skew(world: &mut World, name: &str, skew_ms: i64) {
+    world.pods.get_mut(name).expect("the pod exists").skew_ms = skew_ms;
+}
+
 fn dead_letters(world: &World) -> u64 {
     let node = world.node(&leader(world)).expect("it runs");
     node.store.queues().iter().map(|queue| queue.dead).sum()
@@ -73,6 +77,7 @@ fn fired_ago_ms(world: &World, skew_ms: i64) -> i64 {
         .map(|schedule| schedule.last_ms)
         .max()
         .expect("the job has a schedule");
+
     let now = wall_clock_origin().timestamp_millis()
         + i64::try_from(world.now_ms).expect("minutes")
         + skew_ms;
@@ -98,11 +103,13 @@ fn a_leader_whose_clock_is_a_month_ahead_for_a_minute_changes_nothing() {
         pass(&mut world, 40 * SECOND);
         let dead = dead_letters(&world);
         assert!(dead > 0, "some requests failed for good");
+
         let name = leader(&world);
-        world.pods.get_mut(&name).expect("the pod exists").skew_ms = 30 * DAY;
+        set_skew(&mut world, &name, 30 * DAY);
         pass(&mut world, MINUTE);
         check_schedule(&world, 0);
-        world.pods.get_mut(&name).expect("the pod exists").skew_ms = 0;
+
+        set_skew(&mut world, &name, 0);
         pass(&mut world, FIRES_WITHIN);
         check_schedule(&world, 0);
         assert_eq!(
@@ -117,8 +124,10 @@ fn a_leader_whose_clock_is_a_month_ahead_for_a_minute_changes_nothing() {
 fn schedules_fire_again_after_a_cluster_began_with_a_clock_ahead() {
     let mut world = cluster(1, 30 * DAY);
     pass(&mut world, MINUTE);
+
     let name = leader(&world);
-    world.pods.get_mut(&name).expect("the pod exists").skew_ms = 0;
+    set_skew(&mut world, &name, 0);
+
     // A single gateway trusts a changed clock after two minutes.
     pass(&mut world, 2 * MINUTE + FIRES_WITHIN);
     check_schedule(&world, 0);
@@ -130,18 +139,16 @@ fn schedules_fire_on_time_after_a_week_without_any_gateway() {
         let mut world = cluster(size, 0);
         pass(&mut world, FIRES_WITHIN);
         check_schedule(&world, 0);
+
         for ordinal in 0..size {
-            world.crash(&name_of(ordinal), Crash::Process, false);
-            world
-                .pods
-                .get_mut(&name_of(ordinal))
-                .expect("the pod exists")
-                .skew_ms = 7 * DAY;
+            world.crash(&name_of(ordinal), Crash::Process, DiskFate::Kept);
+            set_skew(&mut world, &name_of(ordinal), 7 * DAY);
         }
         for ordinal in 0..size {
             world.start(&name_of(ordinal));
         }
         until_healthy(&mut world);
+
         pass(&mut world, believes_after + FIRES_WITHIN);
         check_schedule(&world, 7 * DAY);
     }

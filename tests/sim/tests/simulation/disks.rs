@@ -8,11 +8,10 @@ use std::time::Duration;
 use slimfaas_model::id::RequestId;
 use slimfaas_sim::disk::Crash;
 use slimfaas_sim::trace::Trace;
-use slimfaas_sim::workload::Operation;
-use slimfaas_sim::world::World;
+use slimfaas_sim::world::{DiskFate, World};
 use slimfaas_store::Store;
 use slimfaas_store::state::queue::command::Command;
-use slimfaas_store::state::queue::request::RequestPhase;
+use slimfaas_store::state::queue::request::{PeerRun, RequestPhase};
 use slimfaas_store::status::ProblemKind;
 
 const SEEDS: RangeInclusive<u64> = 1..=4;
@@ -25,6 +24,26 @@ const STEP_MS: u64 = 5;
 
 /// Interval between two new requests, in milliseconds.
 const REQUEST_EVERY_MS: u64 = 250;
+
+fn send_request(world: &mut World) -> RequestId {
+    let mut operation = world.workload.enqueue();
+    operation.timeout = Duration::from_secs(10);
+    if let Command::Enqueue(enqueue) = &mut operation.command {
+        // No attempt is reassigned merely because it has timed out.
+        enqueue.policy.timeout_ms = 100 * DEADLINE_MS;
+    }
+
+    let id = operation.request_id;
+    world.propose(operation);
+    id
+}
+
+fn is_assigned_to(run: PeerRun, store: &Store, id: RequestId) -> bool {
+    let Some(request) = store.queued_request(id).expect("a readable state") else {
+        return false;
+    };
+    matches!(request.queued.phase, RequestPhase::Running { by, .. } if by == run)
+}
 
 /// Three nodes with functions that always succeed.
 struct LoadedCluster {
@@ -45,6 +64,7 @@ impl LoadedCluster {
             world,
             case: format!("seed {seed}, case {case:?}"),
         };
+
         cluster.until_stored();
         cluster.until("an idle cluster", |world, _| world.is_quiet());
         let leader = cluster.world.leader().expect("a node leads");
@@ -56,25 +76,18 @@ impl LoadedCluster {
     /// sent.
     #[track_caller]
     fn until(&mut self, what: &str, reached: impl Fn(&World, &[RequestId]) -> bool) {
-        let (Self { world, case, .. }, mut sent) = (self, Vec::new());
+        let Self { world, case, .. } = self;
+        let mut sent = Vec::new();
         for step in 0..DEADLINE_MS / STEP_MS {
             if reached(world, &sent) {
                 return;
             }
             if (step * STEP_MS).is_multiple_of(REQUEST_EVERY_MS) {
-                let mut operation = Operation {
-                    timeout: Duration::from_secs(10),
-                    ..world.workload.enqueue()
-                };
-                if let Command::Enqueue(enqueue) = &mut operation.command {
-                    // No attempt is reassigned merely because it has timed out.
-                    enqueue.policy.timeout_ms = 100 * DEADLINE_MS;
-                }
-                sent.push(operation.request_id);
-                world.ask(operation);
+                sent.push(send_request(world));
             }
             assert_eq!(world.step_by(STEP_MS), Ok(()), "{case}");
         }
+
         panic!(
             "{case}: timed out waiting for {what}: {}",
             world.situation()
@@ -92,30 +105,20 @@ impl LoadedCluster {
     /// Waits until a node reports a problem, and its peers have delivered the requests that it was
     /// assigned.
     fn until_taken_over(&mut self, node: usize, problem: ProblemKind) {
-        let (impaired, peer) = (self.store(node), self.store((node + 1) % self.names.len()));
+        let impaired = self.store(node);
+        let peer = self.store((node + 1) % self.names.len());
         let run = impaired.me();
-        let is_held = |id: &RequestId| {
-            let phase = peer
-                .queued_request(*id)
-                .expect("a readable state")
-                .map(|found| found.queued.phase);
-            matches!(phase, Some(RequestPhase::Running { by, .. }) if by == run)
-        };
         self.until("a delivery for the impaired node", |_, sent| {
-            sent.iter().any(is_held)
+            sent.iter().any(|id| is_assigned_to(run, &peer, *id))
         });
-        let held: Vec<RequestId> = self
-            .world
-            .oracle
-            .histories
-            .keys()
-            .copied()
-            .filter(is_held)
-            .collect();
+
+        let all = self.world.oracle.histories.keys().copied();
+        let held: Vec<_> = all.filter(|id| is_assigned_to(run, &peer, *id)).collect();
         self.until("its reassignment", |world, _| {
             held.iter()
                 .all(|id| world.oracle.histories[id].has_succeeded)
         });
+
         self.until(problem.as_str(), |_, _| {
             impaired.status().has(problem) && !impaired.role().borrow().leads
         });
@@ -140,13 +143,15 @@ fn a_new_leader_stores_within_15_seconds_with_syncs_of_500_ms() {
                     .world
                     .change_disk(name, |disk| disk.sync_ms = 500..=500);
             }
+
             // The logs of the followers differ, and they may not have completed a slow sync yet.
             let killed_at = cluster.world.now_ms + cluster.world.rng.within(0..=2000);
             cluster.until("a leader", |world, _| {
                 world.now_ms >= killed_at && world.leader().is_some()
             });
+
             let leader = cluster.world.leader().expect("a node leads");
-            cluster.world.crash(&leader, Crash::Process, false);
+            cluster.world.crash(&leader, Crash::Process, DiskFate::Kept);
             cluster.until_stored();
         }
     }
@@ -160,6 +165,7 @@ fn deliveries_of_a_node_with_a_hanging_disk_are_reassigned() {
         cluster
             .world
             .change_disk(&cluster.names[node], |disk| disk.hangs_until_ms = until);
+
         cluster.until_taken_over(node, ProblemKind::DiskStalled);
         assert!(
             cluster.world.now_ms < until,
@@ -178,11 +184,12 @@ fn a_node_with_a_full_disk_recovers_without_a_restart() {
             .world
             .change_disk(&cluster.names[node], |disk| disk.is_full = true);
         cluster.until_taken_over(node, ProblemKind::DiskFull);
+
         cluster.world.heal();
         // The recovered node is needed for a majority.
         cluster
             .world
-            .crash(&cluster.names[2], Crash::Process, false);
+            .crash(&cluster.names[2], Crash::Process, DiskFate::Kept);
         cluster.until_stored();
     }
 }

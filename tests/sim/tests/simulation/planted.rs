@@ -16,33 +16,40 @@ fn check(planted: Planted, kinds: &[Fault], expected: &[&str]) {
 
 #[track_caller]
 fn check_with(keyed: usize, planted: Planted, kinds: &[Fault], expected: &[&str]) {
-    let found = (1..=SEEDS).find_map(|seed| {
-        let scenario = Scenario {
-            size: 3,
-            kinds: kinds.to_vec(),
-            every_ms: 400,
+    let scenario = Scenario {
+        size: 3,
+        kinds: kinds.to_vec(),
+        every_ms: 400,
+    };
+
+    for seed in 1..=SEEDS {
+        let with_bug = run(seed, options(keyed, &scenario, Some(planted)));
+        let Some((invariant, problem)) = with_bug.violation else {
+            continue;
         };
-        let options = |planted| Options {
-            steps: 8000,
-            keyed,
-            planted,
-            scenario: Some(scenario.clone()),
-            shown: None,
-        };
-        let (invariant, problem) = run(seed, options(Some(planted))).violation?;
+
+        let without_bug = run(seed, options(keyed, &scenario, None));
         assert_eq!(
-            run(seed, options(None)).violation,
-            None,
+            without_bug.violation, None,
             "seed {seed} is sound without the bug"
         );
-        Some((seed, invariant, problem))
-    });
-    let (seed, invariant, problem) =
-        found.unwrap_or_else(|| panic!("{SEEDS} seeds did not find {planted:?}"));
-    assert!(
-        expected.contains(&invariant),
-        "seed {seed}: {invariant}: {problem}"
-    );
+        assert!(
+            expected.contains(&invariant),
+            "seed {seed}: {invariant}: {problem}"
+        );
+        return;
+    }
+    panic!("{SEEDS} seeds did not find {planted:?}");
+}
+
+fn options(keyed: usize, scenario: &Scenario, planted: Option<Planted>) -> Options {
+    Options {
+        steps: 8000,
+        keyed,
+        planted,
+        scenario: Some(scenario.clone()),
+        output: None,
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use slimfaas_sim::scaling::{ONE_GATEWAY, serve_all};
 #[test]
 fn no_load_is_served_worse_than_its_baseline() {
     let loads: Vec<&ScalingLoad> = LOADS.iter().collect();
+
     let mut worse = Vec::new();
     for (load, services) in loads.iter().zip(serve_all(&loads, &[ONE_GATEWAY], 1)) {
         let Service {
@@ -26,11 +27,13 @@ fn no_load_is_served_worse_than_its_baseline() {
                 0.05,
             ),
         ];
+
         for (what, now, baseline, rounding) in numbers {
             if now > baseline * 1.2 + rounding {
                 worse.push(format!("{}: {now:.2} {what}, was {baseline}", load.name));
             }
         }
     }
+
     assert!(worse.is_empty(), "{worse:#?}");
 }

@@ -8,10 +8,11 @@ use slimfaas_sim::run::{Options, run};
 fn check(seeds: RangeInclusive<u64>) {
     if cfg!(not(tokio_unstable)) {
         panic!(
-            "tokio's select! is seeded only with `--cfg tokio_unstable`. .cargo/config.toml sets that flag, but \
-             RUSTFLAGS overrides it: unset RUSTFLAGS, or add the flag to it"
+            "tokio's select! is seeded only with `--cfg tokio_unstable`. .cargo/config.toml sets \
+             that flag, but RUSTFLAGS overrides it: unset RUSTFLAGS, or add the flag to it"
         );
     }
+
     let mut hashes = BTreeSet::new();
     for seed in seeds {
         let first = run(seed, Options::default());
@@ -19,6 +20,7 @@ fn check(seeds: RangeInclusive<u64>) {
         let again = std::thread::spawn(move || run(seed, Options::default()))
             .join()
             .expect("the run does not panic");
+
         assert_eq!(
             first.fingerprint, again.fingerprint,
             "seed {seed} is not deterministic"

@@ -10,30 +10,31 @@ use tokio::signal::unix::{SignalKind, signal};
 fn main() -> Result<()> {
     let Loaded { config, .. } = env::from_process()?;
     slimfaas_telemetry::log::start(&config.log)?;
+
     let OrchestratorConfig::Fixed(functions) = &config.orchestrator else {
         bail!("it needs MOCK_KUBERNETES_FUNCTIONS")
     };
     let (mut source, _) =
         source::fixed(functions, &config).map_err(|problems| anyhow!("{problems:?}"))?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let mut asked = signal(SignalKind::user_defined1())?;
+        let mut panic_signal = signal(SignalKind::user_defined1())?;
         let worker = source.worker;
         source.worker = Box::new(move |readiness, end| {
             Box::pin(async move {
                 tokio::select! {
                     () = worker(readiness, end) => {}
-                    _ = asked.recv() => panic!("out of luck"),
+                    _ = panic_signal.recv() => panic!("out of luck"),
                 }
             })
         });
+
         let mut termination = Termination::listen()?;
-        App::build(config, source)
-            .await?
-            .run(termination.wait())
-            .await?;
+        let app = App::build(config, source).await?;
+        app.run(termination.wait()).await?;
         Ok(())
     })
 }

@@ -9,8 +9,10 @@
 
 pub mod documents;
 pub mod entry;
+mod error_text;
 pub mod jobs;
 pub mod queue;
+mod reply;
 pub mod snapshot;
 pub mod tables;
 pub mod version;
@@ -27,7 +29,6 @@ use crate::state::jobs::plan::JobRegistry;
 use crate::state::queue::call::IdempotencyKey;
 use crate::state::queue::command::{Command, Reply, ScheduledWork, StateEffect};
 use crate::state::queue::plan::{Queue, queued_request};
-use crate::state::queue::request::RequestPhase;
 use crate::state::tables::{
     Result, StateTable, TableError, TableReader, Tables, decode, pair, unpair,
 };
@@ -58,33 +59,29 @@ record! {
     }
 }
 
+/// The fields of [`Command::Tick`].
+struct ScheduleTick {
+    schedule: ScheduleId,
+    planned_ms: u64,
+    is_exclusive: bool,
+    work: ScheduledWork,
+}
+
 impl ReplicatedState {
     /// Loads a state whose cluster version is at most `supported`.
     pub(crate) fn load(tables: &impl TableReader, supported: u32) -> Result<Self> {
         let version = tables.decoded(StateTable::Meta, VERSION_KEY)?;
-        version.map_or(Ok(()), |version| {
-            version::check_supported(version, supported)
-        })?;
-        let (queue, jobs) = (Queue::load(tables)?, JobRegistry::load(tables)?);
-        let mut state = Self {
-            queue,
-            jobs,
-            sessions: BTreeMap::new(),
+        if let Some(version) = version {
+            version::check_supported(version, supported)?;
+        }
+
+        Ok(Self {
+            queue: Queue::load(tables)?,
+            jobs: JobRegistry::load(tables)?,
+            sessions: load_sessions(tables)?,
             version,
             supported,
-        };
-        for row in tables.scan(StateTable::Replies, &[]) {
-            let (key, value) = row?;
-            let corrupt =
-                || TableError::corrupt(StateTable::Replies, &key, "is not a pair of numbers");
-            let (node, number) = unpair(&key).ok_or_else(corrupt)?;
-            if number == SESSION {
-                state
-                    .sessions
-                    .insert(node, decode(StateTable::Replies, &key, value)?);
-            }
-        }
-        Ok(state)
+        })
     }
 
     /// Returns the cluster version, by whose rules the next command is applied.
@@ -97,10 +94,10 @@ impl ReplicatedState {
             return Ok(Reply::Stale);
         }
         version::check_supported(version, self.supported)?;
+
         self.version = Some(version);
-        tables
-            .put(StateTable::Meta, VERSION_KEY, &version.to_row())
-            .map(|()| Reply::Done)
+        tables.put(StateTable::Meta, VERSION_KEY, &version.to_row())?;
+        Ok(Reply::Done)
     }
 
     /// Applies the log entry with this index and content.
@@ -114,22 +111,23 @@ impl ReplicatedState {
         let (now_ms, batches) =
             decode_entry(content).map_err(TableError::undecodable_entry(index))?;
         self.queue.advance(now_ms);
+
         let mut replies = Vec::with_capacity(batches.len());
         for mut batch in batches {
-            for command in &mut batch.commands {
-                if let Some(enqueue) = command.enqueued() {
-                    enqueue.position.entry = index;
+            for enqueue in batch.commands.iter_mut().filter_map(Command::enqueued) {
+                enqueue.position.entry = index;
+            }
+
+            let first_effect = effects.len();
+            let reply = self.apply_batch(batch, tables, effects)?;
+            replies.push(reply);
+
+            // A process that the batch has removed will not ask for its replies again.
+            for effect in &effects[first_effect..] {
+                if let StateEffect::PeerGone(run) = effect {
+                    self.end_session(tables, run.node)?;
                 }
             }
-            let already = effects.len();
-            replies.push(self.apply_batch(batch, tables, effects)?);
-            let gone = effects[already..].iter().filter_map(|effect| match effect {
-                StateEffect::PeerGone(run) => Some(run.node),
-                _ => None,
-            });
-            gone.collect::<Vec<_>>()
-                .into_iter()
-                .try_for_each(|node| self.end_session(tables, node))?;
         }
         Ok(replies)
     }
@@ -149,34 +147,38 @@ impl ReplicatedState {
         self.save(tables)
     }
 
+    /// Applies a batch, or returns its stored replies if it was applied before.
     fn apply_batch<T: Tables>(
         &mut self,
         batch: Batch,
         tables: &mut T,
         effects: &mut Vec<StateEffect>,
     ) -> Result<BatchReply> {
+        // Batches without a number are not deduplicated.
         if batch.number == 0 {
-            return Ok(BatchReply::Applied(
-                self.apply_commands(batch, tables, effects)?,
-            ));
+            let replies = self.apply_commands(batch, tables, effects)?;
+            return Ok(BatchReply::Applied(replies));
         }
         if !self.queue.is_up(batch.from) {
             return Ok(BatchReply::NotUp);
         }
-        let (node, number, settled) = (batch.from.node, batch.number, batch.settled);
+
+        let node = batch.from.node;
+        let number = batch.number;
+        let settled = batch.settled;
         self.begin_session(tables, &batch)?;
-        if self
-            .sessions
-            .get(&node)
-            .is_some_and(|session| number < session.settled)
+        if let Some(session) = self.sessions.get(&node)
+            && number < session.settled
         {
             return Ok(BatchReply::Settled);
         }
+
         let key = pair(node, number);
         if let Some(replies) = tables.decoded(StateTable::Replies, &key)? {
             cov_mark::hit!(batch_is_not_applied_twice);
             return Ok(BatchReply::Applied(replies));
         }
+
         let replies = self.apply_commands(batch, tables, effects)?;
         tables.put(StateTable::Replies, &key, &replies.to_row())?;
         self.settle(tables, node, settled)?;
@@ -190,7 +192,22 @@ impl ReplicatedState {
         effects: &mut Vec<StateEffect>,
     ) -> Result<Vec<Reply>> {
         let now_ms = self.queue.clock_ms();
-        let apply = |command| match command {
+        batch
+            .commands
+            .into_iter()
+            .map(|command| self.apply_command(command, now_ms, tables, effects))
+            .collect()
+    }
+
+    /// Passes a command to its state machine. `now_ms` is the log time at the start of its batch.
+    fn apply_command(
+        &mut self,
+        command: Command,
+        now_ms: u64,
+        tables: &mut impl Tables,
+        effects: &mut Vec<StateEffect>,
+    ) -> Result<Reply> {
+        match command {
             Command::Version(version) => self.raise_version(version, tables),
             Command::Job(command) => self.jobs.apply(command, now_ms, tables),
             Command::Document(command) => documents::apply(command, tables),
@@ -208,10 +225,17 @@ impl ReplicatedState {
                 planned_ms,
                 is_exclusive,
                 work,
-            } => self.tick(schedule, planned_ms, is_exclusive, work, tables, effects),
+            } => {
+                let tick = ScheduleTick {
+                    schedule,
+                    planned_ms,
+                    is_exclusive,
+                    work,
+                };
+                self.tick(tick, tables, effects)
+            }
             command => self.queue.apply(command, tables, effects),
-        };
-        batch.commands.into_iter().map(apply).collect()
+        }
     }
 
     fn keyed_job(
@@ -225,9 +249,11 @@ impl ReplicatedState {
             JobCommand::Schedule { id, job, .. } => (id.0, job.clone()),
             _ => return Ok(Reply::Stale),
         };
+
         if let Some(reply) = self.queue.check_job_key(tables, &key, &job)? {
             return Ok(reply);
         }
+
         let reply = self.jobs.apply(command, self.queue.clock_ms(), tables)?;
         if reply == Reply::Done {
             self.queue.put_job_key(tables, key, &job, id)?;
@@ -235,67 +261,74 @@ impl ReplicatedState {
         Ok(reply)
     }
 
+    /// Queues the work of a schedule for an instant, at most once.
     fn tick(
         &mut self,
-        id: ScheduleId,
-        planned_ms: u64,
-        is_exclusive: bool,
-        work: ScheduledWork,
+        tick: ScheduleTick,
         tables: &mut impl Tables,
         effects: &mut Vec<StateEffect>,
     ) -> Result<Reply> {
         let now_ms = self.queue.clock_ms();
-        let Some(last) = self
-            .jobs
-            .due(id, planned_ms, now_ms)
-            .map(|schedule| schedule.last_work)
-        else {
+        let Some(schedule) = self.jobs.due(tick.schedule, tick.planned_ms, now_ms) else {
             return Ok(Reply::Stale);
         };
-        let is_unfinished = match (last.filter(|_| is_exclusive), &work) {
-            (None, _) => false,
-            (Some(last), ScheduledWork::Run(_)) => self.jobs.is_unfinished(RunId(last)),
-            (Some(last), ScheduledWork::Call(_)) => queued_request(tables, RequestId(last))?
-                .is_some_and(|queued| !matches!(queued.phase, RequestPhase::Dead { .. })),
+
+        if tick.is_exclusive
+            && let Some(last_id) = schedule.last_work
+            && self.is_unfinished(&tick.work, last_id, tables)?
+        {
+            self.jobs
+                .record_tick(tick.schedule, tick.planned_ms, Some(last_id), tables)?;
+            return Ok(Reply::Skipped);
+        }
+
+        let (work_id, command) = match tick.work {
+            ScheduledWork::Run(run) => (run.id.0, Command::Job(JobCommand::Run(run))),
+            ScheduledWork::Call(call) => (call.id.0, Command::Enqueue(call)),
         };
-        let (last, reply) = match work {
-            _ if is_unfinished => (last, Reply::Skipped),
-            ScheduledWork::Run(run) => (
-                Some(run.id.0),
-                self.jobs.apply(JobCommand::Run(run), now_ms, tables)?,
-            ),
-            ScheduledWork::Call(call) => (
-                Some(call.id.0),
-                self.queue.apply(Command::Enqueue(call), tables, effects)?,
-            ),
-        };
-        if matches!(reply, Reply::Done | Reply::Skipped) {
-            self.jobs.record_tick(id, planned_ms, last, tables)?;
+        let reply = self.apply_command(command, now_ms, tables, effects)?;
+
+        // After a refusal the instant stays due, so that it can be proposed again.
+        if reply == Reply::Done {
+            self.jobs
+                .record_tick(tick.schedule, tick.planned_ms, Some(work_id), tables)?;
         }
         Ok(reply)
     }
 
+    /// Returns whether the run or call `id`, which is of the same kind as `work`, has yet to end.
+    fn is_unfinished(
+        &self,
+        work: &ScheduledWork,
+        id: [u8; 16],
+        tables: &impl TableReader,
+    ) -> Result<bool> {
+        match work {
+            ScheduledWork::Run(_) => Ok(self.jobs.is_unfinished(RunId(id))),
+            ScheduledWork::Call(_) => {
+                let queued = queued_request(tables, RequestId(id))?;
+                Ok(queued.is_some_and(|queued| !queued.is_dead()))
+            }
+        }
+    }
+
     /// Starts a session unless it exists: a new process of a node counts its batches from 1 again.
     fn begin_session(&mut self, tables: &mut impl Tables, batch: &Batch) -> Result<()> {
+        let node = batch.from.node;
         let incarnation = batch.from.incarnation;
-        if self
-            .sessions
-            .get(&batch.from.node)
-            .is_some_and(|session| session.incarnation == incarnation)
+        if let Some(session) = self.sessions.get(&node)
+            && session.incarnation == incarnation
         {
             return Ok(());
         }
-        self.end_session(tables, batch.from.node)?;
+
+        self.end_session(tables, node)?;
         let session = PeerSession {
             incarnation,
             settled: 0,
         };
-        self.sessions.insert(batch.from.node, session);
-        tables.put(
-            StateTable::Replies,
-            &pair(batch.from.node, SESSION),
-            &session.to_row(),
-        )
+        self.sessions.insert(node, session);
+        tables.put(StateTable::Replies, &pair(node, SESSION), &session.to_row())
     }
 
     fn end_session(&mut self, tables: &mut impl Tables, node: u64) -> Result<()> {
@@ -305,13 +338,13 @@ impl ReplicatedState {
 
     /// Deletes replies that the process has received.
     fn settle(&mut self, tables: &mut impl Tables, node: u64, settled: u64) -> Result<()> {
-        let Some(session) = self
-            .sessions
-            .get_mut(&node)
-            .filter(|session| session.settled < settled)
-        else {
+        let Some(session) = self.sessions.get_mut(&node) else {
             return Ok(());
         };
+        if settled <= session.settled {
+            return Ok(());
+        }
+
         session.settled = settled;
         let row = session.to_row();
         tables.put(StateTable::Replies, &pair(node, SESSION), &row)?;
@@ -326,7 +359,9 @@ impl ReplicatedState {
         below: u64,
     ) -> Result<()> {
         while let Some((key, _)) = tables.first(StateTable::Replies, &pair(node, from))? {
-            if !unpair(&key).is_some_and(|(of, number)| of == node && number < below) {
+            let is_in_range =
+                unpair(&key).is_some_and(|(owner, number)| owner == node && number < below);
+            if !is_in_range {
                 break;
             }
             tables.remove(StateTable::Replies, &key)?;
@@ -335,10 +370,26 @@ impl ReplicatedState {
     }
 }
 
+fn load_sessions(tables: &impl TableReader) -> Result<BTreeMap<u64, PeerSession>> {
+    let table = StateTable::Replies;
+    let mut sessions = BTreeMap::new();
+    for row in tables.scan(table, &[]) {
+        let (key, value) = row?;
+        let Some((node, number)) = unpair(&key) else {
+            return Err(TableError::corrupt(table, &key, "is not a pair of numbers"));
+        };
+        if number == SESSION {
+            sessions.insert(node, decode(table, &key, value)?);
+        }
+    }
+    Ok(sessions)
+}
+
 /// Copies those requests of an entry that are still needed to a table, before the entry is purged.
 pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &Bytes) -> Result<()> {
     let (_, batches) =
         decode_entry(content.clone()).map_err(TableError::undecodable_entry(index))?;
+
     for mut command in batches.into_iter().flat_map(|batch| batch.commands) {
         let Some(enqueue) = command.enqueued() else {
             continue;
@@ -346,6 +397,7 @@ pub(crate) fn settle_requests(tables: &mut impl Tables, index: u64, content: &By
         let Some(queued) = queued_request(tables, enqueue.id)? else {
             continue;
         };
+
         // A batch that was proposed twice is in two entries; its requests name the first.
         if queued.position.entry == index {
             tables.put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
@@ -398,11 +450,13 @@ mod tests {
             let entry = encode_entry(0, &[batch.encode()]);
             self.last += 1;
             self.tables.entries.insert(self.last, entry.clone());
+
             let replies = self
                 .state
                 .apply(self.last, entry, &mut self.tables, &mut Vec::new())
                 .unwrap();
             self.state.save(&mut self.tables).unwrap();
+
             assert_eq!(
                 ReplicatedState::load(&self.tables, self.state.supported).unwrap(),
                 self.state
@@ -418,7 +472,8 @@ mod tests {
             retry_statuses: Vec::new(),
         };
         let function = FunctionId::new("demo", "a");
-        let (request, position) = (vec![number; 10].into(), LogPosition::default());
+        let request = vec![number; 10].into();
+        let position = LogPosition::default();
         Command::Enqueue(Enqueue {
             id: RequestId([number; 16]),
             function,
@@ -445,6 +500,7 @@ mod tests {
             vec![Command::PeerUp(ME), Command::Budget { function, slots: 1 }],
         );
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
+
         let end = AttemptEnd::Status(200);
         let complete = Command::Complete {
             id: RequestId([1; 16]),
@@ -452,12 +508,14 @@ mod tests {
             end,
         };
         assert_eq!(machine.apply(ME, 2, 1, vec![complete]), done());
+
         assert_eq!(machine.apply(ME, 1, 1, vec![enqueue(1)]), done());
         assert_eq!(
             machine.state.queue.totals(),
             (0, 0),
             "the request was not stored again"
         );
+
         assert_eq!(machine.apply(ME, 3, 3, vec![enqueue(2)]), done());
         assert_eq!(
             machine.apply(ME, 1, 1, vec![enqueue(1)]),
@@ -483,6 +541,7 @@ mod tests {
         .encode()
         .to_vec();
         *batch.last_mut().unwrap() = 0xff;
+
         let entry = encode_entry(0, &[batch.into()]);
         let error = machine
             .state
@@ -494,6 +553,7 @@ mod tests {
                 "log entry 7 has an unknown kind of Command: another version wrote it"
             )
         );
+
         machine
             .tables
             .put(StateTable::QueuedRequests, b"key", &[0xff])
@@ -508,8 +568,10 @@ mod tests {
     fn rejects_batches_of_unregistered_processes() {
         let mut machine = Machine::default();
         assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), BatchReply::NotUp);
+
         machine.apply(ME, 0, 0, vec![Command::PeerUp(ME)]);
         assert_eq!(machine.apply(ME, 1, 0, vec![enqueue(1)]), done());
+
         let next = PeerRun {
             incarnation: 2,
             ..ME
@@ -517,6 +579,7 @@ mod tests {
         machine.apply(next, 0, 0, vec![Command::PeerUp(next)]);
         assert_eq!(machine.apply(ME, 2, 0, vec![enqueue(2)]), BatchReply::NotUp);
         assert_eq!(machine.apply(next, 1, 0, vec![enqueue(2)]), done());
+
         machine.apply(next, 0, 0, vec![Command::PeerDown(next)]);
         assert_eq!(machine.tables.count(StateTable::Replies), 0);
     }
@@ -527,18 +590,23 @@ mod tests {
         machine.apply(ME, 0, 0, vec![Command::Due, enqueue(1), enqueue(2)]);
         machine.apply(ME, 0, 0, vec![enqueue(1), enqueue(3)]);
         machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([2; 16]))]);
+
         let request = |tables: &MemoryTables, number: u8| {
             let id = RequestId([number; 16]);
             queued_request(tables, id)
                 .unwrap()
                 .map(|queued| plan::request(tables, id, &queued).unwrap())
         };
-        let expected =
-            [1, 2, 3].map(|number: u8| (number != 2).then(|| Bytes::from(vec![number; 10])));
+        let expected = [
+            Some(Bytes::from(vec![1; 10])),
+            None,
+            Some(Bytes::from(vec![3; 10])),
+        ];
         assert_eq!(
             [1, 2, 3].map(|number| request(&machine.tables, number)),
             expected
         );
+
         for index in 1..=3 {
             let content = machine.tables.entries.get(&index).unwrap().clone();
             settle_requests(&mut machine.tables, index, &content).unwrap();
@@ -550,6 +618,7 @@ mod tests {
             );
         }
         assert_eq!(machine.tables.count(StateTable::Requests), 2);
+
         machine.apply(ME, 0, 0, vec![Command::Delete(RequestId([1; 16]))]);
         assert_eq!(machine.tables.count(StateTable::Requests), 1);
     }

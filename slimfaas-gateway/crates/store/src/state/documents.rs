@@ -13,7 +13,7 @@ use slimfaas_model::codec::{Codec, record};
 use slimfaas_model::function::FunctionId;
 
 use self::command::{DocumentCommand, DocumentPart};
-use crate::state::queue::command::Reply;
+use crate::state::reply::Reply;
 use crate::state::tables::{Result, StateTable, TableReader, Tables, decode};
 
 const META_KEY: &[u8] = b"documents";
@@ -32,23 +32,30 @@ record! {
 pub(crate) fn apply(command: DocumentCommand, tables: &mut impl Tables) -> Result<Reply> {
     let mut totals = totals(tables)?;
     totals.generation += 1;
+
     match command {
         DocumentCommand::Remove { function } => totals.bytes -= remove(&function, tables)?,
         DocumentCommand::Put(part) => {
             let key = key(&part.function, part.number);
             if part.number == 0 {
                 totals.bytes -= remove(&part.function, tables)?;
-            } else if first(&part.function, tables)?
-                .is_none_or(|first| first.version != part.version)
-            {
+            } else if !continues_stored_version(&part, tables)? {
                 return Ok(Reply::Stale);
             }
-            totals.bytes = totals.bytes + part.content.len() as u64 - bytes_at(&key, tables)?;
+
+            totals.bytes += part.content.len() as u64;
+            totals.bytes -= bytes_at(&key, tables)?;
             tables.put(StateTable::Documents, &key, &part.to_row())?;
         }
     }
+
     tables.put(StateTable::Meta, META_KEY, &totals.to_row())?;
     Ok(Reply::Done)
+}
+
+fn continues_stored_version(part: &DocumentPart, tables: &impl TableReader) -> Result<bool> {
+    let first = first(&part.function, tables)?;
+    Ok(first.is_some_and(|first| first.version == part.version))
 }
 
 pub(crate) fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
@@ -59,10 +66,13 @@ pub(crate) fn totals(tables: &impl TableReader) -> Result<DocumentTotals> {
 
 /// The functions that have a document, or a part of one. Reads all of them.
 pub(crate) fn owners(tables: &impl TableReader) -> Result<BTreeSet<FunctionId>> {
-    let rows = tables.scan(StateTable::Documents, &[]);
-    rows.map(|row| row.and_then(|(key, value)| decode(StateTable::Documents, &key, value)))
-        .map(|part| part.map(|part: DocumentPart| part.function))
-        .collect()
+    let mut owners = BTreeSet::new();
+    for row in tables.scan(StateTable::Documents, &[]) {
+        let (key, value) = row?;
+        let part: DocumentPart = decode(StateTable::Documents, &key, value)?;
+        owners.insert(part.function);
+    }
+    Ok(owners)
 }
 
 /// The text of a document. Returns `None` if there is none, or it is not complete yet.
@@ -70,11 +80,11 @@ pub(crate) fn text(tables: &impl TableReader, function: &FunctionId) -> Result<O
     let Some(first) = first(function, tables)? else {
         return Ok(None);
     };
+
     let mut text = first.content.to_vec();
     for number in 1..first.count {
-        let Some(part) =
-            tables.decoded::<DocumentPart>(StateTable::Documents, &key(function, number))?
-        else {
+        let key = key(function, number);
+        let Some(part) = tables.decoded::<DocumentPart>(StateTable::Documents, &key)? else {
             return Ok(None);
         };
         text.extend_from_slice(&part.content);
@@ -88,7 +98,8 @@ fn first(function: &FunctionId, tables: &impl TableReader) -> Result<Option<Docu
 
 /// Removes a document, and returns its size in bytes.
 fn remove(function: &FunctionId, tables: &mut impl Tables) -> Result<u64> {
-    let (mut bytes, count) = (0, first(function, tables)?.map_or(0, |first| first.count));
+    let count = first(function, tables)?.map_or(0, |first| first.count);
+    let mut bytes = 0;
     for number in 0..count {
         let key = key(function, number);
         bytes += bytes_at(&key, tables)?;
@@ -149,6 +160,7 @@ mod tests {
         let mut tables = MemoryTables::default();
         assert_eq!(put(&mut tables, "a", 1, 0, 2, "one "), Reply::Done);
         assert_eq!(text(&tables, &function("a")).unwrap(), None);
+
         assert_eq!(put(&mut tables, "a", 1, 1, 2, "two"), Reply::Done);
         assert_eq!(text(&tables, &function("a")).unwrap().unwrap(), b"one two");
         assert_eq!(
@@ -168,30 +180,19 @@ mod tests {
         put(&mut tables, "a", 2, 0, 2, "2");
         assert_eq!(put(&mut tables, "a", 1, 2, 3, "1"), Reply::Stale);
         put(&mut tables, "a", 2, 1, 2, "2");
+
         // Both may also store the same.
         put(&mut tables, "a", 2, 1, 2, "2");
-        assert_eq!(
-            (
-                text(&tables, &function("a")).unwrap().unwrap(),
-                bytes(&tables)
-            ),
-            (b"22".to_vec(), 2)
-        );
+        assert_eq!(text(&tables, &function("a")).unwrap().unwrap(), b"22");
+        assert_eq!(bytes(&tables), 2);
+
         put(&mut tables, "b", 3, 0, 1, "other");
-        apply(
-            DocumentCommand::Remove {
-                function: function("a"),
-            },
-            &mut tables,
-        )
-        .unwrap();
-        assert_eq!(
-            owners(&tables).unwrap().into_iter().collect::<Vec<_>>(),
-            [function("b")]
-        );
-        assert_eq!(
-            (tables.count(StateTable::Documents), bytes(&tables)),
-            (1, 5)
-        );
+        let remove = DocumentCommand::Remove {
+            function: function("a"),
+        };
+        apply(remove, &mut tables).unwrap();
+        assert_eq!(owners(&tables).unwrap(), BTreeSet::from([function("b")]));
+        assert_eq!(tables.count(StateTable::Documents), 1);
+        assert_eq!(bytes(&tables), 5);
     }
 }

@@ -73,11 +73,13 @@ pub fn decode_entry(bytes: Bytes) -> Result<(u64, Vec<Batch>)> {
     if reader.byte()? != FORMAT {
         return Err(DecodeError("has an unknown version"));
     }
+
     let now_ms = reader.number()?;
     let batches = reader.list(|reader| {
         let mut batch = reader.nested()?;
         let decoded = Batch::read(&mut batch)?;
-        batch.end().map(|()| decoded)
+        batch.end()?;
+        Ok(decoded)
     })?;
     reader.end()?;
     Ok((now_ms, batches))
@@ -113,11 +115,13 @@ mod tests {
             settled: 5,
             commands,
         };
+
         let entry = encode_entry(99, &[batch.encode(), batch.encode()]);
         assert_eq!(
             decode_entry(entry.clone()),
             Ok((99, vec![batch.clone(), batch]))
         );
+
         let mut later = entry.to_vec();
         later[0] = FORMAT + 1;
         assert_eq!(

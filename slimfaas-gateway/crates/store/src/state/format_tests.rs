@@ -88,23 +88,141 @@ fn part() -> DocumentPart {
     }
 }
 
+/// The log time of an entry, and its commands.
+type Entry = (u64, Vec<Command>);
+
 /// Every command, so that requests and runs of every phase are left.
-fn entries() -> Vec<(u64, Vec<Command>)> {
+fn entries() -> Vec<Entry> {
+    let mut entries = [delivery_entries(), admin_entries(), job_entries()].concat();
+
+    let remove = Command::Document(DocumentCommand::Remove {
+        function: function(),
+    });
+    let put = Command::Document(DocumentCommand::Put(part()));
+    entries.push((8000, vec![remove, put]));
+
+    let expire = Command::Expire {
+        function: function(),
+        max: 0,
+    };
+    entries.push((9000, vec![expire]));
+    entries
+}
+
+fn delivery_entries() -> Vec<Entry> {
     let file = BodyFile {
         digest: [3; 32],
         bytes: 1 << 30,
     };
-    let finish = |number, end| JobCommand::Finish {
+    let budget = Command::Budget {
+        function: function(),
+        slots: 2,
+    };
+    let limits = Command::Limits(QueueQuota::default());
+
+    let startup = vec![Command::PeerUp(ME), Command::PeerUp(OTHER), limits];
+    let running = vec![budget, enqueue(1, None), enqueue(2, Some(file))];
+    let mut backlog: Vec<_> = (3..=6).map(|number| enqueue(number, None)).collect();
+    backlog.push(Command::Due);
+    let first_ends = vec![
+        complete(1, 1, AttemptEnd::Status(202)),
+        complete(2, 1, AttemptEnd::Failed("refused".to_owned())),
+    ];
+    let second_ends = vec![
+        complete(3, 1, AttemptEnd::Status(404)),
+        complete(4, 1, AttemptEnd::TimedOut),
+        Command::PeerDraining(OTHER),
+    ];
+
+    vec![
+        (1000, startup),
+        (2000, running),
+        (2500, backlog),
+        (3000, first_ends),
+        (3100, second_ends),
+    ]
+}
+
+fn admin_entries() -> Vec<Entry> {
+    let restart = vec![
+        Command::Replay(id(9)),
+        Command::Delete(id(9)),
+        Command::PeerDown(OTHER),
+        Command::PeerUp(OTHER),
+    ];
+    let pause = Command::Pause {
+        function: function(),
+        paused: true,
+    };
+    let report = Command::CompletionReport {
+        id: id(9),
+        succeeded: true,
+    };
+    let purge = Command::Purge {
+        function: function(),
+        max: 1,
+    };
+    let delete_dead = Command::DeleteDead {
+        function: function(),
+        max: 0,
+    };
+    let replay_all = Command::ReplayAll {
+        function: function(),
+        max: 0,
+    };
+    let clock = Command::Clock {
+        now_ms: 4000,
+        since_ms: 3000,
+    };
+
+    vec![
+        (3200, restart),
+        (3300, vec![pause, complete(6, 1, AttemptEnd::Returned)]),
+        (3400, vec![report, enqueue(7, None), enqueue(8, None)]),
+        (3500, vec![purge, delete_dead]),
+        (3600, vec![replay_all, clock]),
+    ]
+}
+
+fn run_commands() -> Vec<JobCommand> {
+    let queue = [31, 32, 33, 35].map(|number| JobCommand::Run(new_run(number)));
+    let start = [31, 32, 33].map(|number| JobCommand::Start {
         id: run_id(number),
-        end,
-    };
-    let adopt = JobCommand::Adopt {
-        id: run_id(34),
-        job: function(),
-        queued_ms: 1,
-        started_ms: 2,
-        ttl_ms: 3,
-    };
+        concurrency: 300,
+    });
+    let advance = [
+        JobCommand::Created { id: run_id(31) },
+        JobCommand::Finish {
+            id: run_id(32),
+            end: job::RunEnd::Succeeded,
+        },
+        JobCommand::Finish {
+            id: run_id(33),
+            end: job::RunEnd::failed("exit code 3"),
+        },
+        JobCommand::Adopt {
+            id: run_id(34),
+            job: function(),
+            queued_ms: 1,
+            started_ms: 2,
+            ttl_ms: 3,
+        },
+        JobCommand::Delete { id: run_id(34) },
+        JobCommand::Forget { id: run_id(32) },
+    ];
+
+    queue.into_iter().chain(start).chain(advance).collect()
+}
+
+fn fire(number: u8, planned_ms: u64, run: Option<NewRun>) -> JobCommand {
+    JobCommand::Fire {
+        schedule: schedule_id(number),
+        planned_ms,
+        run,
+    }
+}
+
+fn job_entries() -> Vec<Entry> {
     let schedule = JobCommand::Schedule {
         id: schedule_id(41),
         job: function(),
@@ -112,181 +230,25 @@ fn entries() -> Vec<(u64, Vec<Command>)> {
         job_max: 1,
         total_max: 1000,
     };
-    let jobs = [
-        JobCommand::Run(new_run(31)),
-        JobCommand::Run(new_run(32)),
-        JobCommand::Run(new_run(33)),
-        JobCommand::Run(new_run(35)),
-        JobCommand::Start {
-            id: run_id(31),
-            concurrency: 300,
-        },
-        JobCommand::Start {
-            id: run_id(32),
-            concurrency: 300,
-        },
-        JobCommand::Start {
-            id: run_id(33),
-            concurrency: 300,
-        },
-        JobCommand::Created { id: run_id(31) },
-        finish(32, job::RunEnd::Succeeded),
-        finish(33, job::RunEnd::failed("exit code 3")),
-        adopt,
-        JobCommand::Delete { id: run_id(34) },
-        JobCommand::Forget { id: run_id(32) },
-        schedule.clone(),
-        JobCommand::See {
-            id: schedule_id(42),
+
+    let mut first = run_commands();
+    first.push(schedule.clone());
+    for number in [42, 43] {
+        first.push(JobCommand::See {
+            id: schedule_id(number),
             job: function(),
-        },
-        JobCommand::See {
-            id: schedule_id(43),
-            job: function(),
-        },
-        JobCommand::Unschedule {
-            id: schedule_id(43),
-        },
-        JobCommand::Fire {
-            schedule: schedule_id(41),
-            planned_ms: 6000,
-            run: Some(new_run(36)),
-        },
-        JobCommand::Fire {
-            schedule: schedule_id(42),
-            planned_ms: 6000,
-            run: None,
-        },
-    ];
+        });
+    }
+    first.push(JobCommand::Unschedule {
+        id: schedule_id(43),
+    });
+    first.push(fire(41, 6000, Some(new_run(36))));
+    first.push(fire(42, 6000, None));
+
+    let second = [schedule, fire(41, 6500, None)];
     vec![
-        (
-            1000,
-            vec![
-                Command::PeerUp(ME),
-                Command::PeerUp(OTHER),
-                Command::Limits(QueueQuota::default()),
-            ],
-        ),
-        (
-            2000,
-            vec![
-                Command::Budget {
-                    function: function(),
-                    slots: 2,
-                },
-                enqueue(1, None),
-                enqueue(2, Some(file)),
-            ],
-        ),
-        (
-            2500,
-            vec![
-                enqueue(3, None),
-                enqueue(4, None),
-                enqueue(5, None),
-                enqueue(6, None),
-                Command::Due,
-            ],
-        ),
-        (
-            3000,
-            vec![
-                complete(1, 1, AttemptEnd::Status(202)),
-                complete(2, 1, AttemptEnd::Failed("refused".to_owned())),
-            ],
-        ),
-        (
-            3100,
-            vec![
-                complete(3, 1, AttemptEnd::Status(404)),
-                complete(4, 1, AttemptEnd::TimedOut),
-                Command::PeerDraining(OTHER),
-            ],
-        ),
-        (
-            3200,
-            vec![
-                Command::Replay(id(9)),
-                Command::Delete(id(9)),
-                Command::PeerDown(OTHER),
-                Command::PeerUp(OTHER),
-            ],
-        ),
-        (
-            3300,
-            vec![
-                Command::Pause {
-                    function: function(),
-                    paused: true,
-                },
-                complete(6, 1, AttemptEnd::Returned),
-            ],
-        ),
-        (
-            3400,
-            vec![
-                Command::CompletionReport {
-                    id: id(9),
-                    succeeded: true,
-                },
-                enqueue(7, None),
-                enqueue(8, None),
-            ],
-        ),
-        (
-            3500,
-            vec![
-                Command::Purge {
-                    function: function(),
-                    max: 1,
-                },
-                Command::DeleteDead {
-                    function: function(),
-                    max: 0,
-                },
-            ],
-        ),
-        (
-            3600,
-            vec![
-                Command::ReplayAll {
-                    function: function(),
-                    max: 0,
-                },
-                Command::Clock {
-                    now_ms: 4000,
-                    since_ms: 3000,
-                },
-            ],
-        ),
-        (5000, jobs.into_iter().map(Command::Job).collect()),
-        (
-            7000,
-            vec![
-                Command::Job(schedule),
-                Command::Job(JobCommand::Fire {
-                    schedule: schedule_id(41),
-                    planned_ms: 6500,
-                    run: None,
-                }),
-            ],
-        ),
-        (
-            8000,
-            vec![
-                Command::Document(DocumentCommand::Remove {
-                    function: function(),
-                }),
-                Command::Document(DocumentCommand::Put(part())),
-            ],
-        ),
-        (
-            9000,
-            vec![Command::Expire {
-                function: function(),
-                max: 0,
-            }],
-        ),
+        (5000, first.into_iter().map(Command::Job).collect()),
+        (7000, second.into_iter().map(Command::Job).collect()),
     ]
 }
 
@@ -296,11 +258,10 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn entries_and_rows_have_their_format() {
-    let (mut state, mut tables, mut text) = (
-        ReplicatedState::default(),
-        MemoryTables::default(),
-        String::new(),
-    );
+    let mut state = ReplicatedState::default();
+    let mut tables = MemoryTables::default();
+    let mut text = String::new();
+
     for (index, (now_ms, commands)) in (1..).zip(entries()) {
         // The first registers the process: only then its batches can be counted.
         let batch = Batch {
@@ -313,6 +274,7 @@ fn entries_and_rows_have_their_format() {
         writeln!(text, "entry {index} {}", hex(&entry)).unwrap();
         let (_, batches) = decode_entry(entry.clone()).unwrap();
         assert_eq!(batches[0].encode(), batch.encode());
+
         let replies = state
             .apply(index, entry, &mut tables, &mut Vec::new())
             .unwrap();
@@ -320,12 +282,14 @@ fn entries_and_rows_have_their_format() {
             matches!(replies[..], [BatchReply::Applied(_)]),
             "{replies:?}"
         );
+
         state.save(&mut tables).unwrap();
         assert_eq!(
             ReplicatedState::load(&tables, state.supported).unwrap(),
             state
         );
     }
+
     for (table, key, value) in tables.rows() {
         writeln!(text, "{} {} {}", table.as_str(), hex(key), hex(value)).unwrap();
     }
@@ -352,6 +316,7 @@ fn replies_have_their_format() {
         Reply::Skipped,
     ];
     let replies = limits.into_iter().chain(others).chain(durable).collect();
+
     let mut text = String::new();
     for reply in [
         BatchReply::Applied(replies),
@@ -385,16 +350,14 @@ fn requests_have_their_format() {
             is_internal: false,
             body,
         };
-        let headers: Vec<_> = request
-            .headers
-            .iter()
-            .map(|(name, value)| (name.as_str(), &value[..]))
-            .collect();
+
         let encoded = PayloadHead::new(&request.method, &request.path_and_query, &headers)
             .with_body(&request.body);
         writeln!(text, "{}", hex(&encoded)).unwrap();
+
         assert!(RequestPayload::decode(encoded.slice(..encoded.len() - 1)).is_err());
         assert_eq!(RequestPayload::decode(encoded), Ok(request));
     }
+
     insta::assert_snapshot!(text);
 }

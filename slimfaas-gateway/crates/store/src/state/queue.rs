@@ -2,6 +2,7 @@
 //! the same commands, so the gateway to which a call is assigned starts it without asking its
 //! peers.
 
+mod attempt;
 pub mod call;
 pub mod command;
 pub mod function;

@@ -1,6 +1,8 @@
 //! The state as a stream: its rows in order, in chunks that are sent one by one. Each side holds
 //! one chunk in memory.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use slimfaas_model::codec::{DecodeError, Reader, Writer};
 use slimfaas_model::id::RequestId;
@@ -10,6 +12,9 @@ use crate::state::tables::{Result, Row, StateTable, TableError, TableReader, dec
 
 /// A chunk ends after the row with which it exceeds this size.
 const CHUNK_BYTES: usize = 512 << 10;
+
+/// Additional capacity for a typical last row and the checksum.
+const SPARE_BYTES: usize = 4096;
 
 /// The start of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,56 +42,81 @@ pub fn chunk_at(
     tables: &impl TableReader,
     position: &SnapshotPosition,
 ) -> Result<(Bytes, Option<SnapshotPosition>)> {
-    let mut writer = Writer::with_capacity(CHUNK_BYTES + 4096);
-    for table in StateTable::ALL
-        .into_iter()
-        .skip_while(|table| *table != position.table)
-    {
-        let from = if table == position.table {
-            &position.from[..]
-        } else {
-            &[]
+    let mut writer = Writer::with_capacity(CHUNK_BYTES + SPARE_BYTES);
+
+    for table in StateTable::ALL {
+        let from = match table.cmp(&position.table) {
+            Ordering::Less => continue,
+            Ordering::Equal => &position.from[..],
+            Ordering::Greater => &[],
         };
-        // The receiver does not have the log, so requests are sent from wherever they are.
-        let listed = if table == StateTable::Requests {
-            StateTable::QueuedRequests
-        } else {
-            table
-        };
-        for row in tables.scan(listed, from) {
-            let (mut key, mut value) = row?;
-            if table == StateTable::Requests {
-                let id = key[..]
-                    .try_into()
-                    .map_err(|_length| TableError::corrupt(listed, &key, "is not an id"))?;
-                value = plan::request(tables, RequestId(id), &decode(listed, &key, value)?)?;
-            }
-            writer.byte(table as u8);
-            writer.bytes(&key);
-            writer.bytes(&value);
-            if writer.0.len() > CHUNK_BYTES {
-                key.push(0);
-                return Ok((sealed(writer), Some(SnapshotPosition { table, from: key })));
-            }
+        if let Some(next) = write_rows(&mut writer, tables, table, from)? {
+            return Ok((sealed(writer), Some(next)));
         }
     }
     Ok((sealed(writer), None))
 }
 
+/// Appends the rows of a table to a chunk. Returns the start of the next chunk if this one is full.
+fn write_rows(
+    writer: &mut Writer,
+    tables: &impl TableReader,
+    table: StateTable,
+    from: &[u8],
+) -> Result<Option<SnapshotPosition>> {
+    // The receiver does not have the log, so it needs a row for the payload of every request.
+    let is_payloads = table == StateTable::Requests;
+    let scanned = if is_payloads {
+        StateTable::QueuedRequests
+    } else {
+        table
+    };
+
+    for row in tables.scan(scanned, from) {
+        let (mut key, mut value) = row?;
+        if is_payloads {
+            value = payload_of(tables, &key, value)?;
+        }
+
+        writer.byte(table as u8);
+        writer.bytes(&key);
+        writer.bytes(&value);
+
+        if writer.0.len() > CHUNK_BYTES {
+            // A zero byte makes it the smallest key above this row's.
+            key.push(0);
+            return Ok(Some(SnapshotPosition { table, from: key }));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads the head and body that belong to a row of [`StateTable::QueuedRequests`].
+fn payload_of(tables: &impl TableReader, key: &[u8], value: Bytes) -> Result<Bytes> {
+    let table = StateTable::QueuedRequests;
+    let Ok(id) = key.try_into() else {
+        return Err(TableError::corrupt(table, key, "is not an id"));
+    };
+    let queued = decode(table, key, value)?;
+    plan::request(tables, RequestId(id), &queued)
+}
+
 /// The rows of a chunk; fails if its checksum does not match.
 pub(crate) fn rows_of(chunk: Bytes) -> std::result::Result<Vec<(StateTable, Row)>, DecodeError> {
-    let Some(at) = chunk.len().checked_sub(4) else {
+    let Some((content, checksum)) = chunk.split_last_chunk() else {
         return Err(DecodeError("ends too early"));
     };
-    let (content, sum) = (chunk.slice(..at), chunk.slice(at..));
-    if crc32fast::hash(&content).to_be_bytes() != sum[..] {
+    if crc32fast::hash(content) != u32::from_be_bytes(*checksum) {
         return Err(DecodeError("has a wrong checksum"));
     }
-    let mut reader = Reader::new(content);
+
+    let mut reader = Reader::new(chunk.slice(..content.len()));
     let mut rows = Vec::new();
     while !reader.is_empty() {
         let table = StateTable::of(reader.byte()?).ok_or(DecodeError("has an unknown table"))?;
-        rows.push((table, (reader.bytes()?.to_vec(), reader.bytes()?)));
+        let key = reader.bytes()?.to_vec();
+        let value = reader.bytes()?;
+        rows.push((table, (key, value)));
     }
     Ok(rows)
 }
@@ -116,6 +146,7 @@ mod tests {
             offset: 0,
             bytes: 1000,
         };
+
         for number in 0..3000_u64 {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&number.to_be_bytes());
@@ -129,6 +160,7 @@ mod tests {
                     .put(StateTable::QueuedRequests, &id, &queued)
                     .unwrap();
             }
+
             // Half of the requests are in the log only.
             let request = if number % 2 == 0 {
                 vec![1; 1000]
@@ -140,8 +172,10 @@ mod tests {
                 tables.put(StateTable::Requests, &id, &request).unwrap();
             }
         }
-        let (mut copy, mut chunks, mut next) =
-            (MemoryTables::default(), 0, Some(SnapshotPosition::start()));
+
+        let mut copy = MemoryTables::default();
+        let mut chunks = 0;
+        let mut next = Some(SnapshotPosition::start());
         while let Some(position) = next {
             let chunk;
             (chunk, next) = chunk_at(&tables, &position).unwrap();
@@ -151,7 +185,9 @@ mod tests {
             }
             chunks += 1;
         }
-        assert_eq!((copy == whole, chunks), (true, 7));
+
+        assert!(copy == whole);
+        assert_eq!(chunks, 7);
     }
 
     #[test]
@@ -159,6 +195,7 @@ mod tests {
         let mut tables = MemoryTables::default();
         tables.put(StateTable::Meta, b"key", b"value").unwrap();
         let (chunk, _) = chunk_at(&tables, &SnapshotPosition::start()).unwrap();
+
         for bit in 0..chunk.len() * 8 {
             let mut flipped = chunk.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);

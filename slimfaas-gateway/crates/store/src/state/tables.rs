@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use slimfaas_model::codec::{Codec, DecodeError};
 
-/// One ordered table. The number is part of the format of snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// One ordered table. Its number is part of the format of snapshots, and its name of the files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[repr(u8)]
 pub enum StateTable {
     /// A fixed name → a single value.
@@ -14,6 +15,7 @@ pub enum StateTable {
     /// Peer → its incarnation.
     Nodes = 2,
     /// Request id → its phase and attempts.
+    #[strum(serialize = "elements")]
     QueuedRequests = 3,
     /// Request id → its encoded head and body, if its log entry was purged.
     Requests = 4,
@@ -78,27 +80,7 @@ impl StateTable {
 
     /// Returns the table's name in the storage format and in messages.
     pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Meta => "meta",
-            Self::Functions => "functions",
-            Self::Nodes => "nodes",
-            Self::QueuedRequests => "elements",
-            Self::Requests => "requests",
-            Self::Ready => "ready",
-            Self::Held => "held",
-            Self::Timers => "timers",
-            Self::Dead => "dead",
-            Self::Replies => "replies",
-            Self::Bodies => "bodies",
-            Self::JobRuns => "job_runs",
-            Self::JobSpecs => "job_specs",
-            Self::JobSchedules => "job_schedules",
-            Self::Documents => "documents",
-            Self::Keys => "keys",
-            Self::Results => "results",
-            Self::Ordered => "ordered",
-            Self::Deferred => "deferred",
-        }
+        self.into()
     }
 }
 
@@ -116,8 +98,9 @@ pub enum TableError {
     CorruptFile(String),
     /// The directory with this path has files of format 2.
     #[error(
-        "{0} has a store of format 2, which this release cannot read. The files are unchanged: let the former build \
-         deliver its queue, then delete them with `slimfaas store reset --force`"
+        "{0} has a store of format 2, which this release cannot read. The files are unchanged: \
+         let the former build deliver its queue, then delete them with \
+         `slimfaas store reset --force`"
     )]
     OldFormat(String),
     /// A row fails its checksum, or contradicts another row.
@@ -132,7 +115,8 @@ pub enum TableError {
     },
     /// The checksum is valid, but this version does not know the format.
     #[error(
-        "{location} {problem}: another version wrote it. The files are unchanged; start the newest release that has used them"
+        "{location} {problem}: another version wrote it. The files are unchanged; start the \
+         newest release that has used them"
     )]
     OtherVersion {
         /// Description of the file, row or log entry.
@@ -247,6 +231,10 @@ pub(crate) fn decode<T: Codec>(table: StateTable, key: &[u8], value: Bytes) -> R
 
 /// Reads and changes within one transaction.
 pub(crate) trait Tables: TableReader {
+    fn contains(&self, table: StateTable, key: &[u8]) -> Result<bool> {
+        Ok(self.value(table, key)?.is_some())
+    }
+
     fn put(&mut self, table: StateTable, key: &[u8], value: &[u8]) -> Result<()>;
 
     /// Removes a row, if it exists.

@@ -5,7 +5,7 @@ use slimfaas_model::codec::{record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 
-use crate::state::queue::request::{ERROR_BYTES_MAX, shortened};
+use crate::state::error_text;
 
 tagged! {
     /// One change of runs or schedules.
@@ -20,29 +20,30 @@ tagged! {
             /// Concurrency limit of the job.
             concurrency: u32,
         } = 2,
-        /// The run exists in the cluster.
+        /// The run exists in the orchestrator.
         Created {
             /// Id of the run.
             id: RunId,
         } = 3,
-        /// The run has ended in the cluster.
+        /// The run has ended in the orchestrator.
         Finish {
             /// Id of the run.
             id: RunId,
             /// Outcome of the run.
             end: RunEnd,
         } = 4,
-        /// Deletes the run: at once if it is queued, else after the cluster has removed it.
+        /// Deletes the run: at once if it is queued, else after the orchestrator has removed it.
         Delete {
             /// Id of the run.
             id: RunId,
         } = 5,
-        /// The run no longer exists in the cluster. Removes one that has ended or is being deleted.
+        /// The run no longer exists in the orchestrator. Removes one that has ended or is being
+        /// deleted.
         Forget {
             /// Id of the run.
             id: RunId,
         } = 6,
-        /// Adds a run that exists in the cluster but not in the store.
+        /// Adds a run that exists in the orchestrator but not in the store.
         Adopt {
             /// Id of the run.
             id: RunId,
@@ -126,7 +127,7 @@ tagged! {
 impl RunEnd {
     /// Creates a failure, with the reason truncated to 256 bytes.
     pub fn failed(reason: &str) -> Self {
-        Self::Failed(shortened(reason).to_owned())
+        Self::Failed(error_text::truncate(reason).to_owned())
     }
 }
 
@@ -136,7 +137,7 @@ impl JobCommand {
         match self {
             Self::Run(run) | Self::Fire { run: Some(run), .. } => run.spec.len() + 256,
             Self::Schedule { spec, .. } => spec.len() + 256,
-            Self::Finish { .. } => ERROR_BYTES_MAX + 64,
+            Self::Finish { .. } => error_text::BYTES_MAX + 64,
             _ => 192,
         }
     }

@@ -13,7 +13,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RunId, ScheduleId};
 
 use crate::state::jobs::command::{JobCommand, NewRun, RunEnd};
-use crate::state::queue::command::{Limit, Reply};
+use crate::state::reply::{Limit, Reply};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode};
 
 const META_KEY: &[u8] = b"jobs";
@@ -50,7 +50,7 @@ tagged! {
         Started {
             /// Start of the run, in milliseconds of log time.
             at_ms: u64,
-            /// True once the run has existed in the cluster.
+            /// True once the run has existed in the orchestrator.
             is_created: bool,
         } = 1,
         /// The run has ended, and is kept until its time to live expires.
@@ -62,7 +62,7 @@ tagged! {
             /// Outcome of the run.
             end: RunEnd,
         } = 2,
-        /// The cluster is to remove the run.
+        /// The orchestrator is to remove the run.
         Deleting {
             /// Start of the run, in milliseconds of log time.
             started_ms: u64,
@@ -114,6 +114,22 @@ record! {
     }
 }
 
+impl JobSchedule {
+    fn new(job: FunctionId, spec: Bytes, now_ms: u64) -> Self {
+        Self {
+            job,
+            last_ms: now_ms,
+            spec,
+            last_work: None,
+        }
+    }
+
+    /// Returns whether a client has requested the schedule, instead of a definition having it.
+    fn is_requested(&self) -> bool {
+        !self.spec.is_empty()
+    }
+}
+
 /// The state of jobs in memory: everything except the specs of runs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobRegistry {
@@ -146,26 +162,27 @@ impl JobsView {
     /// Returns whether there is a run that has not ended, or a schedule that a client has
     /// requested.
     pub fn has_work(&self) -> bool {
-        self.runs
+        let has_run = self
+            .runs
             .values()
-            .any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }))
-            || self
-                .schedules
-                .values()
-                .any(|schedule| !schedule.spec.is_empty())
+            .any(|run| matches!(run.phase, RunPhase::Queued | RunPhase::Started { .. }));
+        has_run || self.schedules.values().any(JobSchedule::is_requested)
     }
 }
 
 impl JobRegistry {
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let JobsView { runs, schedules } = view(tables)?;
+        let (generation, next_order) = meta(tables)?;
         let mut jobs = Self {
+            generation,
+            next_order,
             schedules,
             ..Self::default()
         };
-        (jobs.generation, jobs.next_order) = meta(tables)?;
+
         for (id, run) in runs {
-            jobs.count(&run, true);
+            jobs.count(&run);
             jobs.runs.insert(id, run);
         }
         Ok(jobs)
@@ -178,19 +195,16 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let before = self.generation;
+        let generation_before = self.generation;
+
         let reply = match command {
             JobCommand::Run(run) => self.run(run, now_ms, tables)?,
             JobCommand::Start { id, concurrency } => self.start(id, concurrency, now_ms, tables)?,
             JobCommand::Created { id } => self.created(id, tables)?,
             JobCommand::Finish { id, end } => self.finish(id, end, now_ms, tables)?,
             JobCommand::Delete { id } => self.delete(id, now_ms, tables)?,
-            JobCommand::Forget { id } => match self.runs.get(&id).map(|run| &run.phase) {
-                Some(RunPhase::Finished { .. } | RunPhase::Deleting { .. }) => {
-                    self.forget(id, tables)?
-                }
-                _ => Reply::Stale,
-            },
+            JobCommand::Forget { id } => self.forget(id, tables)?,
+            JobCommand::Adopt { id, .. } if self.runs.contains_key(&id) => Reply::Stale,
             JobCommand::Adopt {
                 id,
                 job,
@@ -209,40 +223,24 @@ impl JobRegistry {
                     ttl_ms,
                     phase,
                 };
-                if self.runs.contains_key(&id) {
-                    Reply::Stale
-                } else {
-                    self.put(id, run, tables)?
-                }
+                self.put(id, run, tables)?
             }
+
             JobCommand::Schedule {
                 id,
                 job,
                 spec,
                 job_max,
                 total_max,
-            } => self.schedule(
-                id,
-                JobSchedule {
-                    job,
-                    last_ms: now_ms,
-                    spec,
-                    last_work: None,
-                },
-                (job_max, total_max),
-                tables,
-            )?,
-            JobCommand::See { id, job } if !self.schedules.contains_key(&id) => self.put_schedule(
-                id,
-                JobSchedule {
-                    job,
-                    last_ms: now_ms,
-                    spec: Bytes::new(),
-                    last_work: None,
-                },
-                tables,
-            )?,
-            JobCommand::See { .. } => Reply::Stale,
+            } => {
+                let schedule = JobSchedule::new(job, spec, now_ms);
+                self.schedule(id, schedule, job_max, total_max, tables)?
+            }
+            JobCommand::See { id, .. } if self.schedules.contains_key(&id) => Reply::Stale,
+            JobCommand::See { id, job } => {
+                let schedule = JobSchedule::new(job, Bytes::new(), now_ms);
+                self.put_schedule(id, schedule, tables)?
+            }
             JobCommand::Unschedule { id } => self.unschedule(id, tables)?,
             JobCommand::Fire {
                 schedule,
@@ -250,7 +248,8 @@ impl JobRegistry {
                 run,
             } => self.fire(schedule, planned_ms, run, now_ms, tables)?,
         };
-        if self.generation != before {
+
+        if self.generation != generation_before {
             self.save(tables)?;
         }
         Ok(reply)
@@ -272,61 +271,46 @@ impl JobRegistry {
         since_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<()> {
-        let is_wrong = |last_ms: u64| {
-            last_ms > now_ms.saturating_add(AHEAD_MAX_MS) || last_ms > since_ms && last_ms < now_ms
-        };
-        let wrong = self
-            .schedules
-            .iter()
-            .filter(|(_, schedule)| is_wrong(schedule.last_ms));
-        let corrected: Vec<_> = wrong
-            .map(|(id, schedule)| {
-                (
-                    *id,
-                    JobSchedule {
-                        last_ms: now_ms,
-                        ..schedule.clone()
-                    },
-                )
-            })
-            .collect();
-        for (id, schedule) in corrected {
+        let mut misdated = Vec::new();
+        for (id, schedule) in &self.schedules {
+            let is_far_ahead = schedule.last_ms > now_ms.saturating_add(AHEAD_MAX_MS);
+            let is_in_skipped_time = since_ms < schedule.last_ms && schedule.last_ms < now_ms;
+            if is_far_ahead || is_in_skipped_time {
+                misdated.push((*id, schedule.clone()));
+            }
+        }
+
+        for (id, mut schedule) in misdated {
+            schedule.last_ms = now_ms;
             self.put_schedule(id, schedule, tables)?;
         }
+
         self.generation += 1;
         self.save(tables)
     }
 
     fn run(&mut self, run: NewRun, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
-        let NewRun {
-            id,
-            job,
-            spec,
-            ttl_ms,
-            job_max,
-            total_max,
-        } = run;
-        if self.runs.contains_key(&id) {
+        if self.runs.contains_key(&run.id) {
             return Ok(Reply::Done);
         }
-        if self.counts.get(&job).map_or(0, |counts| counts.queued) >= job_max {
+
+        let queued_of_job = self.counts.get(&run.job).map_or(0, |counts| counts.queued);
+        if queued_of_job >= run.job_max {
             return Ok(Reply::Refused(Limit::JobRuns));
         }
-        if self.queued >= total_max {
+        if self.queued >= run.total_max {
             return Ok(Reply::Refused(Limit::AllJobRuns));
         }
-        tables.put(StateTable::JobSpecs, &id.0, &spec)?;
-        self.put(
-            id,
-            JobRun {
-                job,
-                order: self.next_order,
-                queued_ms: now_ms,
-                ttl_ms,
-                phase: RunPhase::Queued,
-            },
-            tables,
-        )
+
+        tables.put(StateTable::JobSpecs, &run.id.0, &run.spec)?;
+        let queued = JobRun {
+            job: run.job,
+            order: self.next_order,
+            queued_ms: now_ms,
+            ttl_ms: run.ttl_ms,
+            phase: RunPhase::Queued,
+        };
+        self.put(run.id, queued, tables)
     }
 
     fn start(
@@ -336,57 +320,31 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let Some(run) = self
-            .runs
-            .get(&id)
-            .filter(|run| run.phase == RunPhase::Queued)
-        else {
+        let Some(mut run) = self.runs.get(&id).cloned() else {
             return Ok(Reply::Stale);
         };
-        if self.counts.get(&run.job).map_or(0, |counts| counts.holding) >= concurrency {
+        let used_slots = self.counts.get(&run.job).map_or(0, |counts| counts.holding);
+        if run.phase != RunPhase::Queued || used_slots >= concurrency {
             return Ok(Reply::Stale);
         }
-        let phase = RunPhase::Started {
+
+        run.phase = RunPhase::Started {
             at_ms: now_ms,
             is_created: false,
         };
-        self.put(
-            id,
-            JobRun {
-                phase,
-                ..run.clone()
-            },
-            tables,
-        )
+        self.put(id, run, tables)
     }
 
     fn created(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
-        match self.runs.get(&id) {
-            Some(
-                run @ JobRun {
-                    phase:
-                        RunPhase::Started {
-                            at_ms,
-                            is_created: false,
-                        },
-                    ..
-                },
-            ) => {
-                let phase = RunPhase::Started {
-                    at_ms: *at_ms,
-                    is_created: true,
-                };
-                self.put(
-                    id,
-                    JobRun {
-                        phase,
-                        ..run.clone()
-                    },
-                    tables,
-                )
-            }
-            _ => Ok(Reply::Stale),
+        let Some(mut run) = self.runs.get(&id).cloned() else {
+            return Ok(Reply::Stale);
+        };
+
+        match &mut run.phase {
+            RunPhase::Started { is_created, .. } if !*is_created => *is_created = true,
+            _ => return Ok(Reply::Stale),
         }
+        self.put(id, run, tables)
     }
 
     fn finish(
@@ -396,51 +354,44 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        match self.runs.get(&id) {
-            Some(
-                run @ JobRun {
-                    phase: RunPhase::Started { at_ms, .. },
-                    ..
-                },
-            ) => {
-                let phase = RunPhase::Finished {
-                    started_ms: *at_ms,
-                    at_ms: now_ms,
-                    end,
-                };
-                let run = JobRun {
-                    phase,
-                    ..run.clone()
-                };
-                tables.remove(StateTable::JobSpecs, &id.0)?;
-                self.put(id, run, tables)
-            }
-            _ => Ok(Reply::Stale),
-        }
+        let Some(mut run) = self.runs.get(&id).cloned() else {
+            return Ok(Reply::Stale);
+        };
+        let RunPhase::Started { at_ms, .. } = run.phase else {
+            return Ok(Reply::Stale);
+        };
+
+        run.phase = RunPhase::Finished {
+            started_ms: at_ms,
+            at_ms: now_ms,
+            end,
+        };
+        tables.remove(StateTable::JobSpecs, &id.0)?;
+        self.put(id, run, tables)
     }
 
     fn delete(&mut self, id: RunId, now_ms: u64, tables: &mut impl Tables) -> Result<Reply> {
-        let Some(run) = self.runs.get(&id) else {
+        let Some(mut run) = self.runs.get(&id).cloned() else {
             return Ok(Reply::Stale);
         };
+
         match run.phase {
-            RunPhase::Queued => self.forget(id, tables),
+            RunPhase::Queued => self.remove(id, tables),
             RunPhase::Deleting { .. } => Ok(Reply::Done),
             RunPhase::Started { .. } | RunPhase::Finished { .. } => {
-                let started_ms = run.started_ms().unwrap_or(now_ms);
-                let phase = RunPhase::Deleting {
-                    started_ms,
+                run.phase = RunPhase::Deleting {
+                    started_ms: run.started_ms().unwrap_or(now_ms),
                     holds_slot: run.holds_slot(),
                 };
-                self.put(
-                    id,
-                    JobRun {
-                        phase,
-                        ..run.clone()
-                    },
-                    tables,
-                )
+                self.put(id, run, tables)
             }
+        }
+    }
+
+    fn forget(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
+        match self.runs.get(&id).map(|run| &run.phase) {
+            Some(RunPhase::Finished { .. } | RunPhase::Deleting { .. }) => self.remove(id, tables),
+            _ => Ok(Reply::Stale),
         }
     }
 
@@ -448,22 +399,21 @@ impl JobRegistry {
         &mut self,
         id: ScheduleId,
         schedule: JobSchedule,
-        (job_max, total_max): (u32, u32),
+        job_max: u32,
+        total_max: u32,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
         if self.schedules.contains_key(&id) {
             return Ok(Reply::Done);
         }
-        let asked = self
-            .schedules
-            .values()
-            .filter(|known| !known.spec.is_empty());
-        let (of_job, of_all) = asked.fold((0, 0), |(of_job, of_all), known| {
-            (of_job + u32::from(known.job == schedule.job), of_all + 1)
-        });
-        if of_job >= job_max || of_all >= total_max {
+
+        let requested = self.schedules.values().filter(|other| other.is_requested());
+        let total = requested.clone().count();
+        let of_job = requested.filter(|other| other.job == schedule.job).count();
+        if of_job >= job_max as usize || total >= total_max as usize {
             return Ok(Reply::Refused(Limit::JobSchedules));
         }
+
         self.put_schedule(id, schedule, tables)
     }
 
@@ -502,16 +452,10 @@ impl JobRegistry {
         last_work: Option<[u8; 16]>,
         tables: &mut impl Tables,
     ) -> Result<()> {
-        if let Some(schedule) = self.schedules.get(&id).cloned() {
-            self.put_schedule(
-                id,
-                JobSchedule {
-                    last_ms,
-                    last_work,
-                    ..schedule
-                },
-                tables,
-            )?;
+        if let Some(mut schedule) = self.schedules.get(&id).cloned() {
+            schedule.last_ms = last_ms;
+            schedule.last_work = last_work;
+            self.put_schedule(id, schedule, tables)?;
         }
         self.save(tables)
     }
@@ -524,41 +468,39 @@ impl JobRegistry {
         now_ms: u64,
         tables: &mut impl Tables,
     ) -> Result<Reply> {
-        let Some(schedule) = self.due(id, planned_ms, now_ms).cloned() else {
+        let Some(mut schedule) = self.due(id, planned_ms, now_ms).cloned() else {
             return Ok(Reply::Stale);
         };
+
         if let Some(run) = run {
             let reply = self.run(run, now_ms, tables)?;
             if reply != Reply::Done {
                 return Ok(reply);
             }
         }
-        self.put_schedule(
-            id,
-            JobSchedule {
-                last_ms: planned_ms,
-                ..schedule
-            },
-            tables,
-        )
+
+        schedule.last_ms = planned_ms;
+        self.put_schedule(id, schedule, tables)
     }
 
     fn put(&mut self, id: RunId, run: JobRun, tables: &mut impl Tables) -> Result<Reply> {
         tables.put(StateTable::JobRuns, &id.0, &run.to_row())?;
         self.generation += 1;
         self.next_order = self.next_order.max(run.order + 1);
-        self.count(&run, true);
+
+        self.count(&run);
         if let Some(former) = self.runs.insert(id, run) {
-            self.count(&former, false);
+            self.discount(&former);
         }
         Ok(Reply::Done)
     }
 
-    fn forget(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
+    fn remove(&mut self, id: RunId, tables: &mut impl Tables) -> Result<Reply> {
         let Some(run) = self.runs.remove(&id) else {
             return Ok(Reply::Stale);
         };
-        self.count(&run, false);
+
+        self.discount(&run);
         self.generation += 1;
         tables.remove(StateTable::JobRuns, &id.0)?;
         tables.remove(StateTable::JobSpecs, &id.0)?;
@@ -577,16 +519,24 @@ impl JobRegistry {
         Ok(Reply::Done)
     }
 
-    fn count(&mut self, run: &JobRun, comes: bool) {
-        let counts = self.counts.entry(run.job.clone()).or_default();
-        let change = |number: &mut u32| *number = if comes { *number + 1 } else { *number - 1 };
+    fn count(&mut self, run: &JobRun) {
         if run.phase == RunPhase::Queued {
-            change(&mut counts.queued);
-            change(&mut self.queued);
+            self.counts.entry(run.job.clone()).or_default().queued += 1;
+            self.queued += 1;
+        } else if run.holds_slot() {
+            self.counts.entry(run.job.clone()).or_default().holding += 1;
         }
-        if run.holds_slot() {
-            change(&mut counts.holding);
+    }
+
+    fn discount(&mut self, run: &JobRun) {
+        let counts = self.counts.entry(run.job.clone()).or_default();
+        if run.phase == RunPhase::Queued {
+            counts.queued -= 1;
+            self.queued -= 1;
+        } else if run.holds_slot() {
+            counts.holding -= 1;
         }
+
         if *counts == RunCounts::default() {
             self.counts.remove(&run.job);
         }
@@ -595,9 +545,11 @@ impl JobRegistry {
 
 /// Returns the stored counter of changes to runs and schedules.
 pub(crate) fn generation(tables: &impl TableReader) -> Result<u64> {
-    Ok(meta(tables)?.0)
+    let (generation, _next_order) = meta(tables)?;
+    Ok(generation)
 }
 
+/// Reads the generation and the order of the next run.
 fn meta(tables: &impl TableReader) -> Result<(u64, u64)> {
     Ok(tables
         .decoded(StateTable::Meta, META_KEY)?
@@ -622,13 +574,15 @@ fn rows<K: Ord, T: Codec>(
     table: StateTable,
     to_id: fn([u8; 16]) -> K,
 ) -> Result<BTreeMap<K, T>> {
-    let rows = tables.scan(table, &[]).map(|row| {
+    let mut rows = BTreeMap::new();
+    for row in tables.scan(table, &[]) {
         let (key, value) = row?;
-        let id = <[u8; 16]>::try_from(&*key)
-            .map_err(|_length| TableError::corrupt(table, &key, "is not an id"))?;
-        Ok((to_id(id), decode(table, &key, value)?))
-    });
-    rows.collect()
+        let Ok(id) = <[u8; 16]>::try_from(&*key) else {
+            return Err(TableError::corrupt(table, &key, "is not an id"));
+        };
+        rows.insert(to_id(id), decode(table, &key, value)?);
+    }
+    Ok(rows)
 }
 
 #[cfg(test)]

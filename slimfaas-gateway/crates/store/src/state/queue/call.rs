@@ -8,7 +8,7 @@ use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::RequestId;
 use slimfaas_model::request::BodyFile;
 
-use crate::state::queue::request::{AttemptEnd, Policy};
+use crate::state::queue::attempt::{AttemptEnd, Policy};
 
 /// Approximate size of an idempotency key's rows.
 pub const KEY_BYTES: u64 = 128;
@@ -44,14 +44,15 @@ impl CallOptions {
     /// Returns the kind of retained data that limits this call, if it has any. `is_deferred`: it
     /// must wait.
     pub fn retention(&self, is_deferred: bool) -> Option<Retention> {
-        let kinds = [
-            (is_deferred, Retention::Bulk),
-            (self.key.is_some(), Retention::Key),
-        ];
-        kinds
-            .into_iter()
-            .find_map(|(has, kind)| has.then_some(kind))
-            .or(self.result.map(|_| Retention::Status))
+        if is_deferred {
+            Some(Retention::Bulk)
+        } else if self.key.is_some() {
+            Some(Retention::Key)
+        } else if self.result.is_some() {
+            Some(Retention::Status)
+        } else {
+            None
+        }
     }
 }
 
@@ -194,7 +195,7 @@ impl ResponseContent {
 
 tagged! {
     /// The reason why the body of a response was not kept.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
     pub enum DropReason {
         /// It exceeds the size limit of results.
         TooLarge = 0,
@@ -208,17 +209,13 @@ tagged! {
 impl DropReason {
     /// Returns the name that callers see.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::TooLarge => "TooLarge",
-            Self::Quota => "Quota",
-            Self::NotStored => "NotStored",
-        }
+        self.into()
     }
 }
 
 tagged! {
     /// The end of a call, which is decided once.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
     pub enum CallOutcome {
         /// The function has processed it.
         Succeeded = 0,
@@ -232,11 +229,7 @@ tagged! {
 impl CallOutcome {
     /// Returns the name that callers see.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Succeeded => "Succeeded",
-            Self::Failed => "Failed",
-            Self::Cancelled => "Cancelled",
-        }
+        self.into()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Commands that are proposed to the log, their replies and their effects.
 
 use bytes::Bytes;
-use slimfaas_model::call::CallSecret;
 use slimfaas_model::codec::{Codec, Reader, Result, Writer, record, tagged};
 use slimfaas_model::function::FunctionId;
 use slimfaas_model::id::{RequestId, ScheduleId};
@@ -11,6 +10,7 @@ use crate::state::documents::command::{DocumentCommand, PART_BYTES};
 use crate::state::jobs::command::{JobCommand, NewRun};
 use crate::state::queue::call::{CallOptions, CallResponse, IdempotencyKey, ResponseContent};
 use crate::state::queue::request::{AttemptEnd, LogPosition, PeerRun, Policy};
+pub use crate::state::reply::{Limit, Reply};
 
 tagged! {
     /// One change of the state.
@@ -187,11 +187,10 @@ impl Codec for Enqueue {
     }
 
     fn read(reader: &mut Reader) -> Result<Self> {
-        let (id, function, policy) = (
-            Codec::read(reader)?,
-            Codec::read(reader)?,
-            Codec::read(reader)?,
-        );
+        let id = Codec::read(reader)?;
+        let function = Codec::read(reader)?;
+        let policy = Codec::read(reader)?;
+
         let request = reader.bytes()?;
         let bytes = request.len() as u64;
         // The caller adds the index of the entry.
@@ -200,13 +199,15 @@ impl Codec for Enqueue {
             offset: reader.position() as u64 - bytes,
             bytes,
         };
+
+        let body_file = Codec::read(reader)?;
         Ok(Self {
             id,
             function,
             policy,
             request,
             position,
-            body_file: Codec::read(reader)?,
+            body_file,
         })
     }
 }
@@ -244,93 +245,6 @@ impl Default for QueueQuota {
             dead_letters: 10_000,
             dead_bytes: 1 << 30,
             dead_age_ms: 7 * 24 * 3600 * 1000,
-        }
-    }
-}
-
-tagged! {
-    /// The result of a command, for its proposer.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Reply {
-        /// The command was applied.
-        Done = 0,
-        /// Nothing was stored, because this limit was reached.
-        Refused(Limit) = 1,
-        /// There is no such request, or it is not in the phase or attempt that the command is
-        /// about. Nothing changed.
-        Stale = 2,
-        /// A bulk command was applied.
-        Changed {
-            /// Number of requests that changed.
-            count: u32,
-            /// True if more requests may remain for another command.
-            more: bool,
-        } = 3,
-        /// Nothing was stored: an equal request with this idempotency key was stored before.
-        Duplicate {
-            /// Id of its call, run or schedule.
-            id: [u8; 16],
-            /// Secret of its status URL, if it has one.
-            secret: Option<CallSecret>,
-        } = 4,
-        /// Nothing was stored: the idempotency key belongs to a different request.
-        KeyReused = 5,
-        /// The schedule's instant has passed without work, because the last one is unfinished.
-        Skipped = 6,
-    }
-}
-
-tagged! {
-    /// A limit, as named to callers.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-    pub enum Limit {
-        /// Queued requests of one function.
-        FunctionRequests = 0,
-        /// Bytes queued for one function.
-        FunctionBytes = 1,
-        /// Queued requests of all functions.
-        TotalRequests = 2,
-        /// Bytes queued for all functions.
-        TotalBytes = 3,
-        /// Queued runs of one job.
-        JobRuns = 4,
-        /// Queued runs of all jobs.
-        AllJobRuns = 5,
-        /// Requested schedules, of one job or of all jobs.
-        JobSchedules = 6,
-        /// Requests of one function that wait for their start time or their ordering key.
-        FunctionDeferred = 7,
-        /// Bytes of those requests, and of the function's keys and results.
-        FunctionRetained = 8,
-    }
-}
-
-impl Limit {
-    /// All limits, in the order of their tags.
-    pub const ALL: [Self; 9] = [
-        Self::FunctionRequests,
-        Self::FunctionBytes,
-        Self::TotalRequests,
-        Self::TotalBytes,
-        Self::JobRuns,
-        Self::AllJobRuns,
-        Self::JobSchedules,
-        Self::FunctionDeferred,
-        Self::FunctionRetained,
-    ];
-
-    /// Returns the name that clients see in a rejection.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::FunctionRequests => "function_elements",
-            Self::FunctionBytes => "function_bytes",
-            Self::TotalRequests => "total_elements",
-            Self::TotalBytes => "total_bytes",
-            Self::JobRuns => "job_runs",
-            Self::AllJobRuns => "all_job_runs",
-            Self::JobSchedules => "job_schedules",
-            Self::FunctionDeferred => "function_deferred_elements",
-            Self::FunctionRetained => "function_retained_bytes",
         }
     }
 }
@@ -381,15 +295,11 @@ pub struct Assignment {
 impl Command {
     /// Returns whether the command stores new work for a client.
     pub(crate) fn is_client_request(&self) -> bool {
-        let is_job = matches!(
-            self,
-            Self::Job(JobCommand::Run(_) | JobCommand::Schedule { .. })
-        );
-        is_job
-            || matches!(
-                self,
-                Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. }
-            )
+        match self {
+            Self::Enqueue(_) | Self::Submit { .. } | Self::KeyedJob { .. } => true,
+            Self::Job(job) => matches!(job, JobCommand::Run(_) | JobCommand::Schedule { .. }),
+            _ => false,
+        }
     }
 
     /// Returns the request that the command stores.
@@ -407,35 +317,32 @@ impl Command {
 
     /// The approximate size of its encoded form.
     pub(crate) fn size_hint(&self) -> usize {
+        // Estimates for the fields beside the payload.
+        const PLAIN_BYTES: usize = 96;
+        const HEADER_BYTES: usize = 160;
+        const LONG_HEADER_BYTES: usize = 256;
+        const TAG_BYTES: usize = 1;
+
         match self {
-            Self::Enqueue(enqueue)
-            | Self::Tick {
-                work: ScheduledWork::Call(enqueue),
-                ..
-            } => enqueue.request.len() + 160,
+            Self::Enqueue(enqueue) => enqueue.request.len() + HEADER_BYTES,
             Self::Submit { enqueue, options } => {
-                enqueue.request.len()
-                    + 256
-                    + options
-                        .callback
-                        .as_ref()
-                        .map_or(0, |callback| callback.target.len() + 256)
+                let callback_bytes = match &options.callback {
+                    Some(callback) => callback.target.len() + LONG_HEADER_BYTES,
+                    None => 0,
+                };
+                enqueue.request.len() + LONG_HEADER_BYTES + callback_bytes
             }
-            Self::Finish {
-                response:
-                    CallResponse {
-                        body: ResponseContent::Inline(body),
-                        ..
-                    },
-                ..
-            } => body.len() + 256,
-            Self::Tick {
-                work: ScheduledWork::Run(run),
-                ..
-            } => run.spec.len() + 256,
-            Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + 1,
-            Self::Document(DocumentCommand::Put(_)) => PART_BYTES + 160,
-            _ => 96,
+            Self::Finish { response, .. } => match &response.body {
+                ResponseContent::Inline(body) => body.len() + LONG_HEADER_BYTES,
+                _ => PLAIN_BYTES,
+            },
+            Self::Tick { work, .. } => match work {
+                ScheduledWork::Call(enqueue) => enqueue.request.len() + HEADER_BYTES,
+                ScheduledWork::Run(run) => run.spec.len() + LONG_HEADER_BYTES,
+            },
+            Self::Job(command) | Self::KeyedJob { command, .. } => command.size_hint() + TAG_BYTES,
+            Self::Document(DocumentCommand::Put(_)) => PART_BYTES + HEADER_BYTES,
+            _ => PLAIN_BYTES,
         }
     }
 }

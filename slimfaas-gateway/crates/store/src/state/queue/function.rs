@@ -17,8 +17,8 @@ record! {
     pub struct FunctionQueue {
         /// Function to which the queue belongs.
         pub id: FunctionId,
-        /// Requests that may run or await their callback at once; zero while the function has no
-        /// ready replica.
+        /// Requests that may run or await their completion report at once; zero while the function
+        /// has no ready replica.
         pub slots: u32,
         /// True if an administrator has paused deliveries.
         pub paused: bool,
@@ -26,7 +26,7 @@ record! {
         pub ready: u64,
         /// Requests with an attempt in flight.
         pub running: u64,
-        /// Requests that were accepted with 202 and await their callback. They hold their slots.
+        /// Requests that were accepted with 202 and await their report. They hold their slots.
         pub accepted: u64,
         /// Requests that wait for a retry delay to pass.
         pub waiting: u64,
@@ -64,7 +64,7 @@ record! {
 }
 
 impl FunctionQueue {
-    /// Requests that are not delivered, or not called back yet. They keep the function awake.
+    /// Requests that are not delivered, or not reported as complete. They keep the function awake.
     pub fn pending(&self) -> u64 {
         self.ready + self.running + self.accepted + self.waiting
     }
@@ -79,12 +79,14 @@ impl FunctionQueue {
     /// `total_bytes`. Its share is half of what it may use, so that its other calls always have
     /// room.
     pub fn retained_room(&self, kind: Retention, limits: &QueueQuota, total_bytes: u64) -> u64 {
-        let without_others = limits
-            .total_bytes
-            .saturating_sub(total_bytes.saturating_sub(self.bytes));
+        let used_by_others = total_bytes.saturating_sub(self.bytes);
+        let available = limits.total_bytes.saturating_sub(used_by_others);
+
         // A function never uses more than it leaves free.
-        let share = limits.function_bytes.min(without_others / 2) / 2;
-        (share / 8 * kind as u64).saturating_sub(self.retained.bytes)
+        let usable = limits.function_bytes.min(available / 2);
+        let share = usable / 2;
+        let eighths = kind as u64;
+        (share / 8 * eighths).saturating_sub(self.retained.bytes)
     }
 
     /// Returns whether the queue has nothing but totals, and can be removed.

@@ -25,9 +25,7 @@ use crate::state::queue::call::{CallExtras, CallResult};
 use crate::state::queue::command::{Command, Enqueue, Limit, QueueQuota, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, QueuedRequest, RequestPhase};
-use crate::state::tables::{
-    Result, Row, StateTable, TableError, TableReader, Tables, decode, pair,
-};
+use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, decode, pair};
 
 /// Timers that one `Due` runs at most, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: u32 = 1000;
@@ -74,6 +72,31 @@ struct Txn<'a, T> {
     effects: &'a mut Vec<StateEffect>,
 }
 
+impl<T: Tables> Txn<'_, T> {
+    fn put_request(&mut self, id: RequestId, queued: &QueuedRequest) -> Result<()> {
+        self.tables
+            .put(StateTable::QueuedRequests, &id.0, &queued.to_row())
+    }
+
+    /// Lets every node delete its copy of a body file.
+    fn release_body(&mut self, id: RequestId, file: BodyFile) -> Result<()> {
+        self.tables.remove(StateTable::Bodies, &id.0)?;
+        self.effects.push(StateEffect::BodyReleased { id, file });
+        Ok(())
+    }
+
+    /// Lets the peer that is delivering the request, if any, abort its attempt.
+    fn revoke_attempt(&mut self, id: RequestId, queued: &QueuedRequest) {
+        if let RequestPhase::Running { by, .. } = queued.phase {
+            self.effects.push(StateEffect::Revoked {
+                id,
+                attempt: queued.attempts,
+                from: by,
+            });
+        }
+    }
+}
+
 impl Queue {
     pub(crate) fn load(tables: &impl TableReader) -> Result<Self> {
         let meta = tables
@@ -83,6 +106,7 @@ impl Queue {
             meta,
             ..Self::default()
         };
+
         for row in tables.scan(StateTable::Functions, &[]) {
             let (key, value) = row?;
             let function: FunctionQueue = decode(StateTable::Functions, &key, value)?;
@@ -90,12 +114,12 @@ impl Queue {
             queue.numbers.insert(function.id.clone(), number);
             queue.functions.insert(number, function);
         }
+
         for row in tables.scan(StateTable::Nodes, &[]) {
             let (key, value) = row?;
-            queue.peers.insert(
-                first_number(StateTable::Nodes, &key)?,
-                decode(StateTable::Nodes, &key, value)?,
-            );
+            let node = first_number(StateTable::Nodes, &key)?;
+            let peer = decode(StateTable::Nodes, &key, value)?;
+            queue.peers.insert(node, peer);
         }
         Ok(queue)
     }
@@ -131,17 +155,28 @@ impl Queue {
                 response,
             } => self.finish(txn, id, attempt, end, &response),
             Command::Cancel(id) => self.cancel(txn, id),
-            Command::CompletionReport { id, succeeded } => self.callback(txn, id, succeeded),
+            Command::CompletionReport { id, succeeded } => {
+                self.apply_report(txn, id, attempt::reported_end(succeeded))
+            }
+
             Command::Due => self.due(txn),
             Command::PeerUp(peer) => self.peer_up(txn, peer),
             Command::PeerDraining(peer) => Ok(self.peer_draining(peer)),
             Command::PeerDown(peer) => self.peer_down(txn, peer),
+
+            // A function without a queue has no slots and is not paused, so these need no queue.
+            Command::Budget { function, slots: 0 }
+            | Command::Pause {
+                function,
+                paused: false,
+            } if self.number_of(&function).is_none() => Ok(Reply::Done),
             Command::Budget { function, slots } => {
-                self.set_function(txn, function, slots > 0, |queue| queue.slots = slots)
+                self.update_function(txn, function, |queue| queue.slots = slots)
             }
             Command::Pause { function, paused } => {
-                self.set_function(txn, function, paused, |queue| queue.paused = paused)
+                self.update_function(txn, function, |queue| queue.paused = paused)
             }
+
             Command::Replay(id) => self.replay(txn, id),
             Command::ReplayAll { function, max } => {
                 self.for_first(txn, &function, max, StateTable::Dead, Self::requeue)
@@ -154,6 +189,7 @@ impl Queue {
             Command::Expire { function, max } => {
                 self.for_first(txn, &function, max, StateTable::Ready, Self::expire)
             }
+
             Command::Limits(limits) => {
                 self.meta.limits = limits;
                 Ok(Reply::Done)
@@ -172,27 +208,29 @@ impl Queue {
     /// log entry, so that all nodes remove a function at the same entry.
     pub(crate) fn save(&mut self, tables: &mut impl Tables) -> Result<()> {
         self.ended.clear();
+
         for number in std::mem::take(&mut self.changed_functions) {
+            if let Some(function) = self.functions.get(&number)
+                && function.is_blank()
+            {
+                self.numbers.remove(&function.id);
+                self.functions.remove(&number);
+            }
+
             let key = number.to_be_bytes();
             match self.functions.get(&number) {
-                Some(function) if !function.is_blank() => {
-                    tables.put(StateTable::Functions, &key, &function.to_row())?
-                }
-                Some(_) => {
-                    if let Some(blank) = self.functions.remove(&number) {
-                        self.numbers.remove(&blank.id);
-                    }
-                    tables.remove(StateTable::Functions, &key)?;
-                }
+                Some(function) => tables.put(StateTable::Functions, &key, &function.to_row())?,
                 None => tables.remove(StateTable::Functions, &key)?,
             }
         }
+
         for node in std::mem::take(&mut self.changed_peers) {
             match self.peers.get(&node) {
                 Some(peer) => tables.put(StateTable::Nodes, &node.to_be_bytes(), &peer.to_row())?,
                 None => tables.remove(StateTable::Nodes, &node.to_be_bytes())?,
             }
         }
+
         tables.put(StateTable::Meta, META_KEY, &self.meta.to_row())
     }
 
@@ -229,17 +267,16 @@ impl Queue {
     }
 
     fn enqueue(&mut self, txn: &mut Txn<'_, impl Tables>, enqueue: Enqueue) -> Result<Reply> {
-        if txn
-            .tables
-            .value(StateTable::QueuedRequests, &enqueue.id.0)?
-            .is_some()
-        {
+        let id = enqueue.id;
+        if txn.tables.contains(StateTable::QueuedRequests, &id.0)? {
             return Ok(Reply::Done);
         }
+
         let bytes = stored_bytes(&enqueue);
         if let Some(limit) = self.limit_reached(&enqueue.function, bytes) {
             return self.refuse(&enqueue.function, limit);
         }
+
         self.insert(txn, enqueue, bytes, None)?;
         Ok(Reply::Done)
     }
@@ -263,13 +300,16 @@ impl Queue {
         self.function_mut(function)?.totals.enqueued += 1;
         self.meta.requests += 1;
         self.meta.bytes += bytes;
+
         if let Some(file) = enqueue.body_file {
             txn.tables
                 .put(StateTable::Bodies, &enqueue.id.0, &file.to_row())?;
         }
+
+        let order = self.take_order();
         let mut queued = QueuedRequest {
             position: enqueue.position,
-            order: self.take_order(),
+            order,
             function,
             enqueued_ms: self.meta.clock_ms,
             bytes,
@@ -278,7 +318,8 @@ impl Queue {
             extras,
             ..QueuedRequest::default()
         };
-        self.admit(txn, enqueue.id, &mut queued).map(|()| function)
+        self.admit(txn, enqueue.id, &mut queued)?;
+        Ok(function)
     }
 
     /// Puts a new request, which is detached, into its first phase.
@@ -288,47 +329,38 @@ impl Queue {
         id: RequestId,
         queued: &mut QueuedRequest,
     ) -> Result<()> {
-        if self.defer(txn, id, queued)? {
+        let is_deferred = self.defer(txn, id, queued)?;
+        if is_deferred {
             return Ok(());
         }
-        // With a free slot and no queue, the request starts without becoming ready first.
-        let runs_at_once = |queue: &FunctionQueue| queue.ready == 0 && queue.has_free_slot();
-        match self.peer_for_next().filter(|_| {
-            self.functions
-                .get(&queued.function)
-                .is_some_and(runs_at_once)
-        }) {
-            Some(peer) => self.start(txn, id, queued, peer),
-            None => self.enter(txn, id, queued, RequestPhase::Ready, None),
+
+        // With a free slot and no backlog, the request starts without becoming ready first.
+        let queue = self.functions.get(&queued.function);
+        let can_start = queue.is_some_and(|queue| queue.ready == 0 && queue.has_free_slot());
+        if can_start && let Some(peer) = self.peer_for_next() {
+            return self.start(txn, id, queued, peer);
         }
+        self.enter(txn, id, queued, RequestPhase::Ready, None)
     }
 
+    /// Returns the first limit that a new request of `bytes` would exceed.
     fn limit_reached(&self, function: &FunctionId, bytes: u64) -> Option<Limit> {
-        let (pending, pending_bytes) = self
-            .function(function)
-            .map_or((0, 0), |queue| (queue.pending(), queue.bytes));
         let limits = &self.meta.limits;
-        let exceeds = |used: u64, more: u64, limit: u64| used.saturating_add(more) > limit;
-        [
-            (
-                exceeds(pending, 1, limits.function_requests),
-                Limit::FunctionRequests,
-            ),
-            (
-                exceeds(pending_bytes, bytes, limits.function_bytes),
-                Limit::FunctionBytes,
-            ),
-            (
-                exceeds(self.meta.requests, 1, limits.total_requests),
-                Limit::TotalRequests,
-            ),
-            (
-                exceeds(self.meta.bytes, bytes, limits.total_bytes),
-                Limit::TotalBytes,
-            ),
-        ]
-        .into_iter()
-        .find_map(|(reached, limit)| reached.then_some(limit))
+        let queue = self.function(function);
+        let pending = queue.map_or(0, FunctionQueue::pending);
+        let pending_bytes = queue.map_or(0, |queue| queue.bytes);
+
+        if pending.saturating_add(1) > limits.function_requests {
+            Some(Limit::FunctionRequests)
+        } else if pending_bytes.saturating_add(bytes) > limits.function_bytes {
+            Some(Limit::FunctionBytes)
+        } else if self.meta.requests.saturating_add(1) > limits.total_requests {
+            Some(Limit::TotalRequests)
+        } else if self.meta.bytes.saturating_add(bytes) > limits.total_bytes {
+            Some(Limit::TotalBytes)
+        } else {
+            None
+        }
     }
 
     /// Runs the timers that are due, the oldest first.
@@ -337,79 +369,74 @@ impl Queue {
             let Some((key, value)) = txn.tables.first(StateTable::Timers, &[])? else {
                 return Ok(Reply::Changed { count, more: false });
             };
-            if first_number(StateTable::Timers, &key)? > self.meta.clock_ms {
+            let due_ms = first_number(StateTable::Timers, &key)?;
+            if due_ms > self.meta.clock_ms {
                 return Ok(Reply::Changed { count, more: false });
             }
-            if value.len() > size_of::<RequestId>() {
+
+            if is_expiry(&value) {
                 txn.tables.remove(StateTable::Timers, &key)?;
-                self.run_expiry(txn, decode(StateTable::Timers, &key, value)?)?;
-                continue;
-            }
-            let id = index::id_in(StateTable::Timers, &key, &value)?;
-            let mut queued = index::queued_request(txn.tables, id, (StateTable::Timers, &key))?;
-            match queued.phase {
-                RequestPhase::Waiting | RequestPhase::Delayed => {
-                    self.leave(txn, &mut queued)?;
-                    self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
-                    self.dispatch(txn, queued.function)?;
-                }
-                RequestPhase::Running { by, .. } => {
-                    let attempt = queued.attempts;
-                    txn.effects.push(StateEffect::Revoked {
-                        id,
-                        attempt,
-                        from: by,
-                    });
-                    self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)?;
-                }
-                RequestPhase::Accepted { .. } => {
-                    self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)?
-                }
-                RequestPhase::Dead { .. } => self.remove(txn, id, queued)?,
-                RequestPhase::Ready | RequestPhase::Blocked => {
-                    return Err(TableError::corrupt(
-                        StateTable::Timers,
-                        &key,
-                        "names a request without a timer",
-                    ));
-                }
+                let expiry = decode(StateTable::Timers, &key, value)?;
+                self.run_expiry(txn, expiry)?;
+            } else {
+                let id = index::id_in(StateTable::Timers, &key, &value)?;
+                self.run_request_timer(txn, id, &key)?;
             }
         }
+
         Ok(Reply::Changed {
             count: DUE_MAX,
             more: true,
         })
     }
 
+    /// Ends the phase of a request whose timer is due, which also removes the timer.
+    fn run_request_timer(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        timer_key: &[u8],
+    ) -> Result<()> {
+        let mut queued = index::queued_request(txn.tables, id, StateTable::Timers, timer_key)?;
+
+        match queued.phase {
+            RequestPhase::Waiting | RequestPhase::Delayed => {
+                self.leave(txn, &mut queued)?;
+                self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
+                self.dispatch(txn, queued.function)
+            }
+            RequestPhase::Running { .. } => {
+                txn.revoke_attempt(id, &queued);
+                self.end_attempt(txn, id, queued, AttemptEnd::TimedOut, None)
+            }
+            RequestPhase::Accepted { .. } => {
+                self.end_attempt(txn, id, queued, AttemptEnd::ReportTimedOut, None)
+            }
+            RequestPhase::Dead { .. } => self.remove(txn, id, queued),
+            RequestPhase::Ready | RequestPhase::Blocked => Err(TableError::corrupt(
+                StateTable::Timers,
+                timer_key,
+                "names a request without a timer",
+            )),
+        }
+    }
+
     /// Moves the clock over time that the log has missed. Running attempts keep their remaining
     /// time.
     fn skip_time(&mut self, txn: &mut Txn<'_, impl Tables>, now_ms: u64) -> Result<Reply> {
-        let Some(passed) = now_ms
-            .checked_sub(self.meta.clock_ms)
-            .filter(|passed| *passed > 0)
-        else {
+        if now_ms <= self.meta.clock_ms {
             return Ok(Reply::Stale);
-        };
-        let held = txn.tables.scan(StateTable::Held, &[]);
-        let running = held
-            .map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Held, &key, &value)));
-        for id in running.collect::<Result<Vec<_>>>()? {
-            let Some(mut queued) = queued_request(txn.tables, id)? else {
-                continue;
-            };
-            if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
-                *started_ms = started_ms.saturating_add(passed);
-            }
-            if let Some(time) = &mut queued.timer_ms {
-                txn.tables
-                    .remove(StateTable::Timers, &pair(*time, queued.order))?;
-                *time = time.saturating_add(passed);
-                txn.tables
-                    .put(StateTable::Timers, &pair(*time, queued.order), &id.0)?;
-            }
-            txn.tables
-                .put(StateTable::QueuedRequests, &id.0, &queued.to_row())?;
         }
+
+        let mut running = Vec::new();
+        for row in txn.tables.scan(StateTable::Held, &[]) {
+            let (key, value) = row?;
+            running.push(index::id_in(StateTable::Held, &key, &value)?);
+        }
+        for id in running {
+            shift_attempt(txn, id, now_ms - self.meta.clock_ms)?;
+        }
+
         self.meta.clock_ms = now_ms;
         Ok(Reply::Done)
     }
@@ -418,98 +445,125 @@ impl Queue {
     /// attempts is lost, so they are repeated without using up a retry. The age of the backup does
     /// not count against dead letters.
     pub(crate) fn resume(&mut self, now_ms: u64, tables: &mut impl Tables) -> Result<()> {
-        let passed = now_ms.saturating_sub(self.meta.clock_ms);
+        let age_ms = now_ms.saturating_sub(self.meta.clock_ms);
         self.advance(now_ms);
-        self.changed_peers
-            .extend(std::mem::take(&mut self.peers).into_keys());
-        let is_expiry = |row: &Result<Row>| {
-            row.as_ref()
-                .is_ok_and(|(_, value)| value.len() > size_of::<RequestId>())
-        };
-        let timers = tables
-            .scan(StateTable::Timers, &[])
-            .filter(|row| !is_expiry(row));
-        let ids = timers
-            .map(|row| row.and_then(|(key, value)| index::id_in(StateTable::Timers, &key, &value)));
-        let ids = ids.collect::<Result<Vec<_>>>()?;
-        let txn = &mut Txn {
-            tables,
-            effects: &mut Vec::new(),
-        };
+        self.changed_peers.extend(self.peers.keys());
+        self.peers.clear();
+
+        // Every request that needs a change has a timer.
+        let mut ids = Vec::new();
+        for row in tables.scan(StateTable::Timers, &[]) {
+            let (key, value) = row?;
+            if !is_expiry(&value) {
+                ids.push(index::id_in(StateTable::Timers, &key, &value)?);
+            }
+        }
+
+        let effects = &mut Vec::new();
+        let txn = &mut Txn { tables, effects };
         for id in ids {
-            let Some(mut queued) = queued_request(txn.tables, id)? else {
-                continue;
-            };
-            let (phase, timer_ms) = match queued.phase {
-                _ if queued.is_cancelled() => {
-                    self.remove(txn, id, queued)?;
-                    continue;
-                }
-                RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
-                    queued.tries -= 1;
-                    (RequestPhase::Ready, None)
-                }
-                RequestPhase::Dead { .. } => (
-                    queued.phase,
-                    queued.timer_ms.map(|due| due.saturating_add(passed)),
-                ),
-                RequestPhase::Ready
-                | RequestPhase::Waiting
-                | RequestPhase::Delayed
-                | RequestPhase::Blocked => continue,
-            };
-            self.leave(txn, &mut queued)?;
-            self.enter(txn, id, &mut queued, phase, timer_ms)?;
+            self.resume_request(txn, id, age_ms)?;
         }
         Ok(())
     }
 
-    /// Changes a function. If it does not exist, it is created if `creates`.
-    fn set_function(
+    fn resume_request(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        id: RequestId,
+        backup_age_ms: u64,
+    ) -> Result<()> {
+        let Some(mut queued) = queued_request(txn.tables, id)? else {
+            return Ok(());
+        };
+        if queued.is_cancelled() {
+            return self.remove(txn, id, queued);
+        }
+
+        match queued.phase {
+            RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
+                // The outcome of the attempt is lost, so it does not use up a retry.
+                queued.tries -= 1;
+                self.leave(txn, &mut queued)?;
+                self.enter(txn, id, &mut queued, RequestPhase::Ready, None)
+            }
+            phase @ RequestPhase::Dead { .. } => {
+                let expiry_ms = queued.timer_ms.map(|due| due.saturating_add(backup_age_ms));
+                self.leave(txn, &mut queued)?;
+                self.enter(txn, id, &mut queued, phase, expiry_ms)
+            }
+            RequestPhase::Ready
+            | RequestPhase::Waiting
+            | RequestPhase::Delayed
+            | RequestPhase::Blocked => Ok(()),
+        }
+    }
+
+    /// Changes a function's queue, which is created if it does not exist.
+    fn update_function(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         function: FunctionId,
-        creates: bool,
-        set: impl FnOnce(&mut FunctionQueue),
+        update: impl FnOnce(&mut FunctionQueue),
     ) -> Result<Reply> {
-        let number = match self.number_of(&function) {
-            Some(number) => number,
-            None if creates => self.number_for(function),
-            None => return Ok(Reply::Done),
-        };
-        set(self.function_mut(number)?);
+        let number = self.number_for(function);
+        update(self.function_mut(number)?);
         self.dispatch(txn, number)?;
         Ok(Reply::Done)
     }
 
+    /// Returns the number of a function's queue, which is created if it does not exist.
     fn number_for(&mut self, id: FunctionId) -> u64 {
         if let Some(number) = self.numbers.get(&id) {
             return *number;
         }
+
         let number = self.meta.next_function;
         self.meta.next_function += 1;
         self.numbers.insert(id.clone(), number);
-        self.functions.insert(
-            number,
-            FunctionQueue {
-                id,
-                ..FunctionQueue::default()
-            },
-        );
+        let queue = FunctionQueue {
+            id,
+            ..FunctionQueue::default()
+        };
+        self.functions.insert(number, queue);
         number
     }
 
     fn function_mut(&mut self, number: u64) -> Result<&mut FunctionQueue> {
         self.changed_functions.insert(number);
-        let missing =
-            || TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing");
-        self.functions.get_mut(&number).ok_or_else(missing)
+        self.functions.get_mut(&number).ok_or_else(|| {
+            TableError::corrupt(StateTable::Functions, &number.to_be_bytes(), "is missing")
+        })
     }
 
     fn take_order(&mut self) -> u64 {
         self.meta.next_order += 1;
         self.meta.next_order
     }
+}
+
+/// Moves the start and the lease of a running attempt into the future.
+fn shift_attempt(txn: &mut Txn<'_, impl Tables>, id: RequestId, by_ms: u64) -> Result<()> {
+    let Some(mut queued) = queued_request(txn.tables, id)? else {
+        return Ok(());
+    };
+
+    if let RequestPhase::Running { started_ms, .. } = &mut queued.phase {
+        *started_ms = started_ms.saturating_add(by_ms);
+    }
+    if let Some(due_ms) = &mut queued.timer_ms {
+        txn.tables
+            .remove(StateTable::Timers, &pair(*due_ms, queued.order))?;
+        *due_ms = due_ms.saturating_add(by_ms);
+        txn.tables
+            .put(StateTable::Timers, &pair(*due_ms, queued.order), &id.0)?;
+    }
+    txn.put_request(id, &queued)
+}
+
+/// Returns whether the value of a timer is an `Expiry`. The others hold only a request's id.
+fn is_expiry(timer: &[u8]) -> bool {
+    timer.len() > size_of::<RequestId>()
 }
 
 /// Returns the bytes that a request counts against the limits.
@@ -546,6 +600,7 @@ pub(crate) fn request(
     if let Some(request) = tables.value(StateTable::Requests, &id.0)? {
         return Ok(request);
     }
+
     let content = tables.entry(queued.position.entry)?;
     let request = content
         .as_ref()
@@ -580,16 +635,13 @@ pub(crate) fn body_from(
 
 /// All requests whose body is a file.
 pub(crate) fn bodies(tables: &impl TableReader) -> Result<BTreeMap<RequestId, BodyFile>> {
-    let rows = tables
-        .scan(StateTable::Bodies, &[])
-        .map(|row| -> Result<_> {
-            let (key, value) = row?;
-            Ok((
-                index::id_in(StateTable::Bodies, &key, &key)?,
-                decode::<BodyFile>(StateTable::Bodies, &key, value)?,
-            ))
-        });
-    rows.collect()
+    let mut bodies = BTreeMap::new();
+    for row in tables.scan(StateTable::Bodies, &[]) {
+        let (key, value) = row?;
+        let id = index::id_in(StateTable::Bodies, &key, &key)?;
+        bodies.insert(id, decode(StateTable::Bodies, &key, value)?);
+    }
+    Ok(bodies)
 }
 
 #[cfg(test)]

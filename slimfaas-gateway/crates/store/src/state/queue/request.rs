@@ -1,20 +1,14 @@
-//! A queued request: its delivery policy, its phase, and the outcomes of its attempts.
+//! A queued request: its phase, its position in the log, and the history of its attempts.
 
 use bytes::Bytes;
-use slimfaas_model::codec::{Reader, Result, Writer, fixed, record, tagged, trailing};
-use slimfaas_model::delivery::CompleteResponse;
+use slimfaas_model::codec::{fixed, record, tagged, trailing};
 use slimfaas_model::request::BodyFile;
 
+pub use crate::state::queue::attempt::{AttemptEnd, AttemptRecord, Policy, RETRIES_MAX};
 use crate::state::queue::call::{CallExtras, Start};
 
 /// Number of most recent attempts kept in a request's history. The default policy makes four.
 pub(crate) const ATTEMPTS_KEPT: usize = 32;
-
-/// Size in bytes to which error texts are truncated.
-pub(crate) const ERROR_BYTES_MAX: usize = 256;
-
-/// Maximum number of retry delays, and of retry statuses, in a policy. Further ones are ignored.
-pub const RETRIES_MAX: usize = 64;
 
 record! {
     /// A gateway process: its node, and a number that no earlier process of the node had.
@@ -24,128 +18,6 @@ record! {
         pub node: u64 as fixed,
         /// Random number that changes when the process restarts or is declared dead.
         pub incarnation: u64 as fixed,
-    }
-}
-
-record! {
-    /// Delivery policy of a request, from the annotations that its function had when it was queued.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Policy {
-        /// Timeout in milliseconds from sending the request to the end of the response, and from a
-        /// 202 to its callback.
-        pub timeout_ms: u64,
-        /// Delay before each retry in milliseconds; at most [`RETRIES_MAX`] entries.
-        pub retry_delays_ms: Vec<u64>,
-        /// HTTP status codes that cause a retry.
-        pub retry_statuses: Vec<u16>,
-    }
-}
-
-tagged! {
-    /// Outcome of an attempt.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub enum AttemptEnd {
-        /// The function sent a complete response.
-        Status(u16) = 0,
-        /// No complete response within the policy's timeout.
-        TimedOut = 1,
-        /// The request could not be sent, or the connection broke.
-        Failed(String as error_text) = 2,
-        /// The peer returned the request without an outcome: the function has no replica or free
-        /// slot, or the peer is shutting down.
-        Returned = 3,
-        /// The peer that made the attempt is gone.
-        PeerLost = 4,
-        /// The callback after a 202 timed out.
-        ReportTimedOut = 5,
-        /// The callback reported a failure.
-        ReportedFailure = 6,
-        /// The callback reported success.
-        ReportedSuccess = 7,
-        /// The function sent a complete response with `Retry-After`.
-        RetryAfter {
-            /// HTTP status code.
-            status: u16,
-            /// Minimum delay before a retry, in milliseconds.
-            delay_ms: u64,
-        } = 8,
-        /// The function responded with a redirect that was not followed.
-        Redirected {
-            /// HTTP status code.
-            status: u16,
-            /// The reason, with the `Location`.
-            error: String as error_text,
-        } = 9,
-    }
-}
-
-impl AttemptEnd {
-    /// Returns the status of the response, if the attempt got a complete one.
-    pub fn status(&self) -> Option<u16> {
-        match self {
-            Self::Status(status)
-            | Self::RetryAfter { status, .. }
-            | Self::Redirected { status, .. } => Some(*status),
-            _ => None,
-        }
-    }
-}
-
-impl From<CompleteResponse> for AttemptEnd {
-    fn from(
-        CompleteResponse {
-            status,
-            retry_after,
-            redirect_error,
-        }: CompleteResponse,
-    ) -> Self {
-        match (
-            redirect_error,
-            u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX),
-        ) {
-            (Some(error), _) => Self::Redirected {
-                status,
-                error: shortened(&error).to_owned(),
-            },
-            (None, 0) => Self::Status(status),
-            (None, delay_ms) => Self::RetryAfter { status, delay_ms },
-        }
-    }
-}
-
-/// Texts of at most [`ERROR_BYTES_MAX`].
-mod error_text {
-    use super::{Reader, Result, Writer, shortened};
-
-    pub(super) fn write(text: &str, writer: &mut Writer) {
-        writer.text(shortened(text));
-    }
-
-    pub(super) fn read(reader: &mut Reader) -> Result<String> {
-        reader.text()
-    }
-}
-
-/// The longest prefix of `text` within [`ERROR_BYTES_MAX`].
-pub(crate) fn shortened(text: &str) -> &str {
-    &text[..text.floor_char_boundary(ERROR_BYTES_MAX)]
-}
-
-record! {
-    /// An attempt that ended.
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct AttemptRecord {
-        /// Number of the attempt among those that count against the retry policy. A replay restarts
-        /// it at 1.
-        pub try_number: u32,
-        /// Raft id of the node that made the attempt.
-        pub node: u64 as fixed,
-        /// Start of the attempt, in milliseconds of log time.
-        pub started_ms: u64,
-        /// End of the attempt, in milliseconds of log time.
-        pub ended_ms: u64,
-        /// Outcome of the attempt.
-        pub end: AttemptEnd,
     }
 }
 
@@ -163,7 +35,7 @@ tagged! {
             /// Start of the attempt, in milliseconds of log time.
             started_ms: u64,
         } = 1,
-        /// The function responded with 202 and will call back.
+        /// The function responded with 202 and will send a completion report.
         Accepted {
             /// Raft id of the node that made the attempt.
             node: u64 as fixed,
@@ -205,7 +77,10 @@ impl LogPosition {
     pub(crate) fn within(&self, content: &Bytes) -> Option<Bytes> {
         let start = usize::try_from(self.offset).ok()?;
         let end = start.checked_add(usize::try_from(self.bytes).ok()?)?;
-        (end <= content.len()).then(|| content.slice(start..end))
+        if end > content.len() {
+            return None;
+        }
+        Some(content.slice(start..end))
     }
 }
 
@@ -278,6 +153,10 @@ impl QueuedRequest {
             .is_some_and(|extras| extras.is_cancelled)
     }
 
+    pub(crate) fn is_dead(&self) -> bool {
+        matches!(self.phase, RequestPhase::Dead { .. })
+    }
+
     pub(crate) fn remember(&mut self, attempt: AttemptRecord) {
         if self.history.len() >= ATTEMPTS_KEPT {
             self.history.remove(0);
@@ -305,6 +184,7 @@ mod tests {
                 end,
             });
         }
+
         assert_eq!(queued.history.len(), ATTEMPTS_KEPT);
         assert_eq!(queued.history[0].end, AttemptEnd::Status(1));
     }

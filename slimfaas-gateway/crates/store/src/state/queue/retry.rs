@@ -4,6 +4,9 @@ use slimfaas_model::delivery::{self, ResponseClass};
 
 use crate::state::queue::request::{AttemptEnd, Policy};
 
+/// Status with which a function announces that it will send a completion report.
+pub(super) const ACCEPTED: u16 = 202;
+
 /// Delay before a request that a peer returned unsent is assigned again, so that a function that
 /// loses its replicas does not cause a busy loop.
 pub(crate) const RETURNED_DELAY_MS: u64 = 100;
@@ -16,7 +19,7 @@ pub(crate) const LOSSES_FREE: u32 = 5;
 pub(crate) enum NextAction {
     /// The request is done.
     Done,
-    /// The function responded with 202: wait for its callback.
+    /// The function responded with 202: wait for its completion report.
     AwaitReport,
     /// Retry after this many milliseconds.
     Retry(u64),
@@ -55,9 +58,10 @@ pub(crate) fn is_last(policy: &Policy, try_number: u32) -> bool {
 }
 
 fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64) -> NextAction {
-    if status == 202 {
+    if status == ACCEPTED {
         return NextAction::AwaitReport;
     }
+
     match delivery::classify(status, &policy.retry_statuses) {
         ResponseClass::Success => NextAction::Done,
         ResponseClass::TransientFailure => retry(policy, tries, retry_after_ms),
@@ -66,9 +70,10 @@ fn after_response(policy: &Policy, tries: u32, status: u16, retry_after_ms: u64)
 }
 
 fn retry(policy: &Policy, tries: u32, retry_after_ms: u64) -> NextAction {
-    delay(policy, tries).map_or(NextAction::Dead, |delay_ms| {
-        NextAction::Retry(delay_ms.max(retry_after_ms))
-    })
+    match delay(policy, tries) {
+        Some(delay_ms) => NextAction::Retry(delay_ms.max(retry_after_ms)),
+        None => NextAction::Dead,
+    }
 }
 
 fn delay(policy: &Policy, tries: u32) -> Option<u64> {
@@ -105,10 +110,12 @@ mod tests {
         check(1, AttemptEnd::Status(202), NextAction::AwaitReport);
         check(1, AttemptEnd::Status(400), NextAction::Dead);
         check(1, AttemptEnd::Status(504), NextAction::Dead);
+
         check(1, AttemptEnd::Status(404), NextAction::Retry(20));
         check(1, AttemptEnd::Status(500), NextAction::Retry(20));
         check(2, AttemptEnd::Status(500), NextAction::Retry(40));
         check(3, AttemptEnd::Status(500), NextAction::Dead);
+
         check(1, AttemptEnd::TimedOut, NextAction::Retry(20));
         check(1, AttemptEnd::ReportTimedOut, NextAction::Retry(20));
         check(1, AttemptEnd::ReportedFailure, NextAction::Retry(20));
@@ -117,6 +124,7 @@ mod tests {
             AttemptEnd::Failed("refused".to_owned()),
             NextAction::Dead,
         );
+
         check(3, AttemptEnd::ReportedSuccess, NextAction::Done);
         check(
             3,
@@ -144,6 +152,7 @@ mod tests {
             retry_delays_ms: vec![20],
             retry_statuses: Vec::new(),
         };
+
         assert_eq!(
             decide(&policy, 1, LOSSES_FREE, &AttemptEnd::PeerLost),
             NextAction::Repeat(0)
@@ -165,6 +174,7 @@ mod tests {
             retry_delays_ms: vec![20, 40],
             retry_statuses: Vec::new(),
         };
+
         assert_eq!(
             [1, 2, 3, 4].map(|number| is_last(&policy, number)),
             [false, false, true, true]

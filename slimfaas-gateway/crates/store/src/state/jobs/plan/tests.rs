@@ -33,153 +33,214 @@ fn new_run(number: u8) -> NewRun {
     }
 }
 
-/// A model of the jobs that uses linear search.
+fn see(number: u8) -> JobCommand {
+    JobCommand::See {
+        id: schedule_id(number),
+        job: job(0),
+    }
+}
+
+/// Fires schedule 9.
+fn fire(planned_ms: u64, run: u8) -> JobCommand {
+    JobCommand::Fire {
+        schedule: schedule_id(9),
+        planned_ms,
+        run: Some(new_run(run)),
+    }
+}
+
+/// The state machine with its tables.
 #[derive(Default)]
+struct Machine {
+    jobs: JobRegistry,
+    tables: MemoryTables,
+}
+
+impl Machine {
+    fn apply(&mut self, command: JobCommand, now_ms: u64) -> Reply {
+        self.jobs.apply(command, now_ms, &mut self.tables).unwrap()
+    }
+
+    fn correct_clock(&mut self, now_ms: u64, since_ms: u64) {
+        self.jobs
+            .correct_schedules(now_ms, since_ms, &mut self.tables)
+            .unwrap();
+    }
+
+    fn view(&self) -> JobsView {
+        view(&self.tables).unwrap()
+    }
+
+    fn last_ms(&self, schedule: u8) -> u64 {
+        self.view().schedules[&schedule_id(schedule)].last_ms
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Queued,
+    Started,
+    Created,
+    Finished,
+    DeletingWithSlot,
+    Deleting,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct ModelRun {
+    number: u8,
+    job: FunctionId,
+    phase: Phase,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct ModelSchedule {
+    job: FunctionId,
+    last_ms: u64,
+    is_requested: bool,
+}
+
+/// A model of the jobs without counters.
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Model {
-    /// Id, job and phase name of each run, in order of arrival.
-    runs: Vec<(u8, FunctionId, &'static str)>,
-    /// Id, job, last, whether it was requested.
-    schedules: Vec<(u8, FunctionId, u64, bool)>,
+    /// Runs in order of arrival.
+    runs: Vec<ModelRun>,
+    schedules: BTreeMap<u8, ModelSchedule>,
 }
 
 impl Model {
-    fn holding(&self, job: &FunctionId) -> usize {
-        let holds = |phase: &str| matches!(phase, "started" | "created" | "deleting with slot");
-        self.runs
-            .iter()
-            .filter(|(_, of, phase)| of == job && holds(phase))
-            .count()
-    }
+    /// Translates the real state.
+    fn of(view: JobsView) -> Self {
+        let mut model = Self::default();
 
-    fn run(&mut self, number: u8, job: FunctionId) -> Reply {
-        if self.runs.iter().any(|run| run.0 == number) {
-            return Reply::Done;
+        let mut runs = Vec::from_iter(view.runs);
+        runs.sort_by_key(|(_, run)| run.order);
+        for (id, run) in runs {
+            model.runs.push(ModelRun {
+                number: id.0[0],
+                phase: phase(&run),
+                job: run.job,
+            });
         }
-        let waits = |run: &&(u8, FunctionId, &str)| run.2 == "queued";
-        if self
-            .runs
-            .iter()
-            .filter(waits)
-            .filter(|run| run.1 == job)
-            .count()
-            >= JOB_MAX as usize
-        {
-            return Reply::Refused(Limit::JobRuns);
-        }
-        if self.runs.iter().filter(waits).count() >= TOTAL_MAX as usize {
-            return Reply::Refused(Limit::AllJobRuns);
-        }
-        self.runs.push((number, job, "queued"));
-        Reply::Done
-    }
 
-    fn step(&mut self, number: u8, from: &[&str], to: &'static str) -> Reply {
-        match self
-            .runs
-            .iter_mut()
-            .find(|run| run.0 == number && from.contains(&run.2))
-        {
-            Some(run) => {
-                run.2 = to;
-                Reply::Done
-            }
-            None => Reply::Stale,
+        for (id, stored) in view.schedules {
+            let schedule = ModelSchedule {
+                job: stored.job,
+                last_ms: stored.last_ms,
+                is_requested: !stored.spec.is_empty(),
+            };
+            model.schedules.insert(id.0[0], schedule);
         }
-    }
-
-    fn drop_run(&mut self, number: u8, from: &[&str]) -> Reply {
-        let before = self.runs.len();
-        self.runs
-            .retain(|run| run.0 != number || !from.contains(&run.2));
-        if self.runs.len() < before {
-            Reply::Done
-        } else {
-            Reply::Stale
-        }
+        model
     }
 
     fn apply(&mut self, step: &Step, now_ms: u64) -> Reply {
         match *step {
-            Step::Run(number) => self.run(number, job(number)),
-            Step::Start(number, concurrency) => {
-                match self.runs.iter().find(|run| run.0 == number).cloned() {
-                    Some((_, job, "queued")) if self.holding(&job) < concurrency as usize => {
-                        self.step(number, &["queued"], "started")
-                    }
-                    _ => Reply::Stale,
-                }
+            Step::Run(number) => self.enqueue(number),
+            Step::Start(number, _)
+            | Step::Created(number)
+            | Step::Finish(number, _)
+            | Step::Delete(number)
+            | Step::Forget(number) => self.advance(number, step),
+            Step::Adopt(number) if self.find(number).is_some() => Reply::Stale,
+            Step::Adopt(number) => self.add_run(number, Phase::Created),
+
+            Step::Schedule(number) if self.schedules.contains_key(&number) => Reply::Done,
+            Step::Schedule(number) if self.has_requested(&job(number)) => {
+                Reply::Refused(Limit::JobSchedules)
             }
-            Step::Created(number) => self.step(number, &["started"], "created"),
-            Step::Finish(number, _) => self.step(number, &["started", "created"], "finished"),
-            Step::Delete(number) => match self
-                .runs
-                .iter()
-                .find(|run| run.0 == number)
-                .map(|run| run.2)
-            {
-                Some("queued") => self.drop_run(number, &["queued"]),
-                Some("started" | "created") => {
-                    self.step(number, &["started", "created"], "deleting with slot")
-                }
-                Some("finished") => self.step(number, &["finished"], "deleting"),
+            Step::See(number) if self.schedules.contains_key(&number) => Reply::Stale,
+            Step::Schedule(number) | Step::See(number) => {
+                let schedule = ModelSchedule {
+                    job: job(number),
+                    last_ms: now_ms,
+                    is_requested: matches!(step, Step::Schedule(_)),
+                };
+                self.schedules.insert(number, schedule);
+                Reply::Done
+            }
+            Step::Unschedule(number) => match self.schedules.remove(&number) {
                 Some(_) => Reply::Done,
                 None => Reply::Stale,
             },
-            Step::Forget(number) => {
-                self.drop_run(number, &["finished", "deleting", "deleting with slot"])
-            }
-            Step::Adopt(number) if self.runs.iter().any(|run| run.0 == number) => Reply::Stale,
-            Step::Adopt(number) => {
-                self.runs.push((number, job(number), "created"));
-                Reply::Done
-            }
-            Step::Schedule(number) => {
-                if self.schedules.iter().any(|known| known.0 == number) {
-                    return Reply::Done;
-                }
-                let of_job = self
-                    .schedules
-                    .iter()
-                    .filter(|known| known.3 && known.1 == job(number))
-                    .count();
-                if of_job >= 1 {
-                    return Reply::Refused(Limit::JobSchedules);
-                }
-                self.schedules.push((number, job(number), now_ms, true));
-                Reply::Done
-            }
-            Step::See(number) if self.schedules.iter().any(|known| known.0 == number) => {
-                Reply::Stale
-            }
-            Step::See(number) => {
-                self.schedules.push((number, job(number), now_ms, false));
-                Reply::Done
-            }
-            Step::Unschedule(number) => {
-                let before = self.schedules.len();
-                self.schedules.retain(|known| known.0 != number);
-                if self.schedules.len() < before {
-                    Reply::Done
-                } else {
-                    Reply::Stale
-                }
-            }
             Step::Fire(number, back_ms, run) => {
-                let planned = now_ms.saturating_sub(back_ms);
-                let Some(at) = self
-                    .schedules
-                    .iter()
-                    .position(|known| known.0 == number && known.2 < planned)
-                else {
-                    return Reply::Stale;
-                };
-                let reply = self.run(run, job(run));
-                if reply == Reply::Done {
-                    self.schedules[at].2 = planned;
-                }
-                reply
+                self.fire(number, now_ms.saturating_sub(back_ms), run)
             }
         }
+    }
+
+    fn find(&self, number: u8) -> Option<usize> {
+        self.runs.iter().position(|run| run.number == number)
+    }
+
+    fn count(&self, job: &FunctionId, phases: &[Phase]) -> u32 {
+        let of_job = self.runs.iter().filter(|run| run.job == *job);
+        of_job.filter(|run| phases.contains(&run.phase)).count() as u32
+    }
+
+    fn has_requested(&self, job: &FunctionId) -> bool {
+        self.schedules
+            .values()
+            .any(|schedule| schedule.is_requested && schedule.job == *job)
+    }
+
+    fn add_run(&mut self, number: u8, phase: Phase) -> Reply {
+        let job = job(number);
+        self.runs.push(ModelRun { number, job, phase });
+        Reply::Done
+    }
+
+    fn enqueue(&mut self, number: u8) -> Reply {
+        if self.find(number).is_some() {
+            return Reply::Done;
+        }
+        if self.count(&job(number), &[Phase::Queued]) >= JOB_MAX {
+            return Reply::Refused(Limit::JobRuns);
+        }
+
+        let queued = self.runs.iter().filter(|run| run.phase == Phase::Queued);
+        if queued.count() >= TOTAL_MAX as usize {
+            return Reply::Refused(Limit::AllJobRuns);
+        }
+        self.add_run(number, Phase::Queued)
+    }
+
+    /// Applies a step that changes the phase of a run, or removes it.
+    fn advance(&mut self, number: u8, step: &Step) -> Reply {
+        use Phase::{Created, Deleting, DeletingWithSlot, Finished, Queued, Started};
+
+        let Some(index) = self.find(number) else {
+            return Reply::Stale;
+        };
+        let used_slots = self.count(&job(number), &[Started, Created, DeletingWithSlot]);
+
+        self.runs[index].phase = match (step, self.runs[index].phase) {
+            (Step::Start(_, slots), Queued) if used_slots < *slots => Started,
+            (Step::Created(_), Started) => Created,
+            (Step::Finish(..), Started | Created) => Finished,
+            (Step::Delete(_), Started | Created | DeletingWithSlot) => DeletingWithSlot,
+            (Step::Delete(_), Finished | Deleting) => Deleting,
+            (Step::Delete(_), Queued)
+            | (Step::Forget(_), Finished | Deleting | DeletingWithSlot) => {
+                self.runs.remove(index);
+                return Reply::Done;
+            }
+            _ => return Reply::Stale,
+        };
+        Reply::Done
+    }
+
+    fn fire(&mut self, number: u8, planned_ms: u64, run: u8) -> Reply {
+        let schedule = self.schedules.get(&number);
+        if schedule.is_none_or(|schedule| schedule.last_ms >= planned_ms) {
+            return Reply::Stale;
+        }
+
+        let reply = self.enqueue(run);
+        if reply == Reply::Done {
+            self.schedules.get_mut(&number).unwrap().last_ms = planned_ms;
+        }
+        reply
     }
 }
 
@@ -207,8 +268,8 @@ impl Step {
                 concurrency,
             },
             Self::Created(number) => JobCommand::Created { id: id(number) },
-            Self::Finish(number, well) => {
-                let end = if well {
+            Self::Finish(number, succeeded) => {
+                let end = if succeeded {
                     RunEnd::Succeeded
                 } else {
                     RunEnd::failed("exit code 1")
@@ -227,6 +288,7 @@ impl Step {
                 started_ms: 2,
                 ttl_ms: 3,
             },
+
             Self::Schedule(number) => {
                 let spec = Bytes::from_static(b"{}");
                 JobCommand::Schedule {
@@ -260,217 +322,148 @@ fn steps() -> impl Strategy<Value = Step> {
     let number = 0..12_u8;
     prop_oneof![
         4 => number.clone().prop_map(Step::Run),
-        4 => (number.clone(), 0..4_u32).prop_map(|(number, concurrency)| Step::Start(number, concurrency)),
+        4 => (number.clone(), 0..4_u32).prop_map(|(number, slots)| Step::Start(number, slots)),
         2 => number.clone().prop_map(Step::Created),
-        2 => (number.clone(), any::<bool>()).prop_map(|(number, well)| Step::Finish(number, well)),
+        2 => (number.clone(), any::<bool>())
+            .prop_map(|(number, succeeded)| Step::Finish(number, succeeded)),
         1 => number.clone().prop_map(Step::Delete),
         2 => number.clone().prop_map(Step::Forget),
         1 => number.clone().prop_map(Step::Adopt),
         2 => (20..23_u8).prop_map(Step::Schedule),
         1 => (20..23_u8).prop_map(Step::See),
         1 => (20..23_u8).prop_map(Step::Unschedule),
-        4 => (20..23_u8, 0..300_u64, number).prop_map(|(number, back, run)| Step::Fire(number, back, run)),
+        4 => (20..23_u8, 0..300_u64, number)
+            .prop_map(|(number, back_ms, run)| Step::Fire(number, back_ms, run)),
     ]
 }
 
-fn phase(run: &JobRun) -> &'static str {
+fn phase(run: &JobRun) -> Phase {
     match run.phase {
-        RunPhase::Queued => "queued",
-        RunPhase::Started {
-            is_created: false, ..
-        } => "started",
+        RunPhase::Queued => Phase::Queued,
         RunPhase::Started {
             is_created: true, ..
-        } => "created",
-        RunPhase::Finished { .. } => "finished",
+        } => Phase::Created,
+        RunPhase::Started { .. } => Phase::Started,
+        RunPhase::Finished { .. } => Phase::Finished,
         RunPhase::Deleting {
             holds_slot: true, ..
-        } => "deleting with slot",
-        RunPhase::Deleting {
-            holds_slot: false, ..
-        } => "deleting",
+        } => Phase::DeletingWithSlot,
+        RunPhase::Deleting { .. } => Phase::Deleting,
     }
+}
+
+/// Checks that specs are kept until their run has ended.
+fn check_specs(machine: &Machine) {
+    let runs = machine.view().runs;
+    for (id, run) in &runs {
+        let has_spec = spec(&machine.tables, *id).unwrap().is_some();
+        match run.phase {
+            RunPhase::Queued => assert!(has_spec, "{run:?}"),
+            RunPhase::Finished { .. } => assert!(!has_spec, "{run:?}"),
+            RunPhase::Started { .. } | RunPhase::Deleting { .. } => {}
+        }
+    }
+    assert!(machine.tables.count(StateTable::JobSpecs) <= runs.len());
 }
 
 proptest! {
     #[test]
     fn agrees_with_the_model_and_reloads(steps in prop::collection::vec(steps(), 1..120)) {
-        let (mut jobs, mut tables, mut model) = (JobRegistry::default(), MemoryTables::default(), Model::default());
+        let mut machine = Machine::default();
+        let mut model = Model::default();
+
         for (number, step) in steps.iter().enumerate() {
             let now_ms = 1000 + number as u64 * 100;
-            let reply = jobs.apply(step.command(now_ms), now_ms, &mut tables).unwrap();
+            let reply = machine.apply(step.command(now_ms), now_ms);
             prop_assert_eq!(reply, model.apply(step, now_ms), "{:?}", step);
         }
-        prop_assert_eq!(&JobRegistry::load(&tables).unwrap(), &jobs);
-        let shown = view(&tables).unwrap();
-        let mut in_order: Vec<(&RunId, &JobRun)> = shown.runs.iter().collect();
-        in_order.sort_by_key(|(_, run)| run.order);
-        let runs: Vec<_> = in_order.iter().map(|(id, run)| (id.0[0], run.job.clone(), phase(run))).collect();
-        prop_assert_eq!(runs, model.runs.clone());
-        let mut schedules = model.schedules.clone();
-        schedules.sort();
-        let shown_schedules: Vec<_> = shown.schedules.iter()
-            .map(|(id, schedule)| (id.0[0], schedule.job.clone(), schedule.last_ms, !schedule.spec.is_empty()))
-            .collect();
-        prop_assert_eq!(shown_schedules, schedules);
-        // Specs are kept until their run has ended.
-        for (id, run) in &shown.runs {
-            let has = spec(&tables, *id).unwrap().is_some();
-            let over = matches!(run.phase, RunPhase::Finished { .. });
-            prop_assert!(!(over && has), "{:?}", run);
-            prop_assert!(has || run.phase != RunPhase::Queued, "{:?}", run);
-        }
-        prop_assert!(tables.count(StateTable::JobSpecs) <= shown.runs.len());
-        prop_assert_eq!(generation(&tables).unwrap(), jobs.generation);
+
+        prop_assert_eq!(&JobRegistry::load(&machine.tables).unwrap(), &machine.jobs);
+        prop_assert_eq!(Model::of(machine.view()), model);
+        prop_assert_eq!(generation(&machine.tables).unwrap(), machine.jobs.generation);
+        check_specs(&machine);
     }
 }
 
 #[test]
 fn fires_each_instant_once_and_none_in_the_future() {
     cov_mark::check!(schedule_does_not_fire_twice);
-    let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    let fire = |planned_ms, run| JobCommand::Fire {
-        schedule: schedule_id(9),
-        planned_ms,
-        run: Some(new_run(run)),
-    };
-    assert_eq!(
-        apply(
-            JobCommand::See {
-                id: schedule_id(9),
-                job: job(0)
-            },
-            1000
-        ),
-        Reply::Done
-    );
-    assert_eq!(
-        apply(fire(1000, 0), 1500),
-        Reply::Stale,
-        "it was before the schedule"
-    );
-    assert_eq!(apply(fire(2000, 0), 1999), Reply::Stale, "it has not come");
-    assert_eq!(apply(fire(2000, 0), 2000), Reply::Done);
-    assert_eq!(
-        apply(fire(2000, 2), 2000),
-        Reply::Stale,
-        "another leader, another run"
-    );
-    assert_eq!(
-        apply(fire(1999, 2), 9000),
-        Reply::Stale,
-        "an instant before the last"
-    );
+    let mut machine = Machine::default();
+    assert_eq!(machine.apply(see(9), 1000), Reply::Done);
+
+    // An instant before the schedule, and one that has not come.
+    assert_eq!(machine.apply(fire(1000, 0), 1500), Reply::Stale);
+    assert_eq!(machine.apply(fire(2000, 0), 1999), Reply::Stale);
+
+    assert_eq!(machine.apply(fire(2000, 0), 2000), Reply::Done);
+
+    // Another leader proposes another run for that instant, and for an earlier one.
+    assert_eq!(machine.apply(fire(2000, 2), 2000), Reply::Stale);
+    assert_eq!(machine.apply(fire(1999, 2), 9000), Reply::Stale);
+
     // Seen again: nothing changes.
-    assert_eq!(
-        apply(
-            JobCommand::See {
-                id: schedule_id(9),
-                job: job(0)
-            },
-            5000
-        ),
-        Reply::Stale
-    );
-    assert_eq!(apply(fire(3000, 2), 5000), Reply::Done);
-    assert_eq!(view(&tables).unwrap().runs.len(), 2);
+    assert_eq!(machine.apply(see(9), 5000), Reply::Stale);
+    assert_eq!(machine.apply(fire(3000, 2), 5000), Reply::Done);
+    assert_eq!(machine.view().runs.len(), 2);
 }
 
 #[test]
 fn rejects_runs_over_the_limit_and_fires_later() {
-    let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let mut apply = |command, now_ms| jobs.apply(command, now_ms, &mut tables).unwrap();
-    apply(
-        JobCommand::See {
-            id: schedule_id(9),
-            job: job(0),
-        },
-        1,
-    );
-    for number in [0, 2, 4] {
-        assert_eq!(apply(JobCommand::Run(new_run(number)), 1), Reply::Done);
+    let mut machine = Machine::default();
+    machine.apply(see(9), 1);
+
+    // Even numbers are runs of one job, odd ones of another.
+    for (number, expected) in [
+        (0, Reply::Done),
+        (2, Reply::Done),
+        (4, Reply::Done),
+        (6, Reply::Refused(Limit::JobRuns)),
+        (1, Reply::Done),
+        (3, Reply::Refused(Limit::AllJobRuns)),
+    ] {
+        let reply = machine.apply(JobCommand::Run(new_run(number)), 1);
+        assert_eq!(reply, expected, "run {number}");
     }
-    assert_eq!(
-        apply(JobCommand::Run(new_run(6)), 1),
-        Reply::Refused(Limit::JobRuns)
-    );
-    assert_eq!(apply(JobCommand::Run(new_run(1)), 1), Reply::Done);
-    assert_eq!(
-        apply(JobCommand::Run(new_run(3)), 1),
-        Reply::Refused(Limit::AllJobRuns)
-    );
-    let fire = || JobCommand::Fire {
-        schedule: schedule_id(9),
-        planned_ms: 5,
-        run: Some(new_run(8)),
+    assert_eq!(machine.apply(fire(5, 8), 9), Reply::Refused(Limit::JobRuns));
+
+    let start = JobCommand::Start {
+        id: id(0),
+        concurrency: 1,
     };
-    assert_eq!(apply(fire(), 9), Reply::Refused(Limit::JobRuns));
-    assert_eq!(
-        apply(
-            JobCommand::Start {
-                id: id(0),
-                concurrency: 1
-            },
-            10
-        ),
-        Reply::Done
-    );
-    assert_eq!(apply(fire(), 11), Reply::Done);
+    assert_eq!(machine.apply(start, 10), Reply::Done);
+    assert_eq!(machine.apply(fire(5, 8), 11), Reply::Done);
 }
 
 #[test]
 fn schedules_fire_again_after_a_clock_that_was_ahead() {
     const MONTH: u64 = 30 * AHEAD_MAX_MS;
-    let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let fire = |planned_ms, run| JobCommand::Fire {
-        schedule: schedule_id(9),
-        planned_ms,
-        run: Some(new_run(run)),
-    };
-    let see = |number| JobCommand::See {
-        id: schedule_id(number),
-        job: job(0),
-    };
-    assert_eq!(jobs.apply(see(8), 1000, &mut tables).unwrap(), Reply::Done);
-    assert_eq!(jobs.apply(see(9), 1000, &mut tables).unwrap(), Reply::Done);
-    assert_eq!(
-        jobs.apply(fire(MONTH, 0), MONTH, &mut tables).unwrap(),
-        Reply::Done
-    );
-    assert_eq!(
-        jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(),
-        Reply::Stale
-    );
-    let before = generation(&tables).unwrap();
-    jobs.correct_schedules(5000, MONTH, &mut tables).unwrap();
-    assert!(
-        generation(&tables).unwrap() > before,
-        "the worker looks again"
-    );
-    let last = |number| view(&tables).unwrap().schedules[&schedule_id(number)].last_ms;
-    assert_eq!((last(8), last(9)), (1000, 5000));
-    assert_eq!(JobRegistry::load(&tables).unwrap(), jobs);
-    assert_eq!(
-        jobs.apply(fire(5000, 2), MONTH, &mut tables).unwrap(),
-        Reply::Stale
-    );
-    assert_eq!(
-        jobs.apply(fire(9000, 2), MONTH, &mut tables).unwrap(),
-        Reply::Done
-    );
+    let mut machine = Machine::default();
+    assert_eq!(machine.apply(see(8), 1000), Reply::Done);
+    assert_eq!(machine.apply(see(9), 1000), Reply::Done);
+    assert_eq!(machine.apply(fire(MONTH, 0), MONTH), Reply::Done);
+    assert_eq!(machine.apply(fire(9000, 2), MONTH), Reply::Stale);
+
+    let before = generation(&machine.tables).unwrap();
+    machine.correct_clock(5000, MONTH);
+    let after = generation(&machine.tables).unwrap();
+
+    assert!(after > before, "the worker looks again");
+    assert_eq!(machine.last_ms(8), 1000);
+    assert_eq!(machine.last_ms(9), 5000);
+    assert_eq!(JobRegistry::load(&machine.tables).unwrap(), machine.jobs);
+
+    assert_eq!(machine.apply(fire(5000, 2), MONTH), Reply::Stale);
+    assert_eq!(machine.apply(fire(9000, 2), MONTH), Reply::Done);
 }
 
 #[test]
 fn schedules_created_while_the_log_was_behind_do_not_fire_for_the_past() {
-    let (mut jobs, mut tables) = (JobRegistry::default(), MemoryTables::default());
-    let see = |number| JobCommand::See {
-        id: schedule_id(number),
-        job: job(0),
-    };
-    jobs.apply(see(8), 1000, &mut tables).unwrap();
-    jobs.apply(see(9), 2000, &mut tables).unwrap();
-    jobs.correct_schedules(9000, 1500, &mut tables).unwrap();
-    let last = |number| view(&tables).unwrap().schedules[&schedule_id(number)].last_ms;
-    assert_eq!((last(8), last(9)), (1000, 9000));
+    let mut machine = Machine::default();
+    machine.apply(see(8), 1000);
+    machine.apply(see(9), 2000);
+
+    machine.correct_clock(9000, 1500);
+
+    assert_eq!(machine.last_ms(8), 1000);
+    assert_eq!(machine.last_ms(9), 9000);
 }

@@ -5,7 +5,7 @@ use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn, index};
 use crate::state::queue::call::{CallOutcome, CallResponse};
-use crate::state::queue::command::{Reply, StateEffect};
+use crate::state::queue::command::Reply;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, Tables};
 
@@ -21,15 +21,26 @@ impl Queue {
     ) -> Result<()> {
         self.conclude(txn, id, queued, CallOutcome::Failed, response)?;
         self.release_ordering(txn, queued)?;
+
+        let now_ms = self.meta.clock_ms;
+        let order = self.take_order();
         let phase = RequestPhase::Dead {
-            since_ms: self.meta.clock_ms,
-            order: self.take_order(),
+            since_ms: now_ms,
+            order,
         };
-        let age = self.meta.limits.dead_age_ms;
-        let expiry = (age > 0).then(|| self.meta.clock_ms.saturating_add(age));
-        self.enter(txn, id, queued, phase, expiry)?;
+        let expiry_ms = match self.meta.limits.dead_age_ms {
+            0 => None,
+            age_ms => Some(now_ms.saturating_add(age_ms)),
+        };
+        self.enter(txn, id, queued, phase, expiry_ms)?;
         self.function_mut(queued.function)?.totals.died += 1;
-        while let Some(function) = self.with_too_many_dead(queued.function) {
+
+        self.evict_dead_letters(txn, queued.function)
+    }
+
+    /// Deletes the oldest dead letters above the limits, after the function `added_to` got one.
+    fn evict_dead_letters(&mut self, txn: &mut Txn<'_, impl Tables>, added_to: u64) -> Result<()> {
+        while let Some(function) = self.with_too_many_dead(added_to) {
             let Some((oldest, dead)) = index::first_under(txn.tables, StateTable::Dead, function)?
             else {
                 break;
@@ -56,28 +67,31 @@ impl Queue {
     /// of all functions may fill half of the queue, so that they never block it.
     fn with_too_many_dead(&self, function: u64) -> Option<u64> {
         let limits = &self.meta.limits;
-        // A single dead letter above the limit of bytes is kept until there is another one.
-        let exceeds = |dead: u64, bytes: u64| {
-            dead > limits.dead_letters || dead > 1 && bytes > limits.dead_bytes
-        };
-        if self
-            .functions
-            .get(&function)
-            .is_some_and(|queue| exceeds(queue.dead, queue.dead_bytes))
-        {
-            return Some(function);
+        if let Some(queue) = self.functions.get(&function) {
+            // A single dead letter above the limit of bytes is kept until there is another one.
+            let exceeds_bytes = queue.dead > 1 && queue.dead_bytes > limits.dead_bytes;
+            if exceeds_bytes || queue.dead > limits.dead_letters {
+                return Some(function);
+            }
         }
-        // Saves the scan of all functions.
-        if self.meta.bytes <= limits.total_bytes / 2 {
+
+        // The total of all phases is an upper bound, which saves the scan of all functions.
+        let shared_limit = limits.total_bytes / 2;
+        if self.meta.bytes <= shared_limit {
             return None;
         }
+
         let dead: u64 = self.functions().map(|queue| queue.dead).sum();
-        let bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
+        let dead_bytes: u64 = self.functions().map(|queue| queue.dead_bytes).sum();
+        if dead <= 1 || dead_bytes <= shared_limit {
+            return None;
+        }
+
         let (largest, _) = self
             .functions
             .iter()
             .max_by_key(|(_, queue)| queue.dead_bytes)?;
-        (dead > 1 && bytes > limits.total_bytes / 2).then_some(*largest)
+        Some(*largest)
     }
 
     pub(super) fn replay(
@@ -86,7 +100,7 @@ impl Queue {
         id: RequestId,
     ) -> Result<Reply> {
         match super::queued_request(txn.tables, id)? {
-            Some(queued) if matches!(queued.phase, RequestPhase::Dead { .. }) => {
+            Some(queued) if queued.is_dead() => {
                 self.requeue(txn, id, queued)?;
                 Ok(Reply::Done)
             }
@@ -103,11 +117,14 @@ impl Queue {
         mut queued: QueuedRequest,
     ) -> Result<()> {
         self.leave(txn, &mut queued)?;
-        (queued.tries, queued.losses) = (0, 0);
+        queued.tries = 0;
+        queued.losses = 0;
         if queued.ordering().is_some() {
             queued.order = self.take_order();
         }
-        if !self.defer(txn, id, &mut queued)? {
+
+        let is_deferred = self.defer(txn, id, &mut queued)?;
+        if !is_deferred {
             self.enter(txn, id, &mut queued, RequestPhase::Ready, None)?;
         }
         self.dispatch(txn, queued.function)
@@ -121,13 +138,8 @@ impl Queue {
         let Some(queued) = super::queued_request(txn.tables, id)? else {
             return Ok(Reply::Stale);
         };
-        if let RequestPhase::Running { by, .. } = queued.phase {
-            txn.effects.push(StateEffect::Revoked {
-                id,
-                attempt: queued.attempts,
-                from: by,
-            });
-        }
+
+        txn.revoke_attempt(id, &queued);
         let function = queued.function;
         self.remove(txn, id, queued)?;
         self.dispatch(txn, function)?;
@@ -147,21 +159,26 @@ impl Queue {
                 more: false,
             });
         };
+
         let mut count = 0;
         let more = loop {
             let next = match index::first_under(txn.tables, StateTable::Ready, number)? {
                 None => index::first_under(txn.tables, StateTable::Deferred, number)?,
                 ready => ready,
             };
-            match next {
-                Some((id, queued)) if count < max => self.remove(txn, id, queued)?,
-                next => break next.is_some(),
+            let Some((id, queued)) = next else {
+                break false;
+            };
+            if count == max {
+                break true;
             }
+            self.remove(txn, id, queued)?;
             count += 1;
         };
-        // The last one may have unblocked its successor.
-        self.dispatch(txn, number)
-            .map(|()| Reply::Changed { count, more })
+
+        // The last deleted request may have unblocked its successor.
+        self.dispatch(txn, number)?;
+        Ok(Reply::Changed { count, more })
     }
 
     /// Calls `act`, which removes a request from the index, for the first `max` requests of a
@@ -180,12 +197,14 @@ impl Queue {
                 more: false,
             });
         };
+
         for count in 0..max {
             match index::first_under(txn.tables, table, number)? {
                 Some((id, queued)) => act(self, txn, id, queued)?,
                 None => return Ok(Reply::Changed { count, more: false }),
             }
         }
+
         let more = index::first_under(txn.tables, table, number)?.is_some();
         Ok(Reply::Changed { count: max, more })
     }

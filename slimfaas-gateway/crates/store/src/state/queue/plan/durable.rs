@@ -12,118 +12,137 @@ use slimfaas_model::request::{PayloadHead, QueuedBody};
 use super::{Queue, REQUEST_OVERHEAD_BYTES, Txn, index, stored_bytes};
 use crate::state::queue::call::{
     CallExtras, CallOptions, CallOutcome, CallResponse, CallResult, CallbackTarget, DropReason,
-    Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent, Retained, Retention, Start,
+    Expiry, IdempotencyKey, KEY_BYTES, KeyRecord, ResponseContent, ResultRetention, Retained,
+    Retention, Start,
 };
 use crate::state::queue::command::{Enqueue, Limit, Reply, StateEffect};
 use crate::state::queue::function::FunctionQueue;
 use crate::state::queue::request::{AttemptEnd, LogPosition, QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableReader, Tables, pair};
 
+/// Index of the result among the receivers of a response.
+const RESULT_RECEIVER: usize = 0;
+
 /// Expiries are rounded up to a multiple of this, so that a busy function causes few log entries
 /// for them.
 const EXPIRY_STEP_MS: u64 = 500;
 
+/// The end of a call, as its result and its callback report it.
+#[derive(Clone, Copy)]
+struct CallEnd<'a> {
+    id: RequestId,
+    queued: &'a QueuedRequest,
+    outcome: CallOutcome,
+    response: Option<&'a CallResponse>,
+}
+
+/// Admission and quota.
 impl Queue {
+    /// Stores a durable call, unless it is a duplicate or exceeds a limit.
     pub(super) fn submit(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
         enqueue: Enqueue,
         options: CallOptions,
     ) -> Result<Reply> {
-        if let Some(reply) = self.check_key(txn.tables, options.key.as_ref(), &enqueue.function)? {
+        if let Some(key) = &options.key
+            && let Some(reply) = self.check_key(txn.tables, key, &enqueue.function)?
+        {
             return Ok(reply);
         }
         let id = enqueue.id;
-        if txn
-            .tables
-            .value(StateTable::QueuedRequests, &id.0)?
-            .is_some()
-        {
+        if txn.tables.contains(StateTable::QueuedRequests, &id.0)? {
             return Ok(Reply::Done);
         }
+
         let bytes = stored_bytes(&enqueue).saturating_add(options.to_row().len() as u64);
-        let is_deferred =
-            options.start != Start::Now || first_in_line(txn.tables, options.ordering)?.is_some();
-        if let Some(limit) =
-            self.durable_limit_reached(&enqueue.function, &options, bytes, is_deferred)
-        {
+        let reached = self.durable_limit_reached(txn.tables, &enqueue.function, &options, bytes)?;
+        if let Some(limit) = reached {
             return self.refuse(&enqueue.function, limit);
         }
-        let (key, secret) = (options.key, options.result.map(|result| result.secret));
+
+        let key = options.key;
+        let secret = options.result.map(|result| result.secret);
         let extras = Box::new(CallExtras {
             options,
             ..CallExtras::default()
         });
         let function = self.insert(txn, enqueue, bytes, Some(extras))?;
-        if let Some(IdempotencyKey {
-            digest,
-            fingerprint,
-            ..
-        }) = key
-        {
-            self.put_key(
-                txn.tables,
-                digest,
-                KeyRecord {
-                    function,
-                    fingerprint,
-                    id: id.0,
-                    secret,
-                },
-            )?;
+
+        if let Some(key) = key {
+            let record = KeyRecord {
+                function,
+                fingerprint: key.fingerprint,
+                id: id.0,
+                secret,
+            };
+            self.put_key(txn.tables, key.digest, record)?;
         }
         Ok(Reply::Done)
     }
 
+    /// Returns the first limit that a new durable call of `bytes` would exceed.
     fn durable_limit_reached(
         &self,
+        tables: &impl TableReader,
         function: &FunctionId,
         options: &CallOptions,
         bytes: u64,
-        is_deferred: bool,
-    ) -> Option<Limit> {
-        let key_bytes = options.key.map_or(0, |_| KEY_BYTES);
-        let result_bytes = options.result.map_or(0, |_| REQUEST_OVERHEAD_BYTES);
-        let retained = if is_deferred { bytes } else { 0 }.saturating_add(key_bytes + result_bytes);
-        if is_deferred
-            && self.function(function).map_or(0, FunctionQueue::deferred)
-                >= self.meta.limits.function_requests
-        {
-            return Some(Limit::FunctionDeferred);
+    ) -> Result<Option<Limit>> {
+        let is_deferred = would_defer(tables, options)?;
+        let deferred = self.function(function).map_or(0, FunctionQueue::deferred);
+        if is_deferred && deferred >= self.meta.limits.function_requests {
+            return Ok(Some(Limit::FunctionDeferred));
         }
-        if options
-            .retention(is_deferred)
-            .is_some_and(|kind| retained > self.retained_room(function, kind))
-        {
-            return Some(Limit::FunctionRetained);
+
+        let key_bytes = if options.key.is_some() { KEY_BYTES } else { 0 };
+        let mut retained_bytes = key_bytes;
+        if options.result.is_some() {
+            retained_bytes += REQUEST_OVERHEAD_BYTES;
         }
-        // The callback cannot be rejected later.
-        let of_callback =
-            || self.limit_reached(&options.callback.as_ref()?.queue, REQUEST_OVERHEAD_BYTES);
-        self.limit_reached(function, bytes.saturating_add(key_bytes))
-            .or_else(of_callback)
+        if is_deferred {
+            retained_bytes = retained_bytes.saturating_add(bytes);
+        }
+        if let Some(kind) = options.retention(is_deferred)
+            && retained_bytes > self.retained_room(function, kind)
+        {
+            return Ok(Some(Limit::FunctionRetained));
+        }
+
+        if let Some(limit) = self.limit_reached(function, bytes.saturating_add(key_bytes)) {
+            return Ok(Some(limit));
+        }
+
+        // The callback cannot be rejected when the call ends, so its queue is checked now.
+        match &options.callback {
+            Some(callback) => Ok(self.limit_reached(&callback.queue, REQUEST_OVERHEAD_BYTES)),
+            None => Ok(None),
+        }
     }
 
     fn retained_room(&self, function: &FunctionId, kind: Retention) -> u64 {
-        let room =
-            |queue: &FunctionQueue| queue.retained_room(kind, &self.meta.limits, self.meta.bytes);
-        self.function(function)
-            .map_or_else(|| room(&FunctionQueue::default()), room)
+        let limits = &self.meta.limits;
+        match self.function(function) {
+            Some(queue) => queue.retained_room(kind, limits, self.meta.bytes),
+            None => FunctionQueue::default().retained_room(kind, limits, self.meta.bytes),
+        }
     }
 
-    /// Adds or removes the bytes of a key or a result, and returns the function's counters.
-    fn charge(&mut self, function: u64, bytes: u64, is_added: bool) -> Result<&mut Retained> {
-        let change = |total: &mut u64| {
-            *total = if is_added {
-                *total + bytes
-            } else {
-                *total - bytes
-            }
-        };
-        change(&mut self.meta.bytes);
+    /// Counts the bytes of a key or a result against the quota. Returns the function's counters.
+    fn charge(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
+        self.meta.bytes += bytes;
         let queue = self.function_mut(function)?;
-        change(&mut queue.bytes);
-        change(&mut queue.retained.bytes);
+        queue.bytes += bytes;
+        queue.retained.bytes += bytes;
+        Ok(&mut queue.retained)
+    }
+
+    /// Reverses [`Queue::charge`].
+    fn refund(&mut self, function: u64, bytes: u64) -> Result<&mut Retained> {
+        self.meta.bytes -= bytes;
+        let queue = self.function_mut(function)?;
+        queue.bytes -= bytes;
+        queue.retained.bytes -= bytes;
         Ok(&mut queue.retained)
     }
 }
@@ -134,11 +153,13 @@ impl Queue {
     fn check_key(
         &mut self,
         tables: &impl TableReader,
-        key: Option<&IdempotencyKey>,
+        key: &IdempotencyKey,
         function: &FunctionId,
     ) -> Result<Option<Reply>> {
-        let reply = key.map(|key| known_key(tables, key)).transpose()?.flatten();
-        if let (Some(Reply::Duplicate { .. }), Some(number)) = (reply, self.number_of(function)) {
+        let reply = known_key(tables, key)?;
+        if matches!(reply, Some(Reply::Duplicate { .. }))
+            && let Some(number) = self.number_of(function)
+        {
             self.function_mut(number)?.retained.duplicates += 1;
         }
         Ok(reply)
@@ -150,7 +171,8 @@ impl Queue {
         digest: [u8; 16],
         record: KeyRecord,
     ) -> Result<()> {
-        self.charge(record.function, KEY_BYTES, true)?.keys += 1;
+        let retained = self.charge(record.function, KEY_BYTES)?;
+        retained.keys += 1;
         tables.put(StateTable::Keys, &digest, &record.to_row())
     }
 
@@ -162,9 +184,13 @@ impl Queue {
         job: &FunctionId,
     ) -> Result<Option<Reply>> {
         let account = job_keys(job);
-        let refused = (self.retained_room(&account, Retention::Key) < KEY_BYTES)
-            .then_some(Reply::Refused(Limit::FunctionRetained));
-        Ok(self.check_key(tables, Some(key), &account)?.or(refused))
+        if let Some(reply) = self.check_key(tables, key, &account)? {
+            return Ok(Some(reply));
+        }
+        if self.retained_room(&account, Retention::Key) < KEY_BYTES {
+            return Ok(Some(Reply::Refused(Limit::FunctionRetained)));
+        }
+        Ok(None)
     }
 
     /// Stores the key of the run or schedule with this id.
@@ -176,18 +202,16 @@ impl Queue {
         id: [u8; 16],
     ) -> Result<()> {
         let function = self.number_for(job_keys(job));
-        self.put_key(
-            tables,
-            key.digest,
-            KeyRecord {
-                function,
-                fingerprint: key.fingerprint,
-                id,
-                secret: None,
-            },
-        )?;
-        self.set_expiry(tables, key.retention_ms, Expiry::JobKey(key))
-            .map(drop)
+        let record = KeyRecord {
+            function,
+            fingerprint: key.fingerprint,
+            id,
+            secret: None,
+        };
+        self.put_key(tables, key.digest, record)?;
+
+        self.set_expiry(tables, key.retention_ms, Expiry::JobKey(key))?;
+        Ok(())
     }
 
     /// Sets a timer, and returns its time.
@@ -197,17 +221,14 @@ impl Queue {
         after_ms: u64,
         expiry: Expiry,
     ) -> Result<u64> {
-        let time = self.meta.clock_ms.saturating_add(after_ms);
-        let time = time
+        let exact_ms = self.meta.clock_ms.saturating_add(after_ms);
+        let due_ms = exact_ms
             .checked_next_multiple_of(EXPIRY_STEP_MS)
-            .unwrap_or(time);
-        tables
-            .put(
-                StateTable::Timers,
-                &pair(time, self.take_order()),
-                &expiry.to_row(),
-            )
-            .map(|()| time)
+            .unwrap_or(exact_ms);
+
+        let order = self.take_order();
+        tables.put(StateTable::Timers, &pair(due_ms, order), &expiry.to_row())?;
+        Ok(due_ms)
     }
 
     pub(super) fn run_expiry(
@@ -216,51 +237,52 @@ impl Queue {
         expiry: Expiry,
     ) -> Result<()> {
         match expiry {
-            Expiry::CallResult(id) => {
-                let Some(result) = super::result(txn.tables, id)? else {
-                    return Ok(());
-                };
-                self.charge(
-                    result.function,
-                    result_bytes(result.response.as_ref()),
-                    false,
-                )?
-                .results -= 1;
-                for (id, file) in result
-                    .response
-                    .iter()
-                    .flat_map(|response| response.body.files())
-                {
-                    txn.tables.remove(StateTable::Bodies, &id.0)?;
-                    txn.effects.push(StateEffect::BodyReleased { id, file });
-                }
-                txn.tables.remove(StateTable::Results, &id.0)
-            }
-            Expiry::Key(digest) => {
-                let Some(record) = txn.tables.decoded::<KeyRecord>(StateTable::Keys, &digest)?
-                else {
-                    return Ok(());
-                };
-                self.charge(record.function, KEY_BYTES, false)?.keys -= 1;
-                txn.tables.remove(StateTable::Keys, &digest)
-            }
-            Expiry::JobKey(key) => {
-                let Some(record) = txn
-                    .tables
-                    .decoded::<KeyRecord>(StateTable::Keys, &key.digest)?
-                else {
-                    return Ok(());
-                };
-                let exists = txn.tables.value(StateTable::JobRuns, &record.id)?.is_some();
-                let next = if exists {
-                    expiry
-                } else {
-                    Expiry::Key(key.digest)
-                };
-                self.set_expiry(txn.tables, key.retention_ms.max(1), next)
-                    .map(drop)
+            Expiry::CallResult(id) => self.delete_result(txn, id),
+            Expiry::Key(digest) => self.delete_key(txn.tables, digest),
+            Expiry::JobKey(key) => self.renew_job_key(txn.tables, key),
+        }
+    }
+
+    fn delete_result(&mut self, txn: &mut Txn<'_, impl Tables>, id: RequestId) -> Result<()> {
+        let Some(result) = super::result(txn.tables, id)? else {
+            return Ok(());
+        };
+
+        let retained = self.refund(result.function, result_bytes(result.response.as_ref()))?;
+        retained.results -= 1;
+
+        if let Some(response) = &result.response {
+            for (file_id, file) in response.body.files() {
+                txn.release_body(file_id, file)?;
             }
         }
+        txn.tables.remove(StateTable::Results, &id.0)
+    }
+
+    fn delete_key(&mut self, tables: &mut impl Tables, digest: [u8; 16]) -> Result<()> {
+        let Some(record) = key_record(tables, &digest)? else {
+            return Ok(());
+        };
+
+        let retained = self.refund(record.function, KEY_BYTES)?;
+        retained.keys -= 1;
+        tables.remove(StateTable::Keys, &digest)
+    }
+
+    /// Keeps a job's key for another period, which is the last one if its run is gone.
+    fn renew_job_key(&mut self, tables: &mut impl Tables, key: IdempotencyKey) -> Result<()> {
+        let Some(record) = key_record(tables, &key.digest)? else {
+            return Ok(());
+        };
+
+        let next = if tables.contains(StateTable::JobRuns, &record.id)? {
+            Expiry::JobKey(key)
+        } else {
+            Expiry::Key(key.digest)
+        };
+        // Without a delay, the timer would be due again within the same command.
+        self.set_expiry(tables, key.retention_ms.max(1), next)?;
+        Ok(())
     }
 }
 
@@ -275,18 +297,18 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<bool> {
         if let Some(key) = queued.ordering() {
-            let is_blocked = first_in_line(txn.tables, Some(key))?.is_some();
+            let is_blocked = first_in_line(txn.tables, key)?.is_some();
             txn.tables
                 .put(StateTable::Ordered, &line_key(key, queued.order), &id.0)?;
             if is_blocked {
-                return self
-                    .enter(txn, id, queued, RequestPhase::Blocked, None)
-                    .map(|()| true);
+                self.enter(txn, id, queued, RequestPhase::Blocked, None)?;
+                return Ok(true);
             }
         }
         self.delay(txn, id, queued)
     }
 
+    /// Delays a detached request until its start time. Returns false if that has passed.
     fn delay(
         &mut self,
         txn: &mut Txn<'_, impl Tables>,
@@ -297,8 +319,9 @@ impl Queue {
         if due <= self.meta.clock_ms {
             return Ok(false);
         }
-        self.enter(txn, id, queued, RequestPhase::Delayed, Some(due))
-            .map(|()| true)
+
+        self.enter(txn, id, queued, RequestPhase::Delayed, Some(due))?;
+        Ok(true)
     }
 
     /// Removes a request from the line of its ordering key, if it is in it, and unblocks the first
@@ -313,19 +336,21 @@ impl Queue {
         };
         txn.tables
             .remove(StateTable::Ordered, &line_key(key, queued.order))?;
-        let Some(id) = first_in_line(txn.tables, Some(key))? else {
+
+        let Some(id) = first_in_line(txn.tables, key)? else {
             return Ok(());
         };
-        let mut next = index::queued_request(txn.tables, id, (StateTable::Ordered, &key))?;
+        let mut next = index::queued_request(txn.tables, id, StateTable::Ordered, &key)?;
         if next.phase != RequestPhase::Blocked {
             return Ok(());
         }
+
         self.leave(txn, &mut next)?;
-        if self.delay(txn, id, &mut next)? {
-            Ok(())
-        } else {
-            self.enter(txn, id, &mut next, RequestPhase::Ready, None)
+        let is_delayed = self.delay(txn, id, &mut next)?;
+        if !is_delayed {
+            self.enter(txn, id, &mut next, RequestPhase::Ready, None)?;
         }
+        Ok(())
     }
 }
 
@@ -340,9 +365,11 @@ impl Queue {
         response: &CallResponse,
     ) -> Result<Reply> {
         let reply = self.complete(txn, id, attempt, end, Some(response))?;
+
+        // Files that no result or callback uses are released. A stale reply does not imply that:
+        // this command may have been applied before.
         for (id, file) in response.body.files() {
-            // If this command was applied before, its files are in use.
-            if txn.tables.value(StateTable::Bodies, &id.0)?.is_none() {
+            if !txn.tables.contains(StateTable::Bodies, &id.0)? {
                 txn.effects.push(StateEffect::BodyReleased { id, file });
             }
         }
@@ -357,6 +384,7 @@ impl Queue {
         let Some(mut queued) = super::queued_request(txn.tables, id)? else {
             return Ok(Reply::Stale);
         };
+
         match queued.phase {
             RequestPhase::Dead { .. } => Ok(Reply::Stale),
             // The function goes on working. Freeing the slot would let callers exceed its
@@ -364,9 +392,8 @@ impl Queue {
             RequestPhase::Running { .. } | RequestPhase::Accepted { .. } => {
                 queued.extras.get_or_insert_default().is_cancelled = true;
                 self.conclude(txn, id, &mut queued, CallOutcome::Cancelled, None)?;
-                txn.tables
-                    .put(StateTable::QueuedRequests, &id.0, &queued.to_row())
-                    .map(|()| Reply::Done)
+                txn.put_request(id, &queued)?;
+                Ok(Reply::Done)
             }
             _ => self.delete(txn, id),
         }
@@ -382,93 +409,116 @@ impl Queue {
         outcome: CallOutcome,
         response: Option<&CallResponse>,
     ) -> Result<()> {
-        let Some(options) = queued.extras.as_mut().map(|extras| &mut extras.options) else {
+        let Some(extras) = &mut queued.extras else {
             return Ok(());
         };
-        let (key, retention, callback) = (
-            options.key.take(),
-            options.result.take(),
-            options.callback.take(),
-        );
+
+        // Without these options, a second call of this function does nothing.
+        let key = extras.options.key.take();
+        let retention = extras.options.result.take();
+        let callback = extras.options.callback.take();
+
+        let function = self.function_mut(queued.function)?.id.clone();
+        let end = CallEnd {
+            id,
+            queued,
+            outcome,
+            response,
+        };
+
         if let Some(key) = key {
             self.set_expiry(txn.tables, key.retention_ms, Expiry::Key(key.digest))?;
         }
-        let (function, receiver) = (
-            self.function_mut(queued.function)?.id.clone(),
-            usize::from(retention.is_some()),
-        );
         if let Some(retention) = retention {
-            let response = self.keep(
-                queued.function,
-                response,
-                0,
-                self.retained_room(&function, Retention::Bulk),
-            )?;
-            for (id, file) in response.iter().flat_map(|response| response.body.files()) {
+            self.store_result(txn, &function, end, retention)?;
+        }
+        if let Some(callback) = callback {
+            // Each receiver has its own copy of a body file, and the result takes the first.
+            let receiver = usize::from(retention.is_some());
+            self.enqueue_callback(txn, &function, end, callback, receiver)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the result of a call until it expires.
+    fn store_result(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: &FunctionId,
+        end: CallEnd<'_>,
+        retention: ResultRetention,
+    ) -> Result<()> {
+        let queued = end.queued;
+        let room = self.retained_room(function, Retention::Bulk);
+        let response = self.keep_response(end, RESULT_RECEIVER, room)?;
+        if let Some(response) = &response {
+            for (id, file) in response.body.files() {
                 txn.tables.put(StateTable::Bodies, &id.0, &file.to_row())?;
             }
-            self.charge(queued.function, result_bytes(response.as_ref()), true)?
-                .results += 1;
-            let result = CallResult {
-                function: queued.function,
-                secret: retention.secret,
-                outcome,
-                enqueued_ms: queued.enqueued_ms,
-                ended_ms: self.meta.clock_ms,
-                expires_ms: self.set_expiry(
-                    txn.tables,
-                    retention.ttl_ms,
-                    Expiry::CallResult(id),
-                )?,
-                tries: queued.tries,
-                last_attempt: queued.history.last().map(|attempt| attempt.end.clone()),
-                response,
-            };
-            txn.tables
-                .put(StateTable::Results, &id.0, &result.to_row())?;
-            txn.effects.push(StateEffect::Ended(id));
         }
-        let Some(callback) = callback else {
-            return Ok(());
+
+        let retained = self.charge(queued.function, result_bytes(response.as_ref()))?;
+        retained.results += 1;
+        let expiry = Expiry::CallResult(end.id);
+        let expires_ms = self.set_expiry(txn.tables, retention.ttl_ms, expiry)?;
+
+        let result = CallResult {
+            function: queued.function,
+            secret: retention.secret,
+            outcome: end.outcome,
+            enqueued_ms: queued.enqueued_ms,
+            ended_ms: self.meta.clock_ms,
+            expires_ms,
+            tries: queued.tries,
+            last_attempt: queued.history.last().map(|attempt| attempt.end.clone()),
+            response,
         };
-        let used = self
-            .function(&callback.queue)
-            .map_or(0, |queue| queue.bytes);
-        let room = self
-            .retained_room(&callback.queue, Retention::Bulk)
-            .saturating_sub(used);
-        let response = self.keep(queued.function, response, receiver, room)?;
-        let (enqueue, extras) = (
-            callback_request(callback, &function, id, outcome, response),
-            CallExtras::default(),
-        );
+        txn.tables
+            .put(StateTable::Results, &end.id.0, &result.to_row())?;
+        txn.effects.push(StateEffect::Ended(end.id));
+        Ok(())
+    }
+
+    /// Queues the request that sends the outcome of a call to its callback target.
+    fn enqueue_callback(
+        &mut self,
+        txn: &mut Txn<'_, impl Tables>,
+        function: &FunctionId,
+        end: CallEnd<'_>,
+        callback: CallbackTarget,
+        receiver: usize,
+    ) -> Result<()> {
+        let queue = self.function(&callback.queue);
+        let used = queue.map_or(0, |queue| queue.bytes);
+        let room = self.retained_room(&callback.queue, Retention::Bulk);
+        let response = self.keep_response(end, receiver, room.saturating_sub(used))?;
+
+        // No log entry contains this request, so it needs a row.
+        let enqueue = callback_request(callback, function, end, response.as_ref());
         txn.tables
             .put(StateTable::Requests, &enqueue.id.0, &enqueue.request)?;
+
         let bytes = stored_bytes(&enqueue);
-        self.insert(
-            txn,
-            enqueue,
-            bytes,
-            Some(Box::new(CallExtras {
-                is_callback: true,
-                ..extras
-            })),
-        )
-        .map(drop)
+        let extras = Box::new(CallExtras {
+            is_callback: true,
+            ..CallExtras::default()
+        });
+        self.insert(txn, enqueue, bytes, Some(extras))?;
+        Ok(())
     }
 
     /// Returns the response for the receiver with this index, without its body if that exceeds
     /// `room` bytes.
-    fn keep(
+    fn keep_response(
         &mut self,
-        function: u64,
-        response: Option<&CallResponse>,
+        end: CallEnd<'_>,
         receiver: usize,
         room: u64,
     ) -> Result<Option<CallResponse>> {
-        let Some(response) = response else {
+        let Some(response) = end.response else {
             return Ok(None);
         };
+
         let body = match &response.body {
             body if body.bytes() > room => ResponseContent::Dropped(DropReason::Quota),
             ResponseContent::Files { ids, file } => match ids.get(receiver) {
@@ -480,8 +530,12 @@ impl Queue {
             },
             body => body.clone(),
         };
-        self.function_mut(function)?.retained.dropped_bodies +=
-            u64::from(matches!(body, ResponseContent::Dropped(_)));
+
+        let queue = self.function_mut(end.queued.function)?;
+        if matches!(body, ResponseContent::Dropped(_)) {
+            queue.retained.dropped_bodies += 1;
+        }
+
         Ok(Some(CallResponse {
             status: response.status,
             headers: response.headers.clone(),
@@ -492,20 +546,20 @@ impl Queue {
 
 /// Returns the reply to a request with this key, if the key is known.
 pub(crate) fn known_key(tables: &impl TableReader, key: &IdempotencyKey) -> Result<Option<Reply>> {
-    Ok(tables.decoded(StateTable::Keys, &key.digest)?.map(
-        |KeyRecord {
-             fingerprint,
-             id,
-             secret,
-             ..
-         }| {
-            if fingerprint == key.fingerprint {
-                Reply::Duplicate { id, secret }
-            } else {
-                Reply::KeyReused
-            }
-        },
-    ))
+    let Some(record) = key_record(tables, &key.digest)? else {
+        return Ok(None);
+    };
+    if record.fingerprint != key.fingerprint {
+        return Ok(Some(Reply::KeyReused));
+    }
+    Ok(Some(Reply::Duplicate {
+        id: record.id,
+        secret: record.secret,
+    }))
+}
+
+fn key_record(tables: &impl TableReader, digest: &[u8; 16]) -> Result<Option<KeyRecord>> {
+    tables.decoded(StateTable::Keys, digest)
 }
 
 /// Returns the id whose quota the keys of a job use. Callers may invent job names, so a namespace
@@ -515,13 +569,11 @@ fn job_keys(job: &FunctionId) -> FunctionId {
 }
 
 fn result_bytes(response: Option<&CallResponse>) -> u64 {
-    let headers = response
-        .iter()
-        .flat_map(|response| &response.headers)
-        .map(|(_, value)| value.len() as u64);
-    REQUEST_OVERHEAD_BYTES
-        + headers.sum::<u64>()
-        + response.map_or(0, |response| response.body.bytes())
+    let Some(response) = response else {
+        return REQUEST_OVERHEAD_BYTES;
+    };
+    let header_bytes: usize = response.headers.iter().map(|(_, value)| value.len()).sum();
+    REQUEST_OVERHEAD_BYTES + header_bytes as u64 + response.body.bytes()
 }
 
 fn line_key(key: [u8; 16], order: u64) -> Vec<u8> {
@@ -529,60 +581,48 @@ fn line_key(key: [u8; 16], order: u64) -> Vec<u8> {
 }
 
 /// Returns the oldest unfinished request with this ordering key.
-fn first_in_line(tables: &impl TableReader, key: Option<[u8; 16]>) -> Result<Option<RequestId>> {
-    let Some(key) = key else { return Ok(None) };
-    let first = tables
-        .first(StateTable::Ordered, &key)?
-        .filter(|(found, _)| found.starts_with(&key));
-    first
-        .map(|(found, value)| index::id_in(StateTable::Ordered, &found, &value))
-        .transpose()
+fn first_in_line(tables: &impl TableReader, key: [u8; 16]) -> Result<Option<RequestId>> {
+    match tables.first(StateTable::Ordered, &key)? {
+        Some((row_key, value)) if row_key.starts_with(&key) => {
+            index::id_in(StateTable::Ordered, &row_key, &value).map(Some)
+        }
+        _ => Ok(None),
+    }
 }
 
-/// Builds the POST that reports the end of the call `id`. The `X-` headers are those of OpenFaaS.
+/// Returns whether a new call has a start time, or must wait for its ordering key.
+fn would_defer(tables: &impl TableReader, options: &CallOptions) -> Result<bool> {
+    if options.start != Start::Now {
+        return Ok(true);
+    }
+    match options.ordering {
+        Some(key) => Ok(first_in_line(tables, key)?.is_some()),
+        None => Ok(false),
+    }
+}
+
+/// Builds the POST that reports the end of a call. `kept` is the callback's copy of the response.
 fn callback_request(
     callback: CallbackTarget,
     function: &FunctionId,
-    id: RequestId,
-    outcome: CallOutcome,
-    response: Option<CallResponse>,
+    end: CallEnd<'_>,
+    kept: Option<&CallResponse>,
 ) -> Enqueue {
-    let text = |name: &str, value: &dyn ToString| (name.to_owned(), Bytes::from(value.to_string()));
-    let mut headers = vec![
-        text("x-call-id", &id),
-        text("x-function-name", &function.name),
-        text("slimfaas-call-state", &outcome.as_str()),
-        text(
-            "content-length",
-            &response
-                .as_ref()
-                .map_or(0, |response| response.body.bytes()),
-        ),
-    ];
-    headers.extend(
-        callback
-            .traceparent
-            .map(|value| ("traceparent".to_owned(), value)),
-    );
-    let (mut own_id, mut body, mut body_file) =
-        (callback.id, QueuedBody::Inline(Bytes::new()), None);
-    if let Some(mut response) = response {
-        headers.push(text("x-function-status", &response.status));
-        match response.body {
-            ResponseContent::Inline(bytes) => body = QueuedBody::Inline(bytes),
-            ResponseContent::Files { ids, file } => {
-                (own_id, body, body_file) = (
-                    ids.first().copied().unwrap_or(own_id),
-                    QueuedBody::File(file),
-                    Some(file),
-                );
-            }
-            ResponseContent::Dropped(reason) => {
-                response.headers = vec![text("slimfaas-body-dropped", &reason.as_str())]
-            }
+    let mut id = callback.id;
+    let mut body = QueuedBody::Inline(Bytes::new());
+    let mut body_file = None;
+    match kept.map(|response| &response.body) {
+        Some(ResponseContent::Inline(bytes)) => body = QueuedBody::Inline(bytes.clone()),
+        Some(ResponseContent::Files { ids, file }) => {
+            // A body file is named after its request, so the request takes the file's id.
+            id = ids.first().copied().unwrap_or(id);
+            body = QueuedBody::File(*file);
+            body_file = Some(*file);
         }
-        headers.append(&mut response.headers);
+        Some(ResponseContent::Dropped(_)) | None => {}
     }
+
+    let headers = callback_headers(&callback, function, end, kept);
     let headers: Vec<_> = headers
         .iter()
         .map(|(name, value)| (name.as_str(), &value[..]))
@@ -590,16 +630,53 @@ fn callback_request(
     let request = PayloadHead::new("POST", &callback.target, &headers)
         .internal(callback.is_internal)
         .with_body(&body);
+
     let position = LogPosition {
         bytes: request.len() as u64,
         ..LogPosition::default()
     };
     Enqueue {
-        id: own_id,
+        id,
         function: callback.queue,
         policy: callback.policy,
         request,
         position,
         body_file,
     }
+}
+
+/// Returns the headers of a callback. The `X-` headers are those of OpenFaaS.
+fn callback_headers(
+    callback: &CallbackTarget,
+    function: &FunctionId,
+    end: CallEnd<'_>,
+    kept: Option<&CallResponse>,
+) -> Vec<(String, Bytes)> {
+    let content_length = kept.map_or(0, |response| response.body.bytes());
+    let mut headers = vec![
+        header("x-call-id", end.id),
+        header("x-function-name", &function.name),
+        header("slimfaas-call-state", end.outcome.as_str()),
+        header("content-length", content_length),
+    ];
+    if let Some(traceparent) = &callback.traceparent {
+        headers.push(("traceparent".to_owned(), traceparent.clone()));
+    }
+
+    let Some(response) = kept else {
+        return headers;
+    };
+    headers.push(header("x-function-status", response.status));
+
+    // The response's headers describe its body, so they are dropped with it.
+    if let ResponseContent::Dropped(reason) = response.body {
+        headers.push(header("slimfaas-body-dropped", reason.as_str()));
+    } else {
+        headers.extend_from_slice(&response.headers);
+    }
+    headers
+}
+
+fn header(name: &str, value: impl ToString) -> (String, Bytes) {
+    (name.to_owned(), Bytes::from(value.to_string()))
 }

@@ -1,11 +1,9 @@
 //! The index rows and counters of a request's phase.
 
-use slimfaas_model::codec::Codec;
 use slimfaas_model::id::RequestId;
 
 use super::{Queue, Txn};
 use crate::state::queue::call::{CallOutcome, CallResponse};
-use crate::state::queue::command::StateEffect;
 use crate::state::queue::request::{QueuedRequest, RequestPhase};
 use crate::state::tables::{Result, StateTable, TableError, TableReader, Tables, pair, unpair};
 
@@ -18,22 +16,12 @@ impl Queue {
         queued: &mut QueuedRequest,
     ) -> Result<()> {
         self.function_mut(queued.function)?.discount(queued);
-        match queued.phase {
-            RequestPhase::Ready => txn
-                .tables
-                .remove(StateTable::Ready, &pair(queued.function, queued.order))?,
-            RequestPhase::Running { by, .. } => {
-                txn.tables
-                    .remove(StateTable::Held, &pair(by.node, queued.order))?;
-                self.count_running(by, -1);
-            }
-            RequestPhase::Dead { order, .. } => txn
-                .tables
-                .remove(StateTable::Dead, &pair(queued.function, order))?,
-            RequestPhase::Delayed | RequestPhase::Blocked => txn
-                .tables
-                .remove(StateTable::Deferred, &pair(queued.function, queued.order))?,
-            RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
+        if let RequestPhase::Running { by, .. } = queued.phase {
+            self.count_running(by, -1);
+        }
+
+        if let Some((table, key)) = index_row(queued) {
+            txn.tables.remove(table, &key)?;
         }
         if let Some(time) = queued.timer_ms.take() {
             txn.tables
@@ -53,36 +41,21 @@ impl Queue {
     ) -> Result<()> {
         queued.phase = phase;
         queued.timer_ms = timer_ms;
+
         self.function_mut(queued.function)?.count(queued);
-        match phase {
-            RequestPhase::Ready => txn.tables.put(
-                StateTable::Ready,
-                &pair(queued.function, queued.order),
-                &id.0,
-            )?,
-            RequestPhase::Running { by, .. } => {
-                txn.tables
-                    .put(StateTable::Held, &pair(by.node, queued.order), &id.0)?;
-                self.meta.last_assigned = by.node;
-                self.count_running(by, 1);
-            }
-            RequestPhase::Dead { order, .. } => {
-                txn.tables
-                    .put(StateTable::Dead, &pair(queued.function, order), &id.0)?
-            }
-            RequestPhase::Delayed | RequestPhase::Blocked => txn.tables.put(
-                StateTable::Deferred,
-                &pair(queued.function, queued.order),
-                &id.0,
-            )?,
-            RequestPhase::Accepted { .. } | RequestPhase::Waiting => {}
+        if let RequestPhase::Running { by, .. } = phase {
+            self.meta.last_assigned = by.node;
+            self.count_running(by, 1);
+        }
+
+        if let Some((table, key)) = index_row(queued) {
+            txn.tables.put(table, &key, &id.0)?;
         }
         if let Some(time) = timer_ms {
             txn.tables
                 .put(StateTable::Timers, &pair(time, queued.order), &id.0)?;
         }
-        txn.tables
-            .put(StateTable::QueuedRequests, &id.0, &queued.to_row())
+        txn.put_request(id, queued)
     }
 
     /// Deletes a request in any phase.
@@ -111,24 +84,37 @@ impl Queue {
         } else {
             txn.tables.forget_request(&id.0, queued.position.entry)?;
         }
+
         self.meta.requests -= 1;
         self.meta.bytes -= queued.bytes;
         if let Some(file) = queued.body_file {
-            txn.tables.remove(StateTable::Bodies, &id.0)?;
-            txn.effects.push(StateEffect::BodyReleased { id, file });
+            txn.release_body(id, file)?;
         }
+
         self.conclude(txn, id, queued, outcome, response)?;
         self.release_ordering(txn, queued)
     }
 }
 
-/// The request that an index row names.
+/// Returns the table and the key of the index row that the request has in its current phase.
+fn index_row(queued: &QueuedRequest) -> Option<(StateTable, [u8; 16])> {
+    let by_arrival = pair(queued.function, queued.order);
+    match queued.phase {
+        RequestPhase::Ready => Some((StateTable::Ready, by_arrival)),
+        RequestPhase::Delayed | RequestPhase::Blocked => Some((StateTable::Deferred, by_arrival)),
+        RequestPhase::Running { by, .. } => Some((StateTable::Held, pair(by.node, queued.order))),
+        RequestPhase::Dead { order, .. } => Some((StateTable::Dead, pair(queued.function, order))),
+        RequestPhase::Accepted { .. } | RequestPhase::Waiting => None,
+    }
+}
+
+/// Reads the request that the index row at `key` of `table` names.
 pub(super) fn queued_request(
     tables: &impl TableReader,
     id: RequestId,
-    named_by: (StateTable, &[u8]),
+    table: StateTable,
+    key: &[u8],
 ) -> Result<QueuedRequest> {
-    let (table, key) = named_by;
     super::queued_request(tables, id)?
         .ok_or_else(|| TableError::corrupt(table, key, "names a missing request"))
 }
@@ -154,6 +140,8 @@ pub(super) fn first_under(
     if found != prefix {
         return Ok(None);
     }
+
     let id = id_in(table, &key, &value)?;
-    Ok(Some((id, queued_request(tables, id, (table, &key))?)))
+    let queued = queued_request(tables, id, table, &key)?;
+    Ok(Some((id, queued)))
 }

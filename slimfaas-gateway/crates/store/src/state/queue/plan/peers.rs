@@ -38,10 +38,11 @@ impl Queue {
 
     /// The peer with the fewest requests; among equals, the one after the last assigned.
     pub(super) fn peer_for_next(&self) -> Option<PeerRun> {
-        let after_last = |node: u64| node <= self.meta.last_assigned;
-        let able = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
-        let (node, peer) =
-            able.min_by_key(|(node, peer)| (peer.running, after_last(**node), **node))?;
+        let candidates = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
+        let (node, peer) = candidates.min_by_key(|&(&node, peer)| {
+            let has_had_its_turn = node <= self.meta.last_assigned;
+            (peer.running, has_had_its_turn, node)
+        })?;
         Some(PeerRun {
             node: *node,
             incarnation: peer.incarnation,
@@ -49,10 +50,8 @@ impl Queue {
     }
 
     pub(super) fn count_running(&mut self, run: PeerRun, change: i64) {
-        if let Some(peer) = self
-            .peers
-            .get_mut(&run.node)
-            .filter(|peer| peer.incarnation == run.incarnation)
+        if let Some(peer) = self.peers.get_mut(&run.node)
+            && peer.incarnation == run.incarnation
         {
             peer.running = peer.running.saturating_add_signed(change);
             self.changed_peers.insert(run.node);
@@ -64,17 +63,20 @@ impl Queue {
         txn: &mut Txn<'_, impl Tables>,
         run: PeerRun,
     ) -> Result<Reply> {
-        if !self.is_up(run) {
-            self.release(txn, run.node)?;
-            let peer = DeliveryPeer {
-                incarnation: run.incarnation,
-                is_draining: false,
-                running: 0,
-            };
-            self.peers.insert(run.node, peer);
-            self.changed_peers.insert(run.node);
-            self.dispatch_all(txn)?;
+        if self.is_up(run) {
+            return Ok(Reply::Done);
         }
+
+        self.release(txn, run.node)?;
+        let peer = DeliveryPeer {
+            incarnation: run.incarnation,
+            is_draining: false,
+            running: 0,
+        };
+        self.peers.insert(run.node, peer);
+        self.changed_peers.insert(run.node);
+
+        self.dispatch_all(txn)?;
         Ok(Reply::Done)
     }
 
@@ -117,8 +119,9 @@ impl Queue {
     fn dispatch_all(&mut self, txn: &mut Txn<'_, impl Tables>) -> Result<()> {
         let waiting = self.functions.iter().filter(|(_, queue)| queue.ready > 0);
         let waiting: Vec<u64> = waiting.map(|(number, _)| *number).collect();
-        waiting
-            .into_iter()
-            .try_for_each(|function| self.dispatch(txn, function))
+        for function in waiting {
+            self.dispatch(txn, function)?;
+        }
+        Ok(())
     }
 }

@@ -1,3 +1,5 @@
+//! The state machine of the queue: examples, and arbitrary commands against a model.
+
 mod durable;
 mod model;
 
@@ -7,8 +9,8 @@ use slimfaas_model::request::BodyFile;
 use super::*;
 use crate::state::queue::command::Assignment;
 use crate::state::queue::request::{LogPosition, PeerRun, Policy};
-use crate::state::tables::pair;
 use crate::state::tables::tests::MemoryTables;
+use crate::state::tables::{Row, pair};
 
 /// The state machine with its tables, as a log drives it.
 #[derive(Default)]
@@ -30,6 +32,24 @@ impl Machine {
         (reply, effects)
     }
 
+    fn reply(&mut self, now_ms: u64, command: Command) -> Reply {
+        let (reply, _) = self.apply(now_ms, command);
+        reply
+    }
+
+    /// Replaces the limits by the defaults with some changes.
+    fn set_limits(&mut self, change: impl FnOnce(&mut QueueQuota)) {
+        let mut limits = QueueQuota::default();
+        change(&mut limits);
+        self.apply(0, Command::Limits(limits));
+    }
+
+    fn total_bytes(&self) -> u64 {
+        let (_, bytes) = self.queue.totals();
+        bytes
+    }
+
+    /// Returns the request's number, `try_number` and `is_last_try` of each new assignment.
     fn assigned(&mut self, now_ms: u64, command: Command) -> Vec<(u8, u32, bool)> {
         let (_, effects) = self.apply(now_ms, command);
         let assigned = effects.into_iter().filter_map(|effect| match effect {
@@ -84,11 +104,31 @@ fn complete(number: u8, attempt: u32, status: u16) -> Command {
     }
 }
 
+fn process(node: u64, incarnation: u64) -> PeerRun {
+    PeerRun { node, incarnation }
+}
+
 fn up(node: u64) -> Command {
-    Command::PeerUp(PeerRun {
-        node,
-        incarnation: 1,
-    })
+    Command::PeerUp(process(node, 1))
+}
+
+fn report_success(number: u8) -> Command {
+    Command::CompletionReport {
+        id: id(number),
+        succeeded: true,
+    }
+}
+
+fn report_failure(number: u8) -> Command {
+    Command::CompletionReport {
+        id: id(number),
+        succeeded: false,
+    }
+}
+
+/// The reply to a bulk command that has left nothing to do.
+fn changed_all(count: u32) -> Reply {
+    Reply::Changed { count, more: false }
 }
 
 fn budget(name: &str, slots: u32) -> Command {
@@ -103,6 +143,7 @@ fn retries_until_dead_and_replays() {
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
+
     assert_eq!(machine.assigned(0, enqueue(1, "a")), [(1, 1, false)]);
     assert_eq!(machine.assigned(10, complete(1, 1, 500)), []);
     assert_eq!(machine.assigned(209, Command::Due), []);
@@ -110,7 +151,9 @@ fn retries_until_dead_and_replays() {
     machine.apply(220, complete(1, 2, 500));
     assert_eq!(machine.assigned(620, Command::Due), [(1, 3, true)]);
     machine.apply(630, complete(1, 3, 500));
-    assert_eq!((machine.of("a").dead, machine.of("a").pending()), (1, 0));
+
+    assert_eq!(machine.of("a").dead, 1);
+    assert_eq!(machine.of("a").pending(), 0);
     let dead = queued_request(&machine.tables, id(1)).unwrap().unwrap();
     let history: Vec<_> = dead
         .history
@@ -118,12 +161,13 @@ fn retries_until_dead_and_replays() {
         .map(|attempt| (attempt.try_number, attempt.ended_ms))
         .collect();
     assert_eq!(history, [(1, 10), (2, 220), (3, 630)]);
+
     assert_eq!(
         machine.assigned(700, Command::Replay(id(1))),
         [(1, 1, false)]
     );
-    assert_eq!(machine.apply(701, complete(1, 3, 200)).0, Reply::Stale);
-    assert_eq!(machine.apply(701, complete(1, 4, 200)).0, Reply::Done);
+    assert_eq!(machine.reply(701, complete(1, 3, 200)), Reply::Stale);
+    assert_eq!(machine.reply(701, complete(1, 4, 200)), Reply::Done);
     assert_eq!(machine.queue.totals(), (0, 0));
     assert_eq!(machine.tables.count(StateTable::QueuedRequests), 0);
 }
@@ -134,9 +178,11 @@ fn assigns_in_order_of_arrival_to_all_peers() {
     for number in 1..=5 {
         assert_eq!(machine.assigned(0, enqueue(number, "a")), []);
     }
+
     machine.apply(0, up(1));
     machine.apply(0, up(2));
     let (_, effects) = machine.apply(0, budget("a", 4));
+
     let to: Vec<_> = effects
         .into_iter()
         .map(|effect| match effect {
@@ -145,33 +191,28 @@ fn assigns_in_order_of_arrival_to_all_peers() {
         })
         .collect();
     assert_eq!(to, [(1, 1), (2, 2), (3, 1), (4, 2)]);
+
     assert_eq!(machine.assigned(1, complete(2, 1, 200)), [(5, 1, false)]);
 }
 
 #[test]
-fn accepted_requests_hold_their_slot_until_the_callback() {
+fn accepted_requests_hold_their_slot_until_the_completion_report() {
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
     for number in 1..=3 {
         machine.apply(0, enqueue(number, "a"));
     }
+
     assert_eq!(machine.assigned(5, complete(1, 1, 202)), []);
-    assert_eq!(
-        (
-            machine.of("a").accepted,
-            machine.of("a").running,
-            machine.of("a").ready
-        ),
-        (1, 0, 2)
-    );
-    let called_back = Command::CompletionReport {
-        id: id(1),
-        succeeded: true,
-    };
-    assert_eq!(machine.assigned(7, called_back.clone()), [(2, 1, false)]);
-    assert_eq!(machine.apply(7, called_back).0, Reply::Stale);
-    // The second is never called back: that is a failed attempt, and frees the slot. The wait for
+    assert_eq!(machine.of("a").accepted, 1);
+    assert_eq!(machine.of("a").running, 0);
+    assert_eq!(machine.of("a").ready, 2);
+
+    assert_eq!(machine.assigned(7, report_success(1)), [(2, 1, false)]);
+    assert_eq!(machine.reply(7, report_success(1)), Reply::Stale);
+
+    // The second is never reported: that is a failed attempt, and frees the slot. The wait for
     // the response does not count.
     machine.apply(500, complete(2, 1, 202));
     assert_eq!(machine.assigned(1499, Command::Due), []);
@@ -187,58 +228,46 @@ fn requests_of_a_removed_function_become_dead_letters() {
     for number in 1..=3 {
         machine.apply(u64::from(number), enqueue(number, "a"));
     }
-    let expire = |max| Command::Expire {
+
+    let expire = Command::Expire {
         function: function("a"),
-        max,
+        max: 2,
     };
-    assert_eq!(
-        machine.apply(5, expire(2)).0,
-        Reply::Changed {
-            count: 2,
-            more: true
-        }
-    );
-    assert_eq!((machine.of("a").ready, machine.of("a").dead), (1, 2));
-    assert_eq!(
-        machine.apply(5, expire(2)).0,
-        Reply::Changed {
-            count: 1,
-            more: false
-        }
-    );
+    let incomplete = Reply::Changed {
+        count: 2,
+        more: true,
+    };
+    assert_eq!(machine.reply(5, expire.clone()), incomplete);
+    assert_eq!(machine.of("a").ready, 1);
+    assert_eq!(machine.of("a").dead, 2);
+    assert_eq!(machine.reply(5, expire), changed_all(1));
+
     // The function returns, and an administrator requeues them.
     machine.apply(6, up(1));
     machine.apply(6, budget("a", 1));
-    assert_eq!(
-        machine.assigned(
-            7,
-            Command::ReplayAll {
-                function: function("a"),
-                max: 9
-            }
-        ),
-        [(1, 1, false)]
-    );
+    let replay = Command::ReplayAll {
+        function: function("a"),
+        max: 9,
+    };
+    assert_eq!(machine.assigned(7, replay), [(1, 1, false)]);
 }
 
 #[test]
-fn callbacks_may_be_early_or_late() {
+fn completion_reports_may_be_early_or_late() {
     cov_mark::check!(callback_overtakes_its_attempt);
     cov_mark::check!(late_success_spares_an_attempt);
     let mut machine = Machine::default();
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
+
     machine.apply(0, enqueue(1, "a"));
-    let called_back = |number, succeeded| Command::CompletionReport {
-        id: id(number),
-        succeeded,
-    };
-    assert_eq!(machine.apply(1, called_back(1, true)).0, Reply::Done);
-    assert_eq!(machine.apply(2, complete(1, 1, 202)).0, Reply::Stale);
+    assert_eq!(machine.reply(1, report_success(1)), Reply::Done);
+    assert_eq!(machine.reply(2, complete(1, 1, 202)), Reply::Stale);
+
     machine.apply(3, enqueue(2, "a"));
     machine.apply(4, complete(2, 1, 500));
-    assert_eq!(machine.apply(5, called_back(2, false)).0, Reply::Stale);
-    assert_eq!(machine.apply(6, called_back(2, true)).0, Reply::Done);
+    assert_eq!(machine.reply(5, report_failure(2)), Reply::Stale);
+    assert_eq!(machine.reply(6, report_success(2)), Reply::Done);
     assert_eq!(machine.queue.totals(), (0, 0));
 }
 
@@ -250,34 +279,19 @@ fn reassigns_requests_of_a_lost_peer_without_using_a_retry() {
     machine.apply(0, enqueue(1, "a"));
     machine.apply(0, up(2));
     machine.apply(0, enqueue(2, "a"));
-    let (reply, effects) = machine.apply(
-        1,
-        Command::PeerDown(PeerRun {
-            node: 1,
-            incarnation: 1,
-        }),
-    );
+
+    let (reply, effects) = machine.apply(1, Command::PeerDown(process(1, 1)));
     assert_eq!(reply, Reply::Done);
     let StateEffect::Assigned(assignment) = &effects[1] else {
         panic!("{effects:?}")
     };
-    assert_eq!(
-        (
-            assignment.to.node,
-            assignment.attempt,
-            assignment.try_number
-        ),
-        (2, 2, 1)
-    );
+    assert_eq!(assignment.to.node, 2);
+    assert_eq!(assignment.attempt, 2);
+    assert_eq!(assignment.try_number, 1);
+
     // The node returns with a new process; a late report of the old one is stale.
-    machine.apply(
-        2,
-        Command::PeerUp(PeerRun {
-            node: 1,
-            incarnation: 2,
-        }),
-    );
-    assert_eq!(machine.apply(3, complete(1, 1, 200)).0, Reply::Stale);
+    machine.apply(2, Command::PeerUp(process(1, 2)));
+    assert_eq!(machine.reply(3, complete(1, 1, 200)), Reply::Stale);
 }
 
 #[test]
@@ -286,22 +300,17 @@ fn a_new_process_releases_the_requests_of_its_predecessor() {
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 1));
     machine.apply(0, enqueue(1, "a"));
-    let (_, effects) = machine.apply(
-        1,
-        Command::PeerUp(PeerRun {
-            node: 1,
-            incarnation: 2,
-        }),
-    );
+
+    let (_, effects) = machine.apply(1, Command::PeerUp(process(1, 2)));
     let StateEffect::Assigned(assignment) = &effects[0] else {
         panic!("{effects:?}")
     };
-    assert_eq!((assignment.to.incarnation, assignment.attempt), (2, 2));
-    assert_eq!(
-        machine.apply(1, up(1)).1.len(),
-        1,
-        "an older registration replaces again: incarnations have no order"
-    );
+    assert_eq!(assignment.to.incarnation, 2);
+    assert_eq!(assignment.attempt, 2);
+
+    // Incarnations have no order, so an older registration replaces the process again.
+    let (_, effects) = machine.apply(1, up(1));
+    assert_eq!(effects.len(), 1);
 }
 
 #[test]
@@ -314,44 +323,37 @@ fn rejects_requests_over_each_limit() {
         ..QueueQuota::default()
     };
     machine.apply(0, Command::Limits(limits));
-    assert_eq!(machine.apply(0, enqueue(1, "a")).0, Reply::Done);
+
+    assert_eq!(machine.reply(0, enqueue(1, "a")), Reply::Done);
     assert_eq!(
-        machine.apply(0, enqueue(2, "a")).0,
+        machine.reply(0, enqueue(2, "a")),
         Reply::Refused(Limit::FunctionRequests)
     );
     assert_eq!(
-        machine.apply(0, enqueue(1, "a")).0,
+        machine.reply(0, enqueue(1, "a")),
         Reply::Done,
         "what is stored already is not refused"
     );
+
     machine.apply(0, enqueue(3, "b"));
     assert_eq!(
-        machine.apply(0, enqueue(4, "c")).0,
+        machine.reply(0, enqueue(4, "c")),
         Reply::Refused(Limit::TotalRequests)
     );
     assert_eq!(machine.of("a").totals.refused, 1);
-    let bytes = machine.queue.totals().1;
+
+    let bytes = machine.total_bytes();
     assert_eq!(bytes, 2 * (100 + REQUEST_OVERHEAD_BYTES));
-    machine.apply(
-        0,
-        Command::Limits(QueueQuota {
-            total_bytes: bytes + 355,
-            ..QueueQuota::default()
-        }),
-    );
+    // These limits are one byte short of another request.
+    machine.set_limits(|limits| limits.total_bytes = bytes + 355);
     assert_eq!(
-        machine.apply(0, enqueue(4, "c")).0,
+        machine.reply(0, enqueue(4, "c")),
         Reply::Refused(Limit::TotalBytes)
     );
-    machine.apply(
-        0,
-        Command::Limits(QueueQuota {
-            function_bytes: 711,
-            ..QueueQuota::default()
-        }),
-    );
+
+    machine.set_limits(|limits| limits.function_bytes = 711);
     assert_eq!(
-        machine.apply(0, enqueue(4, "a")).0,
+        machine.reply(0, enqueue(4, "a")),
         Reply::Refused(Limit::FunctionBytes)
     );
 }
@@ -360,32 +362,23 @@ fn rejects_requests_over_each_limit() {
 fn deletes_dead_letters_over_their_limits() {
     cov_mark::check!(oldest_dead_letter_makes_room);
     let mut machine = Machine::default();
-    machine.apply(
-        0,
-        Command::Limits(QueueQuota {
-            dead_letters: 2,
-            dead_age_ms: 1000,
-            ..QueueQuota::default()
-        }),
-    );
+    machine.set_limits(|limits| {
+        limits.dead_letters = 2;
+        limits.dead_age_ms = 1000;
+    });
     machine.apply(0, up(1));
     machine.apply(0, budget("a", 10));
+
     for number in 1..=3 {
         machine.apply(u64::from(number), enqueue(number, "a"));
         machine.apply(u64::from(number), complete(number, 1, 400));
     }
-    assert_eq!(
-        (machine.of("a").dead, machine.of("a").totals.dead_dropped),
-        (2, 1)
-    );
+
+    assert_eq!(machine.of("a").dead, 2);
+    assert_eq!(machine.of("a").totals.dead_dropped, 1);
     assert_eq!(queued_request(&machine.tables, id(1)).unwrap(), None);
-    assert_eq!(
-        machine.apply(1002, Command::Due).0,
-        Reply::Changed {
-            count: 1,
-            more: false
-        }
-    );
+
+    assert_eq!(machine.reply(1002, Command::Due), changed_all(1));
     assert_eq!(queued_request(&machine.tables, id(2)).unwrap(), None);
     assert_eq!(machine.of("a").dead, 1);
 }
@@ -393,20 +386,15 @@ fn deletes_dead_letters_over_their_limits() {
 #[test]
 fn dead_letters_of_all_functions_leave_half_of_the_queue_free() {
     let mut machine = Machine::default();
-    let total_bytes = 6 * (100 + REQUEST_OVERHEAD_BYTES);
-    machine.apply(
-        0,
-        Command::Limits(QueueQuota {
-            total_bytes,
-            ..QueueQuota::default()
-        }),
-    );
+    machine.set_limits(|limits| limits.total_bytes = 6 * (100 + REQUEST_OVERHEAD_BYTES));
     machine.apply(0, up(1));
+
     for (number, name) in (1..).zip(["a", "b", "b", "c"]) {
         machine.apply(0, budget(name, 1));
         machine.apply(0, enqueue(number, name));
         machine.apply(0, complete(number, 1, 400));
     }
+
     assert_eq!(["a", "b", "c"].map(|name| machine.of(name).dead), [1, 1, 1]);
     assert_eq!(machine.of("b").totals.dead_dropped, 1);
 }
@@ -418,20 +406,15 @@ fn bodies_are_released_with_their_request() {
         digest: [1; 32],
         bytes: 1 << 20,
     };
-    let Command::Enqueue(enqueue) = enqueue(1, "a") else {
-        unreachable!()
-    };
-    machine.apply(
-        0,
-        Command::Enqueue(Enqueue {
-            body_file: Some(file),
-            ..enqueue
-        }),
-    );
+    let mut command = enqueue(1, "a");
+    command.enqueued().unwrap().body_file = Some(file);
+
+    machine.apply(0, command);
     assert_eq!(
-        machine.queue.totals().1,
+        machine.total_bytes(),
         (1 << 20) + 100 + REQUEST_OVERHEAD_BYTES
     );
+
     let (_, effects) = machine.apply(0, Command::Delete(id(1)));
     assert_eq!(effects, [StateEffect::BodyReleased { id: id(1), file }]);
 }
@@ -444,18 +427,15 @@ fn lost_attempts_time_out() {
     machine.apply(0, enqueue(1, "a"));
     let lease = 1000 + attempt::LEASE_GRACE_MS;
     assert_eq!(next_due_ms(&machine.tables).unwrap(), Some(lease));
+
     let (_, effects) = machine.apply(lease, Command::Due);
-    assert_eq!(
-        effects,
-        [StateEffect::Revoked {
-            id: id(1),
-            attempt: 1,
-            from: PeerRun {
-                node: 1,
-                incarnation: 1
-            }
-        }]
-    );
+
+    let revoked = StateEffect::Revoked {
+        id: id(1),
+        attempt: 1,
+        from: process(1, 1),
+    };
+    assert_eq!(effects, [revoked]);
     assert_eq!(machine.of("a").waiting, 1);
 }
 
@@ -463,56 +443,21 @@ fn lost_attempts_time_out() {
 fn running_attempts_keep_their_time_when_the_clock_jumps() {
     const WEEK: u64 = 7 * 24 * 3600 * 1000;
     let mut machine = Machine::default();
-    machine.apply(
-        0,
-        Command::PeerUp(PeerRun {
-            node: 1,
-            incarnation: 1,
-        }),
-    );
-    machine.apply(
-        0,
-        Command::Budget {
-            function: function("a"),
-            slots: 1,
-        },
-    );
+    machine.apply(0, up(1));
+    machine.apply(0, budget("a", 1));
     assert_eq!(machine.assigned(0, enqueue(1, "a")), [(1, 1, false)]);
-    assert_eq!(
-        machine
-            .apply(
-                500,
-                Command::Clock {
-                    now_ms: WEEK,
-                    since_ms: 0
-                }
-            )
-            .0,
-        Reply::Done
-    );
-    assert_eq!(
-        machine.apply(WEEK + 1000, Command::Due).0,
-        Reply::Changed {
-            count: 0,
-            more: false
-        }
-    );
+
+    let jump = Command::Clock {
+        now_ms: WEEK,
+        since_ms: 0,
+    };
+    assert_eq!(machine.reply(500, jump), Reply::Done);
+    assert_eq!(machine.reply(WEEK + 1000, Command::Due), changed_all(0));
     assert_eq!(machine.of("a").running, 1);
-    let lease = 1000 + attempt::LEASE_GRACE_MS - 500;
-    assert_eq!(
-        machine.apply(WEEK + lease - 1, Command::Due).0,
-        Reply::Changed {
-            count: 0,
-            more: false
-        }
-    );
-    assert_eq!(
-        machine.apply(WEEK + lease, Command::Due).0,
-        Reply::Changed {
-            count: 1,
-            more: false
-        }
-    );
+
+    let lease_end = WEEK + 1000 + attempt::LEASE_GRACE_MS - 500;
+    assert_eq!(machine.reply(lease_end - 1, Command::Due), changed_all(0));
+    assert_eq!(machine.reply(lease_end, Command::Due), changed_all(1));
     check_rows(&machine);
 }
 
@@ -521,13 +466,9 @@ fn the_clock_never_goes_back() {
     let mut machine = Machine::default();
     machine.apply(1000, Command::Due);
     machine.apply(10, enqueue(1, "a"));
-    assert_eq!(
-        queued_request(&machine.tables, id(1))
-            .unwrap()
-            .unwrap()
-            .enqueued_ms,
-        1000
-    );
+
+    let queued = queued_request(&machine.tables, id(1)).unwrap().unwrap();
+    assert_eq!(queued.enqueued_ms, 1000);
 }
 
 #[test]
@@ -546,11 +487,13 @@ fn reports_dangling_index_rows_as_corruption() {
         .tables
         .put(StateTable::Timers, &pair(1, 1), &id(1).0)
         .unwrap();
+
     machine.queue.advance(5);
     let error = machine
         .queue
         .apply(Command::Due, &mut machine.tables, &mut Vec::new())
         .unwrap_err();
+
     let key = "00000000000000010000000000000001";
     assert_eq!(
         error.to_string(),
@@ -558,53 +501,87 @@ fn reports_dangling_index_rows_as_corruption() {
     );
 }
 
+/// The number of a function's requests in each phase.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PhaseCounts {
+    ready: u64,
+    running: u64,
+    accepted: u64,
+    waiting: u64,
+    dead: u64,
+}
+
+impl PhaseCounts {
+    fn of(queue: &FunctionQueue) -> Self {
+        Self {
+            ready: queue.ready,
+            running: queue.running,
+            accepted: queue.accepted,
+            waiting: queue.waiting,
+            dead: queue.dead,
+        }
+    }
+}
+
+/// Counts a request independently of the code under test.
+fn count_request(queue: &mut FunctionQueue, queued: &QueuedRequest) {
+    match queued.phase {
+        RequestPhase::Ready => queue.ready += 1,
+        RequestPhase::Running { .. } => queue.running += 1,
+        RequestPhase::Accepted { .. } => queue.accepted += 1,
+        RequestPhase::Waiting => queue.waiting += 1,
+        RequestPhase::Dead { .. } => queue.dead += 1,
+        RequestPhase::Delayed | RequestPhase::Blocked => {
+            unreachable!("the model has no durable calls")
+        }
+    }
+
+    if queued.is_dead() {
+        queue.dead_bytes += queued.bytes;
+    } else {
+        queue.bytes += queued.bytes;
+    }
+}
+
+/// Adds the index rows that a request should have.
+fn index_request(tables: &mut MemoryTables, id: &[u8], queued: &QueuedRequest) -> Result<()> {
+    let function = queued.function;
+    let arrival = queued.order;
+    match queued.phase {
+        RequestPhase::Ready => tables.put(StateTable::Ready, &pair(function, arrival), id)?,
+        RequestPhase::Running { by, .. } => {
+            tables.put(StateTable::Held, &pair(by.node, arrival), id)?
+        }
+        RequestPhase::Dead { order, .. } => {
+            tables.put(StateTable::Dead, &pair(function, order), id)?
+        }
+        _ => {}
+    }
+
+    if let Some(file) = queued.body_file {
+        tables.put(StateTable::Bodies, id, &file.to_row())?;
+    }
+    if let Some(time) = queued.timer_ms {
+        tables.put(StateTable::Timers, &pair(time, arrival), id)?;
+    }
+    Ok(())
+}
+
+fn rows_in(tables: &MemoryTables, table: StateTable) -> Vec<Row> {
+    tables.scan(table, &[]).map(Result::unwrap).collect()
+}
+
 /// Every index has exactly the rows of the requests' phases, and the counters match.
 fn check_rows(machine: &Machine) {
     let mut expected = MemoryTables::default();
-    let mut functions: BTreeMap<u64, [u64; 7]> = BTreeMap::new();
-    let rows: Vec<_> = machine
-        .tables
-        .rows()
-        .filter(|(table, ..)| *table == StateTable::QueuedRequests)
-        .collect();
-    for (_, key, value) in &rows {
-        let queued = QueuedRequest::from_row((*value).clone()).unwrap();
-        let counts = functions.entry(queued.function).or_default();
-        let (at, bytes_at) = match queued.phase {
-            RequestPhase::Ready => (0, 5),
-            RequestPhase::Running { .. } => (1, 5),
-            RequestPhase::Accepted { .. } => (2, 5),
-            RequestPhase::Waiting => (3, 5),
-            RequestPhase::Dead { .. } => (4, 6),
-            RequestPhase::Delayed | RequestPhase::Blocked => {
-                unreachable!("the model has no durable calls")
-            }
-        };
-        counts[at] += 1;
-        counts[bytes_at] += queued.bytes;
-        match queued.phase {
-            RequestPhase::Ready => expected
-                .put(StateTable::Ready, &pair(queued.function, queued.order), key)
-                .unwrap(),
-            RequestPhase::Running { by, .. } => expected
-                .put(StateTable::Held, &pair(by.node, queued.order), key)
-                .unwrap(),
-            RequestPhase::Dead { order, .. } => expected
-                .put(StateTable::Dead, &pair(queued.function, order), key)
-                .unwrap(),
-            _ => {}
-        }
-        if let Some(file) = queued.body_file {
-            expected
-                .put(StateTable::Bodies, key, &file.to_row())
-                .unwrap();
-        }
-        if let Some(time) = queued.timer_ms {
-            expected
-                .put(StateTable::Timers, &pair(time, queued.order), key)
-                .unwrap();
-        }
+    let mut functions: BTreeMap<u64, FunctionQueue> = BTreeMap::new();
+    let rows = rows_in(&machine.tables, StateTable::QueuedRequests);
+    for (key, value) in &rows {
+        let queued = QueuedRequest::from_row(value.clone()).unwrap();
+        count_request(functions.entry(queued.function).or_default(), &queued);
+        index_request(&mut expected, key, &queued).unwrap();
     }
+
     for table in [
         StateTable::Ready,
         StateTable::Held,
@@ -612,30 +589,23 @@ fn check_rows(machine: &Machine) {
         StateTable::Timers,
         StateTable::Bodies,
     ] {
-        let of = |tables: &MemoryTables| {
-            let rows = tables.rows().filter(|(of, ..)| *of == table);
-            rows.map(|(_, key, value)| (key.to_vec(), value.clone()))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(of(&machine.tables), of(&expected), "{table:?}");
+        let found = rows_in(&machine.tables, table);
+        assert_eq!(found, rows_in(&expected, table), "{table:?}");
     }
+
     for (number, queue) in &machine.queue.functions {
-        let counted = [
-            queue.ready,
-            queue.running,
-            queue.accepted,
-            queue.waiting,
-            queue.dead,
-        ];
-        let expected = functions.remove(number).unwrap_or_default();
-        assert_eq!(counted, expected[..5]);
-        assert_eq!([queue.bytes, queue.dead_bytes], expected[5..]);
+        let counted = functions.remove(number).unwrap_or_default();
+        assert_eq!(PhaseCounts::of(queue), PhaseCounts::of(&counted));
+        assert_eq!(queue.bytes, counted.bytes);
+        assert_eq!(queue.dead_bytes, counted.dead_bytes);
     }
     assert!(
         functions.is_empty(),
         "requests of forgotten functions: {functions:?}"
     );
-    assert_eq!(machine.queue.totals().0, rows.len() as u64);
+
+    let (requests, _) = machine.queue.totals();
+    assert_eq!(requests, rows.len() as u64);
 }
 
 proptest! {
@@ -646,15 +616,18 @@ proptest! {
     fn agrees_with_the_model(steps in prop::collection::vec(model::step(), 1..80)) {
         let mut machine = Machine::default();
         let mut model = model::Model::default();
+
         for step in steps {
             let (now_ms, command) = model.concrete(step);
             let expected = model.apply(now_ms, &command);
             let found = machine.apply(now_ms, command.clone());
             prop_assert_eq!(&found, &expected, "{:?}", command);
-            prop_assert_eq!(model.counts(), machine.queue.functions()
-                .map(|queue| (queue.id.clone(), [queue.ready, queue.running, queue.accepted, queue.waiting, queue.dead]))
-                .collect::<Vec<_>>());
+
+            let queues = machine.queue.functions();
+            let counts = queues.map(|queue| (queue.id.clone(), PhaseCounts::of(queue)));
+            prop_assert_eq!(model.counts(), counts.collect::<Vec<_>>());
         }
+
         check_rows(&machine);
         prop_assert_eq!(Queue::load(&machine.tables).unwrap(), machine.queue);
     }

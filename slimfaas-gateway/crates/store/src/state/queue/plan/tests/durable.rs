@@ -63,19 +63,19 @@ fn ordered(key: u8) -> CallOptions {
     }
 }
 
+fn starting(start: Start, options: CallOptions) -> CallOptions {
+    CallOptions { start, ..options }
+}
+
 fn with_callback(number: u8, options: CallOptions) -> CallOptions {
-    let (queue, target) = (
-        function("a").part(StoredPart::Callbacks),
-        "http://hooks.test/done".to_owned(),
-    );
     let policy = Policy {
         timeout_ms: 1000,
         ..Policy::default()
     };
     let callback = CallbackTarget {
         id: id(number),
-        queue,
-        target,
+        queue: function("a").part(StoredPart::Callbacks),
+        target: "http://hooks.test/done".to_owned(),
         policy,
         is_internal: false,
         traceparent: None,
@@ -115,14 +115,11 @@ impl Machine {
     }
 
     fn released(&mut self, now_ms: u64, command: Command) -> Vec<u8> {
-        let released =
-            self.apply(now_ms, command)
-                .1
-                .into_iter()
-                .filter_map(|effect| match effect {
-                    StateEffect::BodyReleased { id, .. } => Some(id.0[15]),
-                    _ => None,
-                });
+        let (_, effects) = self.apply(now_ms, command);
+        let released = effects.into_iter().filter_map(|effect| match effect {
+            StateEffect::BodyReleased { id, .. } => Some(id.0[15]),
+            _ => None,
+        });
         released.collect()
     }
 }
@@ -134,49 +131,30 @@ fn key_is_remembered_until_its_retention_after_the_end() {
         id: id(1).0,
         secret: Some(SECRET),
     };
-    assert_eq!(machine.apply(0, submit(1, keyed(1, 1))).0, Reply::Done);
-    assert_eq!(machine.apply(0, submit(2, keyed(1, 2))).0, Reply::KeyReused);
+    assert_eq!(machine.reply(0, submit(1, keyed(1, 1))), Reply::Done);
+    assert_eq!(machine.reply(0, submit(2, keyed(1, 2))), Reply::KeyReused);
+
     machine.apply(50_000, complete(1, 1, 200));
     machine.apply(50_000 + TTL_MS - 1, Command::Due);
-    assert_eq!(machine.apply(0, submit(3, keyed(1, 1))).0, duplicate);
+    assert_eq!(machine.reply(0, submit(3, keyed(1, 1))), duplicate);
+
     machine.apply(50_000 + TTL_MS, Command::Due);
-    assert_eq!((machine.queue.totals(), machine.outcome(1)), ((0, 0), None));
-    assert_eq!(machine.apply(0, submit(4, keyed(1, 2))).0, Reply::Done);
+    assert_eq!(machine.queue.totals(), (0, 0));
+    assert_eq!(machine.outcome(1), None);
+    assert_eq!(machine.reply(0, submit(4, keyed(1, 2))), Reply::Done);
 }
 
 #[test]
 fn delayed_call_is_not_pending_and_holds_its_ordering_key() {
     let mut machine = machine(5);
-    assert_eq!(
-        machine.started(
-            100,
-            submit(
-                1,
-                CallOptions {
-                    start: Start::After(500),
-                    ..ordered(1)
-                }
-            )
-        ),
-        []
-    );
-    assert_eq!(
-        machine.started(
-            100,
-            submit(
-                2,
-                CallOptions {
-                    start: Start::At(900),
-                    ..ordered(1)
-                }
-            )
-        ),
-        []
-    );
-    assert_eq!(
-        (machine.of("a").pending(), machine.of("a").deferred()),
-        (0, 2)
-    );
+    let first = submit(1, starting(Start::After(500), ordered(1)));
+    let second = submit(2, starting(Start::At(900), ordered(1)));
+
+    assert_eq!(machine.started(100, first), []);
+    assert_eq!(machine.started(100, second), []);
+    assert_eq!(machine.of("a").pending(), 0);
+    assert_eq!(machine.of("a").deferred(), 2);
+
     assert_eq!(machine.started(599, Command::Due), []);
     assert_eq!(machine.started(600, Command::Due), [1]);
     assert_eq!(machine.started(700, complete(1, 1, 200)), []);
@@ -189,9 +167,11 @@ fn retry_blocks_an_ordering_key_and_a_dead_letter_releases_it() {
     let started = [(1, 1), (2, 1), (3, 2), (4, 1)]
         .map(|(number, key)| machine.started(0, submit(number, ordered(key))));
     assert_eq!(started, [vec![1], vec![], vec![3], vec![]]);
+
     assert_eq!(machine.started(0, complete(1, 1, 500)), []);
     assert_eq!(machine.started(200, Command::Due), [1]);
     assert_eq!(machine.started(200, complete(1, 2, 400)), [2]);
+
     // A replay goes to the end of the line, and does not change the result.
     assert_eq!(machine.started(200, Command::Replay(id(1))), []);
     assert_eq!(machine.started(200, complete(2, 1, 200)), [4]);
@@ -205,12 +185,11 @@ fn cancelled_attempt_keeps_its_slot_and_is_not_retried() {
     let mut machine = machine(1);
     machine.apply(0, submit(1, kept()));
     machine.apply(0, submit(2, kept()));
+
     assert_eq!(machine.started(0, Command::Cancel(id(1))), []);
     assert_eq!(machine.started(0, complete(1, 1, 500)), [2]);
-    assert_eq!(
-        (machine.outcome(1), machine.of("a").waiting),
-        (Some(CallOutcome::Cancelled), 0)
-    );
+    assert_eq!(machine.outcome(1), Some(CallOutcome::Cancelled));
+    assert_eq!(machine.of("a").waiting, 0);
 }
 
 #[test]
@@ -218,34 +197,27 @@ fn report_by_id_counts_only_if_the_function_answers_202() {
     let mut machine = machine(2);
     for (number, status, expected) in [(1, 202, Some(CallOutcome::Succeeded)), (2, 500, None)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(
-            0,
-            Command::CompletionReport {
-                id: id(number),
-                succeeded: true,
-            },
-        );
+        machine.apply(0, report_success(number));
         machine.apply(0, complete(number, 1, status));
-        machine.apply(
-            0,
-            Command::CompletionReport {
-                id: id(number),
-                succeeded: true,
-            },
-        );
+        machine.apply(0, report_success(number));
+
         assert_eq!(machine.outcome(number), expected);
+    }
+}
+
+fn files(first: u8) -> ResponseContent {
+    ResponseContent::Files {
+        ids: vec![id(first), id(first + 1)],
+        file: FILE,
     }
 }
 
 #[test]
 fn result_and_callback_each_own_a_file() {
     let mut machine = machine(1);
-    let files = |first| ResponseContent::Files {
-        ids: vec![id(first), id(first + 1)],
-        file: FILE,
-    };
     machine.apply(0, submit(1, with_callback(9, kept())));
     assert_eq!(machine.released(0, finish(1, 1, 500, files(10))), [10, 11]);
+
     machine.apply(200, Command::Due);
     assert_eq!(machine.started(200, finish(1, 2, 201, files(20))), [21]);
     assert_eq!(
@@ -253,15 +225,14 @@ fn result_and_callback_each_own_a_file() {
         [],
         "a repeated command"
     );
+
     let queued = queued_request(&machine.tables, id(21)).unwrap().unwrap();
     let payload =
         RequestPayload::decode(request(&machine.tables, id(21), &queued).unwrap()).unwrap();
-    assert!(
-        payload
-            .headers
-            .contains(&("x-function-status".to_owned(), "201".into()))
-    );
+    let status = ("x-function-status".to_owned(), "201".into());
+    assert!(payload.headers.contains(&status));
     assert_eq!(payload.body, QueuedBody::File(FILE));
+
     assert_eq!(machine.released(200, complete(21, 1, 202)), [21]);
     assert_eq!(machine.released(60_000, Command::Due), [20]);
 }
@@ -269,103 +240,65 @@ fn result_and_callback_each_own_a_file() {
 #[test]
 fn retained_data_leaves_room_for_other_calls() {
     let mut machine = machine(1);
-    machine.apply(
-        0,
-        Command::Limits(QueueQuota {
-            function_bytes: 8000,
-            ..QueueQuota::default()
-        }),
-    );
-    for (number, expected) in [(1, 1600), (2, 0)] {
+    machine.set_limits(|limits| limits.function_bytes = 8000);
+
+    let body = ResponseContent::Inline(vec![0; 1600].into());
+    let dropped = ResponseContent::Dropped(DropReason::Quota);
+    for (number, expected) in [(1, body.clone()), (2, dropped)] {
         machine.apply(0, submit(number, kept()));
-        machine.apply(
-            0,
-            finish(
-                number,
-                1,
-                200,
-                ResponseContent::Inline(vec![0; 1600].into()),
-            ),
-        );
-        let body = result(&machine.tables, id(number))
-            .unwrap()
-            .unwrap()
-            .response
-            .unwrap()
-            .body;
-        assert_eq!(
-            (
-                body.bytes(),
-                body == ResponseContent::Dropped(DropReason::Quota)
-            ),
-            (expected, expected == 0)
-        );
+        machine.apply(0, finish(number, 1, 200, body.clone()));
+        let result = result(&machine.tables, id(number)).unwrap().unwrap();
+        assert_eq!(result.response.unwrap().body, expected);
     }
-    let delayed = CallOptions {
-        start: Start::After(1),
-        ..keyed(1, 1)
-    };
-    let replies: Vec<_> = (3..9)
-        .map(|n| {
-            machine
-                .apply(
-                    0,
-                    submit(
-                        n,
-                        CallOptions {
-                            key: None,
-                            ..delayed.clone()
-                        },
-                    ),
-                )
-                .0
-        })
-        .collect();
-    assert_eq!(
-        (replies[0], replies[5]),
-        (Reply::Done, Reply::Refused(Limit::FunctionRetained))
-    );
+
+    let mut replies = Vec::new();
+    for number in 3..9 {
+        let delayed = submit(number, starting(Start::After(1), kept()));
+        replies.push(machine.reply(0, delayed));
+    }
+    assert_eq!(replies[0], Reply::Done);
+    assert_eq!(replies[5], Reply::Refused(Limit::FunctionRetained));
+
     for command in [
         submit(10, keyed(1, 1)),
         submit(11, kept()),
         enqueue(12, "a"),
     ] {
-        assert_eq!(machine.apply(0, command).0, Reply::Done);
+        assert_eq!(machine.reply(0, command), Reply::Done);
+    }
+}
+
+prop_compose! {
+    fn submission()(
+        number in 0..40_u8,
+        key in prop::option::of(0..4_u8),
+        line in prop::option::of(0..3_u8),
+        start in prop::sample::select(vec![Start::Now, Start::After(300)]),
+        has_callback in any::<bool>(),
+    ) -> Command {
+        let mut options = key.map_or_else(kept, |key| keyed(key, 0));
+        options.ordering = line.map(|line| [line; 16]);
+        options.start = start;
+        if has_callback {
+            options = with_callback(100 + number, options);
+        }
+        submit(number, options)
     }
 }
 
 fn step() -> impl Strategy<Value = Command> {
-    let options = (any::<[bool; 4]>(), 0..4_u8, 0..3_u8);
-    let submitted = (0..40_u8, options).prop_map(
-        |(number, ([has_key, is_ordered, is_delayed, calls_back], key, line))| {
-            let options = CallOptions {
-                key: keyed(key, 0).key.filter(|_| has_key),
-                ordering: is_ordered.then_some([line; 16]),
-                start: if is_delayed {
-                    Start::After(300)
-                } else {
-                    Start::Now
-                },
-                ..kept()
-            };
-            submit(
-                number,
-                if calls_back {
-                    with_callback(100 + number, options)
-                } else {
-                    options
-                },
-            )
-        },
-    );
     let status = prop::sample::select(vec![200, 202, 400, 500]);
     prop_oneof![
-        6 => submitted,
-        8 => (0..40_u8, 1..3_u32, status).prop_map(|(n, attempt, status)| finish(n, attempt, status, ResponseContent::Inline("x".into()))),
+        6 => submission(),
+        8 => (0..40_u8, 1..3_u32, status).prop_map(|(number, attempt, status)| {
+            finish(number, attempt, status, ResponseContent::Inline("x".into()))
+        }),
         2 => Just(Command::Due),
         2 => (0..40_u8).prop_map(|number| Command::Cancel(id(number))),
         1 => (0..40_u8).prop_map(|number| Command::Delete(id(number))),
-        1 => (0..40_u8, any::<bool>()).prop_map(|(number, succeeded)| Command::CompletionReport { id: id(number), succeeded }),
+        1 => (0..40_u8, any::<bool>()).prop_map(|(number, succeeded)| {
+            Command::CompletionReport { id: id(number), succeeded }
+        }),
         1 => Just(Command::ReplayAll { function: function("a"), max: 2 }),
         1 => Just(Command::Purge { function: function("a"), max: 2 }),
         1 => Just(Command::Expire { function: function("a"), max: 2 }),
@@ -373,36 +306,77 @@ fn step() -> impl Strategy<Value = Command> {
     ]
 }
 
+/// Checks that no result differs from the one that was seen first.
+fn check_results(
+    machine: &Machine,
+    ids: &BTreeSet<RequestId>,
+    seen: &mut BTreeMap<RequestId, CallResult>,
+) {
+    for id in ids {
+        if let Some(result) = result(&machine.tables, *id).unwrap() {
+            let first = seen.entry(*id).or_insert_with(|| result.clone());
+            assert_eq!(*first, result);
+        }
+    }
+}
+
+/// Checks that at most one request of each ordering key is unblocked.
+fn check_ordering(machine: &Machine, ids: &BTreeSet<RequestId>) {
+    let mut unblocked = BTreeSet::new();
+    for id in ids {
+        let Some(queued) = queued_request(&machine.tables, *id).unwrap() else {
+            continue;
+        };
+        let is_active = queued.phase != RequestPhase::Blocked && !queued.is_dead();
+        if is_active && let Some(key) = queued.ordering() {
+            let is_only_one = unblocked.insert(key);
+            assert!(is_only_one, "{queued:?}");
+        }
+    }
+}
+
+/// Lets every attempt time out and every dead letter expire, and checks that no row is left.
+fn check_drains(machine: &mut Machine) {
+    machine.apply(0, budget("a", 99));
+    while let Some(due) = next_due_ms(&machine.tables).unwrap() {
+        machine.apply(due, Command::Due);
+    }
+    machine.apply(0, budget("a", 0));
+
+    assert_eq!(machine.queue.totals(), (0, 0));
+    for table in StateTable::ALL {
+        if !matches!(table, StateTable::Meta | StateTable::Nodes) {
+            assert_eq!(machine.tables.count(table), 0, "{table:?}");
+        }
+    }
+}
+
 proptest! {
     #[test]
-    fn every_call_ends_once_and_leaves_nothing_behind(steps in prop::collection::vec(step(), 1..80)) {
-        let (mut machine, mut used, mut results) = (machine(2), BTreeSet::new(), BTreeMap::new());
+    fn every_call_ends_once_and_leaves_nothing_behind(
+        steps in prop::collection::vec(step(), 1..80),
+    ) {
+        let mut machine = machine(2);
+        let mut used_ids = BTreeSet::new();
+        let mut results = BTreeMap::new();
+
         for (command, now_ms) in steps.into_iter().zip((0..).step_by(100)) {
             // Gateways use an id once.
-            if matches!(&command, Command::Submit { enqueue, .. } if !used.insert(enqueue.id)) {
-                continue;
+            if let Command::Submit { enqueue, .. } = &command {
+                let is_new = used_ids.insert(enqueue.id);
+                if !is_new {
+                    continue;
+                }
             }
             machine.apply(now_ms, command);
-            let mut unblocked = BTreeSet::new();
-            for id in &used {
-                if let Some(result) = result(&machine.tables, *id).unwrap() {
-                    prop_assert_eq!(results.entry(*id).or_insert_with(|| result.clone()), &result);
-                }
-                let queued = queued_request(&machine.tables, *id).unwrap();
-                let active = queued.filter(|it| !matches!(it.phase, RequestPhase::Blocked | RequestPhase::Dead { .. }));
-                prop_assert!(active.and_then(|queued| queued.ordering()).is_none_or(|key| unblocked.insert(key)));
+
+            check_results(&machine, &used_ids, &mut results);
+            check_ordering(&machine, &used_ids);
+            for queue in machine.queue.functions() {
+                prop_assert!(queue.ready == 0 || !queue.has_free_slot());
             }
-            prop_assert!(machine.queue.functions().all(|queue| queue.ready == 0 || !queue.has_free_slot()));
         }
-        // Every attempt times out, and every dead letter expires.
-        machine.apply(0, budget("a", 99));
-        while let Some(due) = next_due_ms(&machine.tables).unwrap() {
-            machine.apply(due, Command::Due);
-        }
-        machine.apply(0, budget("a", 0));
-        prop_assert_eq!(machine.queue.totals(), (0, 0));
-        for table in StateTable::ALL.into_iter().filter(|table| !matches!(table, StateTable::Meta | StateTable::Nodes)) {
-            prop_assert_eq!(machine.tables.count(table), 0, "{:?}", table);
-        }
+
+        check_drains(&mut machine);
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{
-    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, Policy, Reply, RequestId, StateEffect,
-    function, id,
+    AttemptEnd, Command, FunctionId, LogPosition, PeerRun, PhaseCounts, Policy, Reply, RequestId,
+    StateEffect, function, id,
 };
 use crate::state::queue::command::{Assignment, Enqueue, Limit, QueueQuota};
 use crate::state::queue::plan::{DUE_MAX, attempt::LEASE_GRACE_MS};
@@ -14,29 +14,17 @@ use crate::state::queue::retry::{LOSSES_FREE, RETURNED_DELAY_MS};
 
 const FUNCTIONS: [&str; 3] = ["a", "b", "c"];
 
+/// A command, or the part of one that does not depend on the state.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    Enqueue {
-        number: u8,
-        function: usize,
-        retries: usize,
-        delay: u64,
-    },
+    Fixed(Box<Command>),
     Complete {
         pick: usize,
         wrong_attempt: bool,
         end: AttemptEnd,
     },
-    CompletionReport {
-        number: u8,
-        succeeded: bool,
-    },
     Due {
         after: u64,
-    },
-    Up {
-        node: u64,
-        incarnation: u64,
     },
     Draining {
         node: u64,
@@ -44,44 +32,65 @@ pub(super) enum Step {
     Down {
         node: u64,
     },
-    Budget {
-        function: usize,
-        slots: u32,
-    },
-    Pause {
-        function: usize,
-        paused: bool,
-    },
-    Replay(u8),
-    ReplayAll {
-        function: usize,
-        max: u32,
-    },
-    Delete(u8),
-    DeleteDead {
-        function: usize,
-        max: u32,
-    },
-    Purge {
-        function: usize,
-        max: u32,
-    },
-    Expire {
-        function: usize,
-        max: u32,
-    },
-    Limits {
-        requests: u64,
-        dead: u64,
-        dead_age: u64,
-    },
     Clock {
         after: u64,
     },
 }
 
-pub(super) fn step() -> impl Strategy<Value = Step> {
-    let end = prop_oneof![
+fn any_function() -> impl Strategy<Value = FunctionId> {
+    prop::sample::select(&FUNCTIONS[..]).prop_map(function)
+}
+
+fn any_id() -> impl Strategy<Value = RequestId> {
+    (0..30_u8).prop_map(id)
+}
+
+/// A function with a number of slots or requests.
+fn function_and_count() -> impl Strategy<Value = (FunctionId, u32)> {
+    (any_function(), 0..4_u32)
+}
+
+prop_compose! {
+    fn any_request()(
+        number in 0..30_u8,
+        function in any_function(),
+        retries in 0..3_usize,
+        delay_ms in 0..300_u64,
+    ) -> Enqueue {
+        let policy = Policy {
+            timeout_ms: 1000,
+            retry_delays_ms: vec![delay_ms; retries],
+            retry_statuses: vec![500],
+        };
+        Enqueue {
+            id: id(number),
+            function,
+            policy,
+            request: vec![number; 10].into(),
+            position: LogPosition::default(),
+            body_file: None,
+        }
+    }
+}
+
+prop_compose! {
+    fn any_limits()(
+        requests in 1..20_u64,
+        dead_letters in 0..5_u64,
+        dead_age_ms in 0..3000_u64,
+    ) -> QueueQuota {
+        QueueQuota {
+            function_requests: requests,
+            total_requests: 2 * requests,
+            dead_letters,
+            dead_age_ms,
+            ..QueueQuota::default()
+        }
+    }
+}
+
+fn any_end() -> impl Strategy<Value = AttemptEnd> {
+    prop_oneof![
         Just(AttemptEnd::Status(200)),
         Just(AttemptEnd::Status(202)),
         Just(AttemptEnd::Status(500)),
@@ -98,28 +107,38 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         Just(AttemptEnd::Failed("refused".to_owned())),
         Just(AttemptEnd::Returned),
         Just(AttemptEnd::PeerLost),
-    ];
+    ]
+}
+
+fn fixed_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        8 => (0..30_u8, 0..3_usize, 0..3_usize, 0..300_u64)
-            .prop_map(|(number, function, retries, delay)| Step::Enqueue { number, function, retries, delay }),
-        10 => (any::<usize>(), prop::bool::weighted(0.1), end)
+        8 => any_request().prop_map(Command::Enqueue),
+        2 => (any_id(), any::<bool>())
+            .prop_map(|(id, succeeded)| Command::CompletionReport { id, succeeded }),
+        3 => (1..4_u64, 1..3_u64)
+            .prop_map(|(node, incarnation)| Command::PeerUp(PeerRun { node, incarnation })),
+        3 => function_and_count().prop_map(|(function, slots)| Command::Budget { function, slots }),
+        1 => (any_function(), any::<bool>())
+            .prop_map(|(function, paused)| Command::Pause { function, paused }),
+        1 => any_id().prop_map(Command::Replay),
+        1 => any_id().prop_map(Command::Delete),
+        1 => function_and_count().prop_map(|(function, max)| Command::ReplayAll { function, max }),
+        1 => function_and_count().prop_map(|(function, max)| Command::DeleteDead { function, max }),
+        1 => function_and_count().prop_map(|(function, max)| Command::Purge { function, max }),
+        1 => function_and_count().prop_map(|(function, max)| Command::Expire { function, max }),
+        1 => any_limits().prop_map(Command::Limits),
+    ]
+}
+
+pub(super) fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        24 => fixed_command().prop_map(|command| Step::Fixed(Box::new(command))),
+        10 => (any::<usize>(), prop::bool::weighted(0.1), any_end())
             .prop_map(|(pick, wrong_attempt, end)| Step::Complete { pick, wrong_attempt, end }),
-        2 => (0..30_u8, any::<bool>()).prop_map(|(number, succeeded)| Step::CompletionReport { number, succeeded }),
         4 => (0..2000_u64).prop_map(|after| Step::Due { after }),
         1 => (0..400_000_u64).prop_map(|after| Step::Due { after }),
-        3 => (1..4_u64, 1..3_u64).prop_map(|(node, incarnation)| Step::Up { node, incarnation }),
         1 => (1..4_u64).prop_map(|node| Step::Draining { node }),
         1 => (1..4_u64).prop_map(|node| Step::Down { node }),
-        3 => (0..3_usize, 0..4_u32).prop_map(|(function, slots)| Step::Budget { function, slots }),
-        1 => (0..3_usize, any::<bool>()).prop_map(|(function, paused)| Step::Pause { function, paused }),
-        1 => (0..30_u8).prop_map(Step::Replay),
-        1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::ReplayAll { function, max }),
-        1 => (0..30_u8).prop_map(Step::Delete),
-        1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::DeleteDead { function, max }),
-        1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::Purge { function, max }),
-        1 => (0..3_usize, 0..4_u32).prop_map(|(function, max)| Step::Expire { function, max }),
-        1 => (1..20_u64, 0..5_u64, 0..3000_u64)
-            .prop_map(|(requests, dead, dead_age)| Step::Limits { requests, dead, dead_age }),
         1 => (0..40_000_u64).prop_map(|after| Step::Clock { after }),
     ]
 }
@@ -127,9 +146,10 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
 #[derive(Clone, Debug, PartialEq)]
 enum Phase {
     Ready,
-    Running(PeerRun, u64),
-    Accepted(u64),
+    Running(PeerRun),
+    Accepted,
     Waiting,
+    /// A dead letter with its sequence number.
     Dead(u64),
 }
 
@@ -147,15 +167,51 @@ struct Item {
     enqueued_ms: u64,
 }
 
+impl Item {
+    fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running(_))
+    }
+
+    fn runs_on(&self, node: u64) -> bool {
+        matches!(self.phase, Phase::Running(by) if by.node == node)
+    }
+
+    fn retry_after(&mut self, now_ms: u64, delay_ms: u64) {
+        if delay_ms == 0 {
+            self.make_ready();
+        } else {
+            self.phase = Phase::Waiting;
+            self.due = Some(now_ms + delay_ms);
+        }
+    }
+
+    fn make_ready(&mut self) {
+        self.phase = Phase::Ready;
+        self.due = None;
+    }
+}
+
+#[derive(Clone)]
+struct ModelFunction {
+    id: FunctionId,
+    slots: u32,
+    paused: bool,
+}
+
+struct ModelPeer {
+    incarnation: u64,
+    is_draining: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Model {
     now_ms: u64,
     order: u64,
     items: Vec<Item>,
-    /// Functions with their slots and pause flag, in order of creation.
-    functions: Vec<(FunctionId, u32, bool)>,
-    peers: BTreeMap<u64, (u64, bool)>,
-    last: u64,
+    /// Functions in order of creation.
+    functions: Vec<ModelFunction>,
+    peers: BTreeMap<u64, ModelPeer>,
+    last_assigned: u64,
     limits: QueueQuota,
     effects: Vec<StateEffect>,
 }
@@ -163,236 +219,194 @@ pub(super) struct Model {
 impl Model {
     /// The command that a step means here and now.
     pub(super) fn concrete(&self, step: Step) -> (u64, Command) {
-        let run = |node: u64| {
-            let incarnation = self
-                .peers
-                .get(&node)
-                .map_or(9, |(incarnation, _)| *incarnation);
-            PeerRun { node, incarnation }
-        };
-        let of = |index: usize| function(FUNCTIONS[index]);
-        let mut now_ms = self.now_ms;
         let command = match step {
-            Step::Enqueue {
-                number,
-                function,
-                retries,
-                delay,
-            } => {
-                let retry_delays_ms = vec![delay; retries];
-                let policy = Policy {
-                    timeout_ms: 1000,
-                    retry_delays_ms,
-                    retry_statuses: vec![500],
-                };
-                let request = vec![number; 10].into();
-                Command::Enqueue(Enqueue {
-                    id: id(number),
-                    function: of(function),
-                    policy,
-                    request,
-                    position: LogPosition::default(),
-                    body_file: None,
-                })
-            }
+            Step::Fixed(command) => *command,
             Step::Complete {
                 pick,
                 wrong_attempt,
                 end,
             } => {
-                let running: Vec<_> = self
-                    .items
-                    .iter()
-                    .filter(|item| matches!(item.phase, Phase::Running(..)))
-                    .collect();
-                let picked = if running.is_empty() {
-                    None
-                } else {
-                    Some(running[pick % running.len()])
-                };
-                let (id, attempt) = picked.map_or((id(0), 1), |item| (item.id, item.attempts));
-                Command::Complete {
-                    id,
-                    attempt: attempt - u32::from(wrong_attempt),
-                    end,
-                }
+                let (id, attempt) = self.running_attempt(pick);
+                let attempt = if wrong_attempt { attempt - 1 } else { attempt };
+                Command::Complete { id, attempt, end }
             }
-            Step::CompletionReport { number, succeeded } => Command::CompletionReport {
-                id: id(number),
-                succeeded,
-            },
-            Step::Due { after } => {
-                now_ms += after;
-                Command::Due
-            }
-            Step::Up { node, incarnation } => Command::PeerUp(PeerRun { node, incarnation }),
-            Step::Draining { node } => Command::PeerDraining(run(node)),
-            Step::Down { node } => Command::PeerDown(run(node)),
-            Step::Budget { function, slots } => Command::Budget {
-                function: of(function),
-                slots,
-            },
-            Step::Pause { function, paused } => Command::Pause {
-                function: of(function),
-                paused,
-            },
-            Step::Replay(number) => Command::Replay(id(number)),
-            Step::ReplayAll { function, max } => Command::ReplayAll {
-                function: of(function),
-                max,
-            },
-            Step::Delete(number) => Command::Delete(id(number)),
-            Step::DeleteDead { function, max } => Command::DeleteDead {
-                function: of(function),
-                max,
-            },
-            Step::Purge { function, max } => Command::Purge {
-                function: of(function),
-                max,
-            },
-            Step::Expire { function, max } => Command::Expire {
-                function: of(function),
-                max,
-            },
-            Step::Limits {
-                requests,
-                dead,
-                dead_age,
-            } => Command::Limits(QueueQuota {
-                function_requests: requests,
-                total_requests: 2 * requests,
-                dead_letters: dead,
-                dead_age_ms: dead_age,
-                ..QueueQuota::default()
-            }),
+            Step::Due { after } => return (self.now_ms + after, Command::Due),
+            Step::Draining { node } => Command::PeerDraining(self.process_of(node)),
+            Step::Down { node } => Command::PeerDown(self.process_of(node)),
             Step::Clock { after } => Command::Clock {
                 now_ms: self.now_ms + after,
                 since_ms: 0,
             },
         };
-        (now_ms, command)
+        (self.now_ms, command)
+    }
+
+    /// Picks a running attempt, or invents one if there is none.
+    fn running_attempt(&self, pick: usize) -> (RequestId, u32) {
+        let running: Vec<_> = self.items.iter().filter(|item| item.is_running()).collect();
+        if running.is_empty() {
+            return (id(0), 1);
+        }
+        let item = running[pick % running.len()];
+        (item.id, item.attempts)
+    }
+
+    /// Returns a node's registered process, or one that never registers.
+    fn process_of(&self, node: u64) -> PeerRun {
+        let incarnation = self.peers.get(&node).map_or(9, |peer| peer.incarnation);
+        PeerRun { node, incarnation }
     }
 
     pub(super) fn apply(&mut self, now_ms: u64, command: &Command) -> (Reply, Vec<StateEffect>) {
         self.now_ms = self.now_ms.max(now_ms);
         let reply = self.reply(command);
-        let known = std::mem::take(&mut self.functions);
-        let has_items =
-            |function: &FunctionId| self.items.iter().any(|item| item.function == *function);
-        self.functions = known
-            .into_iter()
-            .filter(|(name, slots, paused)| *slots > 0 || *paused || has_items(name))
-            .collect();
+
+        self.functions.retain(|function| {
+            let has_items = self.items.iter().any(|item| item.function == function.id);
+            has_items || function.slots > 0 || function.paused
+        });
         (reply, std::mem::take(&mut self.effects))
     }
 
-    pub(super) fn counts(&self) -> Vec<(FunctionId, [u64; 5])> {
-        let of = |name: &FunctionId| {
-            let mut counts = [0; 5];
-            for item in self.items.iter().filter(|item| item.function == *name) {
-                let at = match item.phase {
-                    Phase::Ready => 0,
-                    Phase::Running(..) => 1,
-                    Phase::Accepted(_) => 2,
-                    Phase::Waiting => 3,
-                    Phase::Dead(_) => 4,
-                };
-                counts[at] += 1;
-            }
-            counts
-        };
+    pub(super) fn counts(&self) -> Vec<(FunctionId, PhaseCounts)> {
         self.functions
             .iter()
-            .map(|(name, ..)| (name.clone(), of(name)))
+            .map(|function| (function.id.clone(), self.counts_of(&function.id)))
             .collect()
+    }
+
+    fn counts_of(&self, function: &FunctionId) -> PhaseCounts {
+        let mut counts = PhaseCounts::default();
+        for item in self.items.iter().filter(|item| item.function == *function) {
+            match item.phase {
+                Phase::Ready => counts.ready += 1,
+                Phase::Running(_) => counts.running += 1,
+                Phase::Accepted => counts.accepted += 1,
+                Phase::Waiting => counts.waiting += 1,
+                Phase::Dead(_) => counts.dead += 1,
+            }
+        }
+        counts
     }
 
     fn reply(&mut self, command: &Command) -> Reply {
         match command {
-            Command::Enqueue(enqueue) => return self.enqueue(enqueue),
-            Command::Complete { id, attempt, end } => {
-                let running = |item: &Item| {
-                    matches!(item.phase, Phase::Running(..)) && item.attempts == *attempt
-                };
-                let Some(at) = self.find(*id).filter(|at| running(&self.items[*at])) else {
-                    return Reply::Stale;
-                };
-                if *end == AttemptEnd::PeerLost {
-                    return Reply::Stale;
-                }
-                self.end(at, end);
-            }
-            Command::CompletionReport { id, succeeded } => return self.callback(*id, *succeeded),
-            Command::Due => return self.due(),
-            Command::PeerUp(run) => {
-                if self.peers.get(&run.node).map(|peer| peer.0) != Some(run.incarnation) {
-                    self.lose(run.node);
-                    self.peers.insert(run.node, (run.incarnation, false));
-                    self.dispatch_all();
-                }
-            }
-            Command::PeerDraining(run) => match self.peers.get_mut(&run.node) {
-                Some(peer) => peer.1 = true,
-                None => return Reply::Stale,
-            },
-            Command::PeerDown(run) => {
-                if !self.peers.contains_key(&run.node) {
-                    return Reply::Stale;
-                }
-                self.effects.push(StateEffect::PeerGone(*run));
-                self.lose(run.node);
-            }
-            Command::Budget { function, slots } => {
-                self.set(function, *slots > 0, |known| known.1 = *slots)
-            }
+            Command::Enqueue(enqueue) => self.enqueue(enqueue),
+            Command::Complete { id, attempt, end } => self.complete(*id, *attempt, end),
+            Command::CompletionReport { id, succeeded } => self.report(*id, *succeeded),
+            Command::Due => self.due(),
+            Command::Clock { now_ms, .. } => self.skip_time(*now_ms),
+
+            Command::PeerUp(run) => self.peer_up(*run),
+            Command::PeerDraining(run) => self.peer_draining(*run),
+            Command::PeerDown(run) => self.peer_down(*run),
+
+            Command::Budget { function, slots } => self.set(function, |queue| queue.slots = *slots),
             Command::Pause { function, paused } => {
-                self.set(function, *paused, |known| known.2 = *paused)
+                self.set(function, |queue| queue.paused = *paused)
             }
-            Command::Replay(id) => match self.find(*id) {
-                Some(at) if matches!(self.items[at].phase, Phase::Dead(_)) => self.requeue(at),
-                _ => return Reply::Stale,
-            },
+            Command::Limits(limits) => {
+                self.limits = *limits;
+                Reply::Done
+            }
+
+            Command::Replay(id) => self.replay(*id),
+            Command::Delete(id) => self.delete(*id),
             Command::ReplayAll { function, max } => {
-                return self.each(function, *max, true, Self::requeue);
-            }
-            Command::Delete(id) => {
-                let Some(at) = self.find(*id) else {
-                    return Reply::Stale;
-                };
-                self.revoke(at);
-                let function = self.items.remove(at).function;
-                self.dispatch(&function);
+                self.each(function, *max, Self::oldest_dead, Self::requeue)
             }
             Command::DeleteDead { function, max } => {
-                return self.each(function, *max, true, Self::remove);
+                self.each(function, *max, Self::oldest_dead, Self::remove)
             }
             Command::Purge { function, max } => {
-                return self.each(function, *max, false, Self::remove);
+                self.each(function, *max, Self::oldest_ready, Self::remove)
             }
             Command::Expire { function, max } => {
-                return self.each(function, *max, false, Self::dead_letter);
+                self.each(function, *max, Self::oldest_ready, Self::dead_letter)
             }
-            Command::Limits(limits) => self.limits = *limits,
-            Command::Job(_) | Command::Document(_) | Command::Version(_) => return Reply::Stale,
+
+            Command::Job(_) | Command::Document(_) | Command::Version(_) => Reply::Stale,
             Command::Submit { .. }
             | Command::Finish { .. }
             | Command::Cancel(_)
             | Command::KeyedJob { .. }
             | Command::Tick { .. } => unreachable!("the model has no durable calls"),
-            Command::Clock { now_ms, .. } => {
-                let passed = now_ms - self.now_ms;
-                if passed == 0 {
-                    return Reply::Stale;
-                }
-                for item in &mut self.items {
-                    if let Phase::Running(_, started) = &mut item.phase {
-                        *started += passed;
-                        item.due = item.due.map(|due| due + passed);
-                    }
-                }
-                self.now_ms = *now_ms;
-            }
         }
+    }
+
+    fn complete(&mut self, id: RequestId, attempt: u32, end: &AttemptEnd) -> Reply {
+        let Some(at) = self.find(id) else {
+            return Reply::Stale;
+        };
+        let is_current = self.items[at].is_running() && self.items[at].attempts == attempt;
+        if !is_current || *end == AttemptEnd::PeerLost {
+            return Reply::Stale;
+        }
+
+        self.end(at, end);
+        Reply::Done
+    }
+
+    fn skip_time(&mut self, now_ms: u64) -> Reply {
+        let passed = now_ms - self.now_ms;
+        if passed == 0 {
+            return Reply::Stale;
+        }
+
+        for item in self.items.iter_mut().filter(|item| item.is_running()) {
+            item.due = item.due.map(|due| due + passed);
+        }
+        self.now_ms = now_ms;
+        Reply::Done
+    }
+
+    fn peer_up(&mut self, run: PeerRun) -> Reply {
+        if self.process_of(run.node) != run {
+            self.lose(run.node);
+            let peer = ModelPeer {
+                incarnation: run.incarnation,
+                is_draining: false,
+            };
+            self.peers.insert(run.node, peer);
+            self.dispatch_all();
+        }
+        Reply::Done
+    }
+
+    fn peer_draining(&mut self, run: PeerRun) -> Reply {
+        let Some(peer) = self.peers.get_mut(&run.node) else {
+            return Reply::Stale;
+        };
+        peer.is_draining = true;
+        Reply::Done
+    }
+
+    fn peer_down(&mut self, run: PeerRun) -> Reply {
+        if !self.peers.contains_key(&run.node) {
+            return Reply::Stale;
+        }
+        self.effects.push(StateEffect::PeerGone(run));
+        self.lose(run.node);
+        Reply::Done
+    }
+
+    fn replay(&mut self, id: RequestId) -> Reply {
+        match self.find(id) {
+            Some(at) if matches!(self.items[at].phase, Phase::Dead(_)) => {
+                self.requeue(at);
+                Reply::Done
+            }
+            _ => Reply::Stale,
+        }
+    }
+
+    fn delete(&mut self, id: RequestId) -> Reply {
+        let Some(at) = self.find(id) else {
+            return Reply::Stale;
+        };
+        self.revoke(at);
+        let function = self.items.remove(at).function;
+        self.dispatch(&function);
         Reply::Done
     }
 
@@ -400,41 +414,39 @@ impl Model {
         self.items.iter().position(|item| item.id == id)
     }
 
-    fn set(
-        &mut self,
-        function: &FunctionId,
-        creates: bool,
-        set: impl FnOnce(&mut (FunctionId, u32, bool)),
-    ) {
-        if creates {
-            self.know(function);
-        }
-        if let Some(known) = self.functions.iter_mut().find(|known| known.0 == *function) {
-            set(known);
-            self.dispatch(function);
-        }
+    fn set(&mut self, function: &FunctionId, set: impl FnOnce(&mut ModelFunction)) -> Reply {
+        set(self.find_or_create(function));
+        self.dispatch(function);
+        Reply::Done
     }
 
-    fn know(&mut self, function: &FunctionId) {
-        if self.functions.iter().all(|known| known.0 != *function) {
-            self.functions.push((function.clone(), 0, false));
+    fn find_or_create(&mut self, id: &FunctionId) -> &mut ModelFunction {
+        if let Some(at) = self.functions.iter().position(|queue| queue.id == *id) {
+            return &mut self.functions[at];
         }
+        self.functions.push(ModelFunction {
+            id: id.clone(),
+            slots: 0,
+            paused: false,
+        });
+        self.functions.last_mut().unwrap()
     }
 
     fn enqueue(&mut self, enqueue: &Enqueue) -> Reply {
         if self.find(enqueue.id).is_some() {
             return Reply::Done;
         }
-        let is_live = |item: &&Item| {
-            item.function == enqueue.function && !matches!(item.phase, Phase::Dead(_))
-        };
-        if self.items.iter().filter(is_live).count() as u64 >= self.limits.function_requests {
+
+        let counts = self.counts_of(&enqueue.function);
+        let pending = counts.ready + counts.running + counts.accepted + counts.waiting;
+        if pending >= self.limits.function_requests {
             return Reply::Refused(Limit::FunctionRequests);
         }
         if self.items.len() as u64 >= self.limits.total_requests {
             return Reply::Refused(Limit::TotalRequests);
         }
-        self.know(&enqueue.function);
+
+        self.find_or_create(&enqueue.function);
         self.order += 1;
         self.items.push(Item {
             id: enqueue.id,
@@ -453,86 +465,74 @@ impl Model {
     }
 
     fn dispatch_all(&mut self) {
-        for (function, ..) in self.functions.clone() {
-            self.dispatch(&function);
+        for function in self.functions.clone() {
+            self.dispatch(&function.id);
         }
     }
 
     fn dispatch(&mut self, function: &FunctionId) {
-        loop {
-            let Some((_, slots, paused)) = self.functions.iter().find(|known| known.0 == *function)
-            else {
-                return;
-            };
-            let holds_slot =
-                |item: &Item| matches!(item.phase, Phase::Running(..) | Phase::Accepted(_));
-            let mine = |item: &&Item| item.function == *function && holds_slot(item);
-            if *paused || self.items.iter().filter(mine).count() as u64 >= u64::from(*slots) {
-                return;
-            }
-            let load = |node: u64| {
-                let at =
-                    |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
-                self.items.iter().filter(at).count()
-            };
-            let able = self
-                .peers
-                .iter()
-                .filter(|(_, peer)| !peer.1)
-                .map(|(node, peer)| (*node, peer.0));
-            let Some((node, incarnation)) =
-                able.min_by_key(|(node, _)| (load(*node), *node <= self.last, *node))
-            else {
-                return;
-            };
-            let ready = |item: &&mut Item| item.function == *function && item.phase == Phase::Ready;
-            let Some(item) = self
-                .items
-                .iter_mut()
-                .filter(ready)
-                .min_by_key(|item| item.order)
-            else {
-                return;
-            };
-            self.last = node;
-            let to = PeerRun { node, incarnation };
-            item.attempts += 1;
-            item.tries += 1;
-            item.phase = Phase::Running(to, self.now_ms);
-            item.due = Some(self.now_ms + item.policy.timeout_ms + LEASE_GRACE_MS);
-            self.effects.push(StateEffect::Assigned(Assignment {
-                to,
-                id: item.id,
-                attempt: item.attempts,
-                try_number: item.tries,
-                is_last_try: item.tries as usize > item.policy.retry_delays_ms.len(),
-                function: function.clone(),
-                timeout_ms: item.policy.timeout_ms,
-                enqueued_ms: item.enqueued_ms,
-                receivers: 0,
-            }));
+        while self.has_free_slot(function)
+            && let Some(to) = self.least_loaded_peer()
+            && let Some(at) = self.oldest_ready(function)
+        {
+            self.start(at, to);
         }
     }
 
-    fn callback(&mut self, id: RequestId, succeeded: bool) -> Reply {
+    fn has_free_slot(&self, id: &FunctionId) -> bool {
+        let Some(function) = self.functions.iter().find(|function| function.id == *id) else {
+            return false;
+        };
+        let counts = self.counts_of(id);
+        !function.paused && counts.running + counts.accepted < u64::from(function.slots)
+    }
+
+    fn least_loaded_peer(&self) -> Option<PeerRun> {
+        let candidates = self.peers.iter().filter(|(_, peer)| !peer.is_draining);
+        let node = candidates.map(|(node, _)| *node).min_by_key(|&node| {
+            let load = self.items.iter().filter(|item| item.runs_on(node)).count();
+            (load, node <= self.last_assigned, node)
+        })?;
+        Some(self.process_of(node))
+    }
+
+    fn start(&mut self, at: usize, to: PeerRun) {
+        self.last_assigned = to.node;
+        let item = &mut self.items[at];
+        item.attempts += 1;
+        item.tries += 1;
+        item.phase = Phase::Running(to);
+        item.due = Some(self.now_ms + item.policy.timeout_ms + LEASE_GRACE_MS);
+
+        self.effects.push(StateEffect::Assigned(Assignment {
+            to,
+            id: item.id,
+            attempt: item.attempts,
+            try_number: item.tries,
+            is_last_try: item.tries as usize > item.policy.retry_delays_ms.len(),
+            function: item.function.clone(),
+            timeout_ms: item.policy.timeout_ms,
+            enqueued_ms: item.enqueued_ms,
+            receivers: 0,
+        }));
+    }
+
+    fn report(&mut self, id: RequestId, succeeded: bool) -> Reply {
         let Some(at) = self.find(id) else {
             return Reply::Stale;
         };
-        match (&self.items[at].phase, succeeded) {
-            (Phase::Running(..) | Phase::Accepted(_), _) => {
+
+        let end = if succeeded {
+            AttemptEnd::ReportedSuccess
+        } else {
+            AttemptEnd::ReportedFailure
+        };
+        match self.items[at].phase {
+            Phase::Running(_) | Phase::Accepted => {
                 self.revoke(at);
-                self.end(
-                    at,
-                    if succeeded {
-                        &AttemptEnd::ReportedSuccess
-                    } else {
-                        &AttemptEnd::ReportedFailure
-                    },
-                );
+                self.end(at, &end);
             }
-            (Phase::Ready | Phase::Waiting, true) => {
-                self.items.remove(at);
-            }
+            Phase::Ready | Phase::Waiting if succeeded => self.remove(at),
             _ => return Reply::Stale,
         }
         Reply::Done
@@ -540,7 +540,7 @@ impl Model {
 
     fn revoke(&mut self, at: usize) {
         let item = &self.items[at];
-        if let Phase::Running(from, _) = item.phase {
+        if let Phase::Running(from) = item.phase {
             self.effects.push(StateEffect::Revoked {
                 id: item.id,
                 attempt: item.attempts,
@@ -549,34 +549,55 @@ impl Model {
         }
     }
 
+    /// Returns the index of the item with the smallest key, among those that have one.
+    fn first_by<K: Ord>(&self, key: impl Fn(&Item) -> Option<K>) -> Option<usize> {
+        let items = self.items.iter().enumerate();
+        let (_, at) = items
+            .filter_map(|(at, item)| Some((key(item)?, at)))
+            .min()?;
+        Some(at)
+    }
+
+    fn first_due(&self) -> Option<usize> {
+        self.first_by(|item| match item.due {
+            Some(due) if due <= self.now_ms => Some((due, item.order)),
+            _ => None,
+        })
+    }
+
+    fn oldest_ready(&self, function: &FunctionId) -> Option<usize> {
+        self.first_by(|item| match item.phase {
+            Phase::Ready if item.function == *function => Some(item.order),
+            _ => None,
+        })
+    }
+
+    fn oldest_dead(&self, function: &FunctionId) -> Option<usize> {
+        self.first_by(|item| match item.phase {
+            Phase::Dead(order) if item.function == *function => Some(order),
+            _ => None,
+        })
+    }
+
     fn due(&mut self) -> Reply {
         let mut count = 0;
-        loop {
-            let due = self
-                .items
-                .iter()
-                .enumerate()
-                .filter_map(|(at, item)| Some((item.due?, item.order, at)));
-            let Some((_, _, at)) = due.min().filter(|(time, ..)| *time <= self.now_ms) else {
-                break;
-            };
+        while let Some(at) = self.first_due() {
             count += 1;
             match self.items[at].phase {
                 Phase::Ready => panic!("a ready request has no timer"),
                 Phase::Waiting => {
-                    (self.items[at].phase, self.items[at].due) = (Phase::Ready, None);
+                    self.items[at].make_ready();
                     self.dispatch(&self.items[at].function.clone());
                 }
                 Phase::Running(..) => {
                     self.revoke(at);
                     self.end(at, &AttemptEnd::TimedOut);
                 }
-                Phase::Accepted(_) => self.end(at, &AttemptEnd::ReportTimedOut),
-                Phase::Dead(_) => {
-                    self.items.remove(at);
-                }
+                Phase::Accepted => self.end(at, &AttemptEnd::ReportTimedOut),
+                Phase::Dead(_) => self.remove(at),
             }
         }
+
         assert!(count < DUE_MAX);
         Reply::Changed { count, more: false }
     }
@@ -584,78 +605,61 @@ impl Model {
     fn end(&mut self, at: usize, end: &AttemptEnd) {
         let item = &mut self.items[at];
         let function = item.function.clone();
-        let (Phase::Running(_, started) | Phase::Accepted(started)) = item.phase else {
-            panic!("{item:?}")
-        };
-        item.due = None;
-        item.losses += u32::from(*end == AttemptEnd::PeerLost);
-        let uncounted = *end == AttemptEnd::Returned
-            || *end == AttemptEnd::PeerLost && item.losses <= LOSSES_FREE;
-        let is_done = matches!(end, AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess);
-        let delay = item
-            .policy
-            .retry_delays_ms
-            .get(item.tries as usize - 1)
-            .copied();
-        let is_final = matches!(end, AttemptEnd::Status(404) | AttemptEnd::Redirected { .. });
-        if is_done {
-            self.items.remove(at);
-        } else if *end == AttemptEnd::Status(202) {
-            item.phase = Phase::Accepted(started);
-            item.due = Some(self.now_ms + item.policy.timeout_ms);
-        } else if uncounted {
-            item.tries -= 1;
-            let delay = if *end == AttemptEnd::Returned {
-                RETURNED_DELAY_MS
-            } else {
-                0
-            };
-            Self::later(item, self.now_ms, delay);
-        } else if let Some(delay) = delay.filter(|_| !is_final) {
-            let asked = if let AttemptEnd::RetryAfter { delay_ms, .. } = end {
-                *delay_ms
-            } else {
-                0
-            };
-            Self::later(item, self.now_ms, delay.max(asked));
-        } else {
-            self.dead_letter(at);
+        assert!(matches!(item.phase, Phase::Running(_) | Phase::Accepted));
+        if *end == AttemptEnd::PeerLost {
+            item.losses += 1;
         }
+
+        match end {
+            AttemptEnd::Status(200) | AttemptEnd::ReportedSuccess => self.remove(at),
+            AttemptEnd::Status(202) => {
+                item.phase = Phase::Accepted;
+                item.due = Some(self.now_ms + item.policy.timeout_ms);
+            }
+            AttemptEnd::Returned => {
+                item.tries -= 1;
+                item.retry_after(self.now_ms, RETURNED_DELAY_MS);
+            }
+            AttemptEnd::PeerLost if item.losses <= LOSSES_FREE => {
+                item.tries -= 1;
+                item.make_ready();
+            }
+            AttemptEnd::Status(404) | AttemptEnd::Redirected { .. } => self.dead_letter(at),
+            AttemptEnd::RetryAfter { delay_ms, .. } => self.retry(at, *delay_ms),
+            _ => self.retry(at, 0),
+        }
+
         self.dispatch(&function);
     }
 
-    fn later(item: &mut Item, now_ms: u64, delay: u64) {
-        let waits = delay > 0;
-        item.phase = if waits { Phase::Waiting } else { Phase::Ready };
-        item.due = waits.then_some(now_ms + delay);
+    fn retry(&mut self, at: usize, delay_min_ms: u64) {
+        let item = &mut self.items[at];
+        match item.policy.retry_delays_ms.get(item.tries as usize - 1) {
+            Some(&delay_ms) => item.retry_after(self.now_ms, delay_ms.max(delay_min_ms)),
+            None => self.dead_letter(at),
+        }
     }
 
     fn dead_letter(&mut self, at: usize) {
         self.order += 1;
         let item = &mut self.items[at];
         item.phase = Phase::Dead(self.order);
-        item.due = (self.limits.dead_age_ms > 0).then_some(self.now_ms + self.limits.dead_age_ms);
-        let function = item.function.clone();
-        while self.dead_of(&function).len() as u64 > self.limits.dead_letters {
-            let oldest = self.dead_of(&function)[0].1;
-            self.items.remove(oldest);
-        }
-    }
-
-    /// Returns the sequence number and list index of a function's dead letters, oldest first.
-    fn dead_of(&self, function: &FunctionId) -> Vec<(u64, usize)> {
-        let dead = |(at, item): (usize, &Item)| match item.phase {
-            Phase::Dead(order) if item.function == *function => Some((order, at)),
-            _ => None,
+        item.due = match self.limits.dead_age_ms {
+            0 => None,
+            age_ms => Some(self.now_ms + age_ms),
         };
-        let mut found: Vec<_> = self.items.iter().enumerate().filter_map(dead).collect();
-        found.sort_unstable();
-        found
+
+        let function = item.function.clone();
+        while self.counts_of(&function).dead > self.limits.dead_letters {
+            self.remove(self.oldest_dead(&function).unwrap());
+        }
     }
 
     fn requeue(&mut self, at: usize) {
         let item = &mut self.items[at];
-        (item.phase, item.due, item.tries, item.losses) = (Phase::Ready, None, 0, 0);
+        item.make_ready();
+        item.tries = 0;
+        item.losses = 0;
         let function = item.function.clone();
         self.dispatch(&function);
     }
@@ -668,51 +672,25 @@ impl Model {
         &mut self,
         function: &FunctionId,
         max: u32,
-        dead: bool,
-        act: impl Fn(&mut Self, usize),
+        first: fn(&Self, &FunctionId) -> Option<usize>,
+        act: fn(&mut Self, usize),
     ) -> Reply {
-        let first = |model: &Self| match dead {
-            true => model.dead_of(function).first().map(|(_, at)| *at),
-            false => {
-                let ready = |(_, item): &(usize, &Item)| {
-                    item.function == *function && item.phase == Phase::Ready
-                };
-                let oldest = model
-                    .items
-                    .iter()
-                    .enumerate()
-                    .filter(ready)
-                    .min_by_key(|(_, item)| item.order);
-                oldest.map(|(at, _)| at)
-            }
-        };
-        if self.functions.iter().all(|known| known.0 != *function) {
-            return Reply::Changed {
-                count: 0,
-                more: false,
-            };
-        }
         for count in 0..max {
-            match first(self) {
+            match first(self, function) {
                 Some(at) => act(self, at),
                 None => return Reply::Changed { count, more: false },
             }
         }
         Reply::Changed {
             count: max,
-            more: first(self).is_some(),
+            more: first(self, function).is_some(),
         }
     }
 
     fn lose(&mut self, node: u64) {
         self.peers.remove(&node);
-        loop {
-            let held =
-                |item: &&Item| matches!(item.phase, Phase::Running(by, _) if by.node == node);
-            let Some(item) = self.items.iter().filter(held).min_by_key(|item| item.order) else {
-                return;
-            };
-            let at = self.find(item.id).unwrap();
+        // The items are in order of arrival.
+        while let Some(at) = self.items.iter().position(|item| item.runs_on(node)) {
             self.end(at, &AttemptEnd::PeerLost);
         }
     }

@@ -1,0 +1,116 @@
+//! Attempts to deliver a request: their policy and their outcomes.
+
+use slimfaas_model::codec::{fixed, record, tagged};
+use slimfaas_model::delivery::CompleteResponse;
+use slimfaas_model::duration::millis;
+
+use crate::state::error_text;
+
+/// Maximum number of retry delays, and of retry statuses, in a policy. Further ones are ignored.
+pub const RETRIES_MAX: usize = 64;
+
+record! {
+    /// Delivery policy of a request, from the annotations that its function had when it was queued.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Policy {
+        /// Timeout in milliseconds from sending the request to the end of the response, and from a
+        /// 202 to its completion report.
+        pub timeout_ms: u64,
+        /// Delay before each retry in milliseconds; at most [`RETRIES_MAX`] entries.
+        pub retry_delays_ms: Vec<u64>,
+        /// HTTP status codes that cause a retry.
+        pub retry_statuses: Vec<u16>,
+    }
+}
+
+tagged! {
+    /// Outcome of an attempt.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum AttemptEnd {
+        /// The function sent a complete response.
+        Status(u16) = 0,
+        /// No complete response within the policy's timeout.
+        TimedOut = 1,
+        /// The request could not be sent, or the connection broke.
+        Failed(String as error_text) = 2,
+        /// The peer returned the request without an outcome: the function has no replica or free
+        /// slot, or the peer is shutting down.
+        Returned = 3,
+        /// The peer that made the attempt is gone.
+        PeerLost = 4,
+        /// The completion report after a 202 timed out.
+        ReportTimedOut = 5,
+        /// The function reported a failure.
+        ReportedFailure = 6,
+        /// The function reported success.
+        ReportedSuccess = 7,
+        /// The function sent a complete response with `Retry-After`.
+        RetryAfter {
+            /// HTTP status code.
+            status: u16,
+            /// Minimum delay before a retry, in milliseconds.
+            delay_ms: u64,
+        } = 8,
+        /// The function responded with a redirect that was not followed.
+        Redirected {
+            /// HTTP status code.
+            status: u16,
+            /// The reason, with the `Location`.
+            error: String as error_text,
+        } = 9,
+    }
+}
+
+impl AttemptEnd {
+    /// Returns the status of the response, if the attempt got a complete one.
+    pub fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status(status)
+            | Self::RetryAfter { status, .. }
+            | Self::Redirected { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    /// Returns whether only the state machine may end an attempt like this, not the delivering
+    /// peer.
+    pub(super) fn is_decided_by_state(&self) -> bool {
+        matches!(
+            self,
+            Self::PeerLost | Self::ReportTimedOut | Self::ReportedFailure | Self::ReportedSuccess
+        )
+    }
+}
+
+impl From<CompleteResponse> for AttemptEnd {
+    fn from(response: CompleteResponse) -> Self {
+        let status = response.status;
+        if let Some(error) = response.redirect_error {
+            let error = error_text::truncate(&error).to_owned();
+            return Self::Redirected { status, error };
+        }
+
+        match millis(response.retry_after) {
+            0 => Self::Status(status),
+            delay_ms => Self::RetryAfter { status, delay_ms },
+        }
+    }
+}
+
+record! {
+    /// An attempt that ended.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct AttemptRecord {
+        /// Number of the attempt among those that count against the retry policy. A replay restarts
+        /// it at 1.
+        pub try_number: u32,
+        /// Raft id of the node that made the attempt.
+        pub node: u64 as fixed,
+        /// Start of the attempt, in milliseconds of log time.
+        pub started_ms: u64,
+        /// End of the attempt, in milliseconds of log time.
+        pub ended_ms: u64,
+        /// Outcome of the attempt.
+        pub end: AttemptEnd,
+    }
+}

@@ -1,0 +1,86 @@
+//! The replies of all state machines to their commands.
+
+use slimfaas_model::call::CallSecret;
+use slimfaas_model::codec::tagged;
+
+tagged! {
+    /// The result of a command, for its proposer.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Reply {
+        /// The command was applied.
+        Done = 0,
+        /// Nothing was stored, because this limit was reached.
+        Refused(Limit) = 1,
+        /// There is no such request, or it is not in the phase or attempt that the command is
+        /// about. Nothing changed.
+        Stale = 2,
+        /// A bulk command was applied.
+        Changed {
+            /// Number of requests that changed.
+            count: u32,
+            /// True if more requests may remain for another command.
+            more: bool,
+        } = 3,
+        /// Nothing was stored: an equal request with this idempotency key was stored before.
+        Duplicate {
+            /// Id of its call, run or schedule.
+            id: [u8; 16],
+            /// Secret of its status URL, if it has one.
+            secret: Option<CallSecret>,
+        } = 4,
+        /// Nothing was stored: the idempotency key belongs to a different request.
+        KeyReused = 5,
+        /// The schedule's instant has passed without work, because the last one is unfinished.
+        Skipped = 6,
+    }
+}
+
+tagged! {
+    /// A limit, as named to callers.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+    #[strum(serialize_all = "snake_case")]
+    pub enum Limit {
+        /// Queued requests of one function.
+        #[strum(serialize = "function_elements")]
+        FunctionRequests = 0,
+        /// Bytes queued for one function.
+        FunctionBytes = 1,
+        /// Queued requests of all functions.
+        #[strum(serialize = "total_elements")]
+        TotalRequests = 2,
+        /// Bytes queued for all functions.
+        TotalBytes = 3,
+        /// Queued runs of one job.
+        JobRuns = 4,
+        /// Queued runs of all jobs.
+        AllJobRuns = 5,
+        /// Requested schedules, of one job or of all jobs.
+        JobSchedules = 6,
+        /// Requests of one function that wait for their start time or their ordering key.
+        #[strum(serialize = "function_deferred_elements")]
+        FunctionDeferred = 7,
+        /// Bytes of those requests, and of the function's keys and results.
+        #[strum(serialize = "function_retained_bytes")]
+        FunctionRetained = 8,
+    }
+}
+
+impl Limit {
+    /// All limits, in the order of their tags.
+    pub const ALL: [Self; 9] = [
+        Self::FunctionRequests,
+        Self::FunctionBytes,
+        Self::TotalRequests,
+        Self::TotalBytes,
+        Self::JobRuns,
+        Self::AllJobRuns,
+        Self::JobSchedules,
+        Self::FunctionDeferred,
+        Self::FunctionRetained,
+    ];
+
+    /// Returns the name that clients see in a rejection.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}

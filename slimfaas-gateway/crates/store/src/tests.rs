@@ -1,3 +1,5 @@
+//! Whole stores in one process, on real and simulated disks.
+
 mod agreement;
 mod disk;
 mod files;
@@ -85,12 +87,10 @@ async fn purge_log(cluster: &StoreCluster) {
     node.propose(Command::Due).await;
     node.store.catch_up(WAIT).await.unwrap();
     let last = node.store.status().last_log;
+
+    let nodes = &cluster.nodes;
     let purged = async {
-        while cluster
-            .nodes
-            .values()
-            .any(|node| node.store.first_log() <= last)
-        {
+        while nodes.values().any(|node| node.store.first_log() <= last) {
             node.propose(padding(128 << 10)).await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -25,7 +25,8 @@ async fn deploy(cluster: &mut StoreCluster, name: &str, version_max: u32, quota:
     }
     cluster
         .start_with(name, |options| {
-            (options.version_max, options.quota) = (version_max, Some(quota))
+            options.version_max = version_max;
+            options.quota = Some(quota);
         })
         .await;
 }
@@ -75,6 +76,7 @@ async fn raises_the_version_after_the_last_upgrade_and_then_refuses_older_releas
             message.contains(&format!("cluster version {LATER}")),
             "{message}"
         );
+
         deploy(&mut cluster, name, LATER, quota(9)).await;
         until_equal(&cluster).await;
     }
@@ -87,6 +89,7 @@ async fn the_quota_is_that_of_the_smallest_member() {
         store.quota() == quota(5)
     })
     .await;
+
     cluster.kill("b").await;
     cluster.kill("c").await;
     deploy(&mut cluster, "c", VERSION_MAX, quota(3)).await;
@@ -94,6 +97,7 @@ async fn the_quota_is_that_of_the_smallest_member() {
         store.quota() == quota(3)
     })
     .await;
+
     for name in ["b", "c"] {
         deploy(&mut cluster, name, VERSION_MAX, quota(20)).await;
     }
@@ -108,10 +112,12 @@ async fn reports_a_member_that_applies_an_entry_differently() {
     let mut cluster = StoreCluster::of(&["a", "b", "c"]).await;
     cluster.nodes["a"].propose(budget("f", 1)).await;
     until_equal(&cluster).await;
+
     cluster.stop("c").await;
     crate::raft::tests::pause_outside_the_log(&cluster.dir.path().join("c"));
     cluster.start("c").await;
     until_equal(&cluster).await;
+
     cluster.nodes["a"].propose(enqueue(1, "f")).await;
     for name in ["a", "b"] {
         let message = until_problem(&cluster.store(name), ProblemKind::Diverged).await;

@@ -20,6 +20,10 @@ pub(crate) enum Half {
 }
 
 impl DiskChange {
+    fn is_write(&self) -> bool {
+        matches!(self, Self::Bytes(..))
+    }
+
     fn torn(&self, half: Half) -> Self {
         match (self, half) {
             (Self::Length(_), _) => self.clone(),
@@ -43,29 +47,23 @@ impl SimulatedDisk {
 impl FileContent {
     fn after_power_failure(&self, surviving: SurvivingWrites) -> Vec<u8> {
         let mut bytes = self.durable.clone();
-        let numbered = self.unsynced.iter().enumerate();
         match surviving {
             SurvivingWrites::Nothing => {}
-            SurvivingWrites::Everything => self
-                .unsynced
-                .iter()
-                .for_each(|change| change.apply(&mut bytes)),
-            SurvivingWrites::Some(rest) => {
-                let lengths = self
-                    .unsynced
-                    .iter()
-                    .filter(|change| matches!(change, DiskChange::Length(_)));
-                lengths.for_each(|change| change.apply(&mut bytes));
-                let written = numbered
-                    .filter(|(number, _)| number % 3 == rest)
-                    .map(|(_, change)| change);
-                let pages = written
-                    .filter(|change| matches!(change, DiskChange::Bytes(..)))
-                    .collect::<Vec<_>>();
-                pages
-                    .into_iter()
-                    .rev()
-                    .for_each(|change| change.apply(&mut bytes));
+            SurvivingWrites::Everything => {
+                for change in &self.unsynced {
+                    change.apply(&mut bytes);
+                }
+            }
+            SurvivingWrites::Some(remainder) => {
+                // All changes of the length survive, so that the writes are within the file.
+                for change in self.unsynced.iter().filter(|change| !change.is_write()) {
+                    change.apply(&mut bytes);
+                }
+
+                let every_third = self.unsynced.iter().skip(remainder).step_by(3);
+                for change in every_third.rev().filter(|change| change.is_write()) {
+                    change.apply(&mut bytes);
+                }
             }
             SurvivingWrites::Torn(part) => {
                 for change in &self.unsynced {

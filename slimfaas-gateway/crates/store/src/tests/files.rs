@@ -21,12 +21,11 @@ async fn refuses_a_corrupt_log() {
             .await
             .unwrap();
     }
+
     assert!(disk.flip_bits_in(&77_u64.to_be_bytes().repeat(128)) > 0);
-    let reopened = SingleNode::on(
-        &disk.after_power_failure(SurvivingWrites::Nothing),
-        DiskWriter::Inline,
-    )
-    .await;
+    let corrupt = disk.after_power_failure(SurvivingWrites::Nothing);
+    let reopened = SingleNode::on(&corrupt, DiskWriter::Inline).await;
+
     assert_eq!(
         reopened.err(),
         Some(StoreError::Unavailable(ProblemKind::Corrupt))
@@ -36,18 +35,19 @@ async fn refuses_a_corrupt_log() {
 #[tokio::test]
 async fn refuses_format_2_and_leaves_it_unchanged() {
     let mut cluster = StoreCluster::of(&["a"]).await;
-    let (dir, names) = (cluster.dir.path().join("b"), ["store.redb", "store.log"]);
+    let dir = cluster.dir.path().join("b");
+    let names = ["store.redb", "store.log"];
     std::fs::create_dir(&dir).unwrap();
     for name in names {
         std::fs::write(dir.join(name), name).unwrap();
     }
+
     // With a peer, corrupt files would be set aside.
     cluster.start("b").await;
     let message = until_problem(&cluster.store("b"), ProblemKind::OtherVersion).await;
-    assert!(
-        message.contains("format 2") && message.contains("slimfaas store reset"),
-        "{message}"
-    );
+
+    assert!(message.contains("format 2"), "{message}");
+    assert!(message.contains("slimfaas store reset"), "{message}");
     assert_eq!(
         names.map(|name| std::fs::read_to_string(dir.join(name)).unwrap()),
         names
@@ -57,19 +57,19 @@ async fn refuses_format_2_and_leaves_it_unchanged() {
 
 #[tokio::test]
 async fn refuses_files_of_different_stores_until_a_peer_is_listed() {
-    let (mut cluster, mut other) = (
-        StoreCluster::of(&["a"]).await,
-        StoreCluster::of(&["a"]).await,
-    );
+    let mut cluster = StoreCluster::of(&["a"]).await;
+    let mut other = StoreCluster::of(&["a"]).await;
     cluster.stop("a").await;
     other.stop("a").await;
     let dir = cluster.dir.path().join("a");
     std::fs::copy(other.dir.path().join("a/log.redb"), dir.join("log.redb")).unwrap();
+
     cluster.start("a").await;
     let message = until_problem(&cluster.store("a"), ProblemKind::Corrupt).await;
     assert!(message.contains("belong to different stores"), "{message}");
     let is_aside = || dir.join("store.redb.corrupt").try_exists().unwrap();
     assert!(!is_aside());
+
     cluster.start("b").await;
     until("the files are set aside", is_aside).await;
 }
@@ -81,6 +81,7 @@ async fn a_full_disk_closes_the_store_until_there_is_space() {
         let node = SingleNode::on(&disk, writer).await.unwrap();
         let propose = |number| node.store.propose(enqueue(number, "f"), WAIT);
         assert_eq!(propose(1).await, Ok(Reply::Done));
+
         disk.set_full(true);
         assert!(propose(2).await.is_err());
         until_problem(&node.store, ProblemKind::DiskFull).await;
@@ -88,9 +89,11 @@ async fn a_full_disk_closes_the_store_until_there_is_space() {
             propose(3).await,
             Err(StoreError::Unavailable(ProblemKind::DiskFull))
         );
+
         disk.set_full(false);
         until("the store is reopened", || node.store.status().can_store()).await;
         assert_eq!(propose(4).await, Ok(Reply::Done));
+
         node.store.make_readable().await.unwrap();
         assert_eq!(
             [1, 3, 4].map(|number| node.store.request(id(number)).unwrap().is_some()),
@@ -109,9 +112,11 @@ async fn returns_the_space_of_a_drained_queue_to_the_volume() {
     let storage = Storage::Volume(volume.clone());
     cluster
         .start_with("a", |options| {
-            (options.storage, options.budget.reserve) = (storage, 15 << 20)
+            options.storage = storage;
+            options.budget.reserve = 15 << 20;
         })
         .await;
+
     let node = &cluster.nodes["a"];
     for number in 0..8 {
         if node.store.propose(large(number), WAIT).await.is_err() {
@@ -119,6 +124,7 @@ async fn returns_the_space_of_a_drained_queue_to_the_volume() {
         }
     }
     until_problem(&node.store, ProblemKind::DiskFull).await;
+
     node.propose(Command::Purge {
         function: function("f"),
         max: 8,

@@ -28,6 +28,9 @@ struct Acknowledged {
 
 const REQUESTS: u64 = 14;
 
+/// The request that a restarted store must accept.
+const PROBE: u64 = 99;
+
 /// Opens a store and proposes until everything is done. Calls `before_step` with each step's index.
 /// Returns `None` if the store fails.
 async fn run(
@@ -39,12 +42,14 @@ async fn run(
     before_step(0);
     let mut node = SingleNode::on(disk, writer).await.ok()?;
     acknowledged.steps += 1;
+
     let mut propose = async |command| {
         before_step(acknowledged.steps);
         assert_eq!(node.store.propose(command, WAIT).await.ok()?, Reply::Done);
         acknowledged.steps += 1;
         Some(())
     };
+
     for number in 1..=REQUESTS {
         propose(enqueue(number, "f")).await?;
         acknowledged.stored.insert(number);
@@ -52,6 +57,7 @@ async fn run(
             propose(budget("f", 2)).await?;
         }
     }
+
     for _ in 0..REQUESTS / 3 {
         let effect = tokio::time::timeout(WAIT, node.effects.recv())
             .await
@@ -59,8 +65,10 @@ async fn run(
         let crate::Effect::Deliver(delivery) = effect else {
             return None;
         };
-        let (id, attempt) = (delivery.assignment.id, delivery.assignment.attempt);
+        let id = delivery.assignment.id;
+        let attempt = delivery.assignment.attempt;
         let number = u128::from_be_bytes(id.0) as u64;
+
         acknowledged.perhaps_done.insert(number);
         propose(Command::Complete {
             id,
@@ -79,10 +87,11 @@ async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str)
         .unwrap_or_else(|error| panic!("{context}: {error}"));
     // The log is applied as soon as the node leads again.
     assert_eq!(
-        node.store.propose(enqueue(99, "f"), WAIT).await,
+        node.store.propose(enqueue(PROBE, "f"), WAIT).await,
         Ok(Reply::Done),
         "{context}"
     );
+
     for number in &acknowledged.stored {
         let found = node.store.queued_request(id(*number)).unwrap();
         if acknowledged.done.contains(number) {
@@ -96,23 +105,20 @@ async fn check(disk: &SimulatedDisk, acknowledged: &Acknowledged, context: &str)
             assert_eq!(request, number.to_be_bytes().repeat(128), "{context}");
         }
     }
+
+    assert!(node.store.queued_request(id(PROBE)).unwrap().is_some());
     let running = node.store.queue(&function("f")).unwrap().running;
-    let held = (1..=REQUESTS).filter(|number| {
-        let found = node.store.queued_request(id(*number)).unwrap();
-        found.is_some_and(|found| matches!(found.queued.phase, RequestPhase::Running { .. }))
-    });
-    let held = held.count() as u64
-        + u64::from(matches!(
-            node.store
-                .queued_request(id(99))
-                .unwrap()
-                .unwrap()
-                .queued
-                .phase,
-            RequestPhase::Running { .. }
-        ));
-    assert_eq!(held, running, "{context}");
+    assert_eq!(running_rows(&node), running, "{context}");
     assert_eq!(node.store.check_accepting(), Ok(()), "{context}");
+}
+
+/// Counts the requests whose row says that they are running.
+fn running_rows(node: &SingleNode) -> u64 {
+    let numbers = (1..=REQUESTS).chain([PROBE]);
+    numbers
+        .filter_map(|number| node.store.queued_request(id(number)).unwrap())
+        .filter(|record| matches!(record.queued.phase, RequestPhase::Running { .. }))
+        .count() as u64
 }
 
 #[tokio::test]
@@ -125,63 +131,63 @@ async fn nothing_acknowledged_is_lost_at_any_sync_of_a_thread() {
     lose_power_at_every_sync(DiskWriter::Thread).await;
 }
 
+const OUTCOMES: [SurvivingWrites; 7] = [
+    SurvivingWrites::Nothing,
+    SurvivingWrites::Everything,
+    SurvivingWrites::Some(0),
+    SurvivingWrites::Some(1),
+    SurvivingWrites::Some(2),
+    SurvivingWrites::Torn(Half::First),
+    SurvivingWrites::Torn(Half::Second),
+];
+
+/// Runs without a failure, and returns the number of steps.
+async fn count_steps(writer: DiskWriter) -> u64 {
+    let mut whole = Acknowledged::default();
+    let node = run(&SimulatedDisk::default(), writer, &mut whole, |_| {}).await;
+    let node = node.expect("the script runs to its end while there is power");
+
+    // Entries of queued requests are purged on the way.
+    let state = node.store.state().unwrap();
+    let oldest_queued = id(REQUESTS / 3 + 1);
+    let copied = state.value(StateTable::Requests, &oldest_queued.0).unwrap();
+    assert!(copied.is_some());
+    assert!(node.store.first_log() > 0);
+    whole.steps
+}
+
+/// Cuts the power at one sync, checks all outcomes, and returns the number of finished steps.
+async fn lose_power_at(writer: DiskWriter, step: u64, sync: u64) -> u64 {
+    let disk = SimulatedDisk::default();
+    let mut acknowledged = Acknowledged::default();
+    run(&disk, writer, &mut acknowledged, |next| {
+        if next == step {
+            disk.fail_at(sync);
+        }
+    })
+    .await;
+    let finished = acknowledged.steps;
+    assert!(
+        finished >= step,
+        "step {finished} failed while there was power"
+    );
+
+    for surviving in OUTCOMES {
+        let context =
+            format!("power lost at sync {sync} of step {step}, {surviving:?} of the rest written");
+        let restarted = disk.after_power_failure(surviving);
+        check(&restarted, &acknowledged, &context).await;
+    }
+    finished
+}
+
 /// Counts syncs from the start of each step, because timers and batching make their number vary
 /// between runs.
 async fn lose_power_at_every_sync(writer: DiskWriter) {
-    let mut whole = Acknowledged::default();
-    let node = run(
-        &SimulatedDisk::default(),
-        writer.clone(),
-        &mut whole,
-        |_| {},
-    )
-    .await;
-    let node = node.expect("the script runs to its end while there is power");
-    let copied = node
-        .store
-        .state()
-        .unwrap()
-        .value(StateTable::Requests, &id(REQUESTS / 3 + 1).0)
-        .unwrap();
-    assert!(
-        copied.is_some() && node.store.first_log() > 0,
-        "entries of queued requests are purged on the way"
-    );
-    for step in 0..whole.steps {
+    for step in 0..count_steps(writer.clone()).await {
         for sync in 1.. {
-            let disk = SimulatedDisk::default();
-            let mut acknowledged = Acknowledged::default();
-            let cut_power = |next| {
-                if next == step {
-                    disk.fail_at(sync);
-                }
-            };
-            run(&disk, writer.clone(), &mut acknowledged, cut_power).await;
-            assert!(
-                acknowledged.steps >= step,
-                "step {} failed while there was power",
-                acknowledged.steps
-            );
-            for surviving in [
-                SurvivingWrites::Nothing,
-                SurvivingWrites::Everything,
-                SurvivingWrites::Some(0),
-                SurvivingWrites::Some(1),
-                SurvivingWrites::Some(2),
-                SurvivingWrites::Torn(Half::First),
-                SurvivingWrites::Torn(Half::Second),
-            ] {
-                let context = format!(
-                    "power lost at sync {sync} of step {step}, {surviving:?} of the rest written"
-                );
-                check(
-                    &disk.after_power_failure(surviving),
-                    &acknowledged,
-                    &context,
-                )
-                .await;
-            }
-            if acknowledged.steps > step {
+            let finished = lose_power_at(writer.clone(), step, sync).await;
+            if finished > step {
                 assert!(sync > 1, "step {step} was acknowledged without a sync");
                 break;
             }
@@ -198,16 +204,14 @@ async fn a_disk_that_fails_is_never_answered_with_success() {
             node.store.propose(enqueue(1, "f"), WAIT).await,
             Ok(Reply::Done)
         );
+
         disk.fail_at(1);
         let refused = node.store.propose(enqueue(2, "f"), WAIT).await;
         assert!(refused.is_err(), "{refused:?}");
         let message = until_problem(&node.store, ProblemKind::Failed).await;
         assert!(message.contains("the disk has no power"), "{message}");
-        assert!(
-            node.store
-                .propose(enqueue(3, "f"), Duration::from_secs(1))
-                .await
-                .is_err()
-        );
+
+        let later = node.store.propose(enqueue(3, "f"), Duration::from_secs(1));
+        assert!(later.await.is_err());
     }
 }

@@ -18,8 +18,9 @@ use crate::state::entry::decode_entry;
 use crate::state::queue::command::Command;
 use crate::state::version::{VERSION_FIRST, VERSION_MAX};
 
-const ADVICE: &str = "Gateways of two releases would diverge during an upgrade. Do not record the log again: gate the \
-                      change behind a new cluster version (\"Changing an apply rule\" in docs/internals/store.md)";
+const ADVICE: &str = "Gateways of two releases would diverge during an upgrade. Do not record the \
+                      log again: gate the change behind a new cluster version (\"Changing an apply \
+                      rule\" in docs/internals/store.md)";
 
 #[tokio::test]
 async fn recorded_logs_cover_all_commands_and_replay_to_their_digests() {
@@ -27,25 +28,33 @@ async fn recorded_logs_cover_all_commands_and_replay_to_their_digests() {
     for version in VERSION_FIRST..=VERSION_MAX {
         let (entries, digests) = recorded(version).await;
         // Unlike the recording, this replica purges its log, which must make no difference.
-        let replayed = replay(
-            &entries,
-            StoreBudget {
-                log: 4 << 10,
-                ..StoreBudget::largest()
-            },
-        )
-        .await;
+        let budget = StoreBudget {
+            log: 4 << 10,
+            ..StoreBudget::largest()
+        };
+        let replayed = replay(&entries, budget).await;
+
         for ((entry, expected), found) in entries.iter().zip(digests).zip(replayed) {
-            let (index, of_entry) = (entry.log_id.index, commands_of(entry));
+            let index = entry.log_id.index;
+            let of_entry = commands_of(entry);
             assert!(
                 found == expected,
-                "an apply rule of version {version} has changed. {ADVICE}. Entry {index} differs first: {of_entry:?}"
+                "an apply rule of version {version} has changed. {ADVICE}. Entry {index} differs \
+                 first: {of_entry:?}"
             );
             commands.extend(of_entry);
         }
     }
-    let (mut ends, mut jobs, mut documents) = (Vec::new(), Vec::new(), Vec::new());
+
+    check_all_commands_covered(commands);
+}
+
+fn check_all_commands_covered(commands: Vec<Command>) {
     check_covered(&commands);
+
+    let mut ends = Vec::new();
+    let mut jobs = Vec::new();
+    let mut documents = Vec::new();
     for command in commands {
         match command {
             Command::Complete { end, .. } => ends.push(end),
@@ -54,6 +63,7 @@ async fn recorded_logs_cover_all_commands_and_replay_to_their_digests() {
             _ => {}
         }
     }
+
     check_covered(&ends);
     check_covered(&jobs);
     check_covered(&documents);
@@ -71,6 +81,7 @@ async fn recorded(version: u32) -> (Vec<LogEntry>, Vec<u64>) {
             "{} is missing: for a new version, run this test once with RECORD_LOG=1",
             file.display()
         );
+
         let entries = scenario::entries();
         let digests = replay(&entries, StoreBudget::largest()).await;
         let bytes = wire::encoded(0, |writer| {
@@ -80,11 +91,11 @@ async fn recorded(version: u32) -> (Vec<LogEntry>, Vec<u64>) {
         std::fs::create_dir_all(dir).unwrap();
         std::fs::write(&file, bytes).unwrap();
     }
+
     let mut reader = Reader::new(std::fs::read(file).unwrap().into());
-    (
-        reader.list(wire::read_entry).expect(ADVICE),
-        reader.list(Reader::fixed).expect(ADVICE),
-    )
+    let entries = reader.list(wire::read_entry).expect(ADVICE);
+    let digests = reader.list(Reader::fixed).expect(ADVICE);
+    (entries, digests)
 }
 
 /// Applies the entries with the real writer. Returns for each a digest of all states and replies up
@@ -92,19 +103,14 @@ async fn recorded(version: u32) -> (Vec<LogEntry>, Vec<u64>) {
 async fn replay(entries: &[LogEntry], budget: StoreBudget) -> Vec<u64> {
     let files = TestFiles::new(DiskWriter::Inline, budget);
     files.append(entries.to_vec());
-    let (mut chain, mut digests) = (Context::new(&SHA256), Vec::new());
+
+    let mut chain = Context::new(&SHA256);
+    let mut digests = Vec::new();
     for entry in entries {
         let replies = files.apply(entry.clone()).await;
         chain.update(&replies.0.to_row());
-        chain.update(
-            &files
-                .shared
-                .applied
-                .lock()
-                .digest_at(entry.log_id.index)
-                .unwrap()
-                .to_be_bytes(),
-        );
+        let state_digest = files.shared.applied.lock().digest_at(entry.log_id.index);
+        chain.update(&state_digest.unwrap().to_be_bytes());
         digests.push(Reader::of(chain.clone().finish().as_ref()).fixed().unwrap());
     }
     digests

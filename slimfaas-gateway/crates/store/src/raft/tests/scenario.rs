@@ -42,6 +42,7 @@ const C: PeerRun = PeerRun {
 const TIMEOUT_MS: u64 = 1000;
 const DELAY_MS: u64 = 50;
 const DAY_MS: u64 = 24 * 3600 * 1000;
+const TWO_REQUESTS_BYTES: u64 = 2 * (1 + REQUEST_OVERHEAD_BYTES);
 
 pub(super) fn entries() -> Vec<LogEntry> {
     let mut log = ScenarioLog {
@@ -59,6 +60,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
         Command::Version(VERSION_MAX),
         Command::Due,
     ]);
+
     for part in [
         limits,
         dead_letters,
@@ -67,7 +69,8 @@ pub(super) fn entries() -> Vec<LogEntry> {
         phases,
         timers,
         sessions,
-        runs,
+        run_limits,
+        run_phases,
         schedules,
         documents,
         durable,
@@ -75,6 +78,7 @@ pub(super) fn entries() -> Vec<LogEntry> {
     ] {
         part(&mut log);
     }
+
     for _ in 0..EPOCHS_KEPT {
         log.term += 1;
         log.push(EntryPayload::Blank);
@@ -117,9 +121,9 @@ impl ScenarioLog {
 
     /// Appends an entry per command, so that the state after each is compared.
     fn each(&mut self, commands: impl IntoIterator<Item = Command>) {
-        commands
-            .into_iter()
-            .for_each(|command| self.entry([command]));
+        for command in commands {
+            self.entry([command]);
+        }
     }
 
     fn id(&mut self) -> RequestId {
@@ -142,13 +146,12 @@ fn request(id: RequestId, name: &str, delays_ms: &[u64]) -> Enqueue {
         retry_delays_ms: delays_ms.to_vec(),
         retry_statuses,
     };
-    let (request, position) = (Bytes::from_static(b"r"), LogPosition::default());
     Enqueue {
         id,
         function: function(name),
         policy,
-        request,
-        position,
+        request: Bytes::from_static(b"r"),
+        position: LogPosition::default(),
         body_file: None,
     }
 }
@@ -162,28 +165,29 @@ fn complete(id: RequestId, attempt: u32, status: u16) -> Command {
 }
 
 fn limits(log: &mut ScenarioLog) {
-    let (large, two) = (QueueQuota::default(), 2 * (1 + REQUEST_OVERHEAD_BYTES));
     // Each admits two requests. Where several limits are reached, the reply shows their order.
     let total_bytes = QueueQuota {
-        total_bytes: two,
-        ..large
+        total_bytes: TWO_REQUESTS_BYTES,
+        ..QueueQuota::default()
     };
     let total_requests = QueueQuota {
         total_requests: 2,
         ..total_bytes
     };
     let function_bytes = QueueQuota {
-        function_bytes: two,
+        function_bytes: TWO_REQUESTS_BYTES,
         ..total_requests
+    };
+
+    let function_requests = QueueQuota {
+        function_requests: 2,
+        ..function_bytes
     };
     for quota in [
         total_bytes,
         total_requests,
         function_bytes,
-        QueueQuota {
-            function_requests: 2,
-            ..function_bytes
-        },
+        function_requests,
     ] {
         log.entry([Command::Limits(quota)]);
         for name in ["full", "full", "full", "unknown"] {
@@ -205,7 +209,7 @@ fn dead_letters(log: &mut ScenarioLog) {
             ..large
         },
         QueueQuota {
-            dead_bytes: 2 * (1 + REQUEST_OVERHEAD_BYTES),
+            dead_bytes: TWO_REQUESTS_BYTES,
             ..large
         },
         QueueQuota {
@@ -239,6 +243,20 @@ fn dead_letters(log: &mut ScenarioLog) {
     }
 }
 
+fn pause(name: &str) -> Command {
+    Command::Pause {
+        function: function(name),
+        paused: true,
+    }
+}
+
+fn resume(name: &str) -> Command {
+    Command::Pause {
+        function: function(name),
+        paused: false,
+    }
+}
+
 fn peers(log: &mut ScenarioLog) {
     log.entry([budget("lost", 1), budget("unknown", 0)]);
     let lost = log.enqueue("lost", &[0]);
@@ -251,22 +269,16 @@ fn peers(log: &mut ScenarioLog) {
     ]);
     log.each([A, B, C, C].map(Command::PeerUp));
 
-    let pause = |name, paused| Command::Pause {
-        function: function(name),
-        paused,
-    };
-    log.each([
-        pause("unknown", false),
-        pause("spread", true),
-        budget("spread", 4),
-    ]);
+    log.each([resume("unknown"), pause("spread"), budget("spread", 4)]);
     let ids = [(); 8].map(|()| log.enqueue("spread", &[]));
+
     log.each([
-        pause("spread", false),
+        resume("spread"),
         complete(ids[1], 1, 200),
         Command::PeerDraining(B),
         budget("spread", 6),
     ]);
+
     log.each([
         Command::PeerDown(C),
         budget("spread", 1),
@@ -275,13 +287,13 @@ fn peers(log: &mut ScenarioLog) {
     ]);
 }
 
-/// Ends an attempt in every way, with a retry left and without.
-fn attempts(log: &mut ScenarioLog) {
+fn attempt_ends() -> Vec<AttemptEnd> {
     let statuses = (199..=206)
         .chain(299..=308)
         .chain([399, 400, 404, 408, 429])
         .chain(499..=504);
     let mut ends: Vec<AttemptEnd> = statuses.map(AttemptEnd::Status).collect();
+
     let delayed = [
         (500, 1),
         (500, DELAY_MS + 1),
@@ -295,19 +307,23 @@ fn attempts(log: &mut ScenarioLog) {
         status,
         error: "loop".to_owned(),
     }));
+
     ends.extend([
         AttemptEnd::TimedOut,
         AttemptEnd::Failed("e".repeat(300)),
         AttemptEnd::Returned,
-    ]);
-    ends.extend([
         AttemptEnd::PeerLost,
         AttemptEnd::ReportTimedOut,
         AttemptEnd::ReportedFailure,
         AttemptEnd::ReportedSuccess,
     ]);
+    ends
+}
+
+/// Ends an attempt in every way, with a retry left and without.
+fn attempts(log: &mut ScenarioLog) {
     log.entry([budget("ends", u32::MAX)]);
-    for end in ends {
+    for end in attempt_ends() {
         let cases = [
             request(log.id(), "ends", &[DELAY_MS]),
             request(log.id(), "ends", &[]),
@@ -319,13 +335,11 @@ fn attempts(log: &mut ScenarioLog) {
         });
         log.entry(cases.map(Command::Enqueue).into_iter().chain(completions));
     }
+
     let delays_ms = [vec![0; ATTEMPTS_KEPT], vec![DELAY_MS]].concat();
     let id = log.enqueue("ends", &delays_ms);
-    log.entry(
-        (1..)
-            .take(delays_ms.len())
-            .map(|attempt| complete(id, attempt, 500)),
-    );
+    let attempts = (1..).take(delays_ms.len());
+    log.entry(attempts.map(|attempt| complete(id, attempt, 500)));
 }
 
 /// Applies each command about one request in each of its phases, while another request waits for
@@ -346,6 +360,7 @@ fn phases(log: &mut ScenarioLog) {
         Command::Replay,
         Command::Delete,
     ];
+
     // Ready, running, accepted, waiting, dead, and done.
     for (slots, status) in [
         (0, None),
@@ -356,33 +371,35 @@ fn phases(log: &mut ScenarioLog) {
         (1, Some(200)),
     ] {
         for command in commands {
-            let (id, next, name) = (log.id(), log.id(), log.last_id.to_string());
-            let body_file = Some(BodyFile {
-                digest: [7; 32],
-                bytes: 1 << 20,
-            });
-            let requests = [
-                Enqueue {
-                    body_file,
-                    ..request(id, &name, &[DELAY_MS])
-                },
-                request(next, &name, &[]),
-            ];
-            log.entry(
-                requests
-                    .map(Command::Enqueue)
-                    .into_iter()
-                    .chain([budget(&name, slots)]),
-            );
+            let id = enqueue_pair(log, slots);
+
             log.now_ms += 1;
-            log.each(
-                status
-                    .map(|status| complete(id, 1, status))
-                    .into_iter()
-                    .chain([command(id)]),
-            );
+            if let Some(status) = status {
+                log.entry([complete(id, 1, status)]);
+            }
+            log.entry([command(id)]);
         }
     }
+}
+
+/// Stores two requests of a new function, and returns the first, whose body is a file.
+fn enqueue_pair(log: &mut ScenarioLog, slots: u32) -> RequestId {
+    let id = log.id();
+    let next_id = log.id();
+    let name = log.last_id.to_string();
+
+    let mut first = request(id, &name, &[DELAY_MS]);
+    first.body_file = Some(BodyFile {
+        digest: [7; 32],
+        bytes: 1 << 20,
+    });
+    let second = request(next_id, &name, &[]);
+    log.entry([
+        Command::Enqueue(first),
+        Command::Enqueue(second),
+        budget(&name, slots),
+    ]);
+    id
 }
 
 /// Fires the timers that the former parts have left in every phase.
@@ -393,6 +410,7 @@ fn timers(log: &mut ScenarioLog) {
         log.now_ms += step_ms;
         log.entry([Command::Due]);
     }
+
     log.enqueue("ends", &[]);
     let now_ms = log.now_ms;
     log.each(
@@ -402,27 +420,36 @@ fn timers(log: &mut ScenarioLog) {
         }),
     );
 
-    let (function, policy) = (FunctionId::new("", ""), Policy::default());
-    let smallest = Enqueue {
-        function: function.clone(),
-        policy,
-        ..request(id, "", &[])
-    };
-    let many: Vec<_> = (0..DUE_MAX)
-        .map(|_| {
-            Command::Enqueue(Enqueue {
-                id: log.id(),
-                ..smallest.clone()
-            })
-        })
-        .collect();
+    // Enough timers to fill one `Due`, of requests that are as small as possible.
+    let function = FunctionId::new("", "");
+    let mut many = Vec::new();
+    for _ in 0..DUE_MAX {
+        many.push(Command::Enqueue(Enqueue {
+            function: function.clone(),
+            policy: Policy::default(),
+            ..request(log.id(), "", &[])
+        }));
+    }
     log.entry(many);
     log.entry([Command::Expire {
         function,
         max: DUE_MAX,
     }]);
+
     log.now_ms += 8 * DAY_MS;
     log.each([Command::Due, Command::Due]);
+}
+
+/// Appends an entry that has the same batch twice.
+fn send(log: &mut ScenarioLog, from: PeerRun, number: u64, settled: u64) {
+    let commands = vec![Command::Enqueue(request(log.id(), "sessions", &[]))];
+    let batch = Batch {
+        from,
+        number,
+        settled,
+        commands,
+    };
+    log.batches(&[batch.clone(), batch]);
 }
 
 fn sessions(log: &mut ScenarioLog) {
@@ -430,16 +457,7 @@ fn sessions(log: &mut ScenarioLog) {
         incarnation: 2,
         ..B
     };
-    let send = |log: &mut ScenarioLog, from, number, settled| {
-        let commands = vec![Command::Enqueue(request(log.id(), "sessions", &[]))];
-        let batch = Batch {
-            from,
-            number,
-            settled,
-            commands,
-        };
-        log.batches(&[batch.clone(), batch]);
-    };
+
     for (from, number, settled) in [
         (B, 2, 1),
         (B, 1, 1),
@@ -451,6 +469,7 @@ fn sessions(log: &mut ScenarioLog) {
     ] {
         send(log, from, number, settled);
     }
+
     for command in [
         Command::Due,
         Command::PeerUp(restarted),
@@ -473,28 +492,30 @@ fn new_run(id: RunId, name: &str, job_max: u32, total_max: u32) -> NewRun {
     }
 }
 
-/// Reaches the limits of runs, and applies each command in each phase of a run.
-fn runs(log: &mut ScenarioLog) {
-    let limited = ["a", "a", "a", "b", "b"].map(|name| new_run(RunId(log.id().0), name, 2, 3));
-    let (first, second) = (limited[0].id, limited[1].id);
-    let start = |id| JobCommand::Start { id, concurrency: 1 };
-    let (delete, forget) = (
-        JobCommand::Delete { id: first },
-        JobCommand::Forget { id: first },
-    );
-    log.each(limited.map(JobCommand::Run).map(Command::Job));
-    log.each(
-        [
-            start(first),
-            start(second),
-            delete,
-            start(second),
-            forget,
-            start(second),
-        ]
-        .map(Command::Job),
-    );
+fn start_run(id: RunId) -> JobCommand {
+    JobCommand::Start { id, concurrency: 1 }
+}
 
+/// Reaches the limits of queued and of concurrent runs.
+fn run_limits(log: &mut ScenarioLog) {
+    let limited = ["a", "a", "a", "b", "b"].map(|name| new_run(RunId(log.id().0), name, 2, 3));
+    let first = limited[0].id;
+    let second = limited[1].id;
+    log.each(limited.map(JobCommand::Run).map(Command::Job));
+
+    let commands = [
+        start_run(first),
+        start_run(second),
+        JobCommand::Delete { id: first },
+        start_run(second),
+        JobCommand::Forget { id: first },
+        start_run(second),
+    ];
+    log.each(commands.map(Command::Job));
+}
+
+/// Applies each command in each phase of a run.
+fn run_phases(log: &mut ScenarioLog) {
     let commands: [fn(RunId) -> JobCommand; 8] = [
         |id| JobCommand::Run(new_run(id, "c", 99, 99)),
         |id| JobCommand::Start {
@@ -520,6 +541,7 @@ fn runs(log: &mut ScenarioLog) {
             ttl_ms: 3,
         },
     ];
+
     // The first five commands lead from one phase to the next.
     for phase in 0..=5 {
         let ids = commands.map(|_| RunId(log.id().0));
@@ -527,33 +549,34 @@ fn runs(log: &mut ScenarioLog) {
             log.entry(ids.map(step).map(Command::Job));
             log.now_ms += 1;
         }
-        log.each(
-            commands
-                .into_iter()
-                .zip(ids)
-                .map(|(command, id)| Command::Job(command(id))),
-        );
+        for (command, id) in commands.into_iter().zip(ids) {
+            log.entry([Command::Job(command(id))]);
+        }
     }
 }
 
+fn schedule_id(number: u8) -> ScheduleId {
+    ScheduleId([number; 16])
+}
+
 fn schedules(log: &mut ScenarioLog) {
-    let (id, created_ms) = (|number: u8| ScheduleId([number; 16]), log.now_ms);
-    log.each([9, 9].map(|number| {
-        Command::Job(JobCommand::See {
-            id: id(number),
-            job: function("a"),
-        })
-    }));
+    let created_ms = log.now_ms;
+    let see = Command::Job(JobCommand::See {
+        id: schedule_id(9),
+        job: function("a"),
+    });
+    log.each([see.clone(), see]);
+
     for (number, name) in [(1, "a"), (1, "a"), (2, "a"), (3, "b"), (4, "c")] {
-        let (id, job, spec) = (id(number), function(name), "{}".into());
         log.entry([Command::Job(JobCommand::Schedule {
-            id,
-            job,
-            spec,
+            id: schedule_id(number),
+            job: function(name),
+            spec: "{}".into(),
             job_max: 1,
             total_max: 2,
         })]);
     }
+
     log.now_ms += 10;
     let firings = [
         (2, 5, None),
@@ -566,11 +589,12 @@ fn schedules(log: &mut ScenarioLog) {
     for (number, after_ms, job_max) in firings {
         let run = job_max.map(|job_max| new_run(RunId(log.id().0), "a", job_max, 99));
         log.entry([Command::Job(JobCommand::Fire {
-            schedule: id(number),
+            schedule: schedule_id(number),
             planned_ms: created_ms + after_ms,
             run,
         })]);
     }
+
     let clocks = [
         created_ms + 8,
         created_ms + 9 - AHEAD_MAX_MS,
@@ -580,7 +604,9 @@ fn schedules(log: &mut ScenarioLog) {
         now_ms,
         since_ms: created_ms,
     }));
-    log.each([1, 1].map(|number| Command::Job(JobCommand::Unschedule { id: id(number) })));
+
+    let unschedule = Command::Job(JobCommand::Unschedule { id: schedule_id(1) });
+    log.each([unschedule.clone(), unschedule]);
 }
 
 fn documents(log: &mut ScenarioLog) {
@@ -594,6 +620,7 @@ fn documents(log: &mut ScenarioLog) {
         };
         log.entry([Command::Document(DocumentCommand::Put(part))]);
     }
+
     log.each(["a", "a"].map(|name| {
         Command::Document(DocumentCommand::Remove {
             function: function(name),
@@ -612,34 +639,31 @@ fn key(digest: [u8; 16], fingerprint: u8) -> IdempotencyKey {
 /// Stores a call with all options, and returns its id.
 fn submit(log: &mut ScenarioLog, start: Start) -> RequestId {
     let id = log.id();
-    let (queue, target) = (
-        function("durable").part(StoredPart::Callbacks),
-        "http://a/".to_owned(),
-    );
-    let (policy, traceparent) = (request(id, "", &[]).policy, Some("t".into()));
-    let options = |fingerprint, callback| CallOptions {
-        key: Some(key(id.0, fingerprint)),
+    let duplicate = CallOptions {
+        key: Some(key(id.0, 1)),
         start,
         ordering: Some([1; 16]),
         result: Some(ResultRetention {
             secret: CallSecret { bytes: id.0 },
             ttl_ms: TIMEOUT_MS,
         }),
-        callback,
+        callback: None,
     };
-    let callback = CallbackTarget {
+
+    let mut original = duplicate.clone();
+    original.callback = Some(CallbackTarget {
         id: log.id(),
-        queue,
-        target,
-        policy,
+        queue: function("durable").part(StoredPart::Callbacks),
+        target: "http://a/".to_owned(),
+        policy: request(id, "", &[]).policy,
         is_internal: false,
-        traceparent,
-    };
-    let all = [
-        options(1, Some(callback)),
-        options(1, None),
-        options(2, None),
-    ];
+        traceparent: Some("t".into()),
+    });
+
+    let mut reused_key = duplicate.clone();
+    reused_key.key = Some(key(id.0, 2));
+
+    let all = [original, duplicate, reused_key];
     log.entry(all.map(|options| Command::Submit {
         enqueue: request(id, "durable", &[0]),
         options: Box::new(options),
@@ -653,6 +677,7 @@ fn durable(log: &mut ScenarioLog) {
         bytes: 1000,
     };
     log.entry([Command::PeerUp(A), budget("durable", 2)]);
+
     // The smaller quotas drop bodies, and then reject calls.
     for (function_requests, function_bytes) in [(99, 1 << 20), (99, 9000), (99, 3000), (2, 1 << 20)]
     {
@@ -661,56 +686,15 @@ fn durable(log: &mut ScenarioLog) {
             function_bytes,
             ..QueueQuota::default()
         })]);
+
         let files = ResponseContent::Files {
             ids: vec![log.id(), log.id()],
             file,
         };
-        let dropped = ResponseContent::Dropped(DropReason::TooLarge);
-        for (status, body) in [
-            (200, files),
-            (404, ResponseContent::Inline("body".into())),
-            (500, dropped),
-        ] {
-            let ids = [
-                Start::Now,
-                Start::After(DELAY_MS),
-                Start::At(log.now_ms + DAY_MS),
-            ]
-            .map(|at| submit(log, at));
-            let response = CallResponse {
-                status,
-                headers: vec![("content-type".to_owned(), "a/b".into())],
-                body,
-            };
-            let finish = Command::Finish {
-                id: ids[0],
-                attempt: 1,
-                end: AttemptEnd::Status(status),
-                response,
-            };
-            log.each([
-                finish.clone(),
-                finish,
-                Command::Cancel(ids[0]),
-                complete(ids[0], 2, 500),
-            ]);
-            log.now_ms += DELAY_MS;
-            log.each([
-                Command::Due,
-                Command::Replay(ids[0]),
-                Command::CompletionReport {
-                    id: ids[1],
-                    succeeded: true,
-                },
-            ]);
-            log.each([
-                complete(ids[1], 1, 202),
-                Command::Purge {
-                    function: function("durable"),
-                    max: 9,
-                },
-            ]);
-        }
+        end_calls(log, 200, files);
+        end_calls(log, 404, ResponseContent::Inline("body".into()));
+        end_calls(log, 500, ResponseContent::Dropped(DropReason::TooLarge));
+
         for _ in 0..3 {
             log.now_ms += DAY_MS;
             log.entry([Command::Due]);
@@ -718,31 +702,63 @@ fn durable(log: &mut ScenarioLog) {
     }
 }
 
+/// Ends three ordered calls: by this response, by an early completion report, and by a purge.
+fn end_calls(log: &mut ScenarioLog, status: u16, body: ResponseContent) {
+    let first = submit(log, Start::Now);
+    let second = submit(log, Start::After(DELAY_MS));
+    submit(log, Start::At(log.now_ms + DAY_MS));
+
+    let response = CallResponse {
+        status,
+        headers: vec![("content-type".to_owned(), "a/b".into())],
+        body,
+    };
+    let finish = Command::Finish {
+        id: first,
+        attempt: 1,
+        end: AttemptEnd::Status(status),
+        response,
+    };
+    log.each([finish.clone(), finish]);
+    log.each([Command::Cancel(first), complete(first, 2, 500)]);
+
+    log.now_ms += DELAY_MS;
+    log.each([Command::Due, Command::Replay(first)]);
+    let report = Command::CompletionReport {
+        id: second,
+        succeeded: true,
+    };
+    log.each([report, complete(second, 1, 202)]);
+
+    log.entry([Command::Purge {
+        function: function("durable"),
+        max: 9,
+    }]);
+}
+
 fn ticks(log: &mut ScenarioLog) {
     log.entry([Command::Limits(QueueQuota::default())]);
-    let (run, schedule) = (
-        new_run(RunId(log.id().0), "keyed", 99, 99),
-        ScheduleId([7; 16]),
-    );
-    let keyed = |fingerprint| Command::KeyedJob {
-        key: key([9; 16], fingerprint),
-        command: JobCommand::Run(run.clone()),
-    };
-    log.each([
-        keyed(1),
-        keyed(1),
-        keyed(2),
-        Command::Job(JobCommand::See {
-            id: schedule,
-            job: function("keyed"),
-        }),
-    ]);
+    let run = new_run(RunId(log.id().0), "keyed", 99, 99);
+    for fingerprint in [1, 1, 2] {
+        log.entry([Command::KeyedJob {
+            key: key([9; 16], fingerprint),
+            command: JobCommand::Run(run.clone()),
+        }]);
+    }
+
+    let schedule = schedule_id(7);
+    log.entry([Command::Job(JobCommand::See {
+        id: schedule,
+        job: function("keyed"),
+    })]);
+
     for is_call in [false, true] {
         for is_exclusive in [true, true, false] {
             log.now_ms += 2 * TIMEOUT_MS;
-            let work = match is_call {
-                true => ScheduledWork::Call(request(log.id(), "ticks", &[])),
-                false => ScheduledWork::Run(new_run(RunId(log.id().0), "keyed", 99, 99)),
+            let work = if is_call {
+                ScheduledWork::Call(request(log.id(), "ticks", &[]))
+            } else {
+                ScheduledWork::Run(new_run(RunId(log.id().0), "keyed", 99, 99))
             };
             let tick = Command::Tick {
                 schedule,
